@@ -11,9 +11,11 @@ from collections.abc import Mapping, Sequence
 
 from node.base.notation import job_components
 from node.base.notation.host_lists import format_repeated_counts, hosts_in_order
-from node.base.notation.task_layout import distribute_tasks, task_slots
+from node.base.notation.task_layout import NODE_GPUS_VARIABLE
 from node.base.notation.task_ranges import KEPT_OUTPUT_SUFFIX, ORIGINAL_JOB, id_of_element
-from scheduler.model.allocated import GPU, whole_node
+from scheduler.model.allocated import GPU, component_requests, whole_node
+from scheduler.model.gang_members import ranks_by_node
+from scheduler.model.layout import RANK_STRIDE, distribute_tasks
 from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.model.task import Allocation
 
@@ -29,15 +31,16 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
     if script is None:
         return {}
     nodes = _nodes(allocation, node)
-    members_here = spec.gang.tasks_per_node if spec.gang is not None else 1
+    rank = spec.rank_of(allocation.id.index) if spec.gang is not None else 0
+    local_ranks = next(ranks for ranks in ranks_by_node(allocation) if rank in ranks)
+    members_here = len(local_ranks)
     cpus = max(1, spec.request.cpu_milli // 1000) * members_here
     from_client = {name: value for name, value in spec.env if name.startswith("SLURM_")}
     if spec.queueing.exclusive and whole_node(spec) != "memory":
         cpus = max(cpus, cores)
     has_client_variables = SUBMIT_DIR in from_client
     node_cpus = allocation.gang_cores or (cpus,) * len(nodes)
-    per_node = _tasks_per_node(script.tasks, node_cpus, from_client)
-    rank = allocation.id.index if spec.gang is not None else 0
+    per_node = _tasks_per_node(script.tasks, allocation.gang_tasks, node_cpus, from_client)
     node_index = nodes.index(node)
     job_id = slurm_job_id(allocation)
     values = {
@@ -49,7 +52,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "JOB_NUM_NODES": len(nodes),
         "NNODES": len(nodes),
         "PROCID": rank,
-        "LOCALID": rank % members_here,
+        "LOCALID": rank - local_ranks.start,
         "NODEID": node_index,
         "GTIDS": rank,
         "TASK_PID": 2,
@@ -80,7 +83,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         if available < _positive_int_or_one(from_client.get("SLURM_CPUS_PER_TASK", "")):
             values["CPUS_PER_TASK"] = available
     variables = {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
-    variables |= _rerun_variables(allocation)
+    variables |= _rerun_variables(allocation) | _layout_variables(allocation, script.tasks, from_client)
     if components := dict(spec.env).get(job_components.VARIABLE):
         variables |= job_components.variables(components, nodes, str(job_id))
         variables |= job_components.record_variables(script.components, variables["SLURM_JOB_PARTITION"])
@@ -95,6 +98,19 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "ENVIRONMENT": "BATCH",
         NODE_INDEX_VARIABLE: str(node_index),
     }
+
+
+def _layout_variables(allocation: Allocation, tasks: int, from_client: Mapping[str, str]) -> dict[str, str]:
+    """Return the variables that the client could not set before the scheduler chose the layout."""
+    variables = {}
+    if "SLURM_NTASKS_PER_NODE" in from_client or "SLURM_NTASKS_PER_GPU" in from_client:
+        variables["SLURM_NTASKS"] = str(tasks)
+        variables["SLURM_NPROCS"] = str(tasks)
+    components = component_requests(allocation.spec)
+    gpus = allocation.gang_gpus or [request.get(GPU) for count, request in components for _ in range(count)]
+    if len(set(gpus)) > 1:
+        variables[NODE_GPUS_VARIABLE] = format_repeated_counts(gpus)
+    return variables
 
 
 def _rerun_variables(allocation: Allocation) -> dict[str, str]:
@@ -130,9 +146,9 @@ def _positive_int_or_one(text: str) -> int:
 def file_values(allocation: Allocation, node: str) -> dict[str, str]:
     """Return the values of the file name placeholders for a task (see `script.PLACEHOLDERS`)."""
     job = str(allocation.spec.original_job or allocation.id.job)
-    index = str(allocation.id.index)
+    index = str(allocation.spec.element_of(allocation.id.index))
     in_array = allocation.spec.array is not None
-    rank = index if allocation.spec.gang is not None else "0"
+    rank = str(allocation.spec.rank_of(allocation.id.index))
     nodes = _nodes(allocation, node)
     title = allocation.spec.script.title if allocation.spec.script is not None else ""
     job_id = str(slurm_job_id(allocation))
@@ -167,14 +183,15 @@ def slurm_job_id(allocation: Allocation) -> int:
         array = origin.array
     if array is None:
         return job
-    return id_of_element(job, allocation.id.index, array)
+    return id_of_element(job, allocation.spec.element_of(allocation.id.index), array)
 
 
 def restart_count(allocation: Allocation) -> int:
     """Return the number of a task's earlier runs, including those in the jobs that a rerun continues."""
     restarts = allocation.id.attempt - 1 if allocation.restarts is None else allocation.restarts
     origin = allocation.spec.origin
-    return restarts + (origin.earlier_runs(allocation.id.index) if origin is not None else 0)
+    index = allocation.id.index % RANK_STRIDE
+    return restarts + (origin.earlier_runs(index) if origin is not None else 0)
 
 
 def _nodes(allocation: Allocation, node: str) -> list[str]:
@@ -195,7 +212,7 @@ def _array_variables(allocation: Allocation) -> dict[str, int]:
         return {}
     return {
         "ARRAY_JOB_ID": spec.original_job or allocation.id.job,
-        "ARRAY_TASK_ID": allocation.id.index,
+        "ARRAY_TASK_ID": spec.element_of(allocation.id.index),
         "ARRAY_TASK_MIN": array.first,
         "ARRAY_TASK_MAX": array.indices()[-1],
         "ARRAY_TASK_COUNT": len(array),
@@ -203,8 +220,11 @@ def _array_variables(allocation: Allocation) -> dict[str, int]:
     }
 
 
-def _tasks_per_node(tasks: int, node_cpus: Sequence[int], from_client: Mapping[str, str]) -> list[int]:
-    slots = task_slots(node_cpus, _positive_int_or_one(from_client.get("SLURM_CPUS_PER_TASK", "")))
+def _tasks_per_node(
+    tasks: int, recorded: Sequence[int], node_cpus: Sequence[int], from_client: Mapping[str, str]
+) -> Sequence[int]:
+    cpus_per_task = _positive_int_or_one(from_client.get("SLURM_CPUS_PER_TASK", ""))
+    slots = [max(1, cpus // cpus_per_task) for cpus in node_cpus]
     if SUBMIT_DIR in from_client and "SLURM_NTASKS" not in from_client:
         return slots
-    return distribute_tasks(tasks, slots)
+    return recorded or distribute_tasks(tasks, slots)

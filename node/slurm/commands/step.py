@@ -19,13 +19,14 @@ from node.slurm.commands.output_files import truncate_output_files
 from node.slurm.commands.step_parts import feed_parts, print_messages, start_parts, wait_for_parts, write_all
 from node.slurm.commands.submission import with_default_propagate
 from node.slurm.options.option_parser import ParsedOptions
-from node.slurm.options.step_gpus import step_gpus, with_visible_gpus
+from node.slurm.options.step_gpus import gpu_options, with_visible_gpus
 from node.slurm.options.steps import (
     PROGRAM,
     SlurmAllocation,
     StepRequest,
     describe_launch,
     encode_launch_spec,
+    gpus_on_nodes,
     kills_on_bad_exit,
     node_variables,
     step_request,
@@ -142,20 +143,20 @@ def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions,
     propagate = _propagate(agents, allocation, parsed, is_in_job=containers.local_index is not None)
     limits = encode_limits(current_limits(), propagate)
     overlaps = "overlap" in parsed or "oversubscribe" in parsed or "SLURM_STEP_ID" in os.environ
-    gpus = step_gpus(parsed.values, allocation.variables, request.node_count, request.tasks)
-    claim = StepClaim(containers, request, name, overlaps=overlaps, whole="whole" in parsed, gpus=gpus.wanted or 0)
+    gpus = max(node.wanted or 0 for node in gpus_on_nodes(parsed, request, allocation))
+    claim = StepClaim(containers, request, name, overlaps=overlaps, whole="whole" in parsed, gpus=gpus)
     code = 1
     try:
         node_names = [allocation.nodes[node_index] for node_index in claim.nodes]
         variables = step_variables(parsed, request, claim.step, node_names, os.environ.get("SLURM_JOB_NAME", name))
-        if gpus.wanted is not None:
-            variables["SLURM_GPUS_ON_NODE"] = str(gpus.wanted)
         if "preserve-env" in parsed:
             variables = {name: value for name, value in variables.items() if name not in PRESERVED_VARIABLES}
         node_indices = claim.nodes
         if "verbose" in parsed:
             print_messages(describe_launch(allocation, request, claim.step, node_indices))
-        parsed.words = with_visible_gpus(parsed.words, gpus, claim.gpu_mask, max(request.tasks_per_node))
+        node_gpus = gpus_on_nodes(parsed, request, allocation, node_indices)
+        binding = gpu_options(parsed.values, allocation.variables)
+        parsed.words = with_visible_gpus(parsed.words, binding, node_gpus, claim.gpu_mask)
         if mpi_type or len(node_indices) > 1:
             truncate_output_files(
                 parsed, request, claim.step, node_names, {**allocation.variables, **variables}, os.getcwd()

@@ -8,9 +8,9 @@ from itertools import accumulate, groupby
 from typing import Any
 
 from fofoca.documents import NodeDocument
-from node.base.notation.task_layout import distribute_tasks
 from node.slurm.options.components import gang_fields
 from node.slurm.options.sizes import NODES_ANY, TASK_LAYOUT, node_range, sizes
+from scheduler.model.layout import distribute_tasks
 
 FIXED_LAYOUT_OPTIONS = ("ntasks-per-node", "ntasks-per-gpu", "overcommit", "gpus")
 """With these options, a node's request does not follow from its share of `--ntasks`."""

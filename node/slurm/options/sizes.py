@@ -163,6 +163,13 @@ def _counted(options: Mapping[str, str], option: str, times: int = 1, among: int
     return counts
 
 
+def total_gpus(options: Mapping[str, str]) -> int:
+    """Return the count of `--gpus`, or 0 if an option per node or per task takes precedence."""
+    if requested_extras({**options, "gpus": ""}, nodes=1, tasks=1)[GPU]:
+        return 0
+    return _counted(options, "gpus")[GPU]
+
+
 def gpus_of_task(options: Mapping[str, str]) -> int:
     """Return the number of GPUs that each task gets exclusively."""
     named = (gres for option in ("gpus-per-task", "tres-per-task") for gres in _parse_gres(options, option))

@@ -12,18 +12,21 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from node.base.errors import InvalidValue
+from node.base.notation.host_lists import parse_repeated_counts
+from node.base.notation.task_layout import NODE_GPUS_VARIABLE
 from node.slurm.options.option_parser import OptionError
-from node.slurm.options.sizes import GPU, gpus_of_task, requested_extras
+from node.slurm.options.sizes import GPU, gpus_of_task, requested_extras, total_gpus
+from node.slurm.site_settings import is_compatible_job
+from scheduler.model.layout import distribute_tasks
 
 GPU_OPTIONS = ("gpus", "gpus-per-node", "gpus-per-socket", "gpus-per-task", "gres", "tres-per-task")
 INHERITED_VARIABLES = {
     "SLURM_GPUS_PER_TASK": "gpus-per-task",
     "SLURM_TRES_PER_TASK": "tres-per-task",
-    "SLURM_GPU_BIND": "gpu-bind",
 }
-"""Job variables that steps inherit as options."""
+"""Job variables that steps inherit as options, unless they request GPUs themselves."""
 BINDS = "Use none, closest, single:TASKS, per_task:GPUS or map_gpu:LIST."
-VISIBILITY_SCRIPT = """case $SLURM_LOCALID in %s esac
+VISIBILITY_SCRIPT = """case $SLURM_NODEID.$SLURM_LOCALID in %s esac
 for name in CUDA_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES ZE_AFFINITY_MASK; do
 eval "all=\\${$name-}"
 [ -z "$all" ] || export "$name=$([ -z "$own" ] || echo "$all" | cut -d, -f"$own")"
@@ -32,48 +35,87 @@ exec "$@"
 """
 
 
-class StepGpus(NamedTuple):
-    """A step's GPU request. `wanted` is the count per node, or None for shared access to all of the job's GPUs."""
+class NodeGpus(NamedTuple):
+    """A step's part of one node."""
 
+    tasks: int
     wanted: int | None
+    """The number of GPUs, or None for shared access to all that the job has on the node."""
     of_node: int
-    bind: str = ""
+
+    @property
+    def visible(self) -> int:
+        return self.of_node if self.wanted is None else self.wanted
 
     def indices(self, mask: int) -> list[int]:
         """Return the step's GPUs as indices into the job's GPUs. `mask` has one bit per exclusively assigned GPU."""
-        given = [index for index in range(self.of_node) if mask >> index & 1]
-        return given or list(range(self.of_node if self.wanted is None else min(self.wanted, self.of_node)))
+        if not mask or mask.bit_count() > self.of_node:  # In the second case, the step has reserved all of them.
+            return list(range(self.visible))
+        return [index for index in range(self.of_node) if mask >> index & 1][: self.visible]
 
 
-def step_gpus(step_options: Mapping[str, str], variables: Mapping[str, str], nodes: int, tasks: int) -> StepGpus:
-    """Derive a step's GPU request from its options and its job's `variables`. Raises OptionError or InvalidValue."""
-    requests_gpus = any(name in step_options for name in GPU_OPTIONS)
-    inherited = {option: variables[name] for name, option in INHERITED_VARIABLES.items() if name in variables}
-    options = {**({} if requests_gpus else inherited), **step_options}
-    node_gpus = int(variables.get("SLURM_GPUS_ON_NODE", 0))
-    has_request = any(name in options for name in GPU_OPTIONS)
-    count = requested_extras(options, nodes, tasks)[GPU] if has_request else None
-    if count and count > node_gpus and (node_gpus or "SLURM_GPUS" not in variables):
-        raise OptionError(
-            f"error: Unable to create step for job {variables.get('SLURM_JOB_ID')}: Invalid generic resource (gres) "
-            f"specification ({count} GPUs on a node, and the job has {node_gpus})"
-        )
-    per_task = gpus_of_task(options)
-    return StepGpus(
-        count if node_gpus else None, node_gpus, options.get("gpu-bind") or (f"per_task:{per_task}" if per_task else "")
-    )
+def job_gpus(variables: Mapping[str, str], node_count: int) -> list[int]:
+    """Return the job's number of GPUs on each of its nodes."""
+    counts = parse_repeated_counts(variables.get(NODE_GPUS_VARIABLE, ""))
+    if len(counts) == node_count:
+        return counts
+    return [int(variables.get("SLURM_GPUS_ON_NODE", 0))] * node_count
 
 
-def with_visible_gpus(words: Sequence[str], gpus: StepGpus, mask: int, tasks: int) -> list[str]:
-    """Wrap a command so that each task sees only its own GPUs.
+def gpu_options(step_options: Mapping[str, str], variables: Mapping[str, str]) -> dict[str, str]:
+    """Return a step's options with the GPU options that it inherits from its job's `variables`."""
+    options = dict(step_options)
+    if "FOFOCA_MPI_LAUNCHER" in variables:  # A launcher's daemon needs the GPUs of all the ranks that it starts.
+        return options
+    if options.keys().isdisjoint(GPU_OPTIONS):
+        options |= {option: variables[name] for name, option in INHERITED_VARIABLES.items() if name in variables}
+    if "SLURM_GPU_BIND" in variables:
+        options.setdefault("gpu-bind", variables["SLURM_GPU_BIND"])
+    elif "SLURM_NTASKS_PER_GPU" in variables and is_compatible_job(variables):
+        options.setdefault("gpu-bind", f"single:{variables['SLURM_NTASKS_PER_GPU']}")
+    return options
 
-    `tasks` is the highest number of tasks on one node. Raises InvalidValue for an invalid binding.
+
+def step_gpus(options: Mapping[str, str], job: str, tasks: Sequence[int], of_nodes: Sequence[int]) -> list[NodeGpus]:
+    """Return a step's GPUs on each node, given its tasks and the job's GPUs there. Raises OptionError or InvalidValue.
+
+    `options` come from `gpu_options`.
     """
-    indices = gpus.indices(mask)
-    shares = [list(dict.fromkeys(_share(gpus.bind, indices, task))) for task in range(tasks)]
-    if not gpus.of_node or all(share == list(range(gpus.of_node)) for share in shares):
+    if options.keys().isdisjoint(GPU_OPTIONS):
+        return [NodeGpus(count, None, of_node) for count, of_node in zip(tasks, of_nodes, strict=True)]
+    wanted = [requested_extras(options, len(tasks), count * len(tasks))[GPU] for count in tasks]
+    if total_gpus(options) and wanted[0] > min(of_nodes):
+        wanted = distribute_tasks(total_gpus(options), of_nodes)
+    for count, of_node in zip(wanted, of_nodes, strict=True):
+        if count > of_node:
+            raise OptionError(
+                f"error: Unable to create step for job {job}: Invalid generic resource (gres) "
+                f"specification ({count} GPUs on a node, and the job has {of_node})"
+            )
+    return list(map(NodeGpus, tasks, wanted, of_nodes))
+
+
+def with_visible_gpus(
+    words: Sequence[str], options: Mapping[str, str], nodes: Sequence[NodeGpus], mask: int
+) -> list[str]:
+    """Wrap a command so that each task sees only its own GPUs. Raises InvalidValue for an invalid binding."""
+    per_task = gpus_of_task(options)
+    bind = options.get("gpu-bind") or (f"per_task:{per_task}" if per_task else "")
+    # Most nodes are alike, so the script has a case for each local task, and lists only the nodes that differ.
+    usual: dict[str, str] = {}
+    exceptions: dict[str, str] = {}
+    hides_gpus = False
+    for position, node in enumerate(nodes):
+        indices = node.indices(mask)
+        for task in range(node.tasks):
+            share = list(dict.fromkeys(_share(bind, indices, task)))
+            hides_gpus |= share != list(range(node.of_node))
+            fields = ",".join(str(index + 1) for index in share)
+            if usual.setdefault(f"*.{task}", fields) != fields:
+                exceptions[f"{position}.{task}"] = fields
+    if not hides_gpus:
         return list(words)
-    cases = (f"{task}) own={','.join(str(index + 1) for index in share)};;" for task, share in enumerate(shares))
+    cases = (f"{pattern}) own={fields};;" for pattern, fields in (exceptions | usual).items())
     return ["/bin/sh", "-c", VISIBILITY_SCRIPT % " ".join(cases), "srun", *words]
 
 

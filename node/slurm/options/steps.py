@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
@@ -15,13 +16,17 @@ from typing import NamedTuple
 
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import expand_hosts, format_repeated_counts, hosts_in_order, parse_repeated_counts
-from node.base.notation.task_layout import distribute_tasks, task_slots
 from node.base.notation.task_ranges import format_ranges, parse_job
 from node.command_support.umask import current_umask
+from node.slurm.options.distribution import Distribution, arbitrary_hosts, parse_distribution
 from node.slurm.options.option_parser import OptionError, OptionSupport, OptionTable, ParsedOptions, check_support
 from node.slurm.options.option_warnings import value_warnings
+from node.slurm.options.sizes import GPU, gpus_of_task, node_range, requested_extras, total_gpus
+from node.slurm.options.step_gpus import NodeGpus, gpu_options, job_gpus, step_gpus
 from node.slurm.own_job import current_id
+from node.slurm.site_settings import is_compatible_job
 from node.slurm.syntax import parse_time
+from scheduler.model.layout import Counts, Slots, choose_layout, distribute_tasks
 from scheduler.model.ranges import union_ranges
 
 PROGRAM = "/run/fofoca/bin/srun"
@@ -42,7 +47,8 @@ STEP_OPTIONS = frozenset({
     "disable-status",
 })  # fmt: skip
 """The srun options that apply to a step. The others apply only when srun creates a job."""
-TOO_MANY_NODES = "error: Unable to create step for job {}: Node count specification invalid"
+TOO_MANY_NODES = "Node count specification invalid"
+UNAVAILABLE = "Requested node configuration is not available"
 
 
 class SlurmAllocation(NamedTuple):
@@ -68,16 +74,21 @@ class SlurmAllocation(NamedTuple):
         job = variables.get("SLURM_ARRAY_JOB_ID") or str(parse_job(variables["SLURM_JOB_ID"])[0])
         return cls(current_id(job, variables), nodes, usable_nodes, int(variables.get("SLURM_NTASKS", 0)), variables)
 
-    def unequal_cpus(self) -> list[int]:
-        """Return the job's CPU count on each of `nodes`, or [] if it is the same on all."""
-        cpus = parse_repeated_counts(self.variables.get("SLURM_JOB_CPUS_PER_NODE", ""))
-        return cpus if len(cpus) == len(self.nodes) and len(set(cpus)) > 1 else []
+    @property
+    def cpus(self) -> list[int]:
+        """The job's CPU count on each of `nodes`."""
+        cpus = parse_repeated_counts(self.variables.get("SLURM_JOB_CPUS_PER_NODE", "")) or [1]
+        return cpus if len(cpus) == len(self.nodes) else cpus[:1] * len(self.nodes)
+
+    def refusal(self, reason: str) -> OptionError:
+        return OptionError(f"error: Unable to create step for job {self.job}: {reason}")
 
 
 class StepRequest(NamedTuple):
     """A step's task and node counts.
 
-    `nodes` optionally selects specific nodes by their index in the job's node list.
+    The step runs on the first `node_count` of `nodes` that are free. These are indices into the job's node list, and
+    all of the job's nodes if the tuple is empty.
     """
 
     tasks: int
@@ -85,11 +96,15 @@ class StepRequest(NamedTuple):
     nodes: tuple[int, ...] = ()
     cpus_per_task: int = 1
     cyclic: bool = False
+    """Whether the nodes take turns, instead of each getting one block of ranks."""
     first_rank: int = 0
     all_tasks: int = 0
     """The task count over all components if the step is part of a heterogeneous one, or else 0."""
     shares: tuple[int, ...] = ()
     """The task count on each of `nodes`, if an even spread would not fit."""
+    distribution: Distribution = Distribution("block")
+    turns: tuple[int, ...] = ()
+    """The position in `nodes` of each rank, for an arbitrary distribution."""
 
     @property
     def rank_count(self) -> int:
@@ -113,8 +128,10 @@ def _distribute_ranks(request: StepRequest) -> Sequence[Sequence[int]]:
     """Return the ranks on each node. The result is cached because every node's launch specification needs it."""
     counts = request.tasks_per_node
     slots = [(turn, node_index) for node_index, count in enumerate(counts) for turn in range(count)]
-    if request.cyclic:
-        slots.sort()
+    if request.cyclic and request.turns:
+        slots = list(enumerate(request.turns))
+    elif request.cyclic:
+        slots.sort(key=lambda slot: slot[0] // request.distribution.plane_size)
     ranks: list[list[int]] = [[] for _ in counts]
     for rank, (_, node_index) in enumerate(slots, request.first_rank):
         ranks[node_index].append(rank)
@@ -125,59 +142,167 @@ def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequ
     """Compute a step's share of its job. Raises OptionError, with srun's message, if the job cannot provide it."""
     if "time" in parsed:
         parse_time(parsed.get("time"))  # validate before a step ID is used up
-    named = _named_nodes(parsed, allocation)
-    nodes = _number(parsed, "nodes")
-    per_node = _number(parsed, "ntasks-per-node")
-    cpus = _number(parsed, "cpus-per-task")
-    fills_nodes = bool(cpus) and not (per_node or allocation.tasks or "ntasks" in parsed)
-    if fills_nodes:
-        per_node = _job_number(allocation, "SLURM_JOB_CPUS_PER_NODE") // cpus
-    tasks = _number(parsed, "ntasks") or (nodes or len(named) or len(allocation.shown)) * per_node or 0
-    tasks = tasks or max(allocation.tasks, nodes, len(named)) or len(allocation.shown)
-    count = len(named) or nodes or min(len(allocation.shown), tasks if not per_node else -(-tasks // per_node))
-    if count > len(allocation.shown) or (nodes and named and nodes > len(named)):
-        raise OptionError(TOO_MANY_NODES.format(allocation.job))
-    count = min(count, tasks)
-    distribution = parsed.get("distribution") or allocation.variables.get("SLURM_DISTRIBUTION", "")
+    is_compatible = is_compatible_job(allocation.variables)
+    distribution = _distribution(parsed, allocation)
     first_rank, _, all_tasks = allocation.variables.get(RANKS_VARIABLE, "0,0").partition(",")
-    request = StepRequest(
-        first_rank=int(first_rank),
-        all_tasks=int(all_tasks),
-        tasks=tasks,
-        node_count=count,
-        nodes=named[:count],
-        cpus_per_task=cpus or _job_number(allocation, "SLURM_CPUS_PER_TASK"),
-        cyclic=distribution.split(":")[0].split(",")[0].lower() == "cyclic",
-    )
-    if "ntasks-per-node" not in parsed and (node_cpus := allocation.unequal_cpus()):
-        request = _on_unequal_nodes(request, task_slots(node_cpus, request.cpus_per_task), fills_nodes)
+    cpus_per_task = _number(parsed, "cpus-per-task") or _job_number(allocation, "SLURM_CPUS_PER_TASK")
+    hosts = arbitrary_hosts({**parsed.values, "distribution": distribution.name})
+    request = _on_hosts(parsed, allocation, hosts) if hosts else _choose_nodes(parsed, allocation, cpus_per_task)
     if max(request.tasks_per_node) > TASKS_MAX:
         raise OptionError(f"error: at most {TASKS_MAX} tasks of a step run on one node")
-    return request
+    if is_compatible and "ntasks" in parsed and "overcommit" not in parsed:
+        _check_cpus(request, allocation, _number(parsed, "cpus-per-task") or 1)
+    return request._replace(
+        first_rank=int(first_rank),
+        all_tasks=int(all_tasks),
+        cpus_per_task=cpus_per_task,
+        cyclic=bool(distribution.plane_size or hosts),
+        distribution=distribution,
+    )
 
 
-def _on_unequal_nodes(request: StepRequest, slots: Sequence[int], fills_nodes: bool) -> StepRequest:
-    """Return the request with each node's share, unless enough nodes have slots for an even spread."""
-    largest = sorted(range(len(slots)), key=lambda index: -slots[index])[: request.node_count]
-    nodes = request.nodes or tuple(sorted(largest))
-    own_slots = [slots[index] for index in nodes]
-    if not fills_nodes and min(own_slots) >= max(request.tasks_per_node):
+def _distribution(parsed: ParsedOptions, allocation: SlurmAllocation) -> Distribution:
+    text = parsed.get("distribution") or allocation.variables.get("SLURM_DISTRIBUTION") or "block"
+    if not is_compatible_job(allocation.variables):
+        is_cyclic = text.split(":")[0].split(",")[0].lower() == "cyclic"
+        text = "cyclic" if is_cyclic else "block"
+    elif text == "plane":
+        text = f"plane={_job_number(allocation, 'SLURM_DIST_PLANESIZE')}"
+    return parse_distribution(text)
+
+
+def _check_cpus(request: StepRequest, allocation: SlurmAllocation, cpus_per_task: int) -> None:
+    job_cpus = allocation.cpus
+    cpus = [job_cpus[node] for node in request.nodes] or job_cpus
+    available = sum(sorted(cpus)[-request.node_count :])
+    if request.tasks * cpus_per_task > available and "SLURM_OVERCOMMIT" not in allocation.variables:
+        advice = f"the job has {available} on the step's nodes, so use fewer tasks or --overcommit"
+        raise allocation.refusal(f"More processors requested than permitted ({advice})")
+
+
+def _on_hosts(parsed: ParsedOptions, allocation: SlurmAllocation, hosts: Sequence[str]) -> StepRequest:
+    """Return the request for a step whose ranks run on the given hosts, in that order."""
+    tasks = _number(parsed, "ntasks") or len(hosts)
+    if tasks > len(hosts):
+        raise allocation.refusal(f"the host list has {len(hosts)} entries for {tasks} tasks")
+    shares = Counter(hosts[:tasks])
+    nodes = _indices_of(list(shares), _permitted_nodes(parsed, allocation), allocation)
+    turns = tuple(map(list(shares).index, hosts[:tasks]))
+    return StepRequest(tasks, len(nodes), nodes=tuple(nodes), shares=tuple(shares.values()), turns=turns)
+
+
+def _choose_nodes(parsed: ParsedOptions, allocation: SlurmAllocation, cpus_per_task: int) -> StepRequest:
+    """Lay out a step on the job's resources. An even step can use any of the nodes that are large enough."""
+    nodes, required = _candidates(parsed, allocation)
+    capacity = _capacity(parsed, allocation, cpus_per_task)
+    counts = _counts(parsed, allocation, [capacity[node] for node in nodes], required)
+    required = min(required, counts.most_nodes)
+    # Tasks can share cores, so each node can run one, and a step that is too large gets the largest nodes.
+    slots = [Slots(max(1, capacity[node].tasks), capacity[node].gpus) for node in nodes]
+    positions = list(choose_layout(counts, slots, required))
+    if not positions:
+        largest_first = sorted(range(required, len(nodes)), key=slots.__getitem__, reverse=True)
+        positions = sorted([*range(required), *largest_first][: counts.most_nodes])
+    chosen = tuple(nodes[position] for position in positions)
+    request = StepRequest(counts.tasks, len(chosen), nodes=chosen)
+
+    shares = _recorded_shares(parsed, allocation, request)
+    if not shares and "ntasks-per-node" not in parsed:
+        shares = distribute_tasks(counts.tasks, [slots[position].tasks for position in positions])
+    if shares and shares != request.tasks_per_node:
+        return request._replace(shares=tuple(shares))
+
+    tasks = min(max(request.tasks_per_node), max(capacity[node].tasks for node in nodes))
+    gpus = -(-counts.gpus // len(chosen))
+    able = tuple(node for node in nodes if capacity[node].tasks >= tasks and capacity[node].gpus >= gpus)
+    if required or len(able) < len(chosen):
         return request
-    tasks = sum(own_slots) if fills_nodes else request.tasks
-    return request._replace(tasks=tasks, nodes=nodes, shares=tuple(distribute_tasks(tasks, own_slots)))
+    return request._replace(nodes=() if able == tuple(range(len(allocation.nodes))) else able)
+
+
+def _recorded_shares(parsed: ParsedOptions, allocation: SlurmAllocation, request: StepRequest) -> list[int]:
+    """Return the job's own task counts if the step runs all of the job's tasks on all its nodes, or else []."""
+    recorded = parse_repeated_counts(allocation.variables.get("SLURM_TASKS_PER_NODE", ""))
+    if not len(recorded) == len(allocation.nodes) == request.node_count:
+        return []
+    if not sum(recorded) == allocation.tasks == request.tasks:
+        return []
+    if 0 < _number(parsed, "ntasks-per-node") < max(recorded):
+        return []
+    if _number(parsed, "cpus-per-task") > _job_number(allocation, "SLURM_CPUS_PER_TASK"):
+        return []
+    return [recorded[node] for node in request.nodes]
+
+
+def _capacity(parsed: ParsedOptions, allocation: SlurmAllocation, cpus_per_task: int) -> list[Slots]:
+    """Return how many of the step's tasks fit on each of the job's nodes, with the node's GPUs."""
+    options = gpu_options(parsed.values, allocation.variables)
+    gpus_per_task = gpus_of_task(options)
+    gpus_min = 1 if total_gpus(options) else requested_extras(options, nodes=1, tasks=1)[GPU]
+    capacity = []
+    for cpus, gpus in zip(allocation.cpus, job_gpus(allocation.variables, len(allocation.nodes)), strict=True):
+        tasks = cpus // cpus_per_task
+        if gpus_per_task:
+            tasks = min(tasks, gpus // gpus_per_task)
+        capacity.append(Slots(tasks if gpus >= gpus_min else 0, gpus))
+    return capacity
+
+
+def _counts(parsed: ParsedOptions, allocation: SlurmAllocation, capacity: Sequence[Slots], required: int) -> Counts:
+    """Return a step's tasks and range of nodes. `capacity` is that of its candidates, with the required ones first."""
+    per_node = _number(parsed, "ntasks-per-node")
+    if parsed.get("nodes"):
+        nodes_min, nodes_max = node_range(parsed.get("nodes"))
+        if nodes_min > len(capacity):
+            raise allocation.refusal(TOO_MANY_NODES)
+        nodes_max = min(nodes_max, len(capacity))
+        takes_most = is_compatible_job(allocation.variables) and "use-min-nodes" not in parsed
+        nodes_min = nodes_max if takes_most else max(nodes_min, required)
+    else:
+        nodes_min = required or len(capacity)
+        nodes_max = nodes_min
+    has_node_count = "nodes" in parsed or required
+
+    tasks = _number(parsed, "ntasks") or nodes_min * per_node
+    if not tasks and allocation.tasks:
+        tasks = max(allocation.tasks, nodes_min if has_node_count else 1)
+    elif not tasks and "cpus-per-task" in parsed:
+        filled = [*capacity[:required], *sorted(capacity[required:], reverse=True)][:nodes_min]
+        tasks = sum(max(1, node.tasks) for node in filled)
+    elif not tasks:
+        tasks = nodes_min
+    if per_node and not has_node_count:
+        nodes_min = min(nodes_min, -(-tasks // per_node))
+        nodes_max = nodes_min
+    gpus = total_gpus(parsed.values)
+    return Counts(min(nodes_min, tasks), nodes_max, tasks, gpus=max(gpus, min(nodes_min, tasks)) if gpus else 0)
+
+
+def gpus_on_nodes(
+    parsed: ParsedOptions, request: StepRequest, allocation: SlurmAllocation, nodes: Sequence[int] = ()
+) -> list[NodeGpus]:
+    """Return a step's GPUs on each of its `nodes`, or on its first candidates. Raises OptionError or InvalidValue."""
+    gpus = job_gpus(allocation.variables, len(allocation.nodes))
+    of_nodes = [gpus[node] for node in nodes or request.nodes] or gpus
+    options = gpu_options(parsed.values, allocation.variables)
+    return step_gpus(options, allocation.job, request.tasks_per_node, of_nodes[: request.node_count])
 
 
 def node_variables(
     parsed: ParsedOptions, request: StepRequest, allocation: SlurmAllocation, nodes: Sequence[int]
 ) -> list[dict[str, str]]:
-    """Return the variables that differ between the nodes of a step."""
-    node_cpus = allocation.unequal_cpus()
-    if not node_cpus:
-        return [{} for _ in nodes]
-    counts = [node_cpus[index] for index in nodes]
-    if any(name in parsed for name in EXACT_OPTIONS):
-        counts = [request.cpus_per_task * tasks for tasks in request.tasks_per_node]
-    return [{"SLURM_CPUS_ON_NODE": str(count)} for count in counts]
+    """Return the variables that can differ between the nodes of a step."""
+    job_cpus = allocation.cpus
+    is_exact = any(name in parsed for name in EXACT_OPTIONS)
+    all_variables = []
+    for node, share in zip(nodes, gpus_on_nodes(parsed, request, allocation, nodes), strict=True):
+        variables = {}
+        if len(set(job_cpus)) > 1:
+            variables["SLURM_CPUS_ON_NODE"] = str(request.cpus_per_task * share.tasks if is_exact else job_cpus[node])
+        if share.of_node:
+            variables["SLURM_GPUS_ON_NODE"] = str(share.visible)
+        all_variables.append(variables)
+    return all_variables
 
 
 def ignored_option_warnings(parsed: ParsedOptions, table: OptionTable) -> list[str]:
@@ -214,21 +339,34 @@ def describe_launch(
     return messages
 
 
-def _named_nodes(parsed: ParsedOptions, allocation: SlurmAllocation) -> tuple[int, ...]:
-    if "nodelist" in parsed:
-        names = expand_hosts(parsed.get("nodelist"))
-        missing = [name for name in names if name not in allocation.shown]
-        if missing:
-            raise OptionError(
-                f"error: Unable to create step for job {allocation.job}: Requested node configuration is not available"
-                f" ({', '.join(missing)} not in the allocation)"
-            )
-        return tuple(allocation.nodes.index(name) for name in dict.fromkeys(names))
-    without = set(expand_hosts(parsed.get("exclude"))) if "exclude" in parsed else set()
-    first = _number(parsed, "relative")
-    if not without and not first and allocation.shown == allocation.nodes:
-        return ()
-    return tuple(allocation.nodes.index(name) for name in allocation.shown[first:] if name not in without)
+def _candidates(parsed: ParsedOptions, allocation: SlurmAllocation) -> tuple[list[int], int]:
+    """Return the nodes that a step may use, and how many of the first ones it must use."""
+    permitted = _permitted_nodes(parsed, allocation)
+    names = list(dict.fromkeys(expand_hosts(parsed.get("nodelist")))) if parsed.get("nodelist") else []
+    nodes_max = node_range(parsed.get("nodes"))[1] if parsed.get("nodes") else len(names)
+    if len(names) > min(nodes_max, _number(parsed, "ntasks") or nodes_max):  # The list offers a choice.
+        own_names = [name for name in names if name in allocation.shown]
+        return _indices_of(own_names or names, permitted, allocation), 0
+    required = _indices_of(names, permitted, allocation)
+    return list(dict.fromkeys([*required, *permitted])), len(required)
+
+
+def _permitted_nodes(parsed: ParsedOptions, allocation: SlurmAllocation) -> list[int]:
+    excluded = expand_hosts(parsed.get("exclude")) if parsed.get("exclude") else []
+    first = 0 if "nodelist" in parsed else _number(parsed, "relative")
+    names = set(allocation.shown[first:]).difference(excluded)
+    if not names:
+        raise allocation.refusal(f"{UNAVAILABLE} (--exclude or --relative leaves none of the job's nodes)")
+    return [index for index, name in enumerate(allocation.nodes) if name in names]
+
+
+def _indices_of(names: Sequence[str], permitted: Sequence[int], allocation: SlurmAllocation) -> list[int]:
+    indices = {allocation.nodes[index]: index for index in permitted}
+    if missing := [name for name in names if name not in allocation.shown]:
+        raise allocation.refusal(f"{UNAVAILABLE} ({', '.join(missing)} not in the allocation)")
+    if excluded := [name for name in names if name not in indices]:
+        raise allocation.refusal(f"{UNAVAILABLE} ({', '.join(excluded)} both required and excluded)")
+    return [indices[name] for name in names]
 
 
 def _job_number(allocation: SlurmAllocation, variable: str) -> int:
@@ -238,8 +376,8 @@ def _job_number(allocation: SlurmAllocation, variable: str) -> int:
 
 
 def _number(parsed: ParsedOptions, name: str) -> int:
-    """Parse an integer option, or return 0 if it is absent. For a node range such as 1-4, return the minimum."""
-    text = parsed.get(name).partition("-")[0] if name == "nodes" else parsed.get(name)
+    """Parse an integer option, or return 0 if it is absent."""
+    text = parsed.get(name)
     if not text:
         return 0
     if not re.fullmatch(r"\d{1,9}", text, re.ASCII):
@@ -267,7 +405,8 @@ def step_variables(
         "NTASKS_PER_NODE": parsed.get("ntasks-per-node") or None,
         "CPUS_PER_TASK": parsed.get("cpus-per-task") or None,
         "CPUS_ON_NODE": request.cpus_per_task * max(request.tasks_per_node) if exact else None,
-        "DISTRIBUTION": "cyclic" if request.cyclic else "block",
+        "DISTRIBUTION": request.distribution.name,
+        "DIST_PLANESIZE": request.distribution.plane_size if request.distribution.name == "plane" else None,
         "JOB_NAME": parsed.get("job-name") or job_name,
         "LABELIO": 1 if "label" in parsed else None,
         "OVERCOMMIT": 1 if "overcommit" in parsed else None,

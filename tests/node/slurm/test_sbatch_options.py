@@ -26,7 +26,7 @@ from node.slurm.options.option_parser import (
 from node.slurm.options.option_warnings import ignored_options, node_warnings
 from node.slurm.options.request import Submission, job_body
 from node.slurm.options.sbatch_options import SALLOC, SBATCH, SRUN
-from node.slurm.options.step_gpus import StepGpus, step_gpus, with_visible_gpus
+from node.slurm.options.step_gpus import NodeGpus, gpu_options, step_gpus, with_visible_gpus
 from node.slurm.options.steps import (
     STEP_OPTIONS,
     SlurmAllocation,
@@ -92,11 +92,11 @@ def step_of(arguments: Sequence[str]) -> object:
     job = SlurmAllocation.read(job_env)
     parsed = SRUN.parse([*arguments, "true"])
     request = step_request(parsed, job)
-    gpus = step_gpus(parsed.values, job_env, request.node_count, request.tasks)
-    commands = [with_visible_gpus(["true"], gpus, 0, tasks) for tasks in request.tasks_per_node]
+    gpus = step_gpus(parsed.values, "7", request.tasks_per_node, [4] * request.node_count)
+    commands = with_visible_gpus(["true"], parsed.values, gpus, 0)
     return (
         request,
-        gpus.wanted,
+        gpus,
         commands,
         [encode_launch_spec(parsed, request, 0, index, {}, "/") for index in range(request.node_count)],
     )
@@ -217,8 +217,9 @@ def visible_gpus(options: str, tasks: int = 1, mask: int = 0, **job: str) -> lis
     import subprocess
 
     variables = {"SLURM_JOB_ID": "7", "SLURM_GPUS_ON_NODE": "4", **job}
-    gpus = step_gpus(SRUN.parse(options.split()).values, variables, 1, tasks)
-    command = with_visible_gpus(["/bin/sh", "-c", "echo $CUDA_VISIBLE_DEVICES"], gpus, mask, tasks)
+    values = gpu_options(SRUN.parse(options.split()).values, variables)
+    gpus = step_gpus(values, "7", [tasks], [4])
+    command = with_visible_gpus(["/bin/sh", "-c", "echo $CUDA_VISIBLE_DEVICES"], values, gpus, mask)
     base_env = {"PATH": "/usr/bin:/bin", "CUDA_VISIBLE_DEVICES": "0,1,2,3"}
     results = [
         subprocess.run(command, env=base_env | {"SLURM_LOCALID": str(task)}, capture_output=True, text=True, check=True)
@@ -234,6 +235,8 @@ def test_tasks_see_gpus_assigned_by_their_step() -> None:
     assert visible_gpus("", 4, SLURM_GPUS_PER_TASK="1") == [[0], [1], [2], [3]]
     assert visible_gpus("--gpus=2", 2, mask=0b1100) == [[2, 3]] * 2
     assert visible_gpus("--gpus=2", 1, SLURM_GPUS_PER_TASK="1") == [[0, 1]]
+    assert visible_gpus("--gpus-per-task=1", 2, SLURM_GPU_BIND="map_gpu:1,0") == [[1], [0]]
+    assert visible_gpus("", SLURM_GPUS_PER_TASK="1", FOFOCA_MPI_LAUNCHER="1") == [everything]
     assert visible_gpus("--gres=none") == visible_gpus("--gpus=0") == [[]]
     assert visible_gpus("--gpu-bind=single:2", 4) == [[0], [0], [1], [1]]
     assert visible_gpus("--gpu-bind=map_gpu:3,0", 2) == [[3], [0]]
@@ -242,6 +245,6 @@ def test_tasks_see_gpus_assigned_by_their_step() -> None:
 
 def test_more_gpus_than_job_has_are_rejected() -> None:
     with pytest.raises(OptionError, match="Unable to create step for job 7: Invalid generic resource"):
-        step_gpus({"gpus": "5"}, {"SLURM_JOB_ID": "7", "SLURM_GPUS_ON_NODE": "4"}, 1, 1)
+        step_gpus({"gpus": "5"}, "7", [1], [4])
     with pytest.raises(InvalidValue, match="gpu-bind"):
-        with_visible_gpus(["true"], StepGpus(None, 4, "sideways:3"), 0, 1)
+        with_visible_gpus(["true"], {"gpu-bind": "sideways:3"}, [NodeGpus(1, None, 4)], 0)

@@ -4,11 +4,11 @@ from itertools import product
 
 import pytest
 
-from node.base.notation.task_layout import distribute_tasks
 from node.slurm.options.node_layout import fitting_layout, layout_fields
 from node.slurm.options.option_parser import OptionError
 from node.slurm.options.sbatch_options import SBATCH, SRUN
 from node.slurm.options.steps import SlurmAllocation, step_request
+from scheduler.model.layout import distribute_tasks
 
 GIB = 1 << 30
 
@@ -59,10 +59,10 @@ def test_each_node_requests_only_its_share():
         ("", (), [[0], [1], [2]]),
         ("-n7", (0, 1, 2), [[0], [1, 2], [3, 4, 5, 6]]),
         ("-n7 -m cyclic", (0, 1, 2), [[0], [1, 3], [2, 4, 5, 6]]),
-        ("-N2 -n5", (1, 2), [[0, 1], [2, 3, 4]]),
+        ("-N2 -n5", (0, 2), [[0], [1, 2, 3, 4]]),
         ("-w n1,n3 -n4", (0, 2), [[0], [1, 2, 3]]),
         ("-c1", (0, 1, 2), [[0], [1, 2], [3, 4, 5, 6]]),
-        ("--ntasks-per-node=2", (), [[0, 1], [2, 3], [4, 5]]),
+        ("--ntasks-per-node=2", (0, 1, 2), [[0, 1], [2, 3], [4, 5]]),
     ],
 )
 def test_step_follows_the_cores_of_each_node(line, nodes, ranks):
