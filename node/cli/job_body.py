@@ -131,6 +131,7 @@ def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]
         bool(options.get("strict")),
         partition=typed.get("queueing", {}).get("partition", ""),
         has_memory="memory_bytes" in typed,
+        has_size=not typed.keys().isdisjoint(("cpu_milli", "extra", "gang", "limit", "limits")),
     )
     for name, value in typed.items():
         body[name] = {**body.get(name, {}), **value} if isinstance(value, dict) else value

@@ -16,14 +16,16 @@ from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.command_support.lab_scripts import adapt_script
 from node.command_support.umask import current_umask
-from node.slurm.commands.submission import with_default_memory
+from node.slurm.commands.submission import with_compatibility, with_default_memory
 from node.slurm.options.directives import check_script, is_script, script_components
+from node.slurm.options.flexible import FLEXIBLE_OPTION
 from node.slurm.options.host_files import expand_host_files
 from node.slurm.options.option_parser import OptionError, check_support
 from node.slurm.options.option_warnings import ignored_options
 from node.slurm.options.request import Submission, job_body, submission_warnings
 from node.slurm.options.sbatch_options import SBATCH
 from node.slurm.options.ulimits import current_limits
+from node.slurm.site_settings import Site
 from scheduler.text_encoding import SAMPLE_BYTES
 
 
@@ -50,11 +52,12 @@ def script_body(
     *,
     partition: str,
     has_memory: bool,
+    has_size: bool,
 ) -> dict[str, Any]:
     """Return the request body for a job that runs a script with its #SBATCH directives.
 
     `overrides` has the script fields that the command line sets. `partition` and `has_memory` describe its
-    --partition and --memory.
+    --partition and --memory, and `has_size` whether it sets another amount or a gang.
     """
     try:
         text = check_script(path.read_bytes())
@@ -67,8 +70,12 @@ def script_body(
         raise CommandError(f"{path}: {error}") from None
     options = {**parsed.values, "export": export} if export else parsed.values
     _warn(path, options, overrides, strict)
+    site = Site(lambda method, path, body: connect.agents().request(method, path, body).json())
+    options = with_compatibility(site, options)
+    if has_memory or has_size:  # These options describe equal nodes.
+        options.pop(FLEXIBLE_OPTION, None)
     if not later_components and not has_memory:
-        options = _with_partition_memory(options, partition)
+        options = _with_partition_memory(site, options, partition)
     submission = Submission(
         text=text,
         file=str(path.absolute()),
@@ -85,14 +92,14 @@ def script_body(
     return job_body(first_component, submission, other_components)
 
 
-def _with_partition_memory(directives: Mapping[str, str], partition: str) -> dict[str, str]:
+def _with_partition_memory(site: Site, directives: Mapping[str, str], partition: str) -> dict[str, str]:
     """Add the default memory of the job's partition, unless the script requests memory."""
     options = dict(directives)
     if "mem" in options:
         return options
     if partition:
         options["partition"] = partition
-    return with_default_memory(lambda method, path, body: connect.agents().request(method, path, body).json(), options)
+    return with_default_memory(site, options)
 
 
 def adapt_to_lab(body: dict[str, Any], runtime: str, *, strict: bool) -> None:

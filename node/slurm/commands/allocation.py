@@ -11,7 +11,7 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -21,14 +21,16 @@ from node.command_support.exec_session import ExecSession
 from node.command_support.umask import current_umask
 from node.command_support.waiting import is_retryable
 from node.slurm.agent_client import with_retries
-from node.slurm.commands.submission import SendRequest, dry_run, on_enough_nodes, print_warnings, submit, submit_line
+from node.slurm.commands.submission import dry_run, print_warnings, submit, submit_line, with_site_defaults
 from node.slurm.options.components import ignored_in_later_components
+from node.slurm.options.flexible import listed_nodes
 from node.slurm.options.option_parser import OptionError, OptionTable, ParsedOptions
 from node.slurm.options.option_warnings import ignored_options
 from node.slurm.options.request import Submission, job_body
 from node.slurm.options.steps import PROGRAM, STEP_OPTIONS, SlurmAllocation, describe_options
 from node.slurm.options.submission_messages import SubmissionRejected
 from node.slurm.options.ulimits import current_limits
+from node.slurm.site_settings import Site
 from scheduler.model.placeholders import HOLD
 
 PRINT_ENVIRONMENT = r"cat /proc/$$/environ; printf '\0'"
@@ -57,13 +59,14 @@ class AllocationRequest(NamedTuple):
     others: Sequence[Mapping[str, str]] = ()
     """The options of the further components of a heterogeneous job."""
 
-    def submit_with(self, send_request: SendRequest, send: Callable[[dict[str, Any], bool], int]) -> int:
-        """Submit the job with as many nodes as its tasks need. Raises SubmissionRejected or InvalidValue."""
-        return on_enough_nodes(
-            send_request,
-            self.options,
-            lambda options, may_wait: send(job_body(options, self.submission, self.others), may_wait),
-        )
+    def body(self, site: Site) -> dict[str, Any]:
+        """Return the request body. Raises InvalidValue."""
+        options = with_site_defaults(site, self.options)
+        if self.program == "srun" and "nodes" not in options and not site.slurm_compatible:
+            listed = len(listed_nodes(options))
+            if 1 < listed <= int(options.get("ntasks", listed)):  # Its step runs on all listed nodes.
+                options["nodes"] = str(listed)
+        return job_body(options, self.submission, self.others)
 
 
 def allocation_request(
@@ -97,17 +100,13 @@ def allocation_request(
 
 def print_expected_start(agents: Agents, request: AllocationRequest) -> int:
     """Print when and where the job would start, in Slurm's `--test-only` format."""
-    send_request = make_requester(agents)
-
-    def print_forecast(body: dict[str, Any], _may_wait: bool) -> int:
-        print(f"{request.program}: {dry_run(send_request, body)}", file=sys.stderr)
-        return 0
-
-    return request.submit_with(send_request, print_forecast)
+    site = _site(agents)
+    print(f"{request.program}: {dry_run(site, request.body(site))}", file=sys.stderr)
+    return 0
 
 
-def make_requester(agents: Agents) -> SendRequest:
-    return lambda *request: with_retries(lambda: agents.request(*request).json(), request[0])
+def _site(agents: Agents) -> Site:
+    return Site(lambda *request: with_retries(lambda: agents.request(*request).json(), request[0]))
 
 
 def immediate_timeout_s(parsed: ParsedOptions) -> float | None:
@@ -141,11 +140,9 @@ class NewAllocation:
         self._releasing = threading.Event()
         self.revoked = threading.Event()
         """Set if the nodes are lost before they are released."""
-        send_request = make_requester(agents)
+        site = _site(agents)
         program = request.program
-        self.job = request.submit_with(
-            send_request, lambda body, may_wait: submit(send_request, body, FAILED[program], may_wait)
-        )
+        self.job = submit(site, request.body(site), FAILED[program])
         previous_handlers = {number: signal.signal(number, signal.default_int_handler) for number in ABORT_SIGNALS}
         try:
             self._wait(request, quiet, within_s)

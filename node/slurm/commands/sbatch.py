@@ -15,13 +15,11 @@ from node.command_support.umask import current_umask
 from node.slurm.agent_client import AgentClient
 from node.slurm.commands.submission import (
     dry_run,
-    on_enough_nodes,
     print_warnings,
     submit,
     submit_line,
-    supported_by_nodes,
-    with_default_propagate,
     with_default_requeue,
+    with_site_defaults,
 )
 from node.slurm.options.command_line import effective_options, parse_components
 from node.slurm.options.components import ignored_in_later_components
@@ -51,7 +49,8 @@ def main(arguments: Sequence[str]) -> int:
         print(f"sbatch: {error}", file=sys.stderr)
         print('Try "sbatch --help" for more information', file=sys.stderr)
         return BAD_OPTION
-    components = _effective_options(text, command_components, directive_components)
+    site = Site(AgentClient().request)
+    components = _effective_options(site, text, command_components, directive_components)
     options, *later_components = (component.values for component in components)
     print_warnings(
         "sbatch",
@@ -68,16 +67,10 @@ def main(arguments: Sequence[str]) -> int:
     has_own_ports = "exclusive" in options or options.get("network") in ("bridge", "none")
     if not has_own_ports and (warning := port_warning(text)):
         print(f"sbatch: {warning}", file=sys.stderr)
-    options = with_default_requeue(AgentClient().request, options)
-    if later_components:
-        options = supported_by_nodes(AgentClient().request, options)
-        options = with_default_propagate(AgentClient().request, options)
-        body = job_body(options, submission, later_components)
-        print_warnings("sbatch", ignored_in_later_components(options, later_components), options)
-        return _submit(body, options)
-    return on_enough_nodes(
-        AgentClient().request, options, lambda chosen, may_wait: _submit(job_body(chosen, submission), chosen, may_wait)
-    )
+    options = with_site_defaults(site, with_default_requeue(site, options), sets_memory=not later_components)
+    body = job_body(options, submission, later_components)
+    print_warnings("sbatch", ignored_in_later_components(options, later_components), options)
+    return _submit(body, options)
 
 
 def _warn_about_missing_directories(body: Mapping[str, Any]) -> None:
@@ -90,7 +83,7 @@ def _warn_about_missing_directories(body: Mapping[str, Any]) -> None:
 
 
 def _effective_options(
-    text: str, typed: Sequence[ParsedOptions], directives: Sequence[ParsedOptions]
+    site: Site, text: str, typed: Sequence[ParsedOptions], directives: Sequence[ParsedOptions]
 ) -> list[ParsedOptions]:
     """Return the options of each component. As in Slurm, #PBS and #BSUB take precedence over #SBATCH."""
     from_variables = from_environment("SBATCH", SBATCH, os.environ)
@@ -100,7 +93,7 @@ def _effective_options(
         options = {**directives[0].values, **from_variables, **typed[0].values}
         if "ignore-pbs" in directives[0]:  # SBATCH_IGNORE_PBS=0 does not revoke it.
             options["ignore-pbs"] = ""
-        translated, warnings = foreign_options(text, options, Site(AgentClient().request))
+        translated, warnings = foreign_options(text, options, site)
         print_warnings("sbatch", warnings, options)
         directives[0].values |= translated
     return effective_options(SBATCH, typed, from_variables, directives)
@@ -147,7 +140,7 @@ def _submission(text: str, words: Sequence[str], options: Mapping[str, str]) -> 
     )
 
 
-def _submit(body: dict[str, Any], options: Mapping[str, str], may_wait_for_nodes: bool = True) -> int:
+def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
     agent = AgentClient()
     if body.get("image") == "host" and (runtime := agent.lab_runtime()):
         from node.command_support.lab_scripts import adapt_script
@@ -155,11 +148,11 @@ def _submit(body: dict[str, Any], options: Mapping[str, str], may_wait_for_nodes
         _, notice = adapt_script(body, runtime)
         print(f"sbatch: {notice}", file=sys.stderr)
     if "test-only" in options:
-        forecast = dry_run(agent.request, body)
+        forecast = dry_run(Site(agent.request), body)
         _warn_about_missing_directories(body)
         print(f"sbatch: {forecast}", file=sys.stderr)
         return 0
-    job = submit(agent.request, body, BATCH_FAILED, may_wait_for_nodes)
+    job = submit(Site(agent.request), body, BATCH_FAILED)
     _warn_about_missing_directories(body)
     if "parsable" in options:
         print(job)

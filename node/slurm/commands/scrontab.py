@@ -16,11 +16,12 @@ from node.base.host.login_environment import login_environment
 from node.base.notation.timezone import local_timezone
 from node.base.terminal.streams import print_file
 from node.slurm.agent_client import AgentClient, current_user
-from node.slurm.commands.submission import with_default_memory, with_default_requeue
+from node.slurm.commands.submission import with_compatibility, with_default_memory, with_default_requeue
 from node.slurm.options.crontab import CrontabEntry, entries
 from node.slurm.options.option_parser import OptionError, check_support, table_of
 from node.slurm.options.request import Submission, job_body
 from node.slurm.options.sbatch_options import SBATCH
+from node.slurm.site_settings import Site
 
 OPTIONS = table_of(values="user/u", flags="edit/e list/l remove/r verbose/v help usage version/V")
 PREFIX = "scrontab-"
@@ -98,9 +99,10 @@ def _body(agent: AgentClient, entry: CrontabEntry) -> dict[str, Any]:
     home = os.path.expanduser("~")
     name = os.path.basename(entry.command.split()[0])
     submission = Submission(entry.script(), name, home, login=login_environment)
+    site = Site(agent.request)
     try:
-        options = with_default_memory(agent.request, {"export": "NONE", **entry.options.values})
-        body = job_body(with_default_requeue(agent.request, options), submission)
+        options = with_default_memory(site, {"export": "NONE", **entry.options.values})
+        body = job_body(with_default_requeue(site, with_compatibility(site, options)), submission)
     except InvalidValue as error:
         raise OptionError(f"error: line {entry.line}: {error}") from None
     timezone = entry.variables.get("CRON_TZ") or local_timezone()

@@ -33,6 +33,7 @@ from node.slurm.options.steps import (
     step_variables,
 )
 from node.slurm.options.ulimits import current_limits, encode_limits
+from node.slurm.site_settings import Site
 
 WHOLE_NODE_CPUS = 1 << 20
 """More CPUs than any node has, so that such a step waits for the whole node."""
@@ -105,7 +106,8 @@ def _propagate(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOption
     if is_in_job:
         return parsed.values.get("propagate", "ALL")
     options = {**parsed.values, "partition": allocation.variables.get("SLURM_JOB_PARTITION", "")}
-    options = with_default_propagate(lambda method, path, body: agents.request(method, path, body).json(), options)
+    site = Site(lambda method, path, body: agents.request(method, path, body).json())
+    options = with_default_propagate(site, options)
     return options.get("propagate")
 
 

@@ -47,5 +47,7 @@ def arbitrary_hosts(options: Mapping[str, str]) -> list[str]:
         return expand_hosts(options["nodelist"])
     if path := os.environ.get("SLURM_HOSTFILE"):
         return expand_hosts(expand_host_files({"nodefile": path})["nodelist"])
+    if of_job := os.environ.get("SLURM_ARBITRARY_NODELIST"):
+        return expand_hosts(of_job)
     expected = "List the node of each task in --nodelist, or in the file that SLURM_HOSTFILE names."
     raise InvalidValue("distribution", options["distribution"], expected)

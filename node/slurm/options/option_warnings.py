@@ -33,10 +33,8 @@ def value_warnings(options: Mapping[str, str]) -> Iterator[str]:
         yield f"--network={options['network']} is ignored: the supported values are {', '.join(NETWORKS)}"
     if "hint" in options and options["hint"] not in HINTS:
         yield f"--hint={options['hint']} is ignored: the supported values are {', '.join(HINTS)}"
-    across_nodes, *within_node = options.get("distribution", "").lower().replace(",", ":").split(":")
-    if across_nodes not in ("", "*", "block", "cyclic"):
-        yield f"--distribution={options['distribution']} is ignored: tasks are distributed over nodes in blocks"
-    elif not {"*", "block"}.issuperset(within_node):
+    _, *within_node = options.get("distribution", "").lower().replace(",", ":").split(":")
+    if not {"*", "block"}.issuperset(within_node):
         yield f"--distribution={options['distribution']} is ignored in part: a node's tasks get consecutive cores"
     first, comma, _ = options.get("reservation", "").partition(",")
     if comma:
@@ -50,6 +48,16 @@ def value_warnings(options: Mapping[str, str]) -> Iterator[str]:
         yield f"--mail-type={word} is ignored: the events are BEGIN, END, FAIL, REQUEUE and ALL"
     if "time-min" in options and "deadline" not in options:
         yield "--time-min is ignored: only a --deadline shortens the time limit"
+
+
+def compatibility_warnings(options: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each option that has an effect only with the policy's `slurm_compatible`."""
+    condition = "unless the cluster sets slurm_compatible"
+    across_nodes, *_ = options.get("distribution", "").lower().replace(",", ":").split(":")
+    if across_nodes not in ("", "*", "block", "cyclic"):
+        yield f"--distribution={options['distribution']} is ignored: nodes get blocks of tasks {condition}"
+    if "spread-job" in options:
+        yield f"--spread-job is ignored: a job gets the fewest nodes {condition}"
 
 
 def node_warnings(options: Mapping[str, str], nodes: Sequence[NodeDocument]) -> Iterator[tuple[str, str]]:

@@ -1,6 +1,6 @@
 """Translate `sbatch`'s options and a script's #SBATCH directives to the body of POST /v1/jobs.
 
-`sizes.py` computes the resource amounts. This module does not send the request.
+`sizes.py` and `flexible.py` compute the resource amounts. This module does not send the request.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.options import ulimits
 from node.slurm.options.components import combine_components, listed_components, with_shared_time
 from node.slurm.options.deadline import deadline_fields
+from node.slurm.options.flexible import FLEXIBLE_OPTION, flexible_sizes, listed_nodes, with_implied_counts
 from node.slurm.options.grammar import array_expression, feature_expression, mail_events
 from node.slurm.options.option_warnings import NETWORKS
-from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, TASK_LAYOUT, node_range, number, sizes
+from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, node_range, number, sizes
 from node.slurm.own_job import current_dependencies
 from node.slurm.site_settings import COMPATIBLE_OPTION, COMPATIBLE_VARIABLE
 from node.slurm.syntax import parse_memory, parse_time
@@ -76,7 +77,7 @@ def job_body(
     further components.
     """
     check_in_order(options)
-    options = with_shared_time(options, others)
+    options = with_implied_counts(with_shared_time(options, others))
     if "mem-per-cpu" in options and not parse_memory(options["mem-per-cpu"]):  # as in Slurm, 0 means all memory
         options = {"mem": "0", **options}
     body: dict[str, Any] = {
@@ -97,7 +98,7 @@ def job_body(
     }
     if "time" in options:
         body["time_limit_s"] = parse_time(options["time"]) or None  # as in Slurm, 0 means no limit
-    size, body["script"]["tasks"] = sizes(options)
+    size, body["script"]["tasks"] = flexible_sizes(options) if FLEXIBLE_OPTION in options else sizes(options)
     body["env"] |= _request_variables(options, submission.directory, body["script"]["tasks"])
     if COMPATIBLE_OPTION in options:
         body["env"][COMPATIBLE_VARIABLE] = "1"
@@ -111,21 +112,24 @@ def job_body(
         body["env"] |= variables
         if COMPATIBLE_OPTION in options:
             body["script"]["components"] = listed_components([options, *others], variables[job_components.VARIABLE])
-    elif TASK_LAYOUT in options:
-        from node.slurm.options.node_layout import layout_fields
-
-        size = layout_fields(options)
     body |= size
     body["constraints"] = node_constraints(options)
-    requested_nodes = list(dict.fromkeys(expand_hosts(options["nodelist"]))) if options.get("nodelist") else []
     if body["gang"] is not None:
         body["gang"] |= _topology(options)
-    if requested_nodes and len(requested_nodes) < (body["gang"] or {}).get("nodes", 1):
+    requested_nodes = listed_nodes(options)
+    if _needs_other_nodes(options, body["gang"] or {}, len(requested_nodes)):
         body["gang"]["including"] = requested_nodes
     elif requested_nodes:
         body["constraints"].append(f"node in ({', '.join(requested_nodes)})")
     body["pids_max"] = PIDS_MAX
     return {name: value for name, value in body.items() if value not in (None, {}, [])}
+
+
+def _needs_other_nodes(options: Mapping[str, str], gang: Mapping[str, Any], listed: int) -> bool:
+    """Return whether --nodelist names required nodes to which the scheduler adds others, instead of permitted ones."""
+    nodes: int = gang.get("nodes", 1)
+    can_grow = COMPATIBLE_OPTION in options and gang.get("nodes_max", 0) > nodes and not _topology(options)
+    return 0 < listed < nodes or (listed == nodes and can_grow)
 
 
 def check_in_order(options: Mapping[str, str]) -> None:
@@ -189,7 +193,7 @@ OPTION_VARIABLES = {
     "hint": "HINT", "ntasks-per-core": "NTASKS_PER_CORE", "ntasks-per-gpu": "NTASKS_PER_GPU",
     "ntasks-per-node": "NTASKS_PER_NODE", "ntasks-per-socket": "NTASKS_PER_SOCKET",
     "threads-per-core": "THREADS_PER_CORE", "tres-per-task": "TRES_PER_TASK", "gpus": "GPUS",
-    "cpus-per-task": "CPUS_PER_TASK", "dependency": "JOB_DEPENDENCY",
+    "cpus-per-task": "CPUS_PER_TASK", "dependency": "JOB_DEPENDENCY", "arbitrary-nodelist": "ARBITRARY_NODELIST",
 }  # fmt: skip
 """Options that are passed verbatim to the script and its steps as variables. `slurm_variables.py` sets the others."""
 MEMORY_VARIABLES = {"mem": "MEM_PER_NODE", "mem-per-cpu": "MEM_PER_CPU", "mem-per-gpu": "MEM_PER_GPU"}

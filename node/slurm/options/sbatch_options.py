@@ -24,7 +24,9 @@ def _refused(explanation: str, *names: str, value: ValueMode = ValueMode.REQUIRE
 
 SIZES = [
     Option("ntasks", "n", why="number of tasks that srun can start, on as many nodes as needed"),
-    Option("nodes", "N", why="number of nodes (for a range, the fewest that suffice)"),
+    Option("nodes", "N", why="number of nodes, or a range (the most that are free with slurm_compatible)"),
+    Option("spread-job", value=ValueMode.NONE, why="use as many nodes as possible"),
+    Option("use-min-nodes", value=ValueMode.NONE, why="use the fewest nodes of a range"),
     Option("ntasks-per-node", why="number of tasks per node (default: 1)"),
     Option("cpus-per-task", "c", why="number of cores per task"),
     Option("mem", why="memory per node (0: all memory)"),
@@ -57,9 +59,8 @@ REQUEST = (
                    "power", "sockets-per-node", "thread-spec", "extra-node-info/B", "tres-bind", "segment", "context")
     + _ignored("the node chooses the job's cores", "cores-per-socket", "ntasks-per-core", "ntasks-per-socket")
     + _ignored("it is only a preference", "prefer")
-    + _ignored("it is only a preference", "contiguous", "spread-job", value=ValueMode.NONE)
+    + _ignored("nodes are chosen by switch, not by name", "contiguous", value=ValueMode.NONE)
     + _ignored("Fofoca has no such setting", "consolidate-segments", "spread-segments", value=ValueMode.NONE)
-    + _inherent("a job gets the fewest nodes that suffice", "use-min-nodes")
     + _ignored("there is only one cluster", "clusters/M", "cluster-constraint")
     + _ignored("it only affects Slurm's accounting records", "wckey", "profile", "acctg-freq", "extra", "mcs-label")
     + _ignored("capacity is shared according to resource requests", "oversubscribe/s", value=ValueMode.NONE)

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from typing import Any
 
-from fofoca.documents import NodeDocument
 from node.base.errors import InvalidValue
 from node.slurm.syntax import parse_memory
 
@@ -20,9 +19,6 @@ MEMORY_PER_CORE_BYTES = 512 << 20
 """The default when no memory is requested, like Slurm's DefMemPerCPU."""
 LIMIT_BYTES_MIN = 30 << 20
 """The minimum memory limit, like Slurm's MinRAMSpace. Smaller requests are accounted as given but get this limit."""
-NODES_ANY = "1-100000"
-TASK_LAYOUT = "task-layout"
-"""An internal option with the task count of each node, such as 6,4,2 (see node_layout.py)."""
 NO_LIMIT_BYTES = 1 << 50
 """The limit for an exclusive job that requests no memory, and so may use all of it."""
 NUMBERS = frozenset({
@@ -40,7 +36,7 @@ _GRES = re.compile(
 
 
 def sizes(options: Mapping[str, str]) -> tuple[dict[str, Any], int]:
-    """Return the submission's resource fields and the total number of tasks.
+    """Return the submission's resource fields for the fewest nodes, all of one size, and the total of tasks.
 
     Raises InvalidValue for an invalid option.
     """
@@ -76,53 +72,6 @@ def node_range(text: str) -> tuple[int, int]:
     if counts[1] < counts[0]:
         raise InvalidValue("nodes", text, "The minimum must not exceed the maximum.")
     return counts[0], counts[1]
-
-
-def nodes_for(options: Mapping[str, str], nodes: Iterable[NodeDocument]) -> int:
-    """Return the number of nodes needed for tasks that do not fit on the requested minimum.
-
-    Returns 0 if more nodes would not help or the options do not allow them.
-    """
-    counts, allowed = _node_counts(options, nodes)
-    return counts[0] if counts and counts[0] in allowed else 0
-
-
-def larger_node_counts(options: Mapping[str, str], nodes: Iterable[NodeDocument]) -> list[int]:
-    """Return the allowed node counts above the minimum that the tasks need on each size of node, in ascending order."""
-    counts, allowed = _node_counts(options, nodes)
-    return [count for count in counts if count in allowed]
-
-
-def _node_counts(options: Mapping[str, str], nodes: Iterable[NodeDocument]) -> tuple[list[int], range]:
-    """Return the sorted node counts that the tasks need on each size of node, and the allowed larger counts."""
-    if "nodes" in options and "-" not in options["nodes"]:
-        return [], range(0)
-    minimum, maximum = node_range(options.get("nodes", NODES_ANY))
-    size, tasks = sizes({**options, "nodes": "1"} if "nodes" in options else options)
-    extra = size["extra"].get(GPU, 0)
-    counts = set[int]()
-    memory_bytes = 0 if "mem" in options else size["memory_bytes"]
-    for node in nodes:
-        allocatable = node.get("allocatable", {})
-        cores = allocatable.get("cpu_milli", 0)
-        gpus = allocatable.get("extra", {}).get(GPU, 0)
-        if node["state"] != "alive" or not cores or (extra and not gpus):
-            continue
-        needed = max(
-            -(-size["cpu_milli"] // cores),
-            -(-extra // gpus) if extra else 1,
-            -(-memory_bytes // allocatable.get("memory_bytes", memory_bytes or 1)),
-        )
-        counts.add(needed)
-    return sorted(counts), range(minimum + 1, min(max(tasks, extra), maximum) + 1)
-
-
-def describe_node_need(options: Mapping[str, str], nodes: int) -> str:
-    """Describe the nodes that the tasks need when no node count was requested."""
-    from scheduler.model.resources import format_amount  # imported lazily: rarely needed
-
-    size, tasks = sizes({**options, "nodes": str(nodes)})
-    return f"{tasks} tasks need {nodes} nodes of {format_amount('cpu', size['cpu_milli'])}"
 
 
 def _memory(options: Mapping[str, str], cpus: int, gpus: int) -> dict[str, Any]:

@@ -20,7 +20,7 @@ from node.base.notation.task_ranges import format_ranges, parse_job
 from node.command_support.umask import current_umask
 from node.slurm.options.distribution import Distribution, arbitrary_hosts, parse_distribution
 from node.slurm.options.option_parser import OptionError, OptionSupport, OptionTable, ParsedOptions, check_support
-from node.slurm.options.option_warnings import value_warnings
+from node.slurm.options.option_warnings import compatibility_warnings, value_warnings
 from node.slurm.options.sizes import GPU, gpus_of_task, node_range, requested_extras, total_gpus
 from node.slurm.options.step_gpus import NodeGpus, gpu_options, job_gpus, step_gpus
 from node.slurm.own_job import current_id
@@ -44,7 +44,7 @@ STEP_OPTIONS = frozenset({
     "output", "overlap", "oversubscribe", "preserve-env", "prolog", "pty", "quiet", "quit-on-interrupt", "relative",
     "task-epilog", "task-prolog", "test-only", "time", "tres-per-task", "verbose", "wait", "whole", "cpu-bind",
     "exact", "exclusive", "hint", "overcommit", "propagate", "threads-per-core", "mem", "mem-per-cpu", "bcast",
-    "disable-status",
+    "disable-status", "use-min-nodes",
 })  # fmt: skip
 """The srun options that apply to a step. The others apply only when srun creates a job."""
 TOO_MANY_NODES = "Node count specification invalid"
@@ -313,6 +313,8 @@ def ignored_option_warnings(parsed: ParsedOptions, table: OptionTable) -> list[s
     used = (name for name in parsed.values if table.options[name].meaning is OptionSupport.USED)
     others = [f"--{name}" for name in used if name not in STEP_OPTIONS]
     warnings += value_warnings({name: parsed.get(name) for name in ("distribution", "hint") if name in parsed})
+    if not is_compatible_job(os.environ):
+        warnings += compatibility_warnings({"distribution": parsed.get("distribution")})
     return warnings + [f"{name} is ignored: a step uses its job's settings" for name in others]
 
 

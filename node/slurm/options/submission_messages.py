@@ -96,14 +96,6 @@ class SubmissionRejected(NodeError):
         return SubmissionRejected(self.sentence, self.failed, detail)
 
 
-class NoSuitableNodes(SubmissionRejected):
-    """The available nodes cannot run a job, but drained or unreachable nodes might. The job was not submitted."""
-
-
-class NoExpectedStart(SubmissionRejected):
-    """`--test-only` has found no nodes on which the job would start."""
-
-
 def rejection_for(problem: ApiProblem, failed: str = BATCH_FAILED) -> SubmissionRejected:
     """Convert an API problem to a `SubmissionRejected` with Slurm's message."""
     if reason := refusal_reason(problem):
@@ -165,7 +157,7 @@ def _describe_even_spread(body: Mapping[str, Any]) -> str:
     gang = body.get("gang", {})
     node_count = gang.get("nodes", 1)
     task_count = body.get("script", {}).get("tasks", 1)
-    if gang.get("components") or not 1 < node_count < task_count:
+    if gang.get("components") or "per_task" in gang or not 1 < node_count < task_count:
         return ""
     return f". Each node would need capacity for {-(-task_count // node_count)} tasks"
 
@@ -206,7 +198,7 @@ def unschedulable_rejection(
             is_licence = released_reasons.is_licence_shortage(text)
         if code == "beyond-limit" and is_licence:
             return SubmissionRejected(MESSAGES_BY_FIELD["queueing.licences"], failed, text)
-    shortages = node_shortages(warnings, codes)
+    shortages = [warning for warning, code in coded if code == "no-such-node"]
     if not shortages:
         return None
     nodes = list(nodes)
@@ -216,12 +208,6 @@ def unschedulable_rejection(
     if all(node["state"] == "alive" and node["accepting"] for node in nodes):
         return SubmissionRejected(IMPOSSIBLE, failed, detail)
     return None
-
-
-def node_shortages(warnings: Sequence[str], codes: Sequence[str]) -> list[str]:
-    """Return the warnings that no available node can run the job."""
-    coded = zip(warnings, codes, strict=True)
-    return [warning for warning, code in coded if code == "no-such-node"]
 
 
 def _unknown_resource_message(body: Mapping[str, Any], nodes: Sequence[NodeDocument]) -> str:
@@ -249,11 +235,17 @@ def expected_start(body: Mapping[str, Any], forecast: ForecastDocument) -> str:
         waits = any(reason["kind"] in ("limit", "hold", "dependency") for reason in forecast.get("reasons", ()))
         if waits and not forecast.get("never") and not forecast.get("unschedulable"):
             return f"Job 0 would be accepted, but its start time is unknown: {forecast['summary']}"
-        raise NoExpectedStart(f"allocation failure: {_unschedulable_cause(forecast) or forecast['summary']}")
+        raise SubmissionRejected(f"allocation failure: {_unschedulable_cause(forecast) or forecast['summary']}")
     start_time = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(time.time() + (forecast.get("start_in_s") or 0)))
     partition = forecast.get("partition") or (body.get("queueing") or {}).get("partition") or DEFAULT_PARTITION
     gang = body.get("gang") or {}
     sizes = gang.get("components") or [{"nodes": gang.get("nodes", 1), "cpu_milli": body.get("cpu_milli", 1000)}]
     cpus = sum(-(-size["cpu_milli"] // 1000) * size["nodes"] for size in sizes)
-    hosts = compress_hosts(forecast.get("places") or forecast.get("expected_nodes") or ()) or "(none)"
+    nodes = forecast.get("places") or forecast.get("expected_nodes") or ()
+    if "per_task" in gang:
+        tasks = gang.get("tasks") or gang.get("gpus", 0) * gang.get("tasks_per_gpu", 0)
+        of_tasks = tasks * gang["per_task"].get("cpu_milli", 0)
+        of_gpus = gang.get("gpus", 0) * gang.get("per_gpu", {}).get("cpu_milli", 0)
+        cpus = max(1000 * cpus, len(nodes) * body["cpu_milli"], of_tasks, of_gpus) // 1000
+    hosts = compress_hosts(nodes) or "(none)"
     return f"Job 0 to start at {start_time} using {cpus} processors on nodes {hosts} in partition {partition} "

@@ -22,7 +22,6 @@ from node.slurm.options.directives import script_components
 from node.slurm.options.option_parser import OptionError, check_support
 from node.slurm.options.request import Submission, environment, job_body
 from node.slurm.options.sbatch_options import SBATCH
-from node.slurm.options.sizes import nodes_for
 from scheduler.model.task_range import can_use_ranges
 
 TEXT = "#!/bin/sh\n"
@@ -212,25 +211,6 @@ def test_after_dependency_delay_is_in_minutes() -> None:
     after = [{"kind": "after", "job": 5001, "delay_s": 600.0}]
     assert body("-d after:5001+10")["queueing"]["after"] == after
     assert parse_dependencies("after:5001+600") == {"after": after}, "in seconds for `fofoca submit`"
-
-
-def test_tasks_that_exceed_one_node_are_spread_over_enough_nodes() -> None:
-    nodes = [{"cpu_milli": cores * 1000, "memory_bytes": cores << 30, "extra": {"gpu": 4}} for cores in (4, 8)]
-    nodes = [{"state": "alive", "allocatable": node} for node in nodes]
-    nodes.append({"state": "failed", "allocatable": {"cpu_milli": 64_000}})
-    option_sets = (
-        {"ntasks": "20"},
-        {"ntasks": "8", "cpus-per-task": "4"},
-        {"gpus": "8"},
-        {"cpus-per-task": "20"},
-        {"ntasks": "8"},
-        {"ntasks": "20", "nodes": "2-3"},
-        {"ntasks": "20", "nodes": "1-2"},
-        {"ntasks": "20", "nodes": "2"},
-        {"ntasks": "3", "mem-per-cpu": "3G"},
-        {"ntasks": "3", "mem": "9G"},
-    )
-    assert [nodes_for(options, nodes) for options in option_sets] == [3, 4, 2, 0, 0, 3, 0, 0, 2, 0]
 
 
 @pytest.mark.parametrize(

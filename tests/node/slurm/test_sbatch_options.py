@@ -12,6 +12,7 @@ import pytest
 
 from node.base.errors import InvalidValue
 from node.slurm.commands import allocation, components, salloc, sbatch, squeue, srun, step
+from node.slurm.options.flexible import FLEXIBLE_OPTION
 from node.slurm.options.host_files import expand_host_files
 from node.slurm.options.option_parser import (
     HELP,
@@ -35,6 +36,7 @@ from node.slurm.options.steps import (
     step_request,
 )
 from node.slurm.options.ulimits import encode_limits
+from node.slurm.site_settings import COMPATIBLE_OPTION
 
 TABLES = {"sbatch": SBATCH, "srun": SRUN, "salloc": SALLOC}
 IN_JOBS = {
@@ -51,6 +53,8 @@ IN_JOBS = {
     "priority": "5", "qos": "short", "requeue": "--no-requeue", "reservation": "r", "signal": "USR1@60", "time": "5",
     "tmp": "2G", "tres-per-task": "cpu=2", "distribution": "cyclic", "gpu-bind": "single:1", "hint": "nomultithread",
     "threads-per-core": "1", "switches": "--nodes=2 1", "propagate": "STACK",
+    "spread-job": "--ntasks=4", "use-min-nodes": "--nodes=1-2",
+
     "deadline": "2040-01-01", "time-min": "--deadline=2040-01-01 5",
 }  # fmt: skip
 """For each option, a value that changes the job. Any words before the value are also passed in the baseline."""
@@ -83,7 +87,8 @@ def words(option: Option, example: str) -> tuple[list[str], list[str]]:
 def body(table: OptionTable, arguments: Sequence[str]) -> dict[str, Any]:
     submission = Submission(text="#!/bin/sh\n", name="job.sh", directory="/home/ana", environment={"HOME": "/home/ana"})
     submission = submission._replace(limits={"STACK": 8 << 20})
-    return job_body(expand_host_files(table.parse(arguments).values), submission)
+    options = expand_host_files(table.parse(arguments).values)
+    return job_body(options | {COMPATIBLE_OPTION: "", FLEXIBLE_OPTION: ""}, submission)
 
 
 def step_of(arguments: Sequence[str]) -> object:
@@ -149,7 +154,7 @@ def test_every_ignored_option_prints_a_warning_without_verbose(
 @pytest.mark.parametrize(
     "option",
     [
-        "--network=instances=2", "--hint=memory_bound", "--distribution=plane=2", "--distribution=block:cyclic",
+        "--network=instances=2", "--hint=memory_bound", "--distribution=block:cyclic",
         "--exclusive=user", "--mail-type=TIME_LIMIT_80",
     ],
 )  # fmt: skip
@@ -206,6 +211,7 @@ def test_script_gets_requested_resources_as_slurm_variables() -> None:
     assert body(SBATCH, options)["env"] == {
         "SLURM_NTASKS_PER_NODE": "4", "SLURM_GPUS_PER_TASK": "a100:1", "SLURM_MEM_PER_CPU": "2048",
         "SLURM_NTASKS": "4", "SLURM_NPROCS": "4", "SLURM_SUBMIT_DIR": "/home/ana", "SLURM_GET_USER_ENV": "1",
+        "SLURM_FOFOCA_COMPATIBLE": "1",
     }  # fmt: skip
 
 

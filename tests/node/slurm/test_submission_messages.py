@@ -9,7 +9,7 @@ import pytest
 from node.base.errors import ApiProblem, InvalidValue
 from node.slurm.agent_client import AgentClient
 from node.slurm.commands import program
-from node.slurm.commands.submission import SendRequest, dry_run, submit
+from node.slurm.commands.submission import dry_run, submit
 from node.slurm.options.submission_messages import (
     WOULD_WAIT,
     SubmissionRejected,
@@ -17,6 +17,7 @@ from node.slurm.options.submission_messages import (
     rejection_for,
     unschedulable_rejection,
 )
+from node.slurm.site_settings import Site
 
 INSUFFICIENT_GPU = "it waits until the cluster changes: gpu is short on 3 of 3 nodes"
 
@@ -98,7 +99,7 @@ def test_node_that_returns_during_submission_does_not_cause_rejection() -> None:
     """If a job would wait for a node but all nodes then turn out to be available, the submission is retried."""
     problem = {"type": WOULD_WAIT, "warnings": [INSUFFICIENT_GPU], "warning_codes": ["no-such-node"]}
 
-    def fake_api(refusals: int, nodes: list[dict[str, Any]], requests: list[str]) -> SendRequest:
+    def fake_api(refusals: int, nodes: list[dict[str, Any]], requests: list[str]) -> Site:
         def respond(method: str, path: str, _: object) -> Any:
             requests.append(f"{method} {path}")
             if method == "GET":
@@ -107,7 +108,7 @@ def test_node_that_returns_during_submission_does_not_cause_rejection() -> None:
                 raise ApiProblem(409, problem)
             return {"id": 1001}
 
-        return respond
+        return Site(respond)
 
     strict = "POST /v1/jobs?strict=1"
     plain = "POST /v1/jobs"
@@ -174,15 +175,18 @@ def test_rejection_states_lasting_cause(constraints: list[str], cause: str) -> N
         return [node()] if method == "GET" else forecast
 
     with pytest.raises(SubmissionRejected, match=f"^{cause}\nfailed: "):
-        submit(respond, {"constraints": constraints}, "failed")
+        submit(Site(respond), {"constraints": constraints}, "failed")
 
 
 def test_dry_run_names_default_partition() -> None:
-    assert dry_run(lambda *_: {"places": {"n1": 1}, "partition": "short"}, {}).endswith(" in partition short ")
+    assert dry_run(Site(lambda *_: {"places": {"n1": 1}, "partition": "short"}), {}).endswith(" in partition short ")
 
 
 def test_exceeded_quota_is_printed_as_warning(capsys: pytest.CaptureFixture[str]) -> None:
-    assert submit(lambda *_: {"id": 1, "warnings": ["too many"], "warning_codes": ["beyond-limit"]}, {}, "failed") == 1
+    assert (
+        submit(Site(lambda *_: {"id": 1, "warnings": ["too many"], "warning_codes": ["beyond-limit"]}), {}, "failed")
+        == 1
+    )
     assert ": warning: too many. The job will stay pending until you reduce the request or " in capsys.readouterr().err
 
 
@@ -195,7 +199,7 @@ def test_missing_feature_is_named_if_all_nodes_are_drained() -> None:
         raise ApiProblem(409, {"type": WOULD_WAIT, "warnings": ["1 node cordoned"], "warning_codes": ["no-such-node"]})
 
     with pytest.raises(SubmissionRejected, match="no node has the feature avx2\nfailed: Invalid feature"):
-        submit(respond, {"constraints": ["avx2"]}, "failed")
+        submit(Site(respond), {"constraints": ["avx2"]}, "failed")
 
 
 def test_partition_time_limit_is_shown_in_slurms_format() -> None:
