@@ -111,6 +111,18 @@ class JobOptions(TypedDict, total=False):
     within_wait: float | str
     prefer_within: str
     include_node: Sequence[str]
+    max_nodes: int
+    most_nodes: bool
+    total_tasks: int
+    max_tasks_per_node: int
+    task_cpu: float | str
+    task_memory: int | str
+    task_extra: Mapping[str, int] | Sequence[str]
+    total_gpus: int
+    cpu_per_gpu: float | str
+    memory_per_gpu: int | str
+    extra_per_gpu: Mapping[str, int] | Sequence[str]
+    tasks_per_gpu: int
     dependency: Sequence[SupportsInt | str | Mapping[str, Any]]
     begin: float | datetime | str
     nice: int
@@ -239,6 +251,18 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "within_wait": ("gang.within_wait_s", "time", False),
     "prefer_within": ("gang.prefer_within", "text", False),
     "include_node": ("gang.including", "text", True),
+    "max_nodes": ("gang.nodes_max", "number", False),
+    "most_nodes": ("gang.prefer_most_nodes", "flag", False),
+    "total_tasks": ("gang.tasks", "number", False),
+    "max_tasks_per_node": ("gang.tasks_per_node_max", "number", False),
+    "task_cpu": ("gang.per_task.cpu_milli", "cores", False),
+    "task_memory": ("gang.per_task.memory_bytes", "size", False),
+    "task_extra": ("gang.per_task.extra", "typed-counts", True),
+    "total_gpus": ("gang.gpus", "number", False),
+    "cpu_per_gpu": ("gang.per_gpu.cpu_milli", "cores", False),
+    "memory_per_gpu": ("gang.per_gpu.memory_bytes", "size", False),
+    "extra_per_gpu": ("gang.per_gpu.extra", "typed-counts", True),
+    "tasks_per_gpu": ("gang.tasks_per_gpu", "number", False),
     "dependency": ("queueing.after", "dependencies", False),
     "begin": ("queueing.begin_unix_s", "moment", False),
     "nice": ("queueing.nice", "number", False),

@@ -25,7 +25,7 @@ from node.api.openapi import EXAMPLES
 from node.api.schema.job_schema import JobBody
 from scheduler.model.option_row import Option
 from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
-from scheduler.model.spec.gang import Gang
+from scheduler.model.spec.gang import Gang, GangAmount
 from scheduler.model.spec.health import Health, HttpCheck
 from scheduler.model.spec.life import Life
 from scheduler.model.spec.script import Script
@@ -87,7 +87,9 @@ def with_fields(page: str) -> str:
 def _fields(section: str) -> Iterator[str]:
     """Yield the Markdown table for the fields of a job section, or for the top-level fields if `section` is `job`."""
     prefix = "" if section == "job" else f"{section}."
-    sample_job = JobBody(gang=Gang(), script=Script(), life=Life(health=Health(http=HttpCheck(80))))
+    sample_job = JobBody(
+        gang=Gang(per_task=GangAmount()), script=Script(), life=Life(health=Health(http=HttpCheck(80)))
+    )
     rows = [
         option
         for option in (*OPTIONS, *SERVICE_OPTIONS)

@@ -62,6 +62,16 @@ OPTION_EXAMPLES: list[Body] = [
     {"array": "0-3", "network": "none", "reuse": True},
     {"cpu_milli": 1000, "limits": {"exclusive_cores": 1}},
     {"gang": {"nodes": 2, "within": "rack"}},
+    {
+        "gang": {
+            "nodes_max": 2,
+            "prefer_most_nodes": True,
+            "range_is_optional": True,
+            "tasks": 3,
+            "tasks_per_node_max": 2,
+        }
+    },
+    {"gang": {"gpus": 2, "tasks_per_gpu": 2, "per_gpu": {"extra": {"gpu/a100": 1}}}},
     {"life": {"health": {"http": {"port": 80, "status_min": 201, "status_max": 204}}}},
     {"life": {"warn_signal": "USR1", "warn_s": 5}, "time_limit_s": 60},
     {"notify": {"url": "https://hooks.invalid/", "mail": "ana@mail.invalid", "on": ["begin"]}},

@@ -13,6 +13,7 @@ from typing import Any
 
 import msgspec
 import msgspec.inspect
+from msgspec.structs import replace
 
 from node.api.schema.old_requests import translated
 from node.api.schema.syntax import parse_array, parse_constraints
@@ -22,6 +23,7 @@ from node.images.reference import check_reference
 from scheduler.model.job import JobParts, JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.spec.deploy import Deploy
+from scheduler.model.spec.gang import ONE_GPU, Gang, GangAmount
 from scheduler.model.spec.part import VARIABLE
 from scheduler.placement.requirements import with_exclusive_cores
 from scheduler.text_encoding import translate_type_names
@@ -131,11 +133,25 @@ def job_spec(job: JobBody, prefix: str, escaped: bool = True) -> JobSpec:
             arguments=job.arguments,
             **{name: getattr(job, name) for name in JobParts.__struct_fields__},
         )
+        if job.gang is not None:
+            spec = replace(spec, gang=_with_implied_amounts(job.gang, job))
         return translated(spec, job.is_service)
     except InvalidValue as error:
         if not prefix:
             raise
         raise error.for_field(prefix + error.field) from None
+
+
+def _with_implied_amounts(gang: Gang, job: JobBody) -> Gang:
+    """Complete a gang's amounts. A total of GPUs, and the steps of a script, need one container per node."""
+    per_task = gang.per_task
+    is_script = job.script is not None and job.script.has_text
+    if per_task is None and (gang.gpus or (gang.tasks and is_script)):
+        per_task = GangAmount(cpu_milli=job.cpu_milli, memory_bytes=job.memory_bytes, extra=job.extra)
+    if per_task is not None:
+        per_task = replace(per_task, extra=dict(with_base_resources(per_task.extra)))
+    per_gpu = replace(gang.per_gpu, extra=ONE_GPU.extra | dict(with_base_resources(gang.per_gpu.extra)))
+    return replace(gang, per_task=per_task, per_gpu=per_gpu)
 
 
 def with_base_resources(extra: dict[str, int]) -> tuple[tuple[str, int], ...]:

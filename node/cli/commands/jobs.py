@@ -22,6 +22,7 @@ from node.cli.bulk import change_each
 from node.cli.compact_table import table_width, wide_option
 from node.cli.explanation import cause_lines, conclusion_lines
 from node.cli.job_list import print_jobs
+from node.cli.job_size import describe_layouts, describe_size
 from node.cli.summaries import ROWS_MAX, job_summary
 from node.command_support import connect
 from node.command_support.job_actions import JobResult
@@ -93,6 +94,7 @@ def job(job: JobTasks, wide: bool, as_json: bool) -> None:
         print(f"Failed tasks: {_shortened(indexes, is_short)} ({len(failed)} of {count})")
     if response.get("asked"):
         print(_describe_request(response["asked"], response.get("full_command", ()), is_short))
+        _print_layouts(shown, response["asked"], is_short)
         if response["state"] not in ("pending", "running") and (usage := summarize_usage(tasks)):
             for line in advice(response["asked"], usage):
                 print(f"The job {line}")
@@ -103,6 +105,11 @@ def _shortened(text: str, is_short: bool) -> str:
     if is_short and len(text) > TEXT_SHOWN_MAX:
         return f"{text[:TEXT_SHOWN_MAX]}... (--wide shows all)"
     return text
+
+
+def _print_layouts(tasks: Sequence[TaskDocument], request: AskedDocument, is_short: bool) -> None:
+    for line in describe_layouts(tasks, is_array="array" in request):
+        print(_shortened(line, is_short))
 
 
 def _print_evictions(tasks: Sequence[TaskDocument]) -> None:
@@ -124,8 +131,7 @@ def _tasks_in(states: Collection[str], agents: Agents, job: JobTasks, response: 
 
 def _describe_request(request: AskedDocument, full_command: Sequence[str], is_short: bool) -> str:
     """Describe the job's command, image and resource request per task. `request` can have a shortened command."""
-    from scheduler.model.resources import format_amount  # slow import that job listings do not need
-    from scheduler.model.spec.user import HOST_IMAGE
+    from scheduler.model.spec.user import HOST_IMAGE  # slow import that job listings do not need
 
     if request.get("directory"):
         default_command = f"the script {request.get('file', '')}".strip()
@@ -137,12 +143,7 @@ def _describe_request(request: AskedDocument, full_command: Sequence[str], is_sh
         where = " on the host file system"
     else:
         where = f". Image: {printable(image)}" if image else ""
-    amounts = [
-        format_amount("cpu", request.get("cpu_milli", 0)),
-        format_amount("memory", request.get("memory_bytes", 0)),
-    ]
-    extra_resources = [f"{count} {name}" for name, count in request.get("extra", {}).items()]
-    return f"Command: {_shortened(runs, is_short)}{where}. Each task requests {', '.join([*amounts, *extra_resources])}"
+    return f"Command: {_shortened(runs, is_short)}{where}. {describe_size(request)}"
 
 
 @click.command(short_help="List jobs.")

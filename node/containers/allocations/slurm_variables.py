@@ -103,7 +103,8 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
 def _layout_variables(allocation: Allocation, tasks: int, from_client: Mapping[str, str]) -> dict[str, str]:
     """Return the variables that the client could not set before the scheduler chose the layout."""
     variables = {}
-    if "SLURM_NTASKS_PER_NODE" in from_client or "SLURM_NTASKS_PER_GPU" in from_client:
+    is_derived = "SLURM_NTASKS_PER_NODE" in from_client or "SLURM_NTASKS_PER_GPU" in from_client
+    if is_derived or max(allocation.gang_tasks, default=1) > 1:
         variables["SLURM_NTASKS"] = str(tasks)
         variables["SLURM_NPROCS"] = str(tasks)
     components = component_requests(allocation.spec)

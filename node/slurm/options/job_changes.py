@@ -6,7 +6,7 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from fofoca.documents import AskedDocument
+from fofoca.documents import AskedDocument, GangAmountDocument
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import parse_dependencies
 from node.slurm.jobs import DEFAULT_PARTITION
@@ -75,6 +75,14 @@ def _sizes(fields: Mapping[str, str], spec: AskedDocument, nodes_max: int) -> di
         if nodes > nodes_max:
             raise InvalidValue("NumNodes", nodes, f"The cluster has only {nodes_max} nodes.")
         body["gang"] = {"nodes": nodes}
+    gang = spec.get("flexible") or {}
+    per_task = gang.get("per_task") or {}
+    if gang.get("tasks") and per_task.get("cpu_milli") and fields.keys() & {"NumCPUs", "MinMemoryCPU"}:
+        tasks = _number("NumTasks", fields.get("NumTasks", str(gang["tasks"])))
+        per_task = _changed_task(fields, per_task, tasks)
+        body.setdefault("gang", {})["per_task"] = per_task
+        cores = per_task["cpu_milli"] // 1000
+        nodes = tasks  # The job's request is that of a node with one task.
     if "NumCPUs" in fields:
         total_cores = _number("NumCPUs", fields["NumCPUs"].partition("-")[0])
         cores = -(-total_cores // max(1, nodes))  # rounded up
@@ -84,6 +92,19 @@ def _sizes(fields: Mapping[str, str], spec: AskedDocument, nodes_max: int) -> di
             size = factor * parse_memory(fields[name], name)
             body |= {"memory_bytes": size, "limit": {"memory_bytes": max(size, LIMIT_BYTES_MIN)}}
     return body
+
+
+def _changed_task(fields: Mapping[str, str], previous: GangAmountDocument, tasks: int) -> GangAmountDocument:
+    """Return the new resources of each task of a flexible gang."""
+    per_task = previous.copy()
+    if "NumCPUs" in fields:
+        total_cores = _number("NumCPUs", fields["NumCPUs"].partition("-")[0])
+        per_task["cpu_milli"] = 1000 * -(-total_cores // max(1, tasks))
+    if "MinMemoryCPU" in fields:
+        per_task["memory_bytes"] = parse_memory(fields["MinMemoryCPU"], "MinMemoryCPU") * per_task["cpu_milli"] // 1000
+    elif "MinMemoryNode" in fields:
+        per_task["memory_bytes"] = 0
+    return per_task
 
 
 def _until_s(end: str, start_unix_s: float) -> int:

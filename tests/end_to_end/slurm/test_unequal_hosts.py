@@ -79,3 +79,33 @@ srun --mpi=pmix sh -c 'test $SLURM_PROCID != 3' 2>&1 | grep -c 'task 0'
     warning, count = out.splitlines()
     assert "--distribution=cyclic is ignored" in warning
     assert count == "0"
+
+
+MPI_ARRAY = f"""#!/bin/bash -e
+#SBATCH --array=1-2 -N2 -n4 --mem-per-cpu=200M
+srun ./program >ranks.$SLURM_JOB_ID
+echo $SLURM_ARRAY_TASK_ID: $(srun hostname | {COUNT}), $(cut -d' ' -f2 ranks.$SLURM_JOB_ID | {COUNT}) >>layouts
+[ $SLURM_ARRAY_TASK_ID = 1 ] || [ "$SLURM_RESTART_COUNT" ] || srun sleep 600
+"""
+
+
+def test_array_of_mpi_jobs_is_requeued_into_another_layout(ana: User) -> None:
+    subprocess.run(["mpicc.openmpi", "-o", ana.home / "program", ana.write("program.c", MPI)], check=True)
+    ana.write("job.sh", MPI_ARRAY)
+    layouts = ana.write("layouts", "")
+    ana.fofoca.ok("settings", "set", "policy/default", "slurm_compatible=true")
+    try:
+        ana.shell("for n in 1 2; do sbatch -J other -w n$n -c$n --mem=50M --wrap 'sleep 600'; done")
+        eventually("three cores are taken", lambda: ana.shell("squeue -h -n other -o %t").out == "R\nR\n")
+        job = int(ana.shell("sbatch --parsable job.sh").out)
+        eventually("both elements have run the program", lambda: layouts.read_text().count("\n") == 2)
+        ana.fofoca.ok("lab", "kill", "n3", "--host")
+        ana.shell("scancel -n other")
+        eventually("both complete", lambda: ana.shell(f"sacct -nXP -o state -j {job}").out == "COMPLETED\n" * 2)
+    finally:
+        ana.shell("scancel --me")
+        ana.fofoca("lab", "start", "n3")
+        ana.fofoca.ok("settings", "set", "policy/default", "slurm_compatible=false")
+    assert layouts.read_text().splitlines() == ["1: 1 n1 3 n3, 4 6", "2: 1 n1 3 n3, 4 6", "2: 2 n1 2 n2, 4 6"]
+    attempts = ana.shell(f"sacct -nXPD -o state,alloccpus,nodelist -j {job}_2").out.split()
+    assert attempts == ["NODE_FAIL|4|n[1,3]", "COMPLETED|4|n[1-2]"]

@@ -13,12 +13,16 @@ from node.cli.job_body import ENVIRONMENT
 from node.cli.options.forms import READERS
 from scheduler.model.option_row import API_ONLY, SAME_OPTION
 from scheduler.model.options import OPTIONS, SERVICE_OPTIONS, option_for_field
-from scheduler.model.spec.gang import Gang
+from scheduler.model.spec.gang import Gang, GangAmount
 from scheduler.model.spec.health import Health, HttpCheck, ImageHealth
 from scheduler.model.spec.life import Life
 from scheduler.model.spec.script import Script
 
-WHOLE = JobBody(gang=Gang(), script=Script(), life=Life(health=Health(http=HttpCheck(80)), image_health=ImageHealth()))
+WHOLE = JobBody(
+    gang=Gang(per_task=GangAmount()),
+    script=Script(),
+    life=Life(health=Health(http=HttpCheck(80)), image_health=ImageHealth()),
+)
 
 
 def fields(value: msgspec.Struct, above: str = "") -> Iterator[str]:

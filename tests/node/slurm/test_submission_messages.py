@@ -127,27 +127,6 @@ def test_node_that_returns_during_submission_does_not_cause_rejection() -> None:
         submit(fake_api(2, [node()], []), {}, "failed")
 
 
-def test_too_few_nodes_error_is_phrased_in_requested_tasks(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    nodes = [node(allocatable={"cpu_milli": 2000, "extra": {}})] * 2
-
-    def refused(_: AgentClient, method: str, path: str, body: Any = None) -> Any:
-        if method == "GET":
-            return nodes
-        if path.endswith("test_only=1"):
-            return {}
-        short = "it waits until the cluster changes: cpu is short on 2 of 2 nodes (asks 2 cores, at best 0 cores free)"
-        raise ApiProblem(409, {"type": WOULD_WAIT, "warnings": [short], "warning_codes": ["no-such-node"]})
-
-    monkeypatch.setattr(AgentClient, "request", refused)
-    assert program.run("sbatch", ["-n", "40", "--wrap", "true"]) == 1
-    assert capsys.readouterr().err.splitlines()[-2:] == [
-        "sbatch: error: 40 tasks need 20 nodes of 2 cores, but the cluster has 2",
-        "sbatch: error: Batch job submission failed: Requested node configuration is not available",
-    ]
-
-
 @pytest.mark.parametrize(
     ("field", "value", "start"),
     [("queueing.licences", "matlab", "--licenses: 'matlab' is"), ("time_limit_s", 7200.0, "--time: 2:00:00 is")],
@@ -234,21 +213,6 @@ def fake_cluster(
     monkeypatch.setattr(AgentClient, "request", respond)
     monkeypatch.setattr(AgentClient, "lab_runtime", lambda _: "")
     return accepted
-
-
-@pytest.mark.parametrize(("words", "count"), [("-n6", 2), ("-n9", 3), ("-N3", 3), ("-c6", 1), ("-N1 -n6", 1)])
-def test_tasks_are_spread_over_nodes_during_a_drain(words: str, count: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    nodes = [node(allocatable={"cpu_milli": 4000}, accepting=accepting) for accepting in (True, True, False)]
-    accepted = fake_cluster(monkeypatch, nodes, nodes[:2])
-    assert program.run("sbatch", [*words.split(), "--wrap", "true"]) == 0
-    assert [body.get("gang", {"nodes": 1})["nodes"] for body in accepted] == [count]
-
-
-def test_tasks_are_spread_over_small_nodes_if_large_ones_are_excluded(monkeypatch: pytest.MonkeyPatch) -> None:
-    nodes = [node(allocatable={"cpu_milli": cores * 1000}) for cores in (4, 4, 16)]
-    accepted = fake_cluster(monkeypatch, nodes, nodes[:2])
-    assert program.run("sbatch", ["-p", "small", "-n8", "--wrap", "true"]) == 0
-    assert [body["gang"]["nodes"] for body in accepted] == [2]
 
 
 def test_options_of_later_components_take_effect_or_are_reported(

@@ -1,0 +1,108 @@
+"""The layouts that parallel jobs get through sbatch, `fofoca submit` and the Python client."""
+
+from __future__ import annotations
+
+from tests.simulation.cluster import HostSpec
+from tests.simulation.commands.shell import Shell, with_shell
+
+
+def start(shell: Shell, *, compatible: bool) -> Shell:
+    """Start nodes with 6, 4 and 4 free cores and with 4, 2 and 0 GPUs. Return the shell of a regular user."""
+    gpus = [{"resources": {"extra": {"gpu": count}}} for count in "42"]
+    shell.start_cluster([HostSpec(8, 32 << 30, gpus[0]), HostSpec(4, 32 << 30, gpus[1]), HostSpec(4, 32 << 30)])
+    shell.ok("settings", "set", "policy/default", f"slurm_compatible={str(compatible).lower()}")
+    ana = shell.login("ana")
+    ana.output("sbatch -w n1 -c2 --wrap true")
+    shell.advance(2)
+    return ana
+
+
+def outcome(user: Shell, options: str) -> str:
+    """Return the nodes, cores, memory and GPUs that a job gets at once, or else its state."""
+    submitted = user.run(f"sbatch --parsable {options} --wrap true")
+    if submitted.code:
+        return "refused"
+    job = int(submitted.out)
+    user.advance(2)
+    state, tres = user.output(f"sacct -nXP -o state,alloctres -j {job}").split("|")
+    user.output(f"scancel {job}")
+    user.advance(2)
+    if state != "RUNNING":
+        return state
+    amounts = dict(pair.split("=") for pair in tres.split(","))
+    return " ".join(amounts[name] for name in ("node", "cpu", "mem", "gres/gpu") if name in amounts)
+
+
+@with_shell
+def test_compatible_cluster_fits_requests_to_the_free_resources(shell: Shell) -> None:
+    ana = start(shell, compatible=True)
+    expected = {
+        "-n8": "2 8 4G",
+        "-n13 --mem=1G": "3 13 3G",
+        "-n17": "refused",
+        "-N2-4 --ntasks-per-node=2": "3 6 3G",
+        "-N2-4 --use-min-nodes": "2 2 1G",
+        "-n2 --spread-job": "2 2 1G",
+        "-w n2,n3": "2 2 1G",
+        "-w n3 -n6": "2 6 3G",
+        "-N2 -n9 --overcommit": "2 2 1G",
+        "-n6 --gpus-per-task=1 --mem-per-gpu=1G": "2 6 6G 6",
+        "--gpus=5 --cpus-per-gpu=2": "2 10 5G 5",
+        "--gpus=4 --gpus-per-node=2": "2 2 1G 4",
+        "-n10 --ntasks-per-gpu=2": "2 10 5G 5",
+        "--array=7 -n10": "2 10 5G",
+    }
+    assert {options: outcome(ana, options) for options in expected} == expected
+
+
+@with_shell
+def test_released_requests_keep_their_layout_without_the_setting(shell: Shell) -> None:
+    ana = start(shell, compatible=False)
+    expected = {
+        "-n8": "PENDING",
+        "-N2-4": "2 2 1G",
+        "-N2-4 -n6": "2 6 3G",
+        "-w n2,n3": "1 1 512M",
+        "-n2 --spread-job": "1 2 1G",
+        "-n8 -x n1": "2 8 4G",
+        "-n14": "3 14 7G",
+        "--gpus=6": "2 2 1G 6",
+        "-n2 --ntasks-per-gpu=1": "1 2 1G 2",
+    }
+    assert {options: outcome(ana, options) for options in expected} == expected
+    shell.ok("node", "cordon", "n3")
+    assert outcome(ana, "-n14") == "PENDING"
+
+
+@with_shell
+def test_waiting_job_can_be_resized(shell: Shell) -> None:
+    ana = start(shell, compatible=True)
+    changes = {"NumTasks=10": "2|10|5G", "NumNodes=3": "3|4|2G", "MinMemoryCPU=1024": "1|4|4G"}
+    changes |= {"MinMemoryNode=1024": "1|4|1G", "NumCPUs=8": "2|8|2G"}
+    for change, expected in changes.items():
+        job = int(ana.output("sbatch --parsable -H -n4 --wrap true"))
+        ana.output(f"scontrol update JobId={job} {change}")
+        ana.output(f"scontrol release {job}")
+        layout = shell.wait_for_task(job, "running")["layout"]
+        cores = sum(share["cpu_milli"] for share in layout) // 1000
+        memory_gb = sum(share["memory_bytes"] for share in layout) >> 30
+        assert f"{len(layout)}|{cores}|{memory_gb}G" == expected, change
+        ana.output(f"scancel {job}")
+        shell.advance(2)
+
+
+@with_shell
+def test_native_clients_request_totals(shell: Shell) -> None:
+    start(shell, compatible=False)
+    job = int(shell.output("fofoca submit --total-tasks 10 --max-nodes 3 --array 5 -- sleep 600"))
+    shell.advance(3)
+    shown = shell.output(f"fofoca job show {job}")
+    assert "It requests 10 tasks on 1 to 3 nodes" in shown
+    assert "6 tasks on n1 (6 cores" in shown
+    assert shell.api().post(f"/v1/jobs/{job}/signal", {"signal": "CONT"}).json()["tasks"] == 10
+    shell.ok("job", "cancel", job)
+
+    with shell.client() as client:
+        job = client.submit(["sleep", "600"], image="busybox", total_gpus=6, max_nodes=2, cpu_per_gpu=1.5).id
+    layout = shell.wait_for_task(job, "running")["layout"]
+    assert {share["node"]: share["cpu_milli"] for share in layout} == {"n1": 6000, "n2": 3000}
