@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping
 from functools import cached_property
 from typing import Any, cast
 
-from fofoca.documents import PartitionDocument
+from fofoca.documents import PartitionDocument, PolicyDocument
 from fofoca.routes import DocumentApi
 
 COMPATIBLE_VARIABLE = "SLURM_FOFOCA_COMPATIBLE"
@@ -34,7 +34,8 @@ class Site(DocumentApi):
 
     @cached_property
     def slurm_compatible(self) -> bool:
-        return any(policy.get("slurm_compatible") for policy in self.list_settings_of_kind("policy"))
+        policies = cast("list[PolicyDocument]", self.list_settings_of_kind("policy"))
+        return any(policy.get("slurm_compatible") for policy in policies)
 
     @cached_property
     def partitions(self) -> list[PartitionDocument]:

@@ -18,6 +18,7 @@ from node.slurm.options.steps import (
     PROGRAM,
     SlurmAllocation,
 )
+from scheduler.model.layout import RANK_STRIDE
 
 STEPS_FILE = "/run/job/steps"
 """This file exists only inside a job (srun.c)."""
@@ -37,6 +38,7 @@ class JobContainers:
         variables = allocation.variables
         self._first = int(variables.get("SLURM_ARRAY_TASK_ID", 0))
         self._per_node = int(variables.get("FOFOCA_TASKS_PER_NODE", 1))
+        self._rank_stride = RANK_STRIDE if "SLURM_ARRAY_TASK_ID" in variables else 1
         is_inside_job = os.environ.get("FOFOCA_JOB_ID") == allocation.job and os.path.exists(STEPS_FILE)
         self.local_index = int(os.environ.get("FOFOCA_NODE_PLACE", 0)) if is_inside_job else None
         """The index of the current node if this process runs inside the job, or else None."""
@@ -63,7 +65,7 @@ class JobContainers:
                 self._open_while(("running",), self._request(node_index, PART_COMMAND)).close()
 
     def _request(self, node_index: int, words: Sequence[str], **body_fields: Unpack[ExecBody]) -> ExecBody:
-        task = self._first + node_index * self._per_node
+        task = self._first + node_index * self._per_node * self._rank_stride
         return {"argv": list(words), "task": task, "idle_s": SESSION_IDLE_S, **body_fields}
 
     def _open_while(self, states: Sequence[str], request: ExecBody) -> ExecSession:
@@ -80,5 +82,5 @@ class JobContainers:
             time.sleep(TASK_POLL_S)
 
     def _state_of(self, task: int) -> str:
-        tasks = self._agents.get_job(self._job, first=task).json()["tasks"]
+        tasks = self._agents.get_job(self._job, tasks=task).json()["tasks"]
         return str(tasks[0]["state"]) if tasks else ""

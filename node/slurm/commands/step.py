@@ -129,7 +129,9 @@ def _for_mpi_launcher(request: StepRequest) -> StepRequest:
     if request.all_tasks and not request.first_rank:
         print_messages(["each component of this step gets an MPI_COMM_WORLD of its own"])
     if request.cyclic and 1 < request.node_count < request.tasks:
-        print_messages(["--distribution=cyclic is ignored for an MPI program: use `mpirun --map-by node` instead"])
+        print_messages(
+            [f"--distribution={request.distribution.name} is ignored for an MPI program: use `mpirun --map-by`"]
+        )
         request = request._replace(cyclic=False)
     return request._replace(first_rank=0, all_tasks=0)
 
