@@ -448,7 +448,9 @@ class Scheduler(Queries):
     def _apply_gossiped_report(self, fx: Effects, report: Report) -> None:
         could_lead = self._parts.view.may_lead(report.node)
         leader = self._parts.leader
-        self._parts.view.update_gossiped_report(report, is_planning=leader.leading and leader.waitlist.waiting > 0)
+        if not leader.quota_returns.defers(fx.now, report):
+            is_planning = leader.leading and leader.waitlist.waiting > 0
+            self._parts.view.update_gossiped_report(report, is_planning=is_planning)
         fx.report_only = could_lead == self._parts.view.may_lead(report.node)
         if not fx.report_only:
             self._parts.home.on_home_changed(fx, report.node)

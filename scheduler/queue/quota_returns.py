@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
+from scheduler.core.effects import Effects
 from scheduler.model.messages import QuotaReturned, QuotaTaskEnded
+from scheduler.model.report import Report
 from scheduler.model.task import AllocationId
 from scheduler.queue.waitlist import Waitlist
 from scheduler.settings.shared import Component, Shared
@@ -27,7 +29,27 @@ class QuotaReturns(Component):
         self._withheld: set[AllocationId] = set()
         self._returned: OrderedDict[AllocationId, None] = OrderedDict()
         """The latest returns, because a node's message can be late or repeated."""
-        self._timers.handle(quota_return=lambda _fx, id_: self._release(id_))
+        self._early_reports: dict[str, Report] = {}
+        self._timers.handle(quota_return=lambda _fx, id_: self._release(id_), early_report=self._apply_early_report)
+
+    def defers(self, now: float, gossiped: Report) -> bool:
+        """Delay a report of an exit that has overtaken the node's direct message, and return whether it is one."""
+        if not self._waitlist.queue or not self._waitlist.over_quota:
+            return False
+        node = self._view.get(gossiped.node)
+        old = node.report if node is not None else None
+        if old is None or (old.boot_epoch, old.clock_off_s) != (gossiped.boot_epoch, gossiped.clock_off_s):
+            return False
+        if gossiped.sequence <= old.sequence or gossiped.containers >= old.containers:
+            return False
+        self._early_reports[gossiped.node] = gossiped
+        self._timers.set_if_unset(("early_report", gossiped.node), now + TIMEOUT_S)
+        return True
+
+    def _apply_early_report(self, fx: Effects, node: str) -> None:
+        report = self._early_reports.pop(node)
+        if self._view.alive(node):
+            self._view.update_gossiped_report(report, is_planning=self._waitlist.waiting > 0)
 
     def on_ended(self, node: str, ended: QuotaTaskEnded) -> None:
         self._ended.append((node, ended))

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from scheduler.model.events import CancelJob
+from scheduler.model.events import CancelJob, GossipReceived
+from scheduler.model.gossip import REPORT_KEY, encode_gossip
 from scheduler.model.job import State
 from scheduler.model.messages import QuotaReturned, QuotaTaskEnded
+from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Licence, User
 from scheduler.model.spec.queueing import Queueing
@@ -16,6 +18,8 @@ from tests.scheduler.cluster import Cluster, replace_spec
 from tests.scheduler.queue.leader_harness import CAPACITY, LeaderHarness, placements_in
 from tests.scheduler.queue.mixed_site import MixedSite, Submission, job, on_nodes
 from tests.scheduler.queue.tiered_cluster import set_setting
+
+EXHAUSTED = (("licence/undefined", Resources(extra=(("tasks", 1),))),)
 
 
 @pytest.mark.parametrize("names", [("e1",), ("e1", "e2")], ids=["task", "gang"])
@@ -58,8 +62,17 @@ def test_early_or_lost_return_does_not_strand_capacity(is_returned_first: bool) 
     id_ = AllocationId(1002, 0, 1)
     if is_returned_first:
         leader.receive("n2", QuotaReturned((id_,)))
-    exhausted = (("licence/tool", Resources(extra=(("tasks", 1),))),)
-    leader.receive("n2", QuotaTaskEnded(id_, "n2", CAPACITY, exhausted))
+    leader.receive("n2", QuotaTaskEnded(id_, "n2", CAPACITY, EXHAUSTED))
     assert bool(placements_in(leader.report("n2"))) == is_returned_first
     leader.wait(TIMEOUT_S)
     assert placements_in(leader.sent)
+
+
+def test_gossip_that_overtakes_the_exit_frees_no_capacity_at_once() -> None:
+    leader = LeaderHarness(nodes=("n2",)).begin()
+    leader.report("n2", cpu=1000, containers=1)
+    leader.report_pending("n2", 2002, draws=EXHAUSTED)
+    leader.report_pending("n2", 3002)
+    idle = Report("n2", number=2, boot_epoch=1, sequence=9, capacity=CAPACITY, allocatable=CAPACITY)
+    assert not placements_in(leader.handle(GossipReceived("n2", REPORT_KEY, encode_gossip(idle))))
+    assert placements_in(leader.wait(TIMEOUT_S))
