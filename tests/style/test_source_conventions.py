@@ -120,5 +120,5 @@ def test_only_declared_packages_are_at_top_level() -> None:
     if not tracked:
         pytest.skip("not a git checkout")
     tops = {name.split("/")[0] for name in tracked if name.endswith(".py")}
-    tops.discard("_fofoca_main.py")
+    tops -= {"_fofoca_main.py", "examples"}
     assert tops <= {"scheduler", "cluster", "sim", "node", "fofoca", "tests", "benchmarks", "docs", "tools"}

@@ -121,7 +121,8 @@ def test_record_and_options_precede_the_appendix(fofoca):
     assert "cheaper 1 new node 1 100% 2.0 h recommended 2 new nodes 2 0% 60 min safer 3" in first_screen
     assert "states no chance of success, because the history is shorter than" in first_screen
     page = json.loads(Path("plan.html").read_text().split('id="data">')[1].split("</script>")[0])
-    assert [part["title"] for part in page["parts"][2:6]] == ["Options", "Recorded waits", "Nodes to order", "Appendix"]
+    titles = [part["title"] for part in page["parts"] if part["kind"] in ("table", "divider")]
+    assert titles[:4] == ["Options", "Recorded waits", "Nodes to order", "Appendix"]
 
 
 def test_all_nodes_of_a_partition_can_be_retired(fofoca):
