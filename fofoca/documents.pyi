@@ -125,6 +125,7 @@ class AskedDocument(TypedDict):
     gid: NotRequired[int | None]
     whole_node: NotRequired[str]
     submit_line: NotRequired[str]
+    is_placeholder: NotRequired[bool]
     memory_per_cpu_bytes: NotRequired[int]
     script_tasks_per_node: NotRequired[int]
     tmp_bytes: NotRequired[int]

@@ -16,9 +16,11 @@ from fofoca.documents import (
     TaskDocument,
 )
 from node.base.notation.task_ranges import element_number, format_ranges, parse_ranges
+from node.slurm.component_rows import components_of, only_component
 from node.slurm.jobs import JobRow, ListedJob, parse_indices, untried_id
 from scheduler.model import released_reasons
 from scheduler.model.ranges import intersect_ranges, ranges_contain, subtract_ranges, union_ranges
+from scheduler.model.reasons import DEADLINE_CODE, MISSED_DEADLINE
 
 _STATES = {
     "pending": "PENDING", "running": "RUNNING", "succeeded": "COMPLETED", "failed": "FAILED", "cancelled": "CANCELLED",
@@ -27,7 +29,23 @@ _STATES = {
 
 
 def lines(job: ListedJob) -> Iterator[JobRow]:
-    """Yield a job's rows: one per array element, or a single row for a gang."""
+    """Yield a job's rows: one per array element or listed component, or a single row for a gang."""
+    rows = _rows(job)
+    return map(_with_missed_deadline, rows) if "deadline_unix_s" in job["asked"] else rows
+
+
+def _with_missed_deadline(row: JobRow) -> JobRow:
+    if row.task:
+        has_missed = row.task.get("reason") == MISSED_DEADLINE
+    else:
+        has_missed = row.job.get("why_code") == DEADLINE_CODE
+    return row.replace(state="DEADLINE") if has_missed and row.state == "CANCELLED" else row
+
+
+def _rows(job: ListedJob) -> Iterator[JobRow]:
+    if "script_components" in job["asked"]:
+        yield from _component_rows(job)
+        return
     listed = job.get("listed") or []
     if not job["asked"].get("array"):
         yield _job_row(job, listed)
@@ -43,6 +61,14 @@ def lines(job: ListedJob) -> Iterator[JobRow]:
         yield JobRow(job, "CANCELLED", waiting=untried["cancelled"], end_unix_s=job.get("ended_unix_s", 0.0))
     for task in listed:
         yield _element_row(job, task)
+
+
+def _component_rows(job: ListedJob) -> Iterator[JobRow]:
+    """Yield a row for each component. They start and stop together, so all have the job's state."""
+    state = _job_row(job, job.get("listed") or []).state
+    for component in components_of(job):
+        part = only_component(job, component)
+        yield _job_row(part, part["listed"]).replace(state=state)
 
 
 def _split_by_holder(held: str, operator_holds: str) -> list[str]:

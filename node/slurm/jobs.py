@@ -20,6 +20,7 @@ from fofoca.documents import (
 )
 from node.base.notation.host_lists import compress_hosts
 from node.base.notation.task_ranges import ELEMENTS_FROM, element_number, parse_ranges
+from node.slurm.component_rows import ListedComponent
 from node.slurm.job_totals import Totals, allocated_totals, smallest_totals
 from node.slurm.limit_reasons import limit_reason
 from scheduler.model import released_reasons
@@ -49,6 +50,7 @@ _REASONS = {
 }  # fmt: skip
 _FAILURE_REASONS = {
     "FAILED": "NonZeroExitCode", "TIMEOUT": "TimeLimit", "NODE_FAIL": "NodeDown", "OUT_OF_MEMORY": "OutOfMemory",
+    "DEADLINE": "DeadLine",
 }  # fmt: skip
 
 CRASHES = (4, 6, 7, 8, 11)
@@ -67,6 +69,8 @@ class ListedJob(JobSummaryDocument):
     """The cores and bytes of memory of each node, if the job is exclusive."""
     node_gpus: NotRequired[dict[str, dict[str, int]]]
     expected_start_unix_s: NotRequired[float]
+    component: NotRequired[ListedComponent | None]
+    """The component of a heterogeneous job to which this summary is restricted."""
 
 
 class JobRow:
@@ -117,7 +121,9 @@ class JobRow:
 
     @property
     def id(self) -> str:
-        """The ID in Slurm's notation: `1001`, `1001_3` or `1001_[4-9%2]`."""
+        """The ID in Slurm's notation: `1001`, `1001+1`, `1001_3` or `1001_[4-9%2]`."""
+        if component := self.job.get("component"):
+            return f"{self.job['id']}+{component.offset}"
         if self.waiting:
             return f"{self.job['id']}_[{self.waiting}]"
         if self.index is None:
@@ -130,6 +136,8 @@ class JobRow:
 
         As in Slurm, the elements that wait together for their first run have the array's ID.
         """
+        if component := self.job.get("component"):
+            return component.id
         return self.element_id or int(self.job["id"])
 
     @property
@@ -139,7 +147,7 @@ class JobRow:
         if inherited:
             return inherited
         is_last = self.number >= ELEMENTS_FROM and self.asked.get("elements_have_ids")
-        return int(self.job["id"]) if is_last else self.number
+        return int(self.job["id"]) if is_last or self.job.get("component") else self.number
 
     def only_element(self, index: int) -> JobRow:
         """Return a separate row, with its own ID, for one of the elements that have never run."""
@@ -147,7 +155,9 @@ class JobRow:
 
     @property
     def elements(self) -> Ranges:
-        """The array elements that this row covers."""
+        """The array elements, or the members of a heterogeneous job, that this row covers."""
+        if component := self.job.get("component"):
+            return component.members
         if self.waiting:  # a very long list is truncated
             return parse_ranges(self.waiting.partition("%")[0].removesuffix(",..."))
         return () if self.index is None else ((self.index, self.index),)

@@ -10,6 +10,7 @@ import os
 import re
 from collections.abc import Mapping
 
+from node.base.errors import InvalidValue
 from node.base.notation.task_ranges import ORIGINAL_JOB, parse_job
 from scheduler.model.ranges import Ranges
 
@@ -32,8 +33,25 @@ def current_id(text: str, variables: Mapping[str, str] = os.environ) -> str:
 
 
 def parse_current_job(text: str) -> tuple[int, Ranges]:
-    """Like `parse_job`, but resolve the caller's own job with `current_id`."""
-    return parse_job(current_id(text))
+    """Like `parse_job`, but resolve the caller's own job with `current_id`, and a component such as `1001+1`."""
+    job, elements = parse_job(current_id(text))
+    _, plus, offset = text.partition("+")
+    if plus and not elements:
+        return job, _component_members(job, int(offset))
+    return job, elements
+
+
+def _component_members(job_id: int, offset: int) -> Ranges:
+    """Request the indices of a component's tasks. Return () for a job whose components are not listed separately."""
+    from node.slurm.agent_client import AgentClient
+    from node.slurm.component_rows import components_of
+
+    components = [component for job in AgentClient().jobs(ids=job_id) for component in components_of(job)]
+    if not components:
+        return ()
+    if offset >= len(components):
+        raise InvalidValue("job id", f"{job_id}+{offset}", f"The job has the components 0 to {len(components) - 1}.")
+    return components[offset].members
 
 
 def current_dependencies(text: str) -> str:

@@ -283,6 +283,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     - `tasks` to `gid`: the properties of a batch script and its user.
     - `whole_node`: the part of a node that the job uses exclusively: `all`, `memory`, `cores` (with the requested
       memory per core) or `cores-only`.
+    - `is_placeholder`: whether the script only reserves nodes for `salloc` or `srun`.
     - `submit_line`: the Slurm command line that submitted the job, if any.
     - `memory_per_cpu_bytes`, `script_tasks_per_node`: the submitted values of `--mem-per-cpu` and `--ntasks-per-node`.
     - `tmp_bytes`: the free disk space that the job requires.
@@ -328,6 +329,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     gid: int | None = None
     whole_node: str = ""
     submit_line: str = ""
+    is_placeholder: bool = False
     memory_per_cpu_bytes: int = 0
     script_tasks_per_node: int = 0
     tmp_bytes: int = 0

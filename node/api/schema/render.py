@@ -30,6 +30,7 @@ from scheduler.home.dependencies import format_dependency
 from scheduler.home.explain import Explanation, describe_excluded, describe_preemption, describe_quota
 from scheduler.model.allocated import whole_node
 from scheduler.model.job import FormerTerms, JobSpec, OnLost, State, format_constraint, terms_at
+from scheduler.model.placeholders import HOLD, SLEEP_SCRIPT
 from scheduler.model.ranges import Ranges, ranges_contain
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
 from scheduler.model.shape import Layout
@@ -143,6 +144,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         array=format_array(array) if array else "",
         elements_have_ids=array is not None and array.elements_have_ids,
         tasks=script.tasks if spec.script is not None else 0,
+        is_placeholder=script.text in (HOLD, SLEEP_SCRIPT),
         script_components=script.components,
         title=script.title,
         comment=script.comment,

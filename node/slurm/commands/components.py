@@ -52,6 +52,16 @@ def enter_job(allocation: SlurmAllocation, commands: Sequence[ParsedOptions]) ->
         parsed.values.pop("jobid", None)
 
 
+def on_named_component(allocation: SlurmAllocation, job: str) -> SlurmAllocation:
+    """Restrict an allocation to the component that --jobid names by its offset or its own ID, if it names one."""
+    variables = allocation.variables
+    if VARIABLE in variables and is_compatible_job(variables):
+        for index in range(variables[VARIABLE].count(",") + 1):
+            if job.endswith(f"+{index}") or job == variables.get(f"SLURM_JOB_ID_HET_GROUP_{index}"):
+                return SlurmAllocation.read(step_environment(variables, index))
+    return allocation
+
+
 def run_on_components(commands: Sequence[ParsedOptions]) -> int | None:
     """Run one step per selected component of the current job, and return the highest exit code.
 

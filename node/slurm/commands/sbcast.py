@@ -51,4 +51,10 @@ def main(arguments: Sequence[str]) -> int:
     mode = f"{stat.S_IMODE(file_stat.st_mode) & 0o777:o}"
     script_arguments = (target, os.path.basename(source), mode, mtime, "yes" if "force" in parsed else "")
     step = ("--overlap", "--ntasks-per-node=1", f"--jobid={job}", "--job-name=sbcast")
-    return srun([*step, "sh", "-c", RECEIVE_SCRIPT, "sbcast", *script_arguments])
+    component_count = int(os.environ.get("SLURM_HET_SIZE", 1)) if job == os.environ.get("SLURM_JOB_ID") else 1
+    codes = []
+    for component in range(component_count):
+        os.lseek(0, 0, os.SEEK_SET)
+        group = [f"--het-group={component}"] if component else []
+        codes.append(srun([*step, *group, "sh", "-c", RECEIVE_SCRIPT, "sbcast", *script_arguments]))
+    return max(codes)

@@ -39,7 +39,7 @@ OPTIONS = table_of(
     "nodelist/w wckey",
     flags="batch/b full/f hurry/H interactive/i quiet/Q verbose/v ctld cron/c me help usage",
 )
-_STEP = re.compile(r"(\d{1,19}(?:_\d{1,10})?)\.(\d{1,9})", re.ASCII)
+_STEP = re.compile(r"(\d{1,19}(?:[_+]\d{1,10})?)\.(\d{1,9})", re.ASCII)
 START_TIMEOUT_S = 5.0
 POLL_S = 0.1
 FILTERS = ("account", "jobname", "name", "partition", "reservation", "state", "user", "nodelist", "me", "qos", "wckey")
@@ -128,7 +128,7 @@ def _matching_jobs(agent: AgentClient, parsed: ParsedOptions, ids: Sequence[JobS
             line for line in rows if line.state in in_states and is_selected(line, active_filters, selectors)
         ]
         if chosen_rows:
-            is_whole_job = len(chosen_rows) == len(rows)
+            is_whole_job = len(chosen_rows) == len(rows) or "script_components" in job["asked"]
             # Empty ranges stand for all elements.
             filtered_elements = () if is_whole_job else union_ranges(*(line.elements for line in chosen_rows))
             selections = [ranges for _, ranges in selectors.get(job["id"], ())]

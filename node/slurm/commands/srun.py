@@ -11,7 +11,7 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from fofoca.transport.agents import Agents, parse_address
-from node.slurm.commands.components import enter_job, is_heterogeneous, run_on_components
+from node.slurm.commands.components import enter_job, is_heterogeneous, on_named_component, run_on_components
 from node.slurm.commands.mpi import LAUNCHER_VARIABLE
 from node.slurm.commands.step import run_step
 from node.slurm.commands.step_parts import print_messages
@@ -60,7 +60,7 @@ def _other_allocation(agents: Agents, job: str) -> SlurmAllocation:
     from node.slurm.options.job_selection import current_task
 
     number, index = current_task(AgentClient(), parse_current_job(job))
-    return read_allocation(agents, number, index)
+    return on_named_component(read_allocation(agents, number, index), job)
 
 
 def _in_existing_job(parsed: ParsedOptions, job: str) -> int:

@@ -176,7 +176,8 @@ def current_task(agent: AgentClient, selector: JobSelector) -> tuple[int, int]:
             if line.index is not None and line.nodes and wanted_id in (line.number, line.slurm_job_id):
                 return line.job["id"], line.index
     job, elements = ResolvedIds(jobs).current_runs(selector)[0]
-    return job, elements[0][0] if elements else 0
+    has_components = any("script_components" in listed["asked"] for listed in jobs)
+    return job, elements[0][0] if elements and not has_components else 0
 
 
 def api_selector(job: int, elements: Ranges) -> str:

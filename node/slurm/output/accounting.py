@@ -74,7 +74,7 @@ def running_steps(line: JobRow, steps_of: Steps) -> Iterator[JobRow]:
     for record in _steps(line, steps_of(line.job)):
         if record.line.state == "RUNNING":
             name = record.step if record.step == "batch" else record.name
-            overrides = {"id": record.id, "name": name, "asked": {**line.asked, "title": ""}}
+            overrides = {"id": record.id, "name": name, "asked": {**line.asked, "title": ""}, "component": None}
             yield record.line.replace(job={**line.job, **overrides}, index=None)
 
 
@@ -83,6 +83,12 @@ def _steps(line: JobRow, task_reports: Sequence[TaskStepsDocument]) -> Iterator[
     if not line.start_unix_s:
         return
     task_report = next((report for report in task_reports if report["task"] == (line.index or 0)), None)
+    steps = task_report["steps"] if task_report else []
+    if component := line.job.get("component"):
+        steps = [step for step in steps if not set(step["nodes"]).isdisjoint(line.nodes)]
+        if component.offset or line.asked.get("is_placeholder"):  # No batch script runs there.
+            yield from (_step(line, step) for step in steps)
+            return
     if not line.end_unix_s and task_report:
         line = line.replace(
             result={"cpu_ns": task_report["cpu_s"] * 1e9, "memory_peak_bytes": task_report["memory_bytes"]}
@@ -91,8 +97,7 @@ def _steps(line: JobRow, task_reports: Sequence[TaskStepsDocument]) -> Iterator[
         yield AccountingRecord(_batch(line), "batch", line.name, line.tasks)
     else:
         yield AccountingRecord(line, "0", line.name, line.tasks)
-    if task_report:
-        yield from (_step(line, step) for step in task_report["steps"])
+    yield from (_step(line, step) for step in steps)
 
 
 def _batch(line: JobRow) -> JobRow:

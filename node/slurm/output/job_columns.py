@@ -9,6 +9,7 @@ from collections.abc import Callable
 from typing import Any, Literal
 
 from node.slurm.cluster_name import cluster_name
+from node.slurm.component_rows import components_of
 from node.slurm.jobs import COMPACT, JobRow
 from node.slurm.output.columns import Column, normalize_name
 from node.slurm.syntax import format_extras, format_time
@@ -170,6 +171,15 @@ def _min_tmp_disk(line: JobRow) -> str:
     return memory(size) if size else "0"
 
 
+def component_ids(line: JobRow) -> str:
+    """Return the IDs of all components of a heterogeneous job, or "" for another job."""
+    return ",".join(str(component.id) for component in components_of(line.job))
+
+
+def _batch_flag(line: JobRow) -> str:
+    return "1" if line.asked.get("directory") and not line.asked.get("is_placeholder") else "0"
+
+
 def _shared(line: JobRow) -> str:
     return "NO" if line.is_exclusive else "OK"
 
@@ -228,6 +238,10 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("s", "selectjobinfo", "", lambda _: ""),
     ("h", "oversubscribe", "OVER_SUBSCRIBE", _shared),
     ("i", "jobarrayid", "JOBID", lambda line: line.id),
+    ("", "hetjobid", "HET_JOB_ID", lambda line: component_ids(line).partition(",")[0] or "N/A"),
+    ("", "hetjobidset", "HET_JOB_ID_SET", lambda line: component_ids(line) or "N/A"),
+    ("", "hetjoboffset", "HET_JOB_OFFSET", lambda line: line.id.partition("+")[2] or "N/A"),
+    ("", "deadline", "DEADLINE", lambda line: format_timestamp(line.asked.get("deadline_unix_s", 0.0), "N/A")),
     ("j", "name", "NAME", lambda line: line.name),
     ("k", "comment", "COMMENT", lambda line: line.asked.get("comment") or "(null)"),
     ("K", "arraytaskid", "ARRAY_TASK_ID", _index),
@@ -276,7 +290,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("", "ntpernode", "NTPERNODE", lambda line: str(line.asked.get("script_tasks_per_node", 0))),
     ("", "reqswitch", "REQSWITCH", lambda line: str(line.asked.get("switches_max", 0))),
     ("", "wait4switch", "WAIT4SWITCH", lambda line: format_time(line.asked.get("switches_wait_s", 0))),
-    ("", "batchflag", "BATCH_FLAG", lambda line: str(int(bool(line.asked.get("directory"))))),
+    ("", "batchflag", "BATCH_FLAG", _batch_flag),
     ("", "maxcpus", "MAX_CPUS", lambda line: str(line.cpus)),
     ("", "maxnodes", "MAX_NODES", _max_nodes),
     ("", "profile", "PROFILE", lambda _: "NotSet"),
@@ -305,8 +319,7 @@ SORT_KEYS["T"] = SORT_KEYS["t"]
 """The sort keys of `squeue -S` for columns that do not sort by their text."""
 UNSUPPORTED_COLUMNS = (
     "accruetime admin_comment allocnodes allocsid associd boardspernode burstbuffer burstbufferstate "
-    "clusterfeature container containerid cpufreq cpus-per-tres deadline hetjobid hetjobidset "
-    "hetjoboffset lastschedeval mem-per-tres ntpercore "
+    "clusterfeature container containerid cpufreq cpus-per-tres lastschedeval mem-per-tres ntpercore "
     "ntpersocket origin originraw prefer resizetime resvport "
     "siblingsactive siblingsactiveraw siblingsviable siblingsviableraw system_comment tres-bind tres-freq "
     "tres-per-job tres-per-socket tres-per-step tres-per-task "

@@ -32,15 +32,16 @@ DEFAULT_MEMORY = {"DefMemPerCPU": "memory_per_cpu_bytes", "DefMemPerNode": "memo
 MEMORY_MAX = {"MaxMemPerCPU": "memory_per_cpu_bytes_max", "MaxMemPerNode": "memory_per_node_bytes_max"}
 
 JOB = """\
-JobId={jobid} {array}JobName={name}
+JobId={jobid} {array}{component}JobName={name}
+HetJobIdSet={component_ids}
 UserId={username}({uid}) GroupId={groupname}({gid}) MCS_label=N/A
 Priority={prioritylong} Nice={nice} Account={account} QOS={qos}
 JobState={state} Reason={reason} Dependency={dependency}
 Requeue={requeue} Restarts={restartcnt} BatchFlag={batchflag} Reboot={reboot} ExitCode={code}
-RunTime={run} TimeLimit={limit} TimeMin=N/A
+RunTime={run} TimeLimit={limit} TimeMin={time_min}
 SubmitTime={submittime} EligibleTime={eligible}
 AccrueTime={eligible}
-StartTime={start} EndTime={end} Deadline=N/A
+StartTime={start} EndTime={end} Deadline={deadline}
 PreemptTime={preempted}
 SuspendTime={suspended} SecsPreSuspend={before_suspension} LastSchedEval={now} Scheduler=Main
 Partition={partition} AllocNode:Sid={home}:0
@@ -136,10 +137,14 @@ def job_entry(line: JobRow, *, details: bool = False) -> Entry:
     spec = line.asked
     extra = ",".join(f"gres/{resource}" for resource in format_extras(spec.get("extra", {})))
     array = f"ArrayJobId={job['id']} ArrayTaskId={line.waiting or line.index} " if spec.get("array") else ""
+    component = job.get("component")
     values = _Columns(
         job_columns.BY_NAME,
         line,
         array=array,
+        component=f"HetJobId={job['id']} HetJobOffset={component.offset} " if component else "",
+        component_ids=job_columns.component_ids(line) or None,
+        time_min=format_elapsed(spec["time_min_s"]) if "time_min_s" in spec else "N/A",
         uid=spec.get("uid") or 0,
         gid=spec.get("gid") or 0,
         code=line.exit_code,

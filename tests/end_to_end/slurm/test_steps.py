@@ -81,6 +81,20 @@ srun true : false || echo code $?
     assert sorted(lines) == ["code 1", "other 3", "own 3", "own 3", "there"]
 
 
+def test_salloc_allocates_components_whose_steps_share_options(ana: User) -> None:
+    ana.write(
+        "components.sh",
+        """echo earlier output >shared
+srun -l -o shared echo one : echo two
+sbcast shared /tmp/copy
+srun --het-group=1 sort /tmp/copy
+""",
+    )
+    result = ana.shell("salloc -N1 --mem=100M : -N1 sh components.sh")
+    assert result.out.splitlines() == ["0: one", "1: two"]
+    assert "salloc: Pending job allocation" in result.err
+
+
 def test_job_requeues_itself_on_time_limit_warning(ana: User) -> None:
     """As with submitit, the shell survives the signal, and the requeue command succeeds before the job stops."""
     _, out = run_batch_job(

@@ -102,6 +102,7 @@ async def test_list_with_invalid_job_submits_nothing(cluster):
         ({"image": "a;;b"}, "image"),
         ({"image": "a;a"}, "image"),
         ({"argv": ["a\0b"]}, "argv"),
+        ({"argv": ["true"], "gang": {"including": ["a\0b"]}}, "gang.including"),
         ({"argv": "echo"}, "argv"),
         ({"argv": ["x", 3]}, "argv[1]"),
         ({"env": {"A=B": "1"}}, "env"),

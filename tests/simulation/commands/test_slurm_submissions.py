@@ -1,0 +1,86 @@
+"""Heterogeneous jobs, deadlines, foreign directives and Slurm's grammar, from sbatch to the listings."""
+
+from __future__ import annotations
+
+from tests.simulation.cluster import HostSpec
+from tests.simulation.commands.shell import Shell, with_shell
+
+COMPONENTS = "-N2 --mem-per-cpu=10 : -c2 --mem-per-cpu=20"
+
+
+def start(shell: Shell, nodes: int = 1) -> Shell:
+    """Start a cluster, and return the shell of a regular user."""
+    shell.start_cluster([HostSpec()] * nodes)
+    return shell.login("ana")
+
+
+def make_compatible(shell: Shell) -> None:
+    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
+
+
+def hold(user: Shell, options: str) -> int:
+    return int(user.output(f"sbatch --parsable --hold {options} --wrap true"))
+
+
+@with_shell
+def test_each_id_of_a_component_selects_its_own_row(shell: Shell) -> None:
+    ana = start(shell, nodes=3)
+    whole = hold(ana, COMPONENTS)
+    assert ana.output(f"squeue -h -j {whole}+1 -o %i,%D,%C").split() == [f"{whole},3,4"]
+    make_compatible(shell)
+    job = hold(ana, COMPONENTS)
+    first_id, second_id = ana.output(f"squeue -h -j {job} -o %A").split()
+    assert job == int(first_id) < int(second_id) < hold(ana, "")
+    rows = [f"{job}+0,2,2,10M", f"{job}+1,1,2,20M"]
+    for name, expected in ((job, rows), (f"{job}+0", rows[:1]), (f"{job}+1", rows[1:]), (second_id, rows[1:])):
+        assert ana.output(f"squeue -h -j {name} -o %i,%D,%C,%m").split() == expected
+        assert ana.output(f"sacct -nP -j {name} -o jobid").split() == [row.split(",")[0] for row in expected]
+        assert ana.output(f"scontrol show job {name}").count(f"HetJobIdSet={job},{second_id}") == len(expected)
+    for name in (f"{job}+0", f"{job}+1", second_id):
+        assert "start and stop together" in ana.run(f"scancel {name}").err
+    assert ana.output(f"squeue -h -j {job} -o %t").split() == ["PD", "PD"]
+    ana.output(f"scancel {job}")
+    assert ana.output(f"squeue -h -t all -j {job} -o %t").split() == ["CA", "CA"]
+
+
+@with_shell
+def test_job_that_misses_its_deadline_has_slurms_state(shell: Shell) -> None:
+    ana = start(shell)
+    job, array, postponed = (hold(ana, f"--deadline=now+65 {options}") for options in ("", "-a1-2", "-t1"))
+    ana.output(f"scontrol update job={postponed} Deadline=2040-01-01 TimeMin=0:30")
+    shell.advance(10)
+    assert "JobState=DEADLINE Reason=DeadLine" in ana.output(f"scontrol show job {job}")
+    assert ana.output(f"sacct -nP -j {job},{array},{postponed} -o state").split() == ["DEADLINE", "DEADLINE", "PENDING"]
+    assert {"Deadline=2040-01-01T00:00:00", "TimeMin=00:00:30"} <= {
+        *ana.output(f"scontrol show job {postponed}").split()
+    }
+    for options, sentence in {
+        "--deadline=2015-01-01": "Requested time limit is invalid",
+        "--deadline=now+600 -t20": "Requested time limit is invalid",
+        "--deadline=now+600 --time-min=20": "Invalid time-min specification",
+        "--deadline=now+600 --begin=now+700": "Incompatible begin and deadline",
+    }.items():
+        assert sentence in ana.run(f"sbatch {options} --wrap true").err
+
+
+@with_shell
+def test_pbs_lines_apply_only_under_the_setting(shell: Shell) -> None:
+    ana = start(shell)
+    script = ana.home / "job.sh"
+    script.write_text("#!/bin/sh\n#PBS -N fit -l walltime=00:07:00\n#PBS -k oe\ntrue\n")
+    assert "#PBS lines are ignored" in ana.run(f"sbatch -H {script}").err
+    make_compatible(shell)
+    assert "line 3: #PBS -k oe is ignored" in ana.run(f"sbatch -H -J typed {script}").err
+    assert "#PBS" not in ana.run(f"sbatch -H --ignore-pbs {script}").err
+    assert ana.output("squeue -h -o %j,%l").split() == ["job.sh,UNLIMITED", "typed,7:00", "job.sh,UNLIMITED"]
+
+
+@with_shell
+def test_sbatch_accepts_slurms_forms_of_values(shell: Shell) -> None:
+    shell.start_cluster([HostSpec(config={"node": {"labels": {"ib": "", "GPU_MEM": "12GB"}}})])
+    ana = shell.login("ana")
+    result = ana.run("sbatch -H -C ib,GPU_MEM:12GB --array=[1-3]%2 --mail-type=START,END --wrap true")
+    assert "--mail-type=START is ignored" in result.err
+    assert ana.output("squeue -h -o %K,%f").split() == ["1-3%2,ib&GPU_MEM=12GB"]
+    assert "Invalid job array specification" in ana.run("sbatch -n1 : -a0-1 --wrap true").err
+    assert "invalid partition specified: none" in ana.run("sbatch -p none --wrap true").err
