@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from scheduler.core.clock import format_time
 from scheduler.core.effects import Effects
-from scheduler.core.records import put_job
+from scheduler.core.records import put_job, put_task
 from scheduler.home.jobs import Job
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.formatting import format_duration
@@ -64,19 +64,25 @@ def overdue_positions(job: Job) -> Ranges | None:
         return None
     if not job.live:
         return ()
-    if job.spec.gang is not None:  # Its other members are being stopped for a restart.
+    if job.spec.gang is not None and job.spec.array is None:  # Its other members are being stopped for a restart.
         return None
-    live = union_ranges((position, position) for position in map(job.indices.index, job.live))
-    return subtract_ranges(((0, len(job.indices) - 1),), live)
+    positions = (job.indices.index(job.spec.element_of(index)) for index in job.live)
+    live = union_ranges((position, position) for position in positions)
+    return subtract_ranges(((0, len(job.indices) - 1),), live) or None
 
 
 def shorten_time_limit(fx: Effects, job: Job, index: int, unix_s: float) -> None:
     """Store a shorter limit for a task's new attempt if it could otherwise run past the deadline."""
-    attempt = job.tasks[index].attempt
+    record = job.tasks[index]
     remaining_s = max(RUN_S_MIN, float(floor(job.spec.queueing.deadline_unix_s - unix_s)))
-    if remaining_s >= (job.record.time_limit_of(index, attempt) or inf):
+    if remaining_s >= (job.time_limit_of(index, record.attempt) or inf):
         return
-    limits = (*job.record.own_time_limits, (index, attempt, remaining_s))
+    if record.terms is not None and record.terms.element is not None:  # These terms take precedence over the job's.
+        element = replace(record.terms.element, time_limit_s=remaining_s)
+        job.put(index, replace(record, terms=replace(record.terms, element=element)))
+        put_task(fx, job.id, index, job.tasks[index])
+        return
+    limits = (*job.record.own_time_limits, (index, record.attempt, remaining_s))
     older = limits[:-STORED_LIMITS_MAX]
     in_use = [(task, number, limit_s) for task, number, limit_s in older if not number or task in job.live]
     job.record = replace(job.record, own_time_limits=(*in_use, *limits[-STORED_LIMITS_MAX:]))

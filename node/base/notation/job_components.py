@@ -63,7 +63,7 @@ def variables(text: str, nodes: Sequence[str], job: str) -> dict[str, str]:
 
 def record_variables(components: Sequence[ScriptComponent], partition: str) -> dict[str, str]:
     """Return the further variables of components that the Slurm commands list separately."""
-    env = {}
+    env: dict[str, str] = {}
     for index, component in enumerate(components):
         values = {
             "JOB_ID": component.id,

@@ -39,6 +39,7 @@ _VOLATILE_PATTERNS = (
     (r"(?<=[A-Z]{4})([ .])\1+", r"\1"),  # the length of IDs varies
     (r"([ .])\1+(?=[A-Z]{4})", r"\1"),
     # Fofoca prints more detail before Slurm's message.
+    (r"(?m)^\w+: error: invalid partition specified: .*\n", ""),
     (r"(?m)^(sbatch|srun|salloc): error: .*\n(?=\1: error: .*(failed|Invalid|allocate|node count))", ""),
     (r"[ \t]+(?=\n|$)", ""),
     (r"[ \t]+", " "),

@@ -33,9 +33,10 @@ def test_waiting_job_is_cancelled_when_too_little_time_remains(limit_s, time_min
     assert (task.state, task.reason) == (State.CANCELLED, MISSED_DEADLINE)
 
 
-def test_running_element_stops_at_the_deadline_and_waiting_elements_are_cancelled() -> None:
+@pytest.mark.parametrize("gang", [None, Gang(nodes=2)])
+def test_running_element_stops_at_the_deadline_and_waiting_elements_are_cancelled(gang: Gang | None) -> None:
     cluster = Cluster(run_mean_s=1e6)
-    spec = replace(due_in(cluster, 30, 300.0, time_min_s=20.0), array=ArrayRange(1, 3, 1, 1))
+    spec = replace(due_in(cluster, 30, 300.0, time_min_s=20.0), array=ArrayRange(1, 3, 1, 1), gang=gang)
     job = cluster.submit("n1", spec)
     cluster.run(25)
     assert [task.state for task in cluster.agent("n1").job(job).tasks] == ["running", "cancelled", "cancelled"]

@@ -64,6 +64,16 @@ def test_job_that_misses_its_deadline_has_slurms_state(shell: Shell) -> None:
 
 
 @with_shell
+def test_deadline_shortens_the_limit_of_elements_with_several_partitions(shell: Shell) -> None:
+    ana = start(shell)
+    for name in ("first", "second"):
+        shell.ok("settings", "set", f"partition/{name}", "priority=1")
+    job = int(ana.output("sbatch --parsable -a1-2 -p first,second -t60 --time-min=1 --deadline=now+330 --wrap true"))
+    shell.advance(10)
+    assert ana.output(f"squeue -h -j {job}_1 -o %l").startswith("5:")
+
+
+@with_shell
 def test_pbs_lines_apply_only_under_the_setting(shell: Shell) -> None:
     ana = start(shell)
     script = ana.home / "job.sh"
