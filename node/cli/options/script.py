@@ -19,6 +19,7 @@ from node.command_support.umask import current_umask
 from node.slurm.commands.submission import with_compatibility, with_default_memory
 from node.slurm.options.directives import check_script, is_script, script_components
 from node.slurm.options.flexible import FLEXIBLE_OPTION
+from node.slurm.options.foreign_directives import foreign_options
 from node.slurm.options.host_files import expand_host_files
 from node.slurm.options.option_parser import OptionError, check_support
 from node.slurm.options.option_warnings import ignored_options
@@ -68,9 +69,13 @@ def script_body(
         raise CommandError(f"{path}: {error.strerror}") from None
     except OptionError as error:
         raise CommandError(f"{path}: {error}") from None
-    options = {**parsed.values, "export": export} if export else parsed.values
-    _warn(path, options, overrides, strict)
     site = Site(lambda method, path, body: connect.agents().request(method, path, body).json())
+    translated, warnings = foreign_options(text, parsed.values, site)
+    output.print_warnings({"warnings": [f"{path}: {warning}" for warning in warnings]})
+    options = parsed.values | translated
+    if export:
+        options["export"] = export
+    _warn(path, options, overrides, strict)
     options = with_compatibility(site, options)
     if has_memory or has_size:  # These options describe equal nodes.
         options.pop(FLEXIBLE_OPTION, None)

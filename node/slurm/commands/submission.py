@@ -116,6 +116,10 @@ def with_compatibility(site: Site, options: Mapping[str, str]) -> dict[str, str]
 def with_site_defaults(site: Site, options: Mapping[str, str], *, sets_memory: bool = True) -> dict[str, str]:
     """Return the options of sbatch, srun or salloc with everything that the cluster's settings add."""
     options = with_default_propagate(site, supported_by_nodes(site, with_compatibility(site, options)))
+    if COMPATIBLE_OPTION in options and "," in options.get("partition", ""):
+        known = {"", DEFAULT_PARTITION, *(partition["name"] for partition in site.partitions)}
+        if unknown := [name for name in options["partition"].split(",") if name not in known]:
+            options["partition"] = unknown[0]  # Slurm rejects the job, but the agent would skip this name in a list.
     if sets_memory:
         options = with_default_memory(site, options)
     has_total = options.get("ntasks", "1") != "1" or "gpus" in options

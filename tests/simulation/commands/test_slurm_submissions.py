@@ -83,6 +83,8 @@ def test_pbs_lines_apply_only_under_the_setting(shell: Shell) -> None:
     assert "line 3: #PBS -k oe is ignored" in ana.run(f"sbatch -H -J typed {script}").err
     assert "#PBS" not in ana.run(f"sbatch -H --ignore-pbs {script}").err
     assert ana.output("squeue -h -o %j,%l").split() == ["job.sh,UNLIMITED", "typed,7:00", "job.sh,UNLIMITED"]
+    ana.ok("submit", "--hold", script)
+    assert ana.output("squeue -h -n fit -o %l") == "7:00"
 
 
 @with_shell
@@ -93,4 +95,7 @@ def test_sbatch_accepts_slurms_forms_of_values(shell: Shell) -> None:
     assert "--mail-type=START is ignored" in result.err
     assert ana.output("squeue -h -o %K,%f").split() == ["1-3%2,ib&GPU_MEM=12GB"]
     assert "Invalid job array specification" in ana.run("sbatch -n1 : -a0-1 --wrap true").err
-    assert "invalid partition specified: none" in ana.run("sbatch -p none --wrap true").err
+    shell.ok("settings", "set", "partition/main", "default=true")
+    hold(ana, "-p main,none")
+    make_compatible(shell)
+    assert "invalid partition specified: none" in ana.run("sbatch -p main,none --wrap true").err
