@@ -204,12 +204,22 @@ def _cancel(agent: AgentClient, parsed: ParsedOptions, jobs: Sequence[JobSelecto
         else:
             results = agent.change_each("cancel", list(ids), reruns=reruns)
         for selector, result in results:
-            if isinstance(result, ApiProblem):
+            if isinstance(result, ApiProblem) and not name and _is_refused_component(agent, ids[selector], result):
+                print(f"scancel: error: {result} Cancel the whole job instead of a component.", file=sys.stderr)
+                code = 1
+            elif isinstance(result, ApiProblem):
                 code |= _failed(parsed, _slurm_id(selector), result)
             elif "verbose" in parsed:
                 verb = f"Signal {name} to" if name else "Terminating"
                 print(f"scancel: {verb} job {_slurm_id(selector)}", file=sys.stderr)
     return code
+
+
+def _is_refused_component(agent: AgentClient, job: int, problem: ApiProblem) -> bool:
+    """Return whether a conflict concerns a heterogeneous job that continues, rather than a finished job."""
+    if problem.status != 409:
+        return False
+    return any("script_components" in listed["asked"] for listed in agent.jobs(ids=job, state="pending,running"))
 
 
 def _signal_each(
