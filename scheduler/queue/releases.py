@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from math import inf
+from operator import itemgetter
 from typing import NamedTuple
 
 from scheduler.model.report import ExpectedRelease, PreemptibleCapacity, Report
@@ -62,7 +63,7 @@ class ReleaseEstimates:
         if node.report is not None and ends:
             offset_s = self._offset_s(node.report)
             releases += [(end.at_ms / 1000 + offset_s, end.amount) for end in ends]
-        releases.sort(key=lambda release: release[0])
+        releases.sort(key=itemgetter(0))
         return releases
 
     def released_by(self, node: Node, now: float, until_s: float) -> Resources:

@@ -11,6 +11,7 @@ from scheduler.model.errors import InvalidSpec
 from scheduler.model.settings import (
     DEFAULT_POLICY,
     DEFAULT_RANKING,
+    KINDS,
     NO_PREEMPTION,
     AnySetting,
     Policy,
@@ -25,6 +26,7 @@ from scheduler.model.settings import (
 ENTRIES_MAX = 10_000
 CACHED_MAX = 50_000
 """The number of results that are cached for each function that is `derived` from the settings."""
+_PREFIXES = {kind: f"{tag}/" for tag, kind in KINDS.items()}
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -58,7 +60,7 @@ class ClusterSettings(VersionedMap[SettingEntry]):
         return names
 
     def get(self, kind: type[S], name: str) -> S | None:
-        entry = self._entries.get(f"{kind.__struct_config__.tag}/{name}")
+        entry = self._entries.get(_PREFIXES[kind] + name)
         if entry is not None and isinstance(entry.value, kind):
             return entry.value
         return None

@@ -38,8 +38,10 @@ from scheduler.queue.rooms import RoomHolds
 from scheduler.queue.waitlist import Waitlist
 from scheduler.queue.yielding import YieldPlanner
 from scheduler.settings.job_policy import can_requeue
+from scheduler.settings.quotas import has_budgets
 from scheduler.settings.shared import Shared
-from sim.replay.instant_orders import InstantOrders, InstantPass, NoHolds
+from sim.replay.direct_start import DirectPass
+from sim.replay.instant_orders import InstantOrders, NoHolds
 from sim.replay.job_resolver import NOT_REQUEUED, JobResolver, ResolvedJob, Rules
 from sim.replay.job_shapes import Host
 from sim.replay.outages import Outage
@@ -108,10 +110,12 @@ class AgentsQueue(JobResolver):
         self._waitlist = Waitlist(shared, plan.is_feasible, plan.scopes.scope)
         self._quotas = QuotaMeter(self.policy, self._waitlist.quotas)
         self._preemption = InstantPreemption(shared, plan, self._orders, self._running, self.preempted)
+        is_plain = not (pool or self._has_reservations or self._preemption.is_on or has_budgets(shared.settings))
+        self._starts_directly = is_plain and self.config.queue_policy == "easy"
         holds = NoHolds(shared, self._orders.numbers)
         yields = YieldPlanner(shared, self._waitlist, plan, self._preemption, lambda _fx: None)
         rooms = RoomHolds(shared, self._waitlist, plan, lambda _fx: None)
-        self._pass = InstantPass(
+        self._pass = DirectPass(
             shared=shared,
             waitlist=self._waitlist,
             plan=plan,
@@ -157,7 +161,13 @@ class AgentsQueue(JobResolver):
             self._set_wake()
             return (job,)
         self._waiting[job] = None
-        self._report_usage(now_s)
+        has_new_ranks = self._report_usage(now_s)
+        if self._starts_directly and not has_new_ranks and not resolved.held:
+            places, needs_pass = self._pass.place_new(Effects(now_s), self._pending(now_s, job))
+            if places:
+                del self._waiting[job]
+                self._start_on(now_s, job, places)
+                return [job, *self._schedule(now_s)] if needs_pass else (job,)
         self._enqueue(now_s, job)
         return self._schedule(now_s)
 
@@ -191,7 +201,10 @@ class AgentsQueue(JobResolver):
     # --- Jobs
 
     def _enqueue(self, now_s: float, job: int, order_seen: int = 0) -> None:
-        """Add a job to the waitlist."""
+        self._waitlist.enter(now_s, HOME, self._pending(now_s, job, order_seen), 1)
+
+    def _pending(self, now_s: float, job: int, order_seen: int = 0) -> PendingJob:
+        """Return a job as its home node would report it to the queue leader."""
         resolved, since_s = self._jobs[job]
         self._versions += 1
         spec = resolved.spec
@@ -201,7 +214,7 @@ class AgentsQueue(JobResolver):
             constraints = self.policy.constraints(spec, start_s)
         else:
             constraints = resolved.constraints
-        pending = PendingJob(
+        return PendingJob(
             job=_id_of(job),
             boot_epoch=1,
             version=self._versions,
@@ -222,7 +235,6 @@ class AgentsQueue(JobResolver):
             victims=self.policy.victims(spec),
             not_before_unix_s=not_before_unix_s,
         )
-        self._waitlist.enter(now_s, HOME, pending, 1)
 
     def _deferred_until_unix_s(self, now_s: float, resolved: ResolvedJob) -> float:
         if not self._has_reservations or self.config.queue_policy == "fcfs":
@@ -242,10 +254,14 @@ class AgentsQueue(JobResolver):
         places = self._view.place(request, resolved.constraints, nodes, _id_of(job), per_node=int(nodes > 1))
         if len(places) < nodes:
             return False
-        requests = dict.fromkeys(places, request)
-        number = self._orders.issue(Effects(now_s), job, 1, requests, places, resolved.spec.time_limit_s or 0.0)
-        self._start(now_s, job, number, tuple(places))
+        self._start_on(now_s, job, places)
         return True
+
+    def _start_on(self, now_s: float, job: int, places: dict[str, int]) -> None:
+        resolved, _ = self._jobs[job]
+        requests = dict.fromkeys(places, resolved.spec.request)
+        number = self._orders.issue(Effects(now_s), _id_of(job), 1, requests, places, resolved.spec.time_limit_s or 0.0)
+        self._start(now_s, job, number, tuple(places))
 
     def _schedule(self, now_s: float) -> list[int]:
         """Run scheduling passes until no more jobs can start, and return the started jobs."""
@@ -285,7 +301,7 @@ class AgentsQueue(JobResolver):
     def _start(self, now_s: float, job: int, number: int, nodes: tuple[str, ...]) -> None:
         resolved, _ = self._jobs[job]
         spec = resolved.spec
-        is_preemptible = self.policy.is_preemptible(spec)
+        is_preemptible = self._preemption.is_enabled and self.policy.is_preemptible(spec)
         qos = spec.queueing.qos or DEFAULT_QOS
         self._running[job] = RunningJob(
             order=number,
@@ -328,16 +344,18 @@ class AgentsQueue(JobResolver):
 
     # --- Usage, quotas and timers
 
-    def _report_usage(self, now_s: float) -> None:
-        """Report usage to the fair-share tracker, and rerank the jobs of owners whose share has changed."""
+    def _report_usage(self, now_s: float) -> bool:
+        """Report usage to the fair-share tracker, and return whether that has changed the rank of any job."""
         shares = self._waitlist.shares
         if self._waiting and now_s >= self._usage_reported_s + USAGE_REPORT_INTERVAL_S:
             changed_charges = self._charges.changed(now_s)
             if changed_charges:
                 self._usage_reported_s = now_s
                 shares.on_changed_charges(HOME, changed_charges)
+        has_new_ranks = False
         while shares.stale:
-            self._waitlist.rerank_batch()
+            has_new_ranks = self._waitlist.rerank_batch()
+        return has_new_ranks
 
     def _set_wake(self) -> None:
         """Set the next wake-up time. While no job is waiting or running, nothing matters until the next submission."""

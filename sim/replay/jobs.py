@@ -7,7 +7,9 @@ then job ends in start order, and then planner wake-ups.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+import gc
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from heapq import heappop, heappush
 from math import inf
 from typing import NamedTuple
@@ -22,6 +24,7 @@ from sim.replay.watching import requests_stop
 from sim.replay.workload import Details, Workload
 
 WATCH_EVERY_EVENTS = 512
+GC_THRESHOLDS = 200_000, 3, 3
 AGENTS = "fofoca"
 """The name of the policy that uses the agents' real queue."""
 
@@ -152,6 +155,18 @@ def check_policy(policy: str) -> None:
         raise BadValue("policy", policy, f"Use one of {', '.join((*PLANNERS, AGENTS))}.")
 
 
+@contextmanager
+def rare_garbage_collection() -> Iterator[None]:
+    """Collect garbage less often. A long history has millions of live objects, which each full collection visits."""
+    thresholds = gc.get_threshold()
+    gc.set_threshold(*GC_THRESHOLDS)
+    try:
+        yield
+    finally:
+        gc.set_threshold(*thresholds)
+
+
+@rare_garbage_collection()
 def _play(
     workload: Workload,
     planner: Planner,

@@ -90,10 +90,7 @@ class InstantPreemption(PreemptionPlanner):
         self._begun: list[tuple[int, dict[str, list[_Victim]]]] = []
         """The jobs whose preemptions have begun, each with its candidates by node."""
         self.next_s = inf
-
-    @property
-    def is_enabled(self) -> bool:
-        return self._settings.preemption.mode is PreemptMode.REQUEUE
+        self.is_enabled = self._settings.preemption.mode is PreemptMode.REQUEUE
 
     def started(self, now_s: float) -> None:
         """Record that a job has started, to track when it becomes preemptible."""

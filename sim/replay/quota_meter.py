@@ -16,6 +16,7 @@ from scheduler.home.usage import DAY_S, UsageKey
 from scheduler.model.errors import OwnerOverloaded
 from scheduler.model.messages import Draws, QuotaUsage
 from scheduler.model.resources import NOTHING, Resources
+from scheduler.model.settings import User
 from scheduler.model.usage import UsageTotals
 from scheduler.queue.quotas import QuotaTracker
 from scheduler.settings.job_policy import JobPolicy
@@ -56,6 +57,7 @@ class QuotaMeter:
         self._quotas = quotas
         self._has_minutes = has_budgets(self._settings)
         self._limits_submissions = limits_submissions(self._settings)
+        self._limits_users = any(user.jobs_max for _, user in self._settings.of_kind(User))
         self._version = 0
         self._used: dict[str, Resources] = {}
         self._licences = LicenceReleases()
@@ -69,10 +71,11 @@ class QuotaMeter:
 
     def admit(self, job: ResolvedJob) -> str:
         """Count a new job as unfinished, or return the limit that rejects it."""
-        try:
-            self._policy.check_count(job.owner, self._unfinished[job.owner], incoming=1)
-        except OwnerOverloaded as error:
-            return str(error)
+        if self._limits_users:
+            try:
+                self._policy.check_count(job.owner, self._unfinished[job.owner], incoming=1)
+            except OwnerOverloaded as error:
+                return str(error)
         if self._limits_submissions:
             demands = submission_demands(self._settings, job.owner, job.spec)
             units, quota, dimension = units_within(self._settings, self._used, demands)

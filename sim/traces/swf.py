@@ -340,16 +340,22 @@ def _check_field_count(fields: int) -> None:
 
 
 def _number(text: str) -> float:
-    try:
-        return int(text)
-    except ValueError:
+    if "." not in text:  # An exception for each fractional time would dominate the cost of reading.
         try:
-            value = float(text)
+            return int(text)
         except ValueError:
-            value = _parse_localized(text)
-        if not isfinite(value):
-            raise ValueError(f"{text[:QUOTED_CHARS_MAX]!r} is not a finite number of seconds") from None
-        return value
+            return _fraction(text)
+    return _fraction(text)
+
+
+def _fraction(text: str) -> float:
+    try:
+        value = float(text)
+    except ValueError:
+        value = _parse_localized(text)
+    if not isfinite(value):
+        raise ValueError(f"{text[:QUOTED_CHARS_MAX]!r} is not a finite number of seconds")
+    return value
 
 
 def _optional_number(text: str) -> float:

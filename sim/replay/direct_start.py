@@ -1,0 +1,38 @@
+"""Start a new job without passing it through the waitlist, if the next scheduling pass would start it anyway.
+
+Most jobs of a history start at once, and adding and removing them would take a fifth of a replay.
+"""
+
+from __future__ import annotations
+
+from scheduler.core.effects import Effects
+from scheduler.model.messages import PendingJob
+from scheduler.queue.equivalence import QueuedJob, equivalence_class
+from scheduler.queue.rank import rank
+from sim.replay.instant_orders import InstantPass
+
+
+class DirectPass(InstantPass):
+    """A scheduling pass that can also place one job outside the waitlist.
+
+    That requires EASY without preemption or reservations, a job without quotas, and no new rank since the last pass.
+    """
+
+    def place_new(self, fx: Effects, pending: PendingJob) -> tuple[dict[str, int], bool]:
+        """Return the nodes on which a new job starts now, if any, and whether the heads must be planned again."""
+        if len(self._heads) != 1:
+            return {}, False
+        (head,) = self._heads.values()
+        self._refresh(fx)
+        reservation = self._plan.reservations.get(head.key)
+        if reservation is None or self._plan.scopes.usable & ~reservation.scope.nodes:
+            return {}, False  # The job could become the head for other nodes.
+        factor = self._waitlist.shares.relative_factor(pending.account, pending.owner)
+        job_rank = rank(pending.priority, pending.since_s, pending.job, factor, self._settings.ranking, pending.tier)
+        eq_class = equivalence_class(pending)
+        is_first = job_rank < head.rank
+        if is_first and not eq_class.nodes:
+            return self._view.place(eq_class.amount, eq_class.constraints, 1, pending.job), True
+        if not is_first:
+            self._plan.hold(fx.now, head)
+        return self._plan.place(QueuedJob(pending.job, job_rank, eq_class), 1, fx.now), is_first
