@@ -13,6 +13,7 @@ import unicodedata
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from difflib import SequenceMatcher
+from functools import lru_cache
 from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
@@ -246,6 +247,7 @@ def _find_column(names: Sequence[str], wanted: Names) -> int:
     return -1
 
 
+@lru_cache(maxsize=1024)  # The detection of a format compares the same cells with many names.
 def normalize_name(name: str) -> str:
     """Normalize a column name by removing differences in letter case, whitespace and punctuation."""
     return "".join(filter(str.isalnum, unicodedata.normalize("NFKC", name).casefold()))

@@ -56,7 +56,7 @@ CHANGES = {
     "no fair share": [("ranking/default", "share_s=0")],
     "account shares": [("account/a0", "shares=10")],
     "user's cores": [("user/u0", "cpu_max=16")],
-    "running minutes": [("account/a0", "run_minutes_max=cpu=5000")],
+    "running minutes": [("account/a0", "run_minutes_max=cpu=3850")],
     "partition priority": [("partition/short", "priority=48")],
     "time limit": [("partition/batch", "time_limit_max=150m")],
     "preemption": [("partition/short", "tier=5"), ("preemption/default", "mode=requeue")],

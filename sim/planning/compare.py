@@ -33,8 +33,11 @@ DELAY_RANGE_S = (60.0, 900.0)
 NOTABLE_UTILISATION = 0.005
 GROUP_KINDS = ("user", "account", "partition")
 NEVER_STARTS = "the job waits forever, for example for a budget that is spent"
-_STUDENT_95 = {2: 12.71, 3: 4.30, 4: 3.18, 5: 2.78, 6: 2.57, 8: 2.36, 10: 2.26, 20: 2.09}
-"""The two-sided 95% quantile of Student's t-distribution, by the number of samples."""
+_STUDENT_99 = {2: 63.66, 3: 9.92, 4: 5.84, 5: 4.60, 6: 4.03, 8: 3.50, 10: 3.25, 20: 2.86}
+"""The two-sided 99% quantile of Student's t-distribution, by the number of samples.
+
+A comparison tests many groups and shows the extremes, so 95% would select some by chance.
+"""
 
 
 class Change(NamedTuple):
@@ -228,7 +231,7 @@ def _wait_change(waits: Sequence[tuple[list[float], list[float]]], measure: Call
 
 def _change(samples: Sequence[tuple[float, float]], notable: float = 0.0) -> Change:
     """Summarize the (before, after) values of all runs."""
-    quantile = _STUDENT_95[max(count for count in _STUDENT_95 if count <= len(samples))]
+    quantile = _STUDENT_99[max(count for count in _STUDENT_99 if count <= len(samples))]
     noise = quantile * stdev(after - before for before, after in samples) * sqrt(1 + 1 / len(samples))
     befores, afters = zip(*samples, strict=True)
     return Change(fmean(befores), fmean(afters), max(noise, notable))

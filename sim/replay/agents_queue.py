@@ -23,7 +23,6 @@ from scheduler.core.timers import Timers
 from scheduler.home.deferral import deferred_until_unix_s, just_after_s
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
-from scheduler.model.job_id import make_job_id, split_job_id
 from scheduler.model.messages import PendingJob
 from scheduler.model.report import Report
 from scheduler.model.resources import WHOLE
@@ -33,22 +32,21 @@ from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Membership
 from scheduler.placement.score import policy_of
 from scheduler.queue.backfill import BackfillPlan
-from scheduler.queue.releases import ReleaseEstimates
 from scheduler.queue.rooms import RoomHolds
 from scheduler.queue.waitlist import Waitlist
 from scheduler.queue.yielding import YieldPlanner
 from scheduler.settings.job_policy import can_requeue
 from scheduler.settings.quotas import has_budgets
 from scheduler.settings.shared import Shared
-from sim.replay.direct_start import DirectPass
 from sim.replay.instant_orders import InstantOrders, NoHolds
-from sim.replay.job_resolver import NOT_REQUEUED, JobResolver, ResolvedJob, Rules
+from sim.replay.job_resolver import NOT_REQUEUED, JobResolver, ResolvedJob, Rules, id_of, index_of
 from sim.replay.job_shapes import Host
 from sim.replay.outages import Outage
 from sim.replay.preempting import InstantPreemption, Preempted, RunningJob
 from sim.replay.processor_pool import PoolOrders, PoolPlan, PoolReleases
 from sim.replay.quota_meter import HOME, QuotaMeter
 from sim.replay.share_meter import ShareMeter
+from sim.replay.shortcuts import CachedReleases, DirectPass
 
 USAGE_REPORT_INTERVAL_S = 300.0
 """The interval between fair-share usage updates. A share that is computed over a week barely changes in this time."""
@@ -106,7 +104,7 @@ class AgentsQueue(JobResolver):
             self._orders: InstantOrders = orders
         else:
             self._orders = InstantOrders(shared)
-            plan = BackfillPlan(self._view, ReleaseEstimates(self._view), is_conservative=is_conservative)
+            plan = BackfillPlan(self._view, CachedReleases(self._view), is_conservative=is_conservative)
         self._waitlist = Waitlist(shared, plan.is_feasible, plan.scopes.scope)
         self._quotas = QuotaMeter(self.policy, self._waitlist.quotas)
         self._preemption = InstantPreemption(shared, plan, self._orders, self._running, self.preempted)
@@ -187,7 +185,7 @@ class AgentsQueue(JobResolver):
             self._apply_outage_change(now_s)
         if self._reservation_change_s < inf and capacity_version != self._view.capacity_version:
             for id_ in list(self._waitlist.entries):  # Other jobs may depend on the reserved nodes now.
-                self._enqueue(now_s, _job_of(id_))
+                self._enqueue(now_s, index_of(id_))
         while self._lost and self._lost[0][0] <= now_s:
             _, lost_job, _ = self._lost.popleft()
             self._enqueue(now_s, lost_job)
@@ -215,7 +213,7 @@ class AgentsQueue(JobResolver):
         else:
             constraints = resolved.constraints
         return PendingJob(
-            job=_id_of(job),
+            job=id_of(job),
             boot_epoch=1,
             version=self._versions,
             wanted=1,
@@ -251,7 +249,7 @@ class AgentsQueue(JobResolver):
             return False
         request = resolved.spec.request
         nodes = resolved.nodes
-        places = self._view.place(request, resolved.constraints, nodes, _id_of(job), per_node=int(nodes > 1))
+        places = self._view.place(request, resolved.constraints, nodes, id_of(job), per_node=int(nodes > 1))
         if len(places) < nodes:
             return False
         self._start_on(now_s, job, places)
@@ -260,7 +258,7 @@ class AgentsQueue(JobResolver):
     def _start_on(self, now_s: float, job: int, places: dict[str, int]) -> None:
         resolved, _ = self._jobs[job]
         requests = dict.fromkeys(places, resolved.spec.request)
-        number = self._orders.issue(Effects(now_s), _id_of(job), 1, requests, places, resolved.spec.time_limit_s or 0.0)
+        number = self._orders.issue(Effects(now_s), id_of(job), 1, requests, places, resolved.spec.time_limit_s or 0.0)
         self._start(now_s, job, number, tuple(places))
 
     def _schedule(self, now_s: float) -> list[int]:
@@ -279,7 +277,7 @@ class AgentsQueue(JobResolver):
         """Run one scheduling pass and apply its decisions. Return whether another pass could start more jobs."""
         needs_another_pass = self._pass.run(fx)
         for number, id_, nodes in self._orders.take():
-            job = _job_of(id_)
+            job = index_of(id_)
             if self._has_reservations and any(
                 self.policy.refusal(self._jobs[job][0].spec, node, fx.now) for node in nodes
             ):
@@ -410,16 +408,6 @@ def _changes_of(outages: Iterable[Outage]) -> list[_OutageChange]:
     changes = [_OutageChange(outage.down_s, 1, outage.node) for outage in outages]
     changes += [_OutageChange(outage.up_s, -1, outage.node) for outage in outages if outage.up_s < inf]
     return sorted(changes, reverse=True)
-
-
-def _id_of(job: int) -> int:
-    """Return the ID that the first node would assign to the job. The ID breaks ties between equally good nodes."""
-    return make_job_id(job + 1, 1)
-
-
-def _job_of(id_: int) -> int:
-    sequence, _ = split_job_id(id_)
-    return sequence - 1
 
 
 def _view_of(hosts: Iterable[Host], config: SchedulerConfig) -> ClusterView:

@@ -14,6 +14,7 @@ from scheduler.core.clock import WallClock
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.job import Constraint, JobSpec
+from scheduler.model.job_id import make_job_id, split_job_id
 from scheduler.model.messages import Draws
 from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Partition, SettingEntry
@@ -172,6 +173,16 @@ class JobResolver:
         if key not in self._charge_rates:
             self._charge_rates[key] = charge_rate(self.policy.settings, owner, spec)
         return self._charge_rates[key]
+
+
+def id_of(job: int) -> int:
+    """Return the ID that the first node would assign to the job. The ID breaks ties between equally good nodes."""
+    return make_job_id(job + 1, 1)
+
+
+def index_of(id_: int) -> int:
+    sequence, _ = split_job_id(id_)
+    return sequence - 1
 
 
 def _policy_of(rules: Rules, config: SchedulerConfig) -> JobPolicy:

@@ -26,6 +26,7 @@ from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.queue.preemption import PreemptionPlanner, may_preempt
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.settings.shared import Shared
+from sim.replay.job_resolver import index_of
 from sim.replay.processor_pool import PoolPlan
 
 
@@ -138,7 +139,9 @@ class InstantPreemption(PreemptionPlanner):
     def _releases_for(self, queued: QueuedJob, now: float, due_s: float) -> ReleaseEstimates | None:
         if not self.is_enabled or self._starts_soon(now, due_s) or isinstance(self._plan, PoolPlan):
             return None
-        return _VictimReleases(self._view, lambda order: self._preemptible_s(queued, self._directives.job_of(order)))
+        return _VictimReleases(
+            self._view, lambda order: self._preemptible_s(queued, index_of(self._directives.job_of(order)))
+        )
 
     def _preemptible_s(self, queued: QueuedJob, job: int) -> float:
         """Return the time from which `queued` may preempt a job, or infinity if it may not."""

@@ -28,14 +28,17 @@ from scheduler.model.settings import (
     User,
 )
 from scheduler.queue.backfill import BackfillPlan
+from scheduler.queue.releases import ReleaseEstimates
 from scheduler.settings.store import ClusterSettings
 from sim.agents.many_homes import ManyHomesConfig, replay_homes
+from sim.replay import agents_queue
 from sim.replay.agents_queue import AgentsQueue
 from sim.replay.job_resolver import Rules
 from sim.replay.job_shapes import Host
 from sim.replay.jobs import replay_jobs
 from sim.replay.outages import Outage
 from sim.replay.share_meter import ShareMeter
+from sim.replay.shortcuts import DirectPass
 from sim.replay.workload import Details, Job, Workload, lublin, peak_processors
 
 pytestmark = pytest.mark.slow
@@ -226,6 +229,17 @@ def test_incremental_reservations_match_recomputed_ones(
 
     monkeypatch.setattr(BackfillPlan, "_update_times", update_all_times)
     assert conservative() == incremental
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_shortcuts_change_no_start(monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    work = lublin(jobs=400, processors=64, seed=seed, load=0.9)
+    details = [Details(f"u{user}") for user in work.users]
+    hosts = [Host(f"n{number}", 8) for number in range(8)]
+    with_shortcuts = starts(work, details, hosts=hosts)
+    monkeypatch.setattr(DirectPass, "place_new", lambda *_: ({}, False))
+    monkeypatch.setattr(agents_queue, "CachedReleases", ReleaseEstimates)
+    assert starts(work, details, hosts=hosts) == with_shortcuts
 
 
 def test_job_on_failed_node_is_requeued_at_its_old_position() -> None:

@@ -1,21 +1,43 @@
-"""Start a new job without passing it through the waitlist, if the next scheduling pass would start it anyway.
-
-Most jobs of a history start at once, and adding and removing them would take a fifth of a replay.
-"""
+"""Shortcuts that make the agents' queue cheaper in a replay, without changing its decisions."""
 
 from __future__ import annotations
 
 from scheduler.core.effects import Effects
 from scheduler.model.messages import PendingJob
+from scheduler.model.resources import Resources
+from scheduler.placement.cluster_view import ClusterView
+from scheduler.placement.node import Node
 from scheduler.queue.equivalence import QueuedJob, equivalence_class
 from scheduler.queue.rank import rank
+from scheduler.queue.releases import ReleaseEstimates
 from sim.replay.instant_orders import InstantPass
+
+
+class CachedReleases(ReleaseEstimates):
+    """Estimates that stay valid until a node's claims change, because the nodes of a replay send no reports."""
+
+    def __init__(self, view: ClusterView) -> None:
+        super().__init__(view)
+        self._cache: dict[str, tuple[Resources, dict[Resources, float]]] = {}
+
+    def earliest_free_s(self, node: Node, amount: Resources, free: Resources | None = None) -> float:
+        if free is not None:
+            return super().earliest_free_s(node, amount, free)
+        entry = self._cache.get(node.name)
+        if entry is None or entry[0] is not node.claimed:  # Each claim and release creates a new object.
+            entry = self._cache[node.name] = node.claimed, {}
+        _, times_s = entry
+        time_s = times_s.get(amount)
+        if time_s is None:
+            time_s = times_s[amount] = super().earliest_free_s(node, amount)
+        return time_s
 
 
 class DirectPass(InstantPass):
     """A scheduling pass that can also place one job outside the waitlist.
 
-    That requires EASY without preemption or reservations, a job without quotas, and no new rank since the last pass.
+    Most jobs of a history start at once, and adding and removing them would take a fifth of a replay. The shortcut
+    requires EASY without preemption or reservations, a job without quotas, and no new rank since the last pass.
     """
 
     def place_new(self, fx: Effects, pending: PendingJob) -> tuple[dict[str, int], bool]:
