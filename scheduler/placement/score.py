@@ -24,6 +24,7 @@ CPU.
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import lru_cache
 from math import sqrt
 from typing import NamedTuple
 
@@ -108,6 +109,7 @@ def policy_of(config: SchedulerConfig) -> Policy:
     return Policy(config.policy, custom=CustomScore(config.policy, config.score_function))
 
 
+@lru_cache(maxsize=4096)  # Each comparison of nodes hashes the same seed and node numbers.
 def mix_bits(number: int) -> int:
     """Hash a number to 32 well-mixed bits, using the finalizer of SplitMix64 (Steele et al. 2014)."""
     z = (number * 0x9E3779B97F4A7C15) & 0xFFFFFFFFFFFFFFFF

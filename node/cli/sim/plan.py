@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import gc
 import sys
 import textwrap
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -32,7 +30,6 @@ if TYPE_CHECKING:
     from sim.text_files import Findings
 
 RECORDED = "recorded"
-GC_THRESHOLDS = 200_000, 3, 3
 PROGRESS_S = 10.0
 BAR_WIDTH = 20
 TEXT_WIDTH = 110
@@ -166,8 +163,9 @@ def plan(
 
 def _plan_with_progress(scenario: Scenario, request: PurchaseRequest, rate: tuple[float, float] | None) -> PurchasePlan:
     from sim.purchase.planner import plan_purchase
+    from sim.replay.jobs import rare_garbage_collection
 
-    with progress_line(PROGRESS_S) as show, _rare_garbage_collection():
+    with progress_line(PROGRESS_S) as show, rare_garbage_collection():
         shares: list[float] = []
 
         def show_step(text: str) -> None:
@@ -223,17 +221,6 @@ def _print_cautions(result: PurchasePlan) -> None:
     for number, line in enumerate(first_section.splitlines()):
         if line.startswith("Caution: ") or (number == 0 and not result.meets_targets):
             print(f"warning: {line.removeprefix('Caution: ')}", file=sys.stderr)
-
-
-@contextmanager
-def _rare_garbage_collection() -> Iterator[None]:
-    """Collect garbage less often. A long history has millions of live objects, which each full collection visits."""
-    thresholds = gc.get_threshold()
-    gc.set_threshold(*GC_THRESHOLDS)
-    try:
-        yield
-    finally:
-        gc.set_threshold(*thresholds)
 
 
 def _print_plan(result: PurchasePlan) -> None:
