@@ -53,9 +53,9 @@ class ExecSession:
         self._agents = agents
         self._retry_timeout_s: float = request.get("idle_s", RETRY_TIMEOUT_S)
         response = agents.exec_job(job, request).json()
-        self._id = response["session"]
+        self.id: str = response["session"]
         self._input_error: Exception | None = None
-        self._closed = False
+        self.is_closed = False
 
     def feed(self, read: Callable[[int], bytes]) -> threading.Thread:
         """Start a background thread that sends the data returned by `read` until end of file."""
@@ -80,7 +80,7 @@ class ExecSession:
         self._send(b"", offset=offset, ended=1)
 
     def _send(self, chunk: bytes, **query: int) -> None:
-        self._with_retries(lambda: self._agents.post_bytes(API.write_session_input(self._id, **query), chunk))
+        self._with_retries(lambda: self._agents.post_bytes(API.write_session_input(self.id, **query), chunk))
 
     def output(self) -> Iterator[tuple[bytes, bytes, int | None]]:
         """Yield (stdout, stderr, exit code) for each chunk of output.
@@ -106,7 +106,7 @@ class ExecSession:
 
     def _fetch_output(self, stdout: int, stderr: int) -> ApiResponse:
         return self._with_retries(
-            lambda: self._agents.get_session_output(self._id, stdout=stdout, stderr=stderr, wait_s=WAIT_S)
+            lambda: self._agents.get_session_output(self.id, stdout=stdout, stderr=stderr, wait_s=WAIT_S)
         )
 
     def _with_retries(self, send_request: Callable[[], ApiResponse]) -> ApiResponse:
@@ -115,13 +115,13 @@ class ExecSession:
     def control(self, **changes: Unpack[ControlBody]) -> bool:
         """Resize the terminal or send a signal. Return False if the session has ended or is unreachable."""
         try:
-            self._with_retries(lambda: self._agents.post_session(self._id, changes))
+            self._with_retries(lambda: self._agents.post_session(self.id, changes))
         except ClientError:
             return False
         return True
 
     def close(self) -> None:
-        if not self._closed:
-            self._closed = True
+        if not self.is_closed:
+            self.is_closed = True
             with contextlib.suppress(ClientError):
-                self._agents.remove_session(self._id)
+                self._agents.remove_session(self.id)

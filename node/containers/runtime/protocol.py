@@ -17,7 +17,7 @@ SignalTarget = Literal["all", "command", "steps", "steps_only"]
 SIGNAL_TARGETS: tuple[SignalTarget, ...] = ("all", "command", "steps")
 """The possible targets of a signal: all processes in the container, only its command, or the command's descendants.
 
-If some descendants were started by `srun`, "steps" selects only those. The supervisor identifies a target by its index
+If `srun` is running steps, "steps" selects only the steps' tasks. The supervisor identifies a target by its index
 in this tuple. "steps_only" is a variant of "steps" that selects nothing if `srun` has started nothing.
 """
 

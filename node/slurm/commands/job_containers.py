@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import time
 from collections.abc import Sequence
 from contextlib import suppress
@@ -11,7 +12,7 @@ from math import inf
 from typing import Unpack
 
 from fofoca.documents import ExecBody
-from fofoca.transport.agents import Agents
+from fofoca.transport.agents import Agents, parse_address
 from node.base.errors import ApiProblem, ClientError
 from node.command_support.exec_session import ExecSession, retry_while_unreachable
 from node.slurm.options.steps import (
@@ -26,6 +27,26 @@ SESSION_IDLE_S = 600
 """A step survives if agents are unreachable for less than this time."""
 PART_COMMAND = (PROGRAM, "--part")
 TASK_POLL_S = 0.5
+
+
+def step_agents() -> Agents:
+    """Return the API client.
+
+    Inside a job it uses the node's socket directly, since discovery takes longer than a step.
+    """
+    api_address = os.environ.get("FOFOCA_API", "")
+    if "FOFOCA_JOB_ID" in os.environ and api_address.startswith("unix:"):
+        return Agents([parse_address(api_address)], None)
+    from node.command_support import connect
+
+    return connect.agents()
+
+
+def run_in_task(agents: Agents, job: int, task: int, *arguments: object) -> int:
+    """Run a control command of srun.c in a task's container, and return its exit code. Raises ClientError."""
+    session = ExecSession(agents, job, {"argv": [PROGRAM, *map(str, arguments)], "task": task})
+    *_, (_, _, code) = session.output()
+    return code or 0
 
 
 class JobContainers:
@@ -54,6 +75,16 @@ class JobContainers:
             return ExecSession(self._agents, self._job, request)
         # While the home node does not respond, a task that is still starting is listed as running.
         return self._open_while(("pending", "running") if node_index else (), request)
+
+    def send_request(self, node_index: int, step: int, request: int) -> bool:
+        """Send a request to a step's launchers on a node, and return whether one received it."""
+        if node_index == self.local_index:
+            return subprocess.call([PROGRAM, "--request", str(step), str(request)]) == 0
+        task = self._request(node_index, ())["task"]
+        try:
+            return run_in_task(self._agents, self._job, task, "--request", step, request) == 0
+        except ClientError:
+            return False
 
     def wait_for_node(self, node_index: int) -> None:
         """Inside a job, wait until a node's container responds again, or until the scheduler has given it up.

@@ -17,7 +17,7 @@ WRITER_ATTRIBUTE = "user.fofoca.rerun"
 KEPT_FILES_MAX = 10
 NO_FILES = ("", "all", "none")
 _PER_TASK = re.compile(r"%[0-9]*[tnN]")
-"""Such a name is relative to the tasks' directory, and any other to srun's (see srun_tasks.c)."""
+"""Such a name is relative to the tasks' directory, and any other to srun's (see srun_files.c)."""
 
 
 def truncate_output_files(
@@ -53,7 +53,7 @@ def truncate_output_files(
     tasks = [(rank, node_index) for node_index, ranks in enumerate(request.ranks) for rank in ranks]
     files = set()
     for pattern in patterns:
-        is_per_task = _PER_TASK.search(pattern.replace("%%", ""))
+        is_per_task = "\\" not in pattern and _PER_TASK.search(pattern.replace("%%", ""))
         parent = task_directory if is_per_task else directory
         for rank, node_index in tasks:
             task_values = {**values, "t": str(rank), "n": str(node_index), "N": names[node_index]}

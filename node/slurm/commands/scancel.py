@@ -16,7 +16,7 @@ from node.base.notation.task_ranges import ELEMENTS_FROM
 from node.slurm.agent_client import AgentClient, current_user, unknown_users
 from node.slurm.brief_lists import BRIEF_FIELDS
 from node.slurm.job_listing import lines
-from node.slurm.jobs import UNFINISHED, read_states
+from node.slurm.jobs import UNFINISHED, JobRow, read_states
 from node.slurm.options.job_selection import (
     JobSelector,
     ResolvedIds,
@@ -26,10 +26,10 @@ from node.slurm.options.job_selection import (
     current_task,
     filters,
     is_selected,
+    matches_selector,
     only_owner,
 )
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
-from node.slurm.options.steps import PROGRAM
 from node.slurm.own_job import parse_current_job
 from node.slurm.syntax import parse_signal
 from scheduler.model.ranges import intersect_ranges, union_ranges
@@ -39,6 +39,9 @@ OPTIONS = table_of(
     "nodelist/w wckey",
     flags="batch/b full/f hurry/H interactive/i quiet/Q verbose/v ctld cron/c me help usage",
 )
+USAGE = f"Usage: scancel {OPTIONS.usage_text()} [--help] [--usage] [job_id[_array_id][.step_id]]"
+INVALID_ID = "Invalid job id specified"
+ALREADY_FINISHED = "Job/step already completing or completed"
 _STEP = re.compile(r"(\d{1,19}(?:[_+]\d{1,10})?)\.(\d{1,9})", re.ASCII)
 START_TIMEOUT_S = 5.0
 POLL_S = 0.1
@@ -65,17 +68,24 @@ def main(arguments: Sequence[str]) -> int:
     has_invalid_ids = len(jobs) + len(steps) < len(parsed.words)
     code = 1 if has_invalid_ids else 0
     agent = AgentClient()
+    # Select all steps first, because cancelling one can end its job.
+    selected_steps = []
     for step in steps:
-        if not filtered or _matching_jobs(agent, parsed, [step.job]):
-            code |= _cancel_step(agent, parsed, step)
+        if _is_step_selected(agent, parsed, step, filtered=filtered):
+            selected_steps.append(step)
         if agent.missing:
             code = 1
+    for step in selected_steps:
+        code |= _cancel_step(agent, parsed, step)
     if parsed.words and not jobs:  # Without IDs, the filters would select every job that they match.
         return code
     if filtered:
         jobs = _matching_jobs(agent, parsed, jobs)
         if agent.missing:  # Jobs on unreachable nodes are not cancelled.
             code = 1
+        elif not jobs and "verbose" in parsed:
+            used = " ".join(f"{name}={parsed.get(name)}".rstrip("=") for name in FILTERS if name in parsed)
+            print(f"scancel: error: No active jobs match ALL job filters, including: {used}", file=sys.stderr)
     elif _signal_name(parsed):
         jobs = current_runs(agent, *jobs)
     return code | _cancel(agent, parsed, jobs, reruns=not filtered)
@@ -149,22 +159,26 @@ def _is_signal(name: str) -> bool:
     return True
 
 
+def _is_step_selected(agent: AgentClient, parsed: ParsedOptions, step: _Step, *, filtered: bool) -> bool:
+    if filtered and not _matching_jobs(agent, parsed, [step.job]):
+        return False
+    return _confirmed(agent, parsed, step.job, f"step_id={step.word}")
+
+
 def _cancel_step(agent: AgentClient, parsed: ParsedOptions, step: _Step) -> int:
     """Signal a step such as `7.0` or `7_3.0` through its `srun`, which forwards the signal."""
-    from node.command_support.connect import agents
-    from node.command_support.exec_session import ExecSession
+    from node.slurm.commands.job_containers import run_in_task, step_agents
 
-    if "interactive" in parsed and not _confirmed(f"step_id={step.word}"):
-        return 0
-    words = [PROGRAM, "--signal", step.number, str(parse_signal(parsed.get("signal", "TERM")))]
     job, index = current_task(agent, step.job)
     try:
-        session = ExecSession(agents(), job, {"argv": words, "task": index})
-        session.end_input()
-        code = [exit_code for _, _, exit_code in session.output()][-1]
+        code = run_in_task(
+            step_agents(), job, index, "--signal", step.number, parse_signal(parsed.get("signal", "TERM"))
+        )
     except ApiProblem as problem:
+        if problem.status == 404 and "verbose" not in parsed:  # The job has ended meanwhile.
+            return 0
         return _failed(parsed, _slurm_id(api_selector(*step.job)), problem)
-    if code and "quiet" not in parsed:
+    if code == 1 and "quiet" not in parsed:  # A higher code means that the end of the job killed the command.
         print(f"scancel: error: Kill job error on job step id {step.word}: Invalid job id specified", file=sys.stderr)
     return 0
 
@@ -182,13 +196,24 @@ def _signal_name(parsed: ParsedOptions) -> str:
     return name if name and normalize_signal(name) != "KILL" else ""
 
 
-def _batches(parsed: ParsedOptions, jobs: Sequence[JobSelector]) -> Iterator[Sequence[JobSelector]]:
+def _unfinished_row(agent: AgentClient, selector: JobSelector) -> JobRow | None:
+    """Return a row of the selected job or of its rerun, or None if all have finished."""
+    jobs = agent.jobs(ids=selector[0], reruns=1, state="pending,running", tasks="live", fields=BRIEF_FIELDS, whole=0)
+    runs = ResolvedIds(jobs).current_runs(selector)
+    for job in jobs:
+        for row in lines(job):
+            if row.state in UNFINISHED and any(matches_selector(row, *run) for run in runs):
+                return row
+    return None
+
+
+def _batches(agent: AgentClient, parsed: ParsedOptions, jobs: Sequence[JobSelector]) -> Iterator[Sequence[JobSelector]]:
     """Yield all jobs at once, or with --interactive, each job as soon as the user confirms it."""
     if "interactive" not in parsed:
         yield jobs
         return
     for job, tasks in jobs:
-        if _confirmed(f"job_id={job}"):
+        if _confirmed(agent, parsed, (job, tasks), f"job_id={_slurm_id(api_selector(job, tasks))}"):
             yield [(job, tasks)]
 
 
@@ -196,9 +221,12 @@ def _cancel(agent: AgentClient, parsed: ParsedOptions, jobs: Sequence[JobSelecto
     """Cancel or signal jobs or some of their tasks, and return the exit code."""
     name = _signal_name(parsed)
     code = 0
-    for batch in _batches(parsed, jobs):
+    for batch in _batches(agent, parsed, jobs):
         results: Iterator[tuple[str, object]]
         ids = {api_selector(job, tasks): job for job, tasks in batch}
+        finished = set()
+        if "verbose" in parsed and reruns:  # The API reports the cancellation of a finished job as a success.
+            finished = {api_selector(*job) for job in batch if not _unfinished_row(agent, job) and not agent.missing}
         if name:
             results = _signal_each(agent, parsed, ids)
         else:
@@ -209,9 +237,13 @@ def _cancel(agent: AgentClient, parsed: ParsedOptions, jobs: Sequence[JobSelecto
                 code = 1
             elif isinstance(result, ApiProblem):
                 code |= _failed(parsed, _slurm_id(selector), result)
+            elif selector in finished:
+                _print_error(_slurm_id(selector), ALREADY_FINISHED)
+            elif "verbose" in parsed and name:
+                target = "batch job" if "batch" in parsed else "job"
+                print(f"scancel: Signal {parse_signal(name)} to {target} {_slurm_id(selector)}", file=sys.stderr)
             elif "verbose" in parsed:
-                verb = f"Signal {name} to" if name else "Terminating"
-                print(f"scancel: {verb} job {_slurm_id(selector)}", file=sys.stderr)
+                print(f"scancel: Terminating job {_slurm_id(selector)}", file=sys.stderr)
     return code
 
 
@@ -265,22 +297,33 @@ def _slurm_id(selector: str) -> str:
     return f"{job}_{elements}" if elements.isdecimal() else f"{job}_[{elements}]"
 
 
+def _print_error(job: str, reason: str) -> None:
+    print(f"scancel: error: Kill job error on job id {job}: {reason}", file=sys.stderr)
+
+
 def _failed(parsed: ParsedOptions, job: str, problem: ApiProblem) -> int:
     if problem.status == 404:
         if "quiet" not in parsed:
-            print(f"scancel: error: Kill job error on job id {job}: Invalid job id specified", file=sys.stderr)
+            _print_error(job, INVALID_ID)
         return 0
     if problem.status == 409:
         if "verbose" in parsed:
-            print(
-                f"scancel: error: Kill job error on job id {job}: Job/step already completing or completed",
-                file=sys.stderr,
-            )
+            _print_error(job, ALREADY_FINISHED)
         return 0
-    print(f"scancel: error: Kill job error on job id {job}: {problem}", file=sys.stderr)
+    _print_error(job, str(problem))
     return 1
 
 
-def _confirmed(subject: str) -> bool:
+def _confirmed(agent: AgentClient, parsed: ParsedOptions, job: JobSelector, subject: str) -> bool:
+    """Return whether to act on a job or a step. Report a finished or unknown job, and prompt with --interactive."""
+    row = _unfinished_row(agent, job)
+    if row:
+        subject += f" name={row.name} partition={row.partition}"
+    elif not agent.missing:
+        if "quiet" not in parsed:
+            _print_error(_slurm_id(api_selector(*job)), INVALID_ID)
+        return False
+    if "interactive" not in parsed:
+        return True
     print(f"Cancel {subject} [y/n]? ", end="", flush=True)
     return sys.stdin.readline().strip().lower() in ("y", "yes")

@@ -6,12 +6,14 @@ Inside a job, srun.c handles single-node steps itself and calls this module for 
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 
-from fofoca.transport.agents import Agents, parse_address
+from fofoca.transport.agents import Agents
 from node.slurm.commands.components import enter_job, is_heterogeneous, on_named_component, run_on_components
+from node.slurm.commands.job_containers import step_agents
 from node.slurm.commands.mpi import LAUNCHER_VARIABLE
 from node.slurm.commands.step import run_step
 from node.slurm.commands.step_parts import print_messages
@@ -23,6 +25,7 @@ from node.slurm.options.programs import with_prolog_and_epilog
 from node.slurm.options.sbatch_options import SRUN, from_environment
 from node.slurm.options.steps import PROGRAM, SlurmAllocation, describe_options, ignored_option_warnings, step_request
 from node.slurm.own_job import parse_current_job
+from node.slurm.site_settings import is_compatible_job
 
 OPTIONS_APPLIED = "FOFOCA_OPTIONS_APPLIED"
 """This variable is set for the steps of a heterogeneous job that was created from the same options."""
@@ -46,7 +49,7 @@ def main(arguments: Sequence[str]) -> int:
         return _in_new_job(components)
     if is_heterogeneous(components):
         if job != os.environ.get("SLURM_JOB_ID"):
-            enter_job(_other_allocation(_agents(), job), components)
+            enter_job(_other_allocation(step_agents(), job), components)
         code = run_on_components(components)
         if code is not None:
             return code
@@ -64,39 +67,36 @@ def _other_allocation(agents: Agents, job: str) -> SlurmAllocation:
 
 
 def _in_existing_job(parsed: ParsedOptions, job: str) -> int:
-    if not os.environ.pop(OPTIONS_APPLIED, ""):
+    options_applied = os.environ.pop(OPTIONS_APPLIED, "")
+    if not options_applied:
         print_warnings("srun", ignored_option_warnings(parsed, SRUN), parsed.values)
     if LAUNCHER_VARIABLE in os.environ:
         parsed.values.pop("verbose", None)  # MPICH 4.0 always starts its daemons with -v.
     if "verbose" in parsed:
         print_messages(describe_options(parsed))
-    agents = _agents()
+    agents = step_agents()
     is_current_job = "jobid" not in parsed or parsed.get("jobid") == os.environ.get("SLURM_JOB_ID")
     if is_current_job and "SLURM_JOB_NODELIST" in os.environ:
         allocation = SlurmAllocation.read(os.environ)
     else:
         allocation = _other_allocation(agents, job)
+    if not is_compatible_job(allocation.variables) and not options_applied:
+        ignored = [name for name in ("mem", "mem-per-cpu") if name in parsed]
+        print_warnings(
+            "srun", [f"--{name} is ignored: a step uses its job's settings" for name in ignored], parsed.values
+        )
     if "test-only" in parsed:
         step_request(parsed, allocation)  # Only validate the options.
         return 0
     return _run(agents, allocation, parsed)
 
 
-def _agents() -> Agents:
-    """Return the API client.
-
-    Inside a job it uses the node's socket directly, since discovery takes longer than a step.
-    """
-    api_address = os.environ.get("FOFOCA_API", "")
-    if "FOFOCA_JOB_ID" in os.environ and api_address.startswith("unix:"):
-        return Agents([parse_address(api_address)], None)
-    from node.command_support import connect
-
-    return connect.agents()
-
-
 def _run(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions) -> int:
     environment = _environment(parsed, allocation)
+    if "bcast" in parsed and is_compatible_job(allocation.variables):
+        parsed.words = [_broadcast(agents, allocation, parsed), *parsed.words[1:]]
+    elif "bcast" in parsed:
+        print_warnings("srun", ["--bcast is ignored without the policy's slurm_compatible: use sbcast"], parsed.values)
     if "pty" in parsed:
         from node.slurm.commands.terminal import pty_step
 
@@ -112,6 +112,26 @@ def _run(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions) -> 
         return run_step(agents, allocation, parsed, environment)
     finally:
         _run_hook(parsed, "epilog", words)
+
+
+def _broadcast(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions) -> str:
+    """Copy the step's program to all of the job's nodes, and return its path there."""
+    from node.slurm.commands.sbcast import RECEIVE_SCRIPT
+
+    source = shutil.which(parsed.words[0])
+    if source is None or not os.access(source, os.R_OK):
+        raise OptionError(f"error: --bcast cannot copy {parsed.words[0]}: it is not a readable program on this node")
+    name = os.path.basename(source)
+    target = parsed.get("bcast") or "/tmp/"  # noqa: S108  # A job has its own /tmp on each node.
+    if target.endswith("/"):
+        target += f"slurm_bcast_{os.getpid()}_{name}"
+    target = os.path.abspath(target)
+    receive = ["sh", "-c", RECEIVE_SCRIPT, "sbcast", target, name, "700", "", "yes"]
+    copy = SRUN.parse(["--overlap", "--ntasks-per-node=1", "--mpi=none", "--job-name=sbcast", *receive])
+    with open(source, "rb") as file:
+        if run_step(agents, allocation, copy, _environment(copy, allocation), stdin=file.fileno()):
+            raise OptionError(f"error: --bcast cannot write {target}. Choose a path that is writable on every node.")
+    return target
 
 
 def _run_hook(parsed: ParsedOptions, option: str, words: Sequence[str]) -> None:
@@ -167,7 +187,7 @@ def _in_new_job(components: Sequence[ParsedOptions]) -> int:
     request = allocation_request("srun", components, SRUN, os.path.basename(parsed.words[0]))
     if "multi-prog" in parsed:
         multi_prog_command(parsed.words)  # validate before waiting for nodes
-    agents = _agents()
+    agents = step_agents()
     if "test-only" in parsed:
         return print_expected_start(agents, request)
     placeholder = NewAllocation(agents, request, quiet="quiet" in parsed, within_s=immediate_timeout_s(parsed))

@@ -4,101 +4,43 @@ from __future__ import annotations
 
 import os
 import shutil
-import subprocess
-import threading
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
 from functools import partial
 
 from fofoca.transport.agents import Agents
-from node.base.errors import ClientError, NodeError
 from node.command_support.umask import current_umask
-from node.slurm.commands.job_containers import JobContainers
-from node.slurm.commands.mpi import detect_mpi, launcher, wrap_in_launcher
+from node.slurm.commands.job_containers import STEPS_FILE, JobContainers
+from node.slurm.commands.mpi import LAUNCHER_VARIABLE, detect_mpi, launcher, wrap_in_launcher
 from node.slurm.commands.output_files import truncate_output_files
-from node.slurm.commands.step_parts import feed_parts, print_messages, start_parts, wait_for_parts, write_all
+from node.slurm.commands.session_guard import guarded
+from node.slurm.commands.step_claim import StepClaim, StepLimits
+from node.slurm.commands.step_control import StepControl
+from node.slurm.commands.step_input import copy_input, reads_stdin
+from node.slurm.commands.step_marks import marked_as_relay
+from node.slurm.commands.step_parts import RemotePart, StepPart, print_messages, start_parts
 from node.slurm.commands.submission import with_default_propagate
 from node.slurm.options.option_parser import ParsedOptions
+from node.slurm.options.programs import WRAPPER_VARIABLE
 from node.slurm.options.step_gpus import gpu_options, with_visible_gpus
 from node.slurm.options.steps import (
-    PROGRAM,
     SlurmAllocation,
     StepRequest,
     describe_launch,
     encode_launch_spec,
     gpus_on_nodes,
-    kills_on_bad_exit,
     node_variables,
     step_request,
     step_variables,
 )
 from node.slurm.options.ulimits import current_limits, encode_limits
-from node.slurm.site_settings import Site
+from node.slurm.site_settings import Site, is_compatible_job
+from node.slurm.syntax import parse_memory, parse_time
 
-WHOLE_NODE_CPUS = 1 << 20
-"""More CPUs than any node has, so that such a step waits for the whole node."""
 PRESERVED_VARIABLES = frozenset({"SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES"})
 """The variables that `--preserve-env` leaves unchanged."""
 NO_LAUNCHER_TYPES = ("none", "openmpi", "")
 """The `--mpi` types that need no launcher."""
-
-
-class StepClaim:
-    """A step's reservation within its job. Creating it waits for free cores, and `release` returns them."""
-
-    def __init__(
-        self,
-        containers: JobContainers,
-        request: StepRequest,
-        name: str,
-        *,
-        overlaps: bool,
-        whole: bool = False,
-        gpus: int = 0,
-    ) -> None:
-        """`gpus` is the number of exclusive GPUs per node. `gpu_mask` then identifies the assigned ones."""
-        cpus = WHOLE_NODE_CPUS if whole else request.cpus_per_task * max(request.tasks_per_node)
-        claim_arguments = (int(overlaps), request.node_count, request.tasks, cpus, gpus, name, *request.nodes)
-        words = [PROGRAM, "--claim", *map(str, claim_arguments)]
-        if containers.local_index is not None:
-            self._process: subprocess.Popen[bytes] | None = subprocess.Popen(
-                words, stdin=subprocess.PIPE, stdout=subprocess.PIPE
-            )
-            assert self._process.stdout is not None
-            line = self._process.stdout.readline()
-        else:
-            self._process = None
-            self._session = containers.session(0, words)
-            output = self._session.output()
-            line = b""
-            while not line.endswith(b"\n"):
-                out, err, code = next(output)
-                line += out
-                write_all(2, err)
-                if code is not None:
-                    break
-            # Keep reading, because the agent stops a session whose client is idle.
-            threading.Thread(target=lambda: list(output), daemon=True).start()
-        if not line.endswith(b"\n"):
-            raise NodeError("Cannot register a job step in this job. Check that the job is still running.")
-        self.step, self.gpu_mask, *self.nodes = map(int, line.split())
-
-    def release(self, code: int) -> None:
-        """Release the reservation and record the step's exit code."""
-        result_line = b"%d 0 0\n" % code
-        if self._process is not None:
-            self._process.communicate(result_line)
-            return
-        sent = threading.Event()
-
-        def read(_: int) -> bytes:
-            if sent.is_set():
-                return b""
-            sent.set()
-            return result_line
-
-        with suppress(ClientError):
-            self._session.feed(read).join()
 
 
 def _propagate(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions, *, is_in_job: bool) -> str | None:
@@ -136,7 +78,53 @@ def _for_mpi_launcher(request: StepRequest) -> StepRequest:
     return request._replace(first_rank=0, all_tasks=0)
 
 
-def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions, environment: Mapping[str, str]) -> int:
+def step_limits(parsed: ParsedOptions, request: StepRequest, *, is_compatible: bool) -> StepLimits:
+    """Return a step's limits. Steps reserve memory only with slurm_compatible."""
+    memory_bytes = 0
+    if is_compatible and "mem" in parsed:
+        memory_bytes = parse_memory(parsed.get("mem"))
+    elif is_compatible and "mem-per-cpu" in parsed:
+        cpus = request.cpus_per_task * max(request.tasks_per_node)
+        memory_bytes = cpus * parse_memory(parsed.get("mem-per-cpu"), "mem-per-cpu")
+    return StepLimits(memory_mb=memory_bytes >> 20, time_s=int(parse_time(parsed.get("time", "0")) or 0))
+
+
+def _launcher_variables(parsed: ParsedOptions) -> dict[str, str]:
+    """Return the variables that mark a step's command as a wrapper of the tasks or as an MPI daemon."""
+    variables = {}
+    if parsed.get("task-prolog") or parsed.get("task-epilog"):
+        variables[WRAPPER_VARIABLE] = "1"
+    if LAUNCHER_VARIABLE in os.environ:
+        variables[LAUNCHER_VARIABLE] = "1"
+    return variables
+
+
+def _connect_input(parts: Sequence[StepPart], request: StepRequest, input_option: str, stdin: int) -> None:
+    readers = [part for index, part in enumerate(parts) if reads_stdin(input_option, request.ranks_on(index))]
+    copy_input(stdin, [part.input for part in readers])
+
+
+def _claim(containers: JobContainers, allocation: SlurmAllocation, parsed: ParsedOptions, request: StepRequest, name: str, control: StepControl) -> StepClaim:
+    overlaps = "overlap" in parsed or "oversubscribe" in parsed or "SLURM_STEP_ID" in os.environ
+    is_compatible = is_compatible_job(allocation.variables)
+    claim = StepClaim(
+        containers,
+        request,
+        name,
+        overlaps=overlaps,
+        whole="whole" in parsed,
+        gpus=max(node.wanted or 0 for node in gpus_on_nodes(parsed, request, allocation)),
+        limits=step_limits(parsed, request, is_compatible=is_compatible),
+        on_event=control.on_claim_event,
+    )
+    if claim.reports_events:  # Otherwise each part enforces the limit.
+        parsed.values.pop("time", None)
+    return claim
+
+
+def run_step(
+    agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions, environment: Mapping[str, str], stdin: int = 0
+) -> int:
     """Run a step and return its highest exit code."""
     containers = JobContainers(agents, allocation)
     request = step_request(parsed, allocation)
@@ -146,15 +134,16 @@ def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions,
         request = _for_mpi_launcher(request)
     propagate = _propagate(agents, allocation, parsed, is_in_job=containers.local_index is not None)
     limits = encode_limits(current_limits(), propagate)
-    overlaps = "overlap" in parsed or "oversubscribe" in parsed or "SLURM_STEP_ID" in os.environ
-    gpus = max(node.wanted or 0 for node in gpus_on_nodes(parsed, request, allocation))
-    claim = StepClaim(containers, request, name, overlaps=overlaps, whole="whole" in parsed, gpus=gpus)
+    control = StepControl(parsed, is_compatible=is_compatible_job(allocation.variables))
+    claim = _claim(containers, allocation, parsed, request, name, control)
     code = 1
+    stack = ExitStack()
     try:
         node_names = [allocation.nodes[node_index] for node_index in claim.nodes]
         variables = step_variables(parsed, request, claim.step, node_names, os.environ.get("SLURM_JOB_NAME", name))
         if "preserve-env" in parsed:
             variables = {name: value for name, value in variables.items() if name not in PRESERVED_VARIABLES}
+        variables |= _launcher_variables(parsed)
         node_indices = claim.nodes
         if "verbose" in parsed:
             print_messages(describe_launch(allocation, request, claim.step, node_indices))
@@ -171,7 +160,6 @@ def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions,
             request = StepRequest(tasks=1, node_count=1)
             node_indices = node_indices[:1]
         environment = {**environment, **variables}
-        parts = start_parts(containers, node_indices)
         launch_spec_for = partial(
             encode_launch_spec,
             parsed,
@@ -181,12 +169,17 @@ def run_step(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions,
             umask=current_umask(),
             limits=limits,
         )
-        feed_parts(
-            parts, [launch_spec_for(index, {**environment, **own_variables[index]}) for index in range(len(parts))]
-        )
-        code = wait_for_parts(
-            parts, kill_on_failure=kills_on_bad_exit(parsed), quit_on_interrupt="quit-on-interrupt" in parsed
-        )
+        specs = {
+            node: launch_spec_for(index, {**environment, **own_variables[index]})
+            for index, node in enumerate(node_indices)
+        }
+        parts = start_parts(containers, claim.step, specs)
+        stack.enter_context(guarded([part.session for part in parts if isinstance(part, RemotePart)], claim.session))
+        if containers.local_index is not None:
+            stack.enter_context(marked_as_relay(STEPS_FILE))
+        _connect_input(parts, request, parsed.get("input", "all"), stdin)
+        code = control.wait(parts, f"{allocation.variables['SLURM_JOB_ID']}.{claim.step}", node_names[0])
     finally:
-        claim.release(code)
+        with stack:
+            claim.release(code)
     return code

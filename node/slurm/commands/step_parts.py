@@ -2,59 +2,92 @@
 
 from __future__ import annotations
 
-import io
 import os
-import queue
 import resource
 import signal
 import subprocess
 import threading
-import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from functools import partial
-from types import FrameType
-from typing import Protocol
+from abc import ABC, abstractmethod
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 
 from node.base.errors import ApiProblem, ClientError
 from node.slurm.commands.job_containers import PART_COMMAND, JobContainers
+from node.slurm.commands.step_input import PIECE_BYTES, PartInput
 
-PIECE_BYTES = 64 << 10
-PIECES_AHEAD = 4
 CONCURRENT_SESSIONS_MAX = 32
 FILES_PER_NODE = 3
 """The open files for one node's input, output and signals."""
-ABORT_S = 1.0
-"""Pressing Ctrl-C twice within this time aborts the step."""
 FORWARDED_SIGNALS = {
     signal.SIGINT: "INT", signal.SIGTERM: "TERM", signal.SIGHUP: "HUP", signal.SIGQUIT: "QUIT", signal.SIGUSR1: "USR1",
     signal.SIGUSR2: "USR2",
 }  # fmt: skip
 
 
-class StepPart(Protocol):
-    """The tasks of a step on one node."""
+class StepPart(ABC):
+    """The launcher of a step's tasks on one node."""
 
-    def feed(self, read: Callable[[int], bytes]) -> object: ...
+    def __init__(self, containers: JobContainers, node_index: int, step: int, launch_spec: bytes) -> None:
+        self._containers = containers
+        self._node_index = node_index
+        self._step = step
+        self.input = PartInput(launch_spec)
+        self._is_lost = False
+        self._end_of_wait = threading.Event()
+
+    @abstractmethod
+    def launch(self) -> None:
+        """Start to send the input, with which the launcher starts the tasks."""
+
+    @abstractmethod
     def wait(self) -> int: ...
-    def signal(self, name: str) -> object: ...
-    def terminate(self) -> None: ...
-    def end(self) -> None: ...
+
+    @abstractmethod
+    def end(self) -> None:
+        """Kill the launcher, and with it the tasks."""
+
+    @abstractmethod
+    def _signal_launcher(self, number: signal.Signals) -> bool: ...
+
+    def request(self, request: int) -> bool:
+        """Send a request of step_marks.h, and return whether the launcher received it."""
+        return not self._is_lost and self._containers.send_request(self._node_index, self._step, request)
+
+    def signal(self, number: int) -> bool:
+        """Send a signal to the tasks, and return whether their node received it."""
+        if number in FORWARDED_SIGNALS:  # This is cheaper than a request, and older launchers support it.
+            return not self._is_lost and self._signal_launcher(signal.Signals(number))
+        return self.request(number)
+
+    def terminate(self) -> None:
+        """Send SIGTERM to the tasks, or stop waiting for their node if it has failed."""
+        if not self.signal(signal.SIGTERM):
+            self.stop_waiting_for_node()
+
+    def kill(self) -> None:
+        """Kill the tasks. If possible, the launcher survives to report them."""
+        if not self.signal(signal.SIGKILL):
+            self.end()
+
+    def stop_waiting_for_node(self) -> None:
+        self._end_of_wait.set()
 
 
-class LocalPart:
+class LocalPart(StepPart):
     """A part on this node. Its tasks inherit this process's stdout and stderr."""
 
-    def __init__(self, words: Sequence[str]) -> None:
-        self._process = subprocess.Popen(words, stdin=subprocess.PIPE)
+    def __init__(self, containers: JobContainers, node_index: int, step: int, launch_spec: bytes) -> None:
+        super().__init__(containers, node_index, step, launch_spec)
+        # In srun's process group, the launcher would receive Ctrl-C both from the terminal and from srun.
+        self._process = subprocess.Popen(PART_COMMAND, stdin=subprocess.PIPE, start_new_session=True)
 
-    def feed(self, read: Callable[[int], bytes]) -> None:
-        threading.Thread(target=self._feed, args=(read,), daemon=True).start()
+    def launch(self) -> None:
+        threading.Thread(target=self._feed, daemon=True).start()
 
-    def _feed(self, read: Callable[[int], bytes]) -> None:
+    def _feed(self) -> None:
         assert self._process.stdin is not None
         with suppress(OSError):
-            while piece := read(PIECE_BYTES):
+            while piece := self.input.read(PIECE_BYTES):
                 self._process.stdin.write(piece)
                 self._process.stdin.flush()
         with suppress(OSError):
@@ -63,28 +96,24 @@ class LocalPart:
     def wait(self) -> int:
         return self._process.wait()
 
-    def signal(self, name: str) -> None:
-        self._process.send_signal(signal.Signals[f"SIG{name}"])
-
-    def terminate(self) -> None:
-        self._process.terminate()
+    def _signal_launcher(self, number: signal.Signals) -> bool:
+        self._process.send_signal(number)
+        return True
 
     def end(self) -> None:
         self._process.kill()
 
 
-class RemotePart:
+class RemotePart(StepPart):
     """A part on another node, reached through the agents."""
 
-    def __init__(self, containers: JobContainers, node_index: int) -> None:
-        self._containers = containers
-        self._node_index = node_index
-        self._session = containers.session(node_index, PART_COMMAND)
-        self.feed = self._session.feed
-        self._is_lost = False
+    def __init__(self, containers: JobContainers, node_index: int, step: int, launch_spec: bytes) -> None:
+        super().__init__(containers, node_index, step, launch_spec)
+        self.session = containers.session(node_index, PART_COMMAND)
         self._has_lost_output = False
-        # Unlike an Event, a SimpleQueue can be used in a signal handler.
-        self._end_of_wait: queue.SimpleQueue[None] = queue.SimpleQueue()
+
+    def launch(self) -> None:
+        self.session.feed(self.input.read)
 
     def wait(self) -> int:
         node = self._containers.node_names[self._node_index]
@@ -92,6 +121,8 @@ class RemotePart:
             return self._relay_output()
         except ClientError as error:
             self._is_lost = True
+            if self._end_of_wait.is_set():  # srun or the end of the job has killed the launcher.
+                return 128 + signal.SIGKILL
             is_gone = isinstance(error, ApiProblem) and error.status == 404
             reason = "the node has failed, or the job is ending" if is_gone else error
             print_messages([f"error: Lost the step's tasks on {node}: {reason}"])
@@ -100,20 +131,17 @@ class RemotePart:
             self.end()  # the tasks would otherwise outlive srun, on cores that the next step gets
             return 1
         threading.Thread(target=self._wait_for_node, daemon=True).start()
-        self._end_of_wait.get()
+        self._end_of_wait.wait()
         return 1
 
     def _wait_for_node(self) -> None:
         try:
             self._containers.wait_for_node(self._node_index)
         finally:
-            self._stop_waiting_for_node()
-
-    def _stop_waiting_for_node(self) -> None:
-        self._end_of_wait.put(None)
+            self.stop_waiting_for_node()
 
     def _relay_output(self) -> int:
-        for out, err, code in self._session.output():
+        for out, err, code in self.session.output():
             self._write_output(1, out)
             self._write_output(2, err)
             if code is not None:
@@ -135,18 +163,12 @@ class RemotePart:
                 print_messages([f"error: Lost output of the step's tasks on {node}: {error}. The tasks continue."])
             self._has_lost_output = True
 
-    def signal(self, name: str) -> bool:
-        """Send a signal to the tasks, and return whether their node received it."""
-        return not self._is_lost and self._session.control(signal=name)
-
-    def terminate(self) -> None:
-        """Send SIGTERM to the tasks, or stop waiting for their node if it has failed."""
-        if not self.signal("TERM"):
-            self._stop_waiting_for_node()
+    def _signal_launcher(self, number: signal.Signals) -> bool:
+        return self.session.control(signal=FORWARDED_SIGNALS[number])
 
     def end(self) -> None:
-        self._stop_waiting_for_node()
-        self._session.close()
+        self.stop_waiting_for_node()
+        self.session.close()
 
 
 def write_all(descriptor: int, data: bytes) -> None:
@@ -163,9 +185,9 @@ def print_messages(lines: Iterable[str]) -> None:
         write_all(2, os.fsencode(text))
 
 
-def start_parts(containers: JobContainers, nodes: Sequence[int]) -> list[StepPart]:
-    """Start a part on each node. Remote sessions open concurrently because each takes some time."""
-    others = [node for node in nodes if node != containers.local_index]
+def start_parts(containers: JobContainers, step: int, launch_specs: Mapping[int, bytes]) -> list[StepPart]:
+    """Start a part on each node of `launch_specs`. Remote sessions open concurrently, because each takes some time."""
+    others = [node for node in launch_specs if node != containers.local_index]
     soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     if FILES_PER_NODE * len(others) > soft_limit // 2:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
@@ -175,82 +197,14 @@ def start_parts(containers: JobContainers, nodes: Sequence[int]) -> list[StepPar
             from concurrent.futures import ThreadPoolExecutor
 
             with ThreadPoolExecutor(CONCURRENT_SESSIONS_MAX) as threads:
-                for node, future in [(node, threads.submit(RemotePart, containers, node)) for node in others]:
+                futures = [threads.submit(RemotePart, containers, node, step, launch_specs[node]) for node in others]
+                for node, future in zip(others, futures, strict=True):
                     remote_parts[node] = future.result()
         elif others:
-            remote_parts[others[0]] = RemotePart(containers, others[0])
+            remote_parts[others[0]] = RemotePart(containers, others[0], step, launch_specs[others[0]])
     except BaseException:
         for part in remote_parts.values():
             part.end()
         raise
     # Start local parts on this thread, because a local part exits with the thread that started it.
-    return [remote_parts[node] if node in remote_parts else LocalPart(PART_COMMAND) for node in nodes]
-
-
-def feed_parts(parts: Sequence[StepPart], launch_specs: Sequence[bytes]) -> None:
-    """Send each part its launch specification, followed by a copy of stdin."""
-    queues: list[queue.Queue[bytes]] = [queue.Queue(PIECES_AHEAD) for _ in parts]
-    for part, waiting, first in zip(parts, queues, launch_specs, strict=True):
-        part.feed(partial(_read_input, io.BytesIO(first), waiting))
-
-    def read() -> None:
-        piece = b"-"
-        while piece:
-            try:
-                piece = os.read(0, PIECE_BYTES)
-            except OSError:
-                piece = b""
-            for waiting in queues:
-                waiting.put(piece)
-
-    threading.Thread(target=read, daemon=True).start()
-
-
-def _read_input(launch_spec: io.BytesIO, stdin: queue.Queue[bytes], size_bytes: int) -> bytes:
-    """Return a part's next input. A launch specification with a large environment needs several requests."""
-    return launch_spec.read(size_bytes) or stdin.get()
-
-
-def wait_for_parts(parts: Sequence[StepPart], *, kill_on_failure: bool, quit_on_interrupt: bool) -> int:
-    codes: list[int] = []
-
-    def wait(part: StepPart) -> None:
-        code = part.wait()
-        codes.append(code if code >= 0 else 128 - code)
-        if codes[-1] and kill_on_failure:
-            for other in parts:
-                if other is not part:
-                    other.signal("TERM")
-
-    threads = [threading.Thread(target=wait, args=(part,), daemon=True) for part in parts]
-    with _signals(parts, quit_on_interrupt=quit_on_interrupt):
-        for thread in threads:
-            thread.start()
-        for thread in threads:
-            thread.join()
-    return max(codes)
-
-
-@contextmanager
-def _signals(parts: Sequence[StepPart], *, quit_on_interrupt: bool) -> Iterator[None]:
-    """Forward signals to the tasks. With `quit_on_interrupt`, the first Ctrl-C aborts them."""
-    last_s = -ABORT_S
-
-    def forward_signal(number: int, _frame: FrameType | None) -> None:
-        nonlocal last_s
-        should_abort = quit_on_interrupt or time.monotonic() - last_s < ABORT_S
-        last_s = time.monotonic()
-        for part in parts:
-            if number == signal.SIGTERM:
-                part.terminate()
-            elif number == signal.SIGINT and should_abort:
-                part.end()
-            else:
-                part.signal(FORWARDED_SIGNALS[signal.Signals(number)])
-
-    handlers = {number: signal.signal(number, forward_signal) for number in FORWARDED_SIGNALS}
-    try:
-        yield
-    finally:
-        for number, handler in handlers.items():
-            signal.signal(number, handler)
+    return [remote_parts.get(node) or LocalPart(containers, node, step, spec) for node, spec in launch_specs.items()]

@@ -14,7 +14,7 @@ from fofoca.documents import ExecBody
 from fofoca.transport.agents import Agents
 from node.command_support.attach import attach
 from node.slurm.commands.job_containers import JobContainers
-from node.slurm.commands.step import StepClaim
+from node.slurm.commands.step_claim import StepClaim
 from node.slurm.options.option_parser import ParsedOptions
 from node.slurm.options.steps import SlurmAllocation, StepRequest, step_request
 

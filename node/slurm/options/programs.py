@@ -24,10 +24,14 @@ $("$before")
 END
 trap : INT TERM HUP USR1 USR2
 "$@"; code=$?
-"$after"
+if [ -z "$SLURM_FOFOCA_COMPATIBLE" ] || [ "$after" = : ]; then "$after"; exit $code; fi
+timeout -s KILL 5 "$after" & wait $! 2>/dev/null
+[ $? != 137 ] || echo "srun: error: TaskEpilog failed status=9: an epilog is killed after 5 seconds" >&2
 exit $code
 """
 """The shell traps the signals sent to its command, so that the epilog still runs."""
+WRAPPER_VARIABLE = "FOFOCA_TASK_WRAPPER"
+"""With this variable, srun.c sends a task's signals to the child of that shell."""
 OTHERS = "*"
 _PLACEHOLDER = re.compile(r"%([to])")
 

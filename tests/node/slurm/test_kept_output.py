@@ -69,3 +69,22 @@ def test_second_step_replaces_the_first(write, tmp_path, kind):
         write(kind, rerun, text)
     assert (tmp_path / "out").read_text() == "second\n"
     assert (tmp_path / "out.before-1").read_text() == "earlier\n"
+
+
+@pytest.mark.parametrize("kind", ["step", "gang step"])
+@pytest.mark.parametrize(
+    ("rerun", "before", "after"),
+    [
+        (0, {"out": "old"}, {"out": "new"}),
+        (1, {}, {"out": "new"}),
+        (1, {"out": ""}, {"out": "new"}),
+        (1, {"out": "old"}, {"out": "new", "out.before-1": "old"}),
+        (1, {"out": "old", "out.before-1": "older"}, {"out": "new", "out.before-1.2": "old"}),
+        (1, {"out": "old ", "out.before-1": "", **{f"out.before-1.{n}": "" for n in range(2, 11)}}, {"out": "old new"}),
+    ],
+)
+def test_c_and_python_keep_the_same_files(write, tmp_path, kind, rerun, before, after):
+    for name, text in before.items():
+        (tmp_path / name).write_text(text)
+    write(kind, rerun, "new")
+    assert {path.name: path.read_text().strip() for path in tmp_path.iterdir()} == before | after

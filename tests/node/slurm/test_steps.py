@@ -19,7 +19,7 @@ from node.slurm.options.option_parser import OptionError
 from node.slurm.options.programs import command, with_prolog_and_epilog
 from node.slurm.options.sbatch_options import SRUN
 from node.slurm.options.steps import SlurmAllocation, encode_launch_spec, step_request, step_variables
-from tests.sanitizers import SanitizedProgram
+from tests.node.slurm.launcher import Job
 from tests.waiting import eventually
 
 ALLOCATION = SlurmAllocation.read({"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_NTASKS": "5"})
@@ -94,58 +94,6 @@ def test_multi_prog_runs_separate_program_per_task(tmp_path: Path) -> None:
 
 
 # --- The launcher
-
-
-class Job:
-    """The parts of a job's environment that `srun` uses."""
-
-    def __init__(self, program: Path, directory: Path, cores: int = 2) -> None:
-        self.program = program
-        self.directory = directory
-        self.list = Path(STEPS)
-        self.list.write_bytes(b"")
-        job_env = {
-            "FOFOCA_JOB_ID": "7",
-            "SLURM_JOB_ID": "7",
-            "SLURM_NTASKS": "1",
-            "SLURMD_NODENAME": "n1",
-            "USER": "ana",
-        }
-        self.environment = {"PATH": os.environ["PATH"], "SLURM_JOB_CPUS_PER_NODE": str(cores), **job_env}
-
-    def start(self, *words: str) -> subprocess.Popen[str]:
-        pipe = subprocess.PIPE
-        return subprocess.Popen(
-            [self.program, *words],
-            cwd=self.directory,
-            env=self.environment,
-            text=True,
-            stdin=pipe,
-            stdout=pipe,
-            stderr=pipe,
-        )
-
-    def __call__(self, *words: str, text: str = "") -> tuple[int, list[str], str]:
-        """Run the launcher and return its exit code, sorted stdout lines and stderr."""
-        process = self.start(*words)
-        out, err = process.communicate(text, timeout=30)
-        return process.returncode, sorted(out.splitlines()), err
-
-
-STEPS = f"/tmp/fofoca-test-steps-{os.getpid()}"
-
-
-@pytest.fixture(scope="module")
-def srun(tmp_path_factory: pytest.TempPathFactory) -> SanitizedProgram:
-    """Compile the launcher with sanitizers, and with its step list at a path that tests can write."""
-    return SanitizedProgram(steps.SRUN, tmp_path_factory.mktemp("program"), f'-DSTEPS="{STEPS}"')
-
-
-@pytest.fixture
-def job(srun: SanitizedProgram, tmp_path: Path) -> Job:
-    yield Job(srun.path, tmp_path)
-    Path(STEPS).unlink()
-    srun.assert_no_reports()
 
 
 def test_long_job_name_is_complete_in_output_file_names(job: Job) -> None:

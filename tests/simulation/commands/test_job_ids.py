@@ -98,7 +98,17 @@ def test_scancel_of_a_step_with_a_filter_leaves_the_job(shell):
     ana, job = submit(shell, "--hold")
     ana.run(f"scancel --me {job}.0")
     assert ana.output("squeue -h -o %i") == str(job)
-    assert ana.run(f"scancel -i {job}.0", stdin="n\n").out == f"Cancel step_id={job}.0 [y/n]? "
+    details = ana.output("squeue -h -o 'name=%j partition=%P'")
+    assert ana.run(f"scancel -i {job}.0", stdin="n\n").out == f"Cancel step_id={job}.0 {details} [y/n]? "
+
+
+@with_shell
+def test_scancel_reports_that_nothing_is_left_to_cancel(shell):
+    ana, job = submit(shell, "--hold")
+    assert ana.run(f"scancel -iv {job}", stdin="y\n").err == f"scancel: Terminating job {job}\n"
+    assert "already completing or completed" in ana.run(f"scancel -v {job}").err
+    assert ana.run(f"scancel -i {job}").out == ""
+    assert "No active jobs match" in ana.run("scancel -v --name=other").err
 
 
 @with_shell

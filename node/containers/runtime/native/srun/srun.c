@@ -6,10 +6,15 @@
  *       Run this node's tasks of a step that was started elsewhere. Reads directives, then task input, from stdin.
  *   srun --rank [DIRECTIVE...] -- COMMAND...
  *       Run one task under an MPI launcher, with the rank that the launcher assigned.
- *   srun --claim OVERLAPS NODES TASKS CPUS GPUS NAME [NODE...]
+ *   srun --claim OVERLAPS[,MEMORY_MB,LIMIT_S] NODES TASKS CPUS GPUS NAME [NODE...]
  *       Reserve resources for a step. Prints "ID GPUS NODE...", then reads the step's result from stdin.
+ *       With the optional values, the line starts with "events", and the step's events follow it.
  *   srun --signal STEP NUMBER
  *       Send a signal to a running step.
+ *   srun --limit STEP SECONDS
+ *       Change the time limit of a running step. 0 removes it.
+ *   srun --request STEP REQUEST
+ *       Send a request of step_marks.h to the step's launchers on this node.
  *   srun --hold
  *       The main process of an interactive allocation. Waits until the controller exits.
  *   srun --keep
@@ -34,17 +39,18 @@
 #include <unistd.h>
 
 #include "srun_binding.h"
+#include "srun_control.h"
 #include "srun_remote.h"
+#include "srun_signals.h"
 #include "srun_steps.h"
 #include "srun_support.h"
 #include "srun_tasks.h"
 
 enum { CONTROLLER_TIMEOUT_S = 90 };
 
-/* Set for the launcher of `srun --mpi`, whose daemons belong to that step.. */
 #define FULL_SRUN "fofoca-slurm"
 
-enum { IGNORED = 1000, OTHER, OVERLAP, MPI, EXACT, CPU_BIND, HINT, THREADS_PER_CORE };
+enum { IGNORED = 1000, OTHER, OVERLAP, MPI, EXACT, CPU_BIND, HINT, THREADS_PER_CORE, EXPORT, MEMORY, MEMORY_PER_CPU };
 
 /* Any other option is delegated to fofoca-slurm. */
 static const struct option options[] = {{"ntasks", 1, 0, 'n'},
@@ -71,8 +77,9 @@ static const struct option options[] = {{"ntasks", 1, 0, 'n'},
                                         {"mem-bind", 1, 0, IGNORED},
                                         {"hint", 1, 0, HINT},
                                         {"distribution", 1, 0, 'm'},
-                                        {"mem", 1, 0, IGNORED},
-                                        {"mem-per-cpu", 1, 0, IGNORED},
+                                        {"export", 1, 0, EXPORT},
+                                        {"mem", 1, 0, MEMORY},
+                                        {"mem-per-cpu", 1, 0, MEMORY_PER_CPU},
                                         {"threads-per-core", 1, 0, THREADS_PER_CORE},
                                         {"ntasks-per-core", 1, 0, IGNORED},
                                         {"immediate", 2, 0, 'I'},
@@ -87,7 +94,9 @@ static const struct option options[] = {{"ntasks", 1, 0, 'n'},
 
 #define ELF_NAMES_WITHIN (4 << 20)
 
-static int cpus, cpus_given, exact, nodes_requested, mpi_given, overcommit;
+static int cpus, cpus_given, exact, nodes_requested, mpi_given, overcommit, exports_all, is_memory_per_cpu;
+
+static int64_t memory_mb;
 
 static const char *step_name, *distribution;
 
@@ -126,6 +135,19 @@ static int links_mpi(const char *name) {
         close(file);
     }
     return found;
+}
+
+/* Return a size such as 500, 500M or 2G in megabytes, or -1 for any other spelling. */
+static int64_t parse_megabytes(const char *text) {
+    size_t digits = strspn(text, "0123456789");
+    const char *unit = text + digits;
+    if (!digits || digits > 6) {
+        return -1;
+    }
+    if (!strcasecmp(unit, "G") || !strcasecmp(unit, "GB")) {
+        return atoi(text) * 1024;
+    }
+    return !*unit || !strcasecmp(unit, "M") || !strcasecmp(unit, "MB") ? atoi(text) : -1;
 }
 
 /* Parse the options, and return whether this program can run the step without fofoca-slurm. */
@@ -214,6 +236,9 @@ static int is_simple(int count, char **arguments) {
                 }
                 break;
             case 'm':
+                if (is_compatible() && strcmp(optarg, "block") && strcmp(optarg, "cyclic")) {
+                    return 0;
+                }
                 distribution = strcmp(optarg, "cyclic") ? "block" : "cyclic";
                 if (strcmp(optarg, "block") && strcmp(optarg, "cyclic") && strcmp(optarg, "block:block")) {
                     note_ignored(found, index);
@@ -222,8 +247,26 @@ static int is_simple(int count, char **arguments) {
             case 'O':
                 overcommit = passed = 1;
                 break;
-            case 'u':
+            case EXPORT:
+                if (strcmp(optarg, "ALL")) {
+                    return 0;
+                }
+                exports_all = passed = 1;
+                break;
+            case MEMORY:
+            case MEMORY_PER_CPU:
+                passed = 1;
+                is_memory_per_cpu = found == MEMORY_PER_CPU;
+                if (!is_compatible()) {
+                    note_ignored(found, index);
+                } else if ((memory_mb = parse_megabytes(optarg)) < 0) {
+                    return 0;
+                }
+                break;
             case 'X':
+                self.disable_status = passed = 1;
+                break;
+            case 'u':
                 passed = 1;
                 break; /* a step always behaves this way */
             default:
@@ -242,6 +285,11 @@ static int is_simple(int count, char **arguments) {
     if (!self.tasks) {
         self.tasks = nodes_requested ? nodes_requested : count_nodes();
     }
+    int first_node_cpus;
+    count_cpus(&first_node_cpus, 1);
+    if (is_compatible() && !overcommit && (int64_t)self.tasks * cpus > first_node_cpus) {
+        return 0; /* fofoca-slurm finds a larger node, or rejects the step */
+    }
     /* Follow the job's mode, to preserve output from before a requeue. */
     const char *mode = getenv("SLURM_OPEN_MODE");
     self.append = mode && *mode == 'a';
@@ -249,7 +297,8 @@ static int is_simple(int count, char **arguments) {
                                "SLURM_GPU_BIND",  "SLURM_TRES_PER_TASK", "FOFOCA_COMPONENTS"};
     for (int each = 0; each < 7; each++) {
         const char *value = getenv(variables[each]);
-        if (value && strcmp(value, "ALL") && strcmp(value, "none")) {
+        int is_overridden = exports_all && strstr(variables[each], "_EXPORT_ENV");
+        if (value && !is_overridden && strcmp(value, "ALL") && strcmp(value, "none")) {
             return 0;
         }
     }
@@ -350,12 +399,25 @@ static int run_here(int count, char **arguments) {
     self.command = arguments + optind;
     self.local = self.tasks;
     const char *base = strrchr(self.command[0], '/'), *name = step_name ? step_name : base ? base + 1 : self.command[0];
-    struct step *step =
-        list ? claim(&node, 1, self.tasks, self.tasks * cpus, overlaps ? &here : NULL, overlaps, name, 0) : NULL;
+    if (is_memory_per_cpu) {
+        memory_mb *= self.tasks * cpus;
+    }
+    struct demand demand = {.node_count = 1,
+                            .tasks = self.tasks,
+                            .cpus = self.tasks * cpus,
+                            .memory_mb = memory_mb < UINT32_MAX ? memory_mb : UINT32_MAX,
+                            .overlaps = overlaps,
+                            .takes_requests = 1,
+                            .wanted = overlaps ? &here : NULL,
+                            .name = name};
+    mask_requests(SIG_BLOCK);
+    struct step *step = list ? claim(&node, &demand) : NULL;
     if (node != here) {
         cancel_claim(step);
+        mask_requests(SIG_UNBLOCK);
         exec_full_srun(arguments);
     }
+    self.record = step;
     self.step = step ? step->id : 0;
     adapt_to_node();
     set_step_environment();
@@ -377,51 +439,6 @@ static int run_here(int count, char **arguments) {
         (usage.ru_utime.tv_sec + usage.ru_stime.tv_sec) * 1000000LL + usage.ru_utime.tv_usec + usage.ru_stime.tv_usec;
     end_step(step, code, cpu_us / 1000, usage.ru_maxrss);
     return code;
-}
-
-/* --claim OVERLAPS NODES TASKS CPUS GPUS NAME [NODE...]. */
-static int hold_claim(int count, char **words) {
-    static int nodes[NODES_MAX], wanted[NODES_MAX];
-    int requested = atoi(words[1]), named = count - 6, code = 137;
-    long long cpu_ms = 0, peak_kb = 0;
-    open_list();
-    if (requested < 1 || requested > NODES_MAX || (named && named != requested)) {
-        return 2;
-    }
-    for (int each = 0; each < named; each++) {
-        wanted[each] = atoi(words[6 + each]) % NODES_MAX;
-    }
-    if (!list) {
-        fail("cannot open the job's step table");
-    }
-    struct step *step = claim(nodes, requested, atoi(words[2]), atoi(words[3]), named ? wanted : NULL, atoi(words[0]),
-                              words[5], atoi(words[4]));
-    if (getppid() > 1) {
-        step->srun_pid = getppid();
-    }
-    printf("%u %llu", step->id, (unsigned long long)step->gpus);
-    for (int each = 0; each < requested; each++) {
-        printf(" %d", nodes[each]);
-    }
-    putchar('\n');
-    fflush(stdout);
-    /* The calling srun has died. */
-    if (scanf("%d %lld %lld", &code, &cpu_ms, &peak_kb) < 1) {
-        code = 137;
-    }
-    end_step(step, code, cpu_ms, peak_kb);
-    return 0;
-}
-
-static int signal_step(unsigned id, int number) {
-    open_list();
-    for (int each = 0; list && each < STEPS_MAX; each++) {
-        if (list->steps[each].srun_pid && list->steps[each].id == id && is_locked(STEP + each)) {
-            return kill(list->steps[each].srun_pid, number) < 0;
-        }
-    }
-    print_message("error: step %u is not running", id);
-    return 1;
 }
 
 static int control_allocation(void) {
@@ -477,6 +494,12 @@ int main(int count, char **arguments) {
     }
     if (!strcmp(arguments[1], "--signal") && count == 4) {
         return signal_step(atoi(arguments[2]), atoi(arguments[3]));
+    }
+    if (!strcmp(arguments[1], "--limit") && count == 4) {
+        return limit_step(atoi(arguments[2]), atoll(arguments[3]));
+    }
+    if (!strcmp(arguments[1], "--request") && count == 4) {
+        return request_launchers(atoi(arguments[2]), atoi(arguments[3]));
     }
     if (!strcmp(arguments[1], "--claim") && count > 7) {
         return hold_claim(count - 2, arguments + 2);

@@ -6,13 +6,13 @@
 #include <string.h>
 #include <sys/prctl.h>
 #include <sys/stat.h>
+#include <sys/wait.h>
 #include <unistd.h>
 
 #include "srun_binding.h"
 #include "srun_steps.h"
 #include "srun_support.h"
 #include "srun_tasks.h"
-#include "ulimits.h"
 
 enum { DIRECTIVE_BYTES_MAX = 32 << 20 };
 
@@ -84,7 +84,7 @@ static void apply_directive(char *at) {
             self.wait_s = atoi(at + 1);
             break;
         case 't':
-            self.limit_s = atoi(at + 1);
+            self.limit_at_ms = monotonic_ms() + atoi(at + 1) * 1000LL;
             break;
         case 'n':
             self.tasks = atoi(at + 1);
@@ -167,7 +167,7 @@ static int read_directives(int *ranks) {
 int run_part(void) {
     static int ranks[TASKS_MAX];
     self.is_part = 1;
-    prctl(PR_SET_PDEATHSIG, SIGTERM);
+    prctl(PR_SET_PDEATHSIG, SIGKILL);
     if (!read_directives(ranks)) {
         return 2;
     }
@@ -186,6 +186,16 @@ static int first_env_number(const char **names) {
         }
     }
     return 0;
+}
+
+static void die_of(int number) {
+    sigset_t others;
+    sigfillset(&others);
+    sigdelset(&others, number);
+    prctl(PR_SET_DUMPABLE, 0); /* a core file would replace the task's */
+    signal(number, SIG_DFL);
+    sigprocmask(SIG_SETMASK, &others, NULL);
+    raise(number);
 }
 
 int run_rank(char **directives) {
@@ -215,12 +225,11 @@ int run_rank(char **directives) {
     if (tasks_per_node) {
         plan_binding(local_count ? local_count : tasks_per_node, 0, !self.first_local);
     }
-    if (self.label || strcmp(self.output, "all") || *self.errors) {
-        return run(&rank);
+    self.step = env_number("SLURM_STEP_ID", 0);
+    self.quiet = 1; /* the MPI launcher reports the rank's exit code or signal */
+    int code = run(&rank);
+    if (WIFSIGNALED(self.here->status)) {
+        die_of(WTERMSIG(self.here->status));
     }
-    bind_task(rank, self.first_local);
-    if (self.limits) {
-        set_soft_limits(self.limits);
-    }
-    return exec_command();
+    return code;
 }

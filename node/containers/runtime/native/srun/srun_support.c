@@ -1,6 +1,7 @@
 #include "srun_support.h"
 
 #include <errno.h>
+#include <limits.h>
 #include <stdarg.h>
 #include <stdint.h>
 #include <stdio.h>
@@ -13,6 +14,43 @@ int64_t now_ms(void) {
     struct timespec t;
     clock_gettime(CLOCK_REALTIME, &t);
     return (int64_t)t.tv_sec * 1000 + t.tv_nsec / 1000000;
+}
+
+int64_t monotonic_ms(void) {
+    struct timespec now;
+    clock_gettime(CLOCK_MONOTONIC, &now);
+    return (int64_t)now.tv_sec * 1000 + now.tv_nsec / 1000000;
+}
+
+int is_due(int64_t deadline_ms) {
+    return deadline_ms && monotonic_ms() >= deadline_ms;
+}
+
+int timeout_until(int64_t deadline_ms, int timeout_ms) {
+    int64_t left_ms = deadline_ms - monotonic_ms();
+    if (!deadline_ms || (timeout_ms >= 0 && timeout_ms < left_ms)) {
+        return timeout_ms;
+    }
+    if (left_ms < 0) {
+        return 0;
+    }
+    return left_ms < INT_MAX ? left_ms : INT_MAX;
+}
+
+int is_compatible(void) {
+    return env_number("SLURM_FOFOCA_COMPATIBLE", 0);
+}
+
+void close_file(int *file) {
+    if (*file >= 0) {
+        close(*file);
+        *file = -1;
+    }
+}
+
+const char *env_text(const char *name, const char *otherwise) {
+    const char *text = getenv(name);
+    return text ? text : otherwise;
 }
 
 void print_message(const char *format, ...) {

@@ -9,6 +9,22 @@ enum { PATH_LENGTH = 4096 };
 
 int64_t now_ms(void);
 
+/* Return the time for deadlines, which does not change when the clock is set. A deadline of 0 never expires. */
+int64_t monotonic_ms(void);
+
+int is_due(int64_t deadline_ms);
+
+/* Return a timeout for poll() that ends at the deadline, or after `timeout_ms` if that is earlier and not -1. */
+int timeout_until(int64_t deadline_ms, int timeout_ms);
+
+/* Return whether the job runs with the policy's slurm_compatible. */
+int is_compatible(void);
+
+/* Close a descriptor unless it is -1, and set it to -1. */
+void close_file(int *file);
+
+const char *env_text(const char *name, const char *otherwise);
+
 __attribute__((format(printf, 1, 2))) void print_message(const char *format, ...);
 
 /* Print `what` with the current errno, and exit. */

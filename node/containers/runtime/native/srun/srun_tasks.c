@@ -11,156 +11,28 @@
 #include <sys/signalfd.h>
 #include <sys/stat.h>
 #include <sys/wait.h>
+#include <time.h>
 #include <unistd.h>
 
-#include "kept_output.h"
 #include "srun_binding.h"
+#include "srun_files.h"
+#include "srun_signals.h"
 #include "srun_steps.h"
+#include "srun_streams.h"
 #include "srun_support.h"
+#include "step_marks.h"
 #include "ulimits.h"
-#include "writer.h"
+
+#define WRAPPER_VARIABLE "FOFOCA_TASK_WRAPPER"
+
+enum { KILL_DELAY_MS = 2000, ABORT_MS = 1000, DRAIN_MS = 500, RANKS_LENGTH = 512 };
 
 struct local_step self = {.input = "all", .output = "all", .errors = ""};
 
 int overlaps;
 
-/* Expand a file name pattern as described in srun(1). Numeric fields accept a width. */
-static void expand(char *path, const char *pattern, struct task *task) {
-    char *end = path + PATH_LENGTH - 1, word[64];
-    const char *job = getenv("SLURM_JOB_ID"), *array = getenv("SLURM_ARRAY_JOB_ID"),
-               *index = getenv("SLURM_ARRAY_TASK_ID");
-    for (; *pattern && path < end; pattern++) {
-        if (*pattern != '%') {
-            *path++ = *pattern;
-            continue;
-        }
-        int width = strtol(pattern + 1, (char **)&pattern, 10), number = -1;
-        const char *text = "";
-        switch (*pattern) {
-            case 't':
-                number = task->rank;
-                break;
-            case 'n':
-                number = self.node;
-                break;
-            case 's':
-                number = self.step;
-                break;
-            case 'N':
-                text = self.node_name;
-                break;
-            case 'j':
-                text = job;
-                break;
-            case 'A':
-                text = array ? array : job;
-                break;
-            case 'a':
-                text = index ? index : "4294967294";
-                break;
-            case 'u':
-                text = getenv("USER");
-                break;
-            case 'x':
-                text = getenv("SLURM_JOB_NAME");
-                break;
-            case 'J':
-                snprintf(word, sizeof word, "%s.%d", job ? job : "0", self.step);
-                text = word;
-                break;
-            case '%':
-                text = "%";
-                break;
-            case 0:
-                pattern--;
-                text = "%";
-                break;
-        }
-        if (number >= 0) {
-            snprintf(word, sizeof word, "%0*d", width > 10 ? 10 : width, number);
-            text = word;
-        }
-        for (; text && *text && path < end; text++) {
-            *path++ = *text;
-        }
-    }
-    *path = 0;
-}
-
-static int is_rank(const char *text, int *rank) {
-    char *end;
-    *rank = strtol(text, &end, 10);
-    return *text && !*end;
-}
-
-/* Open the expansion of a pattern. As in Slurm, a name that differs between tasks or nodes is relative to the tasks'
- * directory, and any other name to srun's. */
-static int open_expanded(const char *path, const char *pattern, int flags) {
-    int is_remote = 0, directory = AT_FDCWD;
-    for (const char *at = pattern; (at = strchr(at, '%')) && *(at += 1 + strspn(at + 1, "0123456789")); at++) {
-        is_remote |= !!strchr("tnN", *at);
-    }
-    if (is_remote && self.directory && *path != '/' && (directory = open(self.directory, O_PATH | O_CLOEXEC)) < 0) {
-        directory = AT_FDCWD; /* the task reports its missing directory */
-    }
-    int fd = flags & O_WRONLY ? open_output_file(directory, path, flags, 1) : openat(directory, path, flags);
-    if (fd < 0) {
-        fail(path);
-    }
-    if (directory >= 0) {
-        close(directory);
-    }
-    return fd;
-}
-
-/* Return the descriptor for a task's output: srun's own stream, /dev/null or a file. Tasks share a file of the same
- * name. */
-static int open_output(struct task *task, const char *pattern, int own) {
-    static char *names[2 * TASKS_MAX]; /* the open files, so that each is truncated only once */
-    static int files[2 * TASKS_MAX], count;
-    char path[PATH_LENGTH];
-    int rank, flags = O_WRONLY | O_CREAT | O_CLOEXEC | O_APPEND;
-    if (!strcmp(pattern, "all")) {
-        return own;
-    }
-    if (is_rank(pattern, &rank)) {
-        return rank == task->rank ? own : open("/dev/null", O_WRONLY | O_CLOEXEC);
-    }
-    if (!strcmp(pattern, "none")) {
-        return open("/dev/null", O_WRONLY | O_CLOEXEC);
-    }
-    expand(path, pattern, task);
-    for (int each = 0; each < count; each++) {
-        if (!strcmp(names[each], path)) {
-            return files[each];
-        }
-    }
-    int fd = open_expanded(path, pattern, flags | (self.append ? 0 : O_TRUNC));
-    if (!(names[count] = strdup(path))) {
-        fail(path);
-    }
-    files[count++] = fd;
-    return fd;
-}
-
-/* Return the descriptor for a task's input, or -1 if srun must copy its stdin to several tasks through pipes. */
-static int open_input(struct task *task) {
-    char path[PATH_LENGTH];
-    int rank, alone = self.tasks == 1;
-    if (!strcmp(self.input, "all")) {
-        return alone ? 0 : -1;
-    }
-    if (is_rank(self.input, &rank)) {
-        return rank == task->rank ? 0 : open("/dev/null", O_RDONLY | O_CLOEXEC);
-    }
-    if (!strcmp(self.input, "none")) {
-        return open("/dev/null", O_RDONLY | O_CLOEXEC);
-    }
-    expand(path, self.input, task);
-    return open_expanded(path, self.input, O_RDONLY | O_CLOEXEC);
-}
-
-int exec_command(void) {
+/* Execute the command. On failure, print Slurm's error message and return Slurm's exit code. */
+static int exec_command(void) {
     char directory[PATH_LENGTH];
     execvp(self.command[0], self.command);
     int error = errno, is_below = *self.command[0] == '.' && getcwd(directory, sizeof directory);
@@ -170,11 +42,7 @@ int exec_command(void) {
 }
 
 static void start(struct task *task, int local) {
-    int pipes[3][2] = {{-1, -1}, {-1, -1}, {-1, -1}}, input = open_input(task);
-    const char *errors = *self.errors ? self.errors : self.output;
-    int both = strcmp(self.output, "all") && !*self.errors;
-    task->to[0] = open_output(task, self.output, 1);
-    task->to[1] = both ? task->to[0] : open_output(task, errors, 2);
+    int pipes[3][2] = {{-1, -1}, {-1, -1}, {-1, -1}}, input = task->from;
     if (input < 0 && pipe2(pipes[0], O_CLOEXEC) < 0) {
         fail("cannot create a pipe");
     }
@@ -184,6 +52,9 @@ static void start(struct task *task, int local) {
         }
     }
     task->input = pipes[0][1];
+    if (task->input >= 0) {
+        fcntl(task->input, F_SETFL, O_NONBLOCK);
+    }
     task->fds[0] = pipes[1][0];
     task->fds[1] = pipes[2][0];
     if ((task->pid = fork()) < 0) {
@@ -223,207 +94,276 @@ static void start(struct task *task, int local) {
     _exit(exec_command());
 }
 
-static void signal_tasks(int number) {
-    for (int each = 0; each < self.local; each++) {
-        pid_t pid = self.here[each].ended ? 0 : self.here[each].pid;
-        /* The task has not called setsid() yet. */
-        if (pid > 0 && kill(-pid, number) < 0) {
-            kill(pid, number);
-        }
-    }
-}
-
-/* Send SIGTERM to the tasks, and SIGKILL two seconds later. */
-static void terminate(void) {
+/* Send a signal to the tasks, and SIGKILL a little later. */
+static void terminate(int number) {
     if (self.killed++) {
         return;
     }
-    signal_tasks(SIGTERM);
-    signal_tasks(SIGCONT);
-    alarm(2);
+    signal_tasks(number, 0);
+    signal_tasks(SIGCONT, 0);
+    self.kill_at_ms = monotonic_ms() + KILL_DELAY_MS;
 }
 
-/* Copy a task's output, and prefix each line with the rank: "3: text". */
-static void copy_labelled(struct task *task, int which) {
-    static char text[1 << 16], line[(1 << 16) + 32];
-    char label[24];
-    ssize_t count = read(task->fds[which], text, sizeof text);
-    if (count < 0 && errno == EINTR) {
-        return;
-    }
-    if (count <= 0) {
-        close(task->fds[which]);
-        task->fds[which] = -1;
-        return;
-    }
-    int digits = snprintf(NULL, 0, "%d", self.tasks - 1),
-        width = snprintf(label, sizeof label, "%*d: ", digits, task->rank);
-    for (char *at = text, *end; at < text + count; at = end) {
-        end = memchr(at, '\n', text + count - at);
-        end = end ? end + 1 : text + count;
-        int before = task->begun[which] ? 0 : width;
-        memcpy(line, label, before);
-        memcpy(line + before, at, end - at);
-        write_all(task->to[which], line, before + (end - at));
-        task->begun[which] = end[-1] != '\n';
-    }
-}
-
-static void copy_input(void) {
-    static char text[1 << 16];
-    ssize_t count = read(0, text, sizeof text);
-    if (count < 0 && errno == EINTR) {
-        return;
-    }
-    for (int each = 0; each < self.local; each++) {
-        struct task *task = &self.here[each];
-        if (task->input < 0) {
+/* Describe the selected tasks, such as "tasks 0-3,7", and deselect them. A long list takes several calls. Return NULL
+ * if no task is selected. */
+static const char *take_ranks(char *selected) {
+    static char text[RANKS_LENGTH + 8];
+    char ranks[RANKS_LENGTH];
+    int length = 0, count = 0;
+    for (int index = 0; index < self.local && length < RANKS_LENGTH - 32; index++) {
+        if (!selected[index]) {
             continue;
         }
-        if (count > 0) {
-            write_all(task->input, text, count);
+        int first = self.here[index].rank, last = first;
+        selected[index] = 0;
+        while (index + 1 < self.local && selected[index + 1] && self.here[index + 1].rank == last + 1) {
+            selected[++index] = 0;
+            last++;
+        }
+        length += sprintf(ranks + length, last > first ? ",%d-%d" : ",%d", first, last);
+        count += last - first + 1;
+    }
+    if (!count) {
+        return NULL;
+    }
+    snprintf(text, sizeof text, "%s %s", count > 1 ? "tasks" : "task", ranks + 1);
+    return text;
+}
+
+/* Print one line for all unreported tasks with this exit status. */
+static void report_same_status(int status) {
+    char selected[TASKS_MAX];
+    for (int index = 0; index < self.local; index++) {
+        selected[index] = self.here[index].unreported && self.here[index].status == status;
+        self.here[index].unreported &= !selected[index];
+    }
+    for (const char *tasks; (tasks = take_ranks(selected));) {
+        if (WIFSIGNALED(status)) {
+            queue_message("error: %s: %s: %s", self.node_name, tasks, strsignal(WTERMSIG(status)));
         } else {
-            close(task->input);
-            task->input = -1;
+            queue_message("error: %s: %s: Exited with exit code %d", self.node_name, tasks, WEXITSTATUS(status));
         }
-    }
-}
-
-/* Print one line for all tasks with the same exit status as `first`, such as "tasks 0-3,7". */
-static void report_same_status(struct task *first) {
-    char ranks[512];
-    int length = 0, count = 0, status = first->status;
-    for (struct task *task = first, *end = self.here + self.local; task < end && length < (int)sizeof ranks - 32;
-         task++) {
-        if (!task->unreported || task->status != status) {
-            continue;
-        }
-        int from = task->rank;
-        for (task->unreported = 0;
-             task + 1 < end && task[1].unreported && task[1].status == status && task[1].rank == task->rank + 1;) {
-            (++task)->unreported = 0;
-        }
-        length += sprintf(ranks + length, task->rank > from ? ",%d-%d" : ",%d", from, task->rank);
-        count += task->rank - from + 1;
-    }
-    const char *tasks = count > 1 ? "tasks" : "task";
-    if (WIFSIGNALED(status)) {
-        print_message("error: %s: %s %s: %s", self.node_name, tasks, ranks + 1, strsignal(WTERMSIG(status)));
-    } else {
-        print_message("error: %s: %s %s: Exited with exit code %d", self.node_name, tasks, ranks + 1,
-                      WEXITSTATUS(status));
     }
 }
 
 static void report_failures(void) {
-    for (int each = 0; each < self.local; each++) {
-        if (self.here[each].unreported) {
-            report_same_status(&self.here[each]);
+    for (struct task *task = self.here; task < self.here + self.local; task++) {
+        if (task->unreported) {
+            report_same_status(task->status);
         }
     }
     self.report_at_ms = 0;
 }
 
+static const char *step_id(void) {
+    static char text[64];
+    snprintf(text, sizeof text, "%s.%d", env_text("SLURM_JOB_ID", "0"), self.step);
+    return text;
+}
+
+static void report_states(void) {
+    char selected[TASKS_MAX];
+    for (int ended = 0; ended < 2; ended++) {
+        for (int index = 0; index < self.local; index++) {
+            selected[index] = self.here[index].ended == ended;
+        }
+        for (const char *tasks; (tasks = take_ranks(selected));) {
+            queue_message("StepId=%s %s: %s", step_id(), tasks, ended ? "exited" : "running");
+        }
+    }
+}
+
+static void on_task_exit(struct task *task, int status) {
+    if (self.running-- == self.local && self.wait_s > 0) {
+        self.wait_until_ms = monotonic_ms() + self.wait_s * 1000LL;
+    }
+    task->ended = 1;
+    task->status = status;
+    task->unreported = status && !self.quiet;
+    close_file(&task->input);
+    untie_task(task);
+    signal_spared_workers(task);
+    if (task->unreported && !self.report_at_ms) {
+        self.report_at_ms = monotonic_ms() + REPORT_DELAY_MS;
+    }
+    if (self.kill_on_bad_exit && status) {
+        terminate(SIGTERM);
+    }
+}
+
 static void reap(void) {
     int status;
     for (pid_t pid; (pid = waitpid(-1, &status, WNOHANG)) > 0;) {
-        for (int each = 0; each < self.local; each++) {
-            struct task *task = &self.here[each];
-            if (task->pid != pid) {
-                continue;
-            }
-            task->ended = 1;
-            task->status = status;
-            task->unreported = status && !self.quiet;
-            if (task->unreported && !self.report_at_ms) {
-                self.report_at_ms = now_ms() + REPORT_DELAY_MS;
-            }
-            if (self.kill_on_bad_exit && status) {
-                terminate();
-            }
-            if (!self.first_end++ && self.wait_s && !self.killed) {
-                alarm(self.wait_s);
+        for (struct task *task = self.here; task < self.here + self.local; task++) {
+            if (task->pid == pid) {
+                on_task_exit(task, status);
             }
         }
     }
 }
 
-/* Handle pending signals. Signals from outside the container are not forwarded, because the tasks also received
- * them. */
-static void on_signals(void) {
-    struct signalfd_siginfo info;
-    while (read(self.signals, &info, sizeof info) == sizeof info) {
-        if (info.ssi_signo == SIGCHLD) {
-            reap();
-        } else if (info.ssi_signo == SIGALRM && !info.ssi_pid) {
-            if (self.first_end && self.wait_s && !self.killed) {
-                print_message("First task exited %ds ago", self.wait_s);
-            } else if (self.limit_s && !self.killed) {
-                print_message("error: *** STEP %d ON %s CANCELLED DUE TO TIME LIMIT ***", self.step, self.node_name);
-            }
-            self.killed ? signal_tasks(SIGKILL) : terminate();
-        } else if (self.is_part || info.ssi_pid || info.ssi_code > 0) {
-            signal_tasks(info.ssi_signo);
-        }
+/* Handle Ctrl-C as Slurm does. node/slurm/commands/step_control.py does the same for a step on several nodes. */
+static void on_interrupt(void) {
+    static int64_t abort_until_ms;
+    int aborts = monotonic_ms() < abort_until_ms;
+    abort_until_ms = monotonic_ms() + ABORT_MS;
+    if (!aborts && !self.disable_status) {
+        queue_message("interrupt (one more within 1 sec to abort)");
+        report_states();
+        return;
+    }
+    queue_message("sending Ctrl-C to StepId=%s", step_id());
+    if (aborts) {
+        queue_message("forcing job termination");
+    }
+    signal_tasks(aborts ? SIGKILL : SIGINT, 0);
+}
+
+static void on_request(int request) {
+    if (request == REQUEST_STATUS) {
+        report_states();
+    } else if (request == REQUEST_JOB_ENDING) {
+        self.is_ending = 1;
+    } else if (request != REQUEST_NEW_LIMIT) {
+        signal_tasks(request & ~REQUEST_ALL_STEPS, request & REQUEST_ALL_STEPS);
     }
 }
 
-/* Return the number of tasks that are running or have open output pipes. Set `ended` if all have exited. */
-static int count_active(int *ended) {
-    int open_ones = 0;
-    *ended = 1;
-    for (int each = 0; each < self.local; each++) {
-        *ended &= self.here[each].ended;
-        open_ones += !self.here[each].ended || self.here[each].fds[0] >= 0 || self.here[each].fds[1] >= 0;
+static void on_signal(const struct signalfd_siginfo *info) {
+    /* A supervisor that sends a plain signal also sends it to the tasks. A part's signals come from its session. */
+    int is_from_supervisor = !self.is_part && !info->ssi_pid && info->ssi_code <= 0;
+    if (info->ssi_signo == SIGCHLD) {
+        reap();
+    } else if (info->ssi_signo == REQUEST_SIGNAL) {
+        on_request(info->ssi_int);
+    } else if (is_from_supervisor || info->ssi_signo == SIGTTIN) {
+        return;
+    } else if (info->ssi_signo == SIGINT && self.record && is_compatible()) {
+        on_interrupt();
+    } else {
+        signal_tasks(info->ssi_signo, 0);
     }
-    return open_ones;
+}
+
+static int64_t limit_deadline(void) {
+    if (self.killed || !self.running) {
+        return 0;
+    }
+    return self.record ? step_deadline(self.record) : self.limit_at_ms;
+}
+
+static int64_t wait_deadline(void) {
+    return self.killed || !self.running ? 0 : self.wait_until_ms;
+}
+
+static void on_time_limit(void) {
+    char when[32];
+    time_t now = time(NULL);
+    strftime(when, sizeof when, "%Y-%m-%dT%H:%M:%S", localtime(&now));
+    queue_message("error: *** STEP %s ON %s CANCELLED AT %s DUE TO TIME LIMIT ***", step_id(), self.node_name, when);
+    if (self.record) {
+        self.record->timed_out = 1;
+    }
+    terminate(SIGTERM);
+}
+
+void handle_events(void) {
+    for (struct signalfd_siginfo info; read(self.signals, &info, sizeof info) == sizeof info;) {
+        on_signal(&info);
+    }
+    if (is_due(self.report_at_ms)) {
+        report_failures();
+    }
+    if (is_due(limit_deadline())) {
+        on_time_limit();
+    }
+    if (is_due(wait_deadline())) {
+        queue_message("First task exited %ds ago", self.wait_s);
+        report_states();
+        terminate(is_compatible() ? SIGKILL : SIGTERM);
+    }
+    if (is_due(self.kill_at_ms)) {
+        self.kill_at_ms = 0;
+        signal_tasks(SIGKILL, 0);
+    }
+}
+
+static int has_open_output(void) {
+    for (struct task *task = self.here; task < self.here + self.local; task++) {
+        if (task->fds[0] >= 0 || task->fds[1] >= 0) {
+            return 1;
+        }
+    }
+    return 0;
+}
+
+static int poll_timeout_ms(void) {
+    /* A background process can hold a pipe open forever, so stop when the pipes of exited tasks are idle. */
+    if (!self.running) {
+        return DRAIN_MS;
+    }
+    const int64_t deadlines[] = {self.report_at_ms, limit_deadline(), wait_deadline(), self.kill_at_ms};
+    int timeout_ms = -1;
+    for (size_t index = 0; index < sizeof deadlines / sizeof *deadlines; index++) {
+        timeout_ms = timeout_until(deadlines[index], timeout_ms);
+    }
+    return timeout_ms;
+}
+
+/* Wait for an event, and copy the streams that are ready. Return 0 after a timeout. */
+static int poll_streams(void) {
+    static struct pollfd fds[3 * TASKS_MAX + 2];
+    static struct task *owners[3 * TASKS_MAX + 2];
+    int count = 2, timeout_ms = poll_timeout_ms();
+    fds[0] = (struct pollfd){self.signals, POLLIN, 0};
+    fds[1] = (struct pollfd){needs_input() ? 0 : -1, POLLIN, 0};
+    if (fds[1].fd == 0 && is_in_background()) {
+        fds[1].fd = -1;
+        timeout_ms = TICK_MS;
+    }
+    /* List only open pipes, because poll() rejects more entries than the limit on open files. */
+    for (struct task *task = self.here; task < self.here + self.local; task++) {
+        const int pipes[] = {has_unsent_input(task) ? task->input : -1, task->fds[0], task->fds[1]};
+        for (int stream = 0; stream < 3; stream++) {
+            if (pipes[stream] >= 0) {
+                owners[count] = task;
+                fds[count++] = (struct pollfd){pipes[stream], stream ? POLLIN : POLLOUT, 0};
+            }
+        }
+    }
+    int ready = poll(fds, count, timeout_ms);
+    if (fds[1].revents) {
+        read_input();
+    }
+    for (int index = 2; index < count; index++) {
+        if (fds[index].revents && fds[index].events == POLLOUT) {
+            send_input(owners[index]);
+        } else if (fds[index].revents) {
+            copy_labelled(owners[index], fds[index].fd == owners[index]->fds[1]);
+        }
+    }
+    return ready;
 }
 
 static void wait_for_tasks(void) {
-    struct pollfd *fds = calloc(2 * self.local + 2, sizeof *fds);
-    int reads = 0, ended;
-    for (int each = 0; each < self.local; each++) {
-        reads |= self.here[each].input >= 0;
+    while (self.running || has_open_output()) {
+        if (!poll_streams() && !self.running) {
+            return;
+        }
+        handle_events();
+        flush_messages();
     }
-    while (count_active(&ended)) {
-        fds[0] = (struct pollfd){self.signals, POLLIN, 0};
-        fds[1] = (struct pollfd){reads && !ended ? 0 : -1, POLLIN, 0};
-        for (int each = 0; each < 2 * self.local; each++) {
-            fds[each + 2] = (struct pollfd){self.here[each / 2].fds[each % 2], POLLIN, 0};
-        }
-        /* A background process can hold a pipe open forever. After all tasks exit, stop when the pipes are idle for
-         * 500 ms. */
-        int ready = poll(fds, 2 * self.local + 2, ended ? 500 : self.report_at_ms ? POLL_MS : -1);
-        if (ready == 0 && ended) {
-            break;
-        }
-        if (self.report_at_ms && now_ms() >= self.report_at_ms) {
-            report_failures();
-        }
-        if (fds[0].revents) {
-            on_signals();
-        }
-        if (fds[1].revents) {
-            copy_input();
-            reads = 0;
-            for (int each = 0; each < self.local; each++) {
-                reads |= self.here[each].input >= 0;
-            }
-        }
-        for (int each = 0; ready > 0 && each < 2 * self.local; each++) {
-            if (fds[each + 2].revents) {
-                copy_labelled(&self.here[each / 2], each % 2);
-            }
-        }
-    }
+}
+
+int exit_code(const struct task *task) {
+    return WIFEXITED(task->status) ? WEXITSTATUS(task->status) : 128 + WTERMSIG(task->status);
 }
 
 static int highest_code(void) {
     int highest = 0;
-    for (int each = 0; each < self.local; each++) {
-        int status = self.here[each].status, code = WIFEXITED(status) ? WEXITSTATUS(status) : 128 + WTERMSIG(status);
-        if (code > highest) {
-            highest = code;
+    for (struct task *task = self.here; task < self.here + self.local; task++) {
+        if (exit_code(task) > highest) {
+            highest = exit_code(task);
         }
     }
     return highest;
@@ -442,29 +382,32 @@ void set_local_ranks(const int *ranks, int first, int count) {
 }
 
 int run(const int *ranks) {
-    sigset_t caught;
-    sigemptyset(&caught);
-    int passed[] = {SIGCHLD, SIGALRM, SIGINT, SIGTERM, SIGHUP, SIGQUIT, SIGUSR1, SIGUSR2, SIGCONT, SIGWINCH, SIGTSTP};
-    for (size_t each = 0; each < sizeof passed / sizeof *passed; each++) {
-        sigaddset(&caught, passed[each]);
-    }
-    sigprocmask(SIG_BLOCK, &caught, NULL);
-    signal(SIGPIPE, SIG_IGN);
-    self.signals = signalfd(-1, &caught, SFD_CLOEXEC | SFD_NONBLOCK);
     self.here = calloc(self.local, sizeof *self.here);
-    if (!self.here || self.signals < 0) {
+    if (!self.here) {
         fail("cannot monitor the tasks");
     }
-    if (self.limit_s) {
-        alarm(self.limit_s);
+    /* Opening a named pipe can block, so signals keep their default action until all files are open. */
+    for (int index = 0; index < self.local; index++) {
+        self.here[index] = (struct task){.rank = ranks ? ranks[index] : index, .tie = {-1, -1}};
+        open_task_files(&self.here[index]);
     }
-    for (int each = 0; each < self.local; each++) {
-        self.here[each] = (struct task){.rank = ranks ? ranks[each] : each, .input = -1, .fds = {-1, -1}};
-        start(&self.here[each], self.first_local + each);
+    self.signals = open_signals();
+    prepare_streams();
+    /* An MPI launcher and its daemons are not tasks. Each rank has an `srun --rank` as its launcher. */
+    int has_tasks = !getenv(LAUNCHER_VARIABLE);
+    mark_process(self.step, has_tasks ? MARK_LAUNCHER : 0);
+    self.is_wrapped = has_tasks && getenv(WRAPPER_VARIABLE);
+    unsetenv(WRAPPER_VARIABLE);
+    for (; self.running < self.local; self.running++) {
+        start(&self.here[self.running], self.first_local + self.running);
+    }
+    for (int index = 0; index < self.local; index++) {
+        tie_task(&self.here[index]);
     }
     wait_for_tasks();
     release_cpus();
     report_failures();
+    flush_messages();
     return highest_code();
 }
 

@@ -8,15 +8,25 @@
 
 enum { TASKS_MAX = 4096, REPORT_DELAY_MS = 300 };
 
-/* fds: output pipes for --label. */
 struct task {
     pid_t pid;
-    int rank, ended, unreported, status, fds[2], to[2], input, begun[2];
+    int rank, ended, unreported, status;
+    int from, to[2]; /* the task's files; `from` is -1 if srun copies its own stdin */
+    int input;       /* the pipe for that copy */
+    int64_t input_sent;
+    int fds[2], begun[2]; /* the output pipes for --label, and whether each is in the middle of a line */
+    int tie[2];           /* see tie_task() */
 };
 
 struct local_step {
-    int step, node, tasks, local, label, quiet, kill_on_bad_exit, wait_s, limit_s, first_end, killed, is_part, append,
-        first_local;
+    int step, node, tasks, local, label, quiet, kill_on_bad_exit, wait_s, killed, is_part, append, first_local;
+    int running;         /* the number of tasks that have not exited */
+    int is_ending;       /* whether the tasks were sent a signal that normally terminates them */
+    int is_wrapped;      /* whether each task is a shell that runs a prolog, the program and an epilog */
+    int disable_status;  /* whether a single Ctrl-C reaches the tasks */
+    struct step *record; /* the step's entry in the table, or NULL if another process owns it */
+    int64_t limit_at_ms; /* the time limit, if the entry's owner is of a release that does not enforce it */
+    int64_t wait_until_ms, kill_at_ms;
     const char *directory, *input, *output, *errors, *node_name;
     char *limits; /* the soft resource limits of the srun that started the step */
     char **command;
@@ -30,10 +40,14 @@ extern struct local_step self;
 /* Whether the step may share cores with other steps. */
 extern int overlaps;
 
-/* Execute the command. On failure, print Slurm's error message and return Slurm's exit code. */
-int exec_command(void);
-
+/* Run the tasks, and return their highest exit code. The ranks count from 0 if `ranks` is NULL. */
 int run(const int *ranks);
+
+/* Handle pending signals, exits and deadlines. This never blocks. */
+void handle_events(void);
+
+/* Return a task's exit code as a shell reports it. */
+int exit_code(const struct task *task);
 
 /* Set the variables that depend on the node. As in Slurm, a TMPDIR that cannot be used or created becomes /tmp. */
 void adapt_to_node(void);

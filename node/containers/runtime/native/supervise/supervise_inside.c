@@ -9,34 +9,18 @@
 
 #include "supervise_files.h"
 #include "supervise_state.h"
+#include "supervise_steps.h"
 
-enum { FREEZE_TRIES = 100, FREEZE_WAIT_US = 1000, STEP_DEPTH_MAX = 64 };
+enum { FREEZE_TRIES = 100, FREEZE_WAIT_US = 1000 };
 
 enum { DEPTH_MAX = 8 };
 
 int last_target;
 
-/* Return whether the process is a descendant of `srun`. `srun` itself is excluded, because it forwards its signals. */
-static int is_in_step(int pid) {
-    char path[64], text[512];
-    for (int depth = 0; depth < STEP_DEPTH_MAX && pid > 1; depth++) {
-        snprintf(path, sizeof path, "/proc/%d/stat", pid);
-        char *end = read_text("", path, text, sizeof text) > 0 ? strrchr(text, ')') : NULL;
-        if (end) {
-            end[1] = 0;
-        }
-        if (depth && end && strstr(text, " (srun)")) {
-            return 1;
-        }
-        pid = end ? atoi(end + 4) : 0; /* the parent's PID follows ") S " */
-    }
-    return 0;
-}
-
 static int is_target(int pid, int number, enum target target) {
     char path[64], text[2048], *at;
     int outside, inside = 0, deeper, found = 0;
-    if (target == ALL && !config.guest && (number == 0 || number == SIGKILL)) {
+    if (target == STEPS || (target == ALL && !config.guest && (number == 0 || number == SIGKILL))) {
         return 1;
     }
     snprintf(path, sizeof path, "/proc/%d/status", pid);
@@ -74,9 +58,6 @@ static int is_target(int pid, int number, enum target target) {
     if (target == STARTED) {
         return inside > command;
     }
-    if (target == STEPS) {
-        return inside > command && is_in_step(pid);
-    }
     if (config.first && found == 2 && inside == 1) {
         return 1;
     }
@@ -93,7 +74,7 @@ static int signal_tree(const char *path, int number, enum target target, int dep
     for (int pid; list && fscanf(list, "%d", &pid) == 1;) {
         if (pid > 0 && is_target(pid, number, target)) {
             last_target = pid;
-            reached += kill(pid, number) == 0;
+            reached += signal_process(pid, number, target);
         }
     }
     if (list) {

@@ -6,7 +6,7 @@
 /* The targets of a signal. The command is the first child of LXC's init, or PID 1 itself.
  *   ALL       every process in the container
  *   COMMAND   only the command
- *   STEPS     the processes that `srun` started
+ *   STEPS     the tasks of the job's steps, through their launchers
  *   STARTED   the processes that the command started
  *   REST      every process except PID 1 */
 enum target { ALL, COMMAND, STEPS, STARTED, REST };

@@ -1,0 +1,125 @@
+#include "srun_control.h"
+
+#include <fcntl.h>
+#include <poll.h>
+#include <signal.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <sys/signalfd.h>
+#include <unistd.h>
+
+#include "srun_signals.h"
+#include "srun_steps.h"
+#include "srun_support.h"
+#include "step_marks.h"
+
+/* Print the step's events, one per line, until its result arrives on stdin. */
+static void report_events(struct step *step, int signals) {
+    struct pollfd sources[] = {{0, POLLIN, 0}, {signals, POLLIN, 0}};
+    while (!sources[0].revents) {
+        poll(sources, 2, timeout_until(step_deadline(step), -1));
+        for (struct signalfd_siginfo info; read(signals, &info, sizeof info) == sizeof info;) {
+            if (info.ssi_signo == REQUEST_SIGNAL && info.ssi_int == REQUEST_JOB_ENDING) {
+                dprintf(1, "ending\n");
+            } else if (info.ssi_signo == REQUEST_SIGNAL && info.ssi_int < REQUEST_STATUS) {
+                dprintf(1, "signal %d\n", info.ssi_int);
+            }
+        }
+        if (!sources[0].revents && is_due(step_deadline(step))) {
+            step->timed_out = 1;
+            dprintf(1, "timeout\n");
+        }
+    }
+}
+
+int hold_claim(int count, char **words) {
+    static int nodes[NODES_MAX], wanted[NODES_MAX];
+    int named = count - 6;
+    struct demand demand = {.node_count = atoi(words[1]),
+                            .tasks = atoi(words[2]),
+                            .cpus = atoi(words[3]),
+                            .gpus = atoi(words[4]),
+                            .name = words[5],
+                            .wanted_count = named,
+                            .wanted = named ? wanted : NULL};
+    demand.takes_requests = sscanf(words[0], "%d,%u,%u", &demand.overlaps, &demand.memory_mb, &demand.limit_s) == 3;
+    open_list();
+    if (demand.node_count < 1 || demand.node_count > NODES_MAX || named > NODES_MAX ||
+        (named && named < demand.node_count)) {
+        return 2;
+    }
+    for (int index = 0; index < named; index++) {
+        wanted[index] = atoi(words[6 + index]) % NODES_MAX;
+    }
+    if (!list) {
+        fail("cannot open the job's step table");
+    }
+    mask_requests(SIG_BLOCK);
+    struct step *step = claim(nodes, &demand);
+    int signals = open_signals(); /* this process must survive the step's signals to record its result */
+    if (demand.takes_requests) {
+        mark_process(step->id, 0);
+        printf("events ");
+    } else if (getppid() > 1) {
+        step->srun_pid = getppid();
+    }
+    printf("%u %llu", step->id, (unsigned long long)step->gpus);
+    for (int index = 0; index < demand.node_count; index++) {
+        printf(" %d", nodes[index]);
+    }
+    putchar('\n');
+    fflush(stdout);
+    if (demand.takes_requests) {
+        report_events(step, signals);
+    }
+    int code;
+    long long cpu_ms = 0, peak_kb = 0;
+    if (scanf("%d %lld %lld", &code, &cpu_ms, &peak_kb) < 1) {
+        code = 128 + SIGKILL; /* the calling srun has died */
+    }
+    end_step(step, code, cpu_ms, peak_kb);
+    return 0;
+}
+
+/* Return a running step, or exit. The table stays locked, so that the step cannot finish meanwhile. */
+static struct step *lock_running_step(unsigned id) {
+    open_list();
+    lock(LIST, F_WRLCK);
+    for (int slot = 0; list && slot < STEPS_MAX; slot++) {
+        if (list->steps[slot].srun_pid && list->steps[slot].id == id && is_locked(STEP + slot)) {
+            return &list->steps[slot];
+        }
+    }
+    print_message("error: step %u is not running", id);
+    exit(1);
+}
+
+int signal_step(unsigned id, int number) {
+    struct step *step = lock_running_step(id);
+    return step->takes_requests ? !send_request(step->srun_pid, number) : kill(step->srun_pid, number) < 0;
+}
+
+int limit_step(unsigned id, unsigned limit_s) {
+    struct step *step = lock_running_step(id);
+    if (!step->takes_requests) {
+        print_message("error: step %u uses --pty, or was started by an older release", id);
+        return 1;
+    }
+    step->running.limit_s = limit_s;
+    return !send_request(step->srun_pid, REQUEST_NEW_LIMIT);
+}
+
+/* Send a request to a step's launchers whose process IDs are in a range. Return how many received it. */
+static int request_range(unsigned id, int request, pid_t first, pid_t last) {
+    struct mark mark = find_mark(first, last);
+    if (!mark.flags) {
+        return 0;
+    }
+    int reached = mark.step == id && (mark.flags & MARK_LAUNCHER) && send_request(mark.pid, request);
+    return reached + request_range(id, request, first, mark.pid - 1) + request_range(id, request, mark.pid + 1, last);
+}
+
+int request_launchers(unsigned id, int request) {
+    open_list();
+    return !request_range(id, request, 1, PID_MAX);
+}

@@ -1,0 +1,199 @@
+#include "srun_streams.h"
+
+#include <errno.h>
+#include <poll.h>
+#include <signal.h>
+#include <stdarg.h>
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/time.h>
+#include <unistd.h>
+
+#include "srun_signals.h"
+#include "srun_support.h"
+
+enum { PIECE_BYTES = 1 << 16, STUCK_MS = 2000 };
+
+/* How far one task can read ahead of another. */
+enum { INPUT_BYTES = 8 << 20 };
+
+/* A ring buffer. `end` and each task's `input_sent` count from the last time that it was empty. */
+static struct {
+    char *data;
+    int64_t end;
+    int is_closed;
+} input;
+
+static struct {
+    char text[PIECE_BYTES];
+    size_t length;
+} messages;
+
+static void on_alarm(int number, siginfo_t *info, void *context) {
+    (void)context;
+    if (info->si_code == SI_USER && info->si_pid) {
+        send_request(getpid(), number); /* it is meant for the tasks */
+    }
+}
+
+void prepare_streams(void) {
+    struct sigaction action = {.sa_sigaction = on_alarm, .sa_flags = SA_SIGINFO};
+    sigaction(SIGALRM, &action, NULL);
+}
+
+/* Interrupt blocked calls at an interval, or never if it is 0. O_NONBLOCK is no option for srun's own streams, because
+ * it would also apply to the other processes that share them. */
+static void interrupt_every(int interval_ms) {
+    struct timeval interval = {0, interval_ms * 1000};
+    setitimer(ITIMER_REAL, &(struct itimerval){interval, interval}, NULL);
+}
+
+static int64_t smaller(int64_t left, int64_t right) {
+    return left < right ? left : right;
+}
+
+int is_in_background(void) {
+    pid_t foreground = tcgetpgrp(0);
+    return foreground > 0 && foreground != getpgrp();
+}
+
+int has_unsent_input(const struct task *task) {
+    return task->input >= 0 && task->input_sent < input.end;
+}
+
+static int64_t buffered_bytes(void) {
+    int64_t start = input.end;
+    for (struct task *task = self.here; task < self.here + self.local; task++) {
+        if (task->input >= 0) {
+            start = smaller(start, task->input_sent);
+        }
+    }
+    return input.end - start;
+}
+
+int needs_input(void) {
+    for (struct task *task = self.here; task < self.here + self.local; task++) {
+        if (task->input >= 0 && !has_unsent_input(task)) {
+            return buffered_bytes() < INPUT_BYTES;
+        }
+    }
+    return 0;
+}
+
+void read_input(void) {
+    if (!input.data && !(input.data = malloc(INPUT_BYTES))) {
+        fail("cannot buffer the input");
+    }
+    /* Tasks that keep up then use only the buffer's first pages. */
+    if (!buffered_bytes()) {
+        input.end = 0;
+        for (struct task *task = self.here; task < self.here + self.local; task++) {
+            task->input_sent = 0;
+        }
+    }
+    int64_t offset = input.end % INPUT_BYTES;
+    int64_t space = smaller(INPUT_BYTES - offset, INPUT_BYTES - buffered_bytes());
+    interrupt_every(TICK_MS); /* another reader may have taken the data */
+    ssize_t count = read(0, input.data + offset, smaller(space, PIECE_BYTES));
+    int is_temporary = count < 0 && (errno == EINTR || errno == EAGAIN || is_in_background());
+    interrupt_every(0);
+    if (count > 0) {
+        input.end += count;
+    } else if (!is_temporary) {
+        input.is_closed = 1;
+    }
+    for (struct task *task = self.here; task < self.here + self.local; task++) {
+        send_input(task);
+    }
+}
+
+void send_input(struct task *task) {
+    if (has_unsent_input(task)) {
+        int64_t offset = task->input_sent % INPUT_BYTES;
+        int64_t length = smaller(input.end - task->input_sent, INPUT_BYTES - offset);
+        ssize_t count = write(task->input, input.data + offset, length);
+        if (count > 0) {
+            task->input_sent += count;
+        } else if (errno != EAGAIN) {
+            close_file(&task->input);
+        }
+    }
+    if (input.is_closed && !has_unsent_input(task)) {
+        close_file(&task->input);
+    }
+}
+
+/* Write to one of srun's streams while handling events. Return 0 if the stream is stuck and the step was terminated. */
+static int write_output(int file, const char *data, size_t length) {
+    static int stuck_file = -1;
+    for (int waited_ms = 0; length && file != stuck_file; waited_ms += TICK_MS) {
+        ssize_t count = write(file, data, length);
+        if (count > 0) {
+            data += count;
+            length -= count;
+            waited_ms = 0;
+        } else if (errno == EAGAIN) {
+            poll(&(struct pollfd){file, POLLOUT, 0}, 1, TICK_MS);
+        } else if (errno != EINTR) {
+            break;
+        }
+        if (length) {
+            handle_events();
+        }
+        if (self.is_ending && !self.running && waited_ms >= STUCK_MS) {
+            stuck_file = file;
+        }
+    }
+    return file != stuck_file;
+}
+
+void copy_labelled(struct task *task, int which) {
+    static char text[PIECE_BYTES], line[PIECE_BYTES + 32];
+    char label[24];
+    ssize_t count = read(task->fds[which], text, sizeof text);
+    if (count <= 0) {
+        close_file(&task->fds[which]);
+        return;
+    }
+    int digits = snprintf(NULL, 0, "%d", self.tasks - 1);
+    int width = snprintf(label, sizeof label, "%*d: ", digits, task->rank);
+    interrupt_every(TICK_MS);
+    for (char *at = text, *end; at < text + count; at = end) {
+        end = memchr(at, '\n', text + count - at);
+        end = end ? end + 1 : text + count;
+        int before = task->begun[which] ? 0 : width;
+        memcpy(line, label, before);
+        memcpy(line + before, at, end - at);
+        if (!write_output(task->to[which], line, before + (end - at))) {
+            close_file(&task->fds[which]);
+            break;
+        }
+        task->begun[which] = end[-1] != '\n';
+    }
+    interrupt_every(0);
+}
+
+void queue_message(const char *format, ...) {
+    char line[1024];
+    va_list arguments;
+    va_start(arguments, format);
+    vsnprintf(line, sizeof line, format, arguments);
+    va_end(arguments);
+    size_t space = sizeof messages.text - messages.length;
+    size_t length = snprintf(messages.text + messages.length, space, "srun: %s\n", line);
+    if (length < space) {
+        messages.length += length;
+    }
+}
+
+void flush_messages(void) {
+    /* Events during the write can append further messages. */
+    for (size_t start = 0, end; start < messages.length; start = end) {
+        end = messages.length;
+        interrupt_every(TICK_MS);
+        write_output(2, messages.text + start, end - start);
+        interrupt_every(0);
+    }
+    messages.length = 0;
+}

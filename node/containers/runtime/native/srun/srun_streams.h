@@ -1,0 +1,34 @@
+/* Copies the input and output of a step's tasks. A stream that is stuck never delays a signal or a time limit. */
+
+#ifndef FOFOCA_SRUN_STREAMS_H
+#define FOFOCA_SRUN_STREAMS_H
+
+#include "srun_tasks.h"
+
+/* The interval at which srun handles events during a blocked call, and checks whether it has regained its terminal. */
+enum { TICK_MS = 100 };
+
+void prepare_streams(void);
+
+/* Return whether stdin is a terminal that another process group is using. */
+int is_in_background(void);
+
+/* Return whether a task is waiting for more input, and the buffer has space for it. */
+int needs_input(void);
+
+void read_input(void);
+
+int has_unsent_input(const struct task *task);
+
+/* Write as much input as the task's pipe accepts, and close the pipe after the last byte. */
+void send_input(struct task *task);
+
+/* Copy a task's stdout (0) or stderr (1), and prefix each line with the rank: "3: text". */
+void copy_labelled(struct task *task, int which);
+
+/* Store a line for stderr. Event handlers use this, because they must not block. */
+__attribute__((format(printf, 1, 2))) void queue_message(const char *format, ...);
+
+void flush_messages(void);
+
+#endif
