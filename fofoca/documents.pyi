@@ -1353,6 +1353,8 @@ class StepDocument(TypedDict):
     ended_unix_s: float
     cpu_s: float
     peak_bytes: int
+    time_limit_s: int
+    timed_out: bool
 
 class SubmittedDocument(TypedDict):
     id: int

@@ -564,7 +564,11 @@ class FrozenDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class StepDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A step that `srun` started in a job. `ended_unix_s` is 0 while the step is running."""
+    """A step that `srun` started in a job. `ended_unix_s` is 0 while the step is running.
+
+    - `time_limit_s`: the step's own time limit while it is running, or 0.
+    - `timed_out`: whether the step was stopped at that limit.
+    """
 
     id: int
     name: str
@@ -575,6 +579,8 @@ class StepDocument(msgspec.Struct, frozen=True, kw_only=True):
     ended_unix_s: float
     cpu_s: float
     peak_bytes: int
+    time_limit_s: int = 0
+    timed_out: bool = False
 
 
 class TaskStepsDocument(msgspec.Struct, frozen=True, kw_only=True):

@@ -14,7 +14,7 @@ from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges
 from node.base.terminal.streams import print_file
 from node.slurm.agent_client import AgentClient, ClusterUnreachable
-from node.slurm.commands import scontrol_reservations
+from node.slurm.commands import scontrol_reservations, scontrol_steps
 from node.slurm.commands.scontrol_prompt import REQUEUE_SIGNALS, run_prompt
 from node.slurm.commands.scontrol_show import show
 from node.slurm.commands.scontrol_top import top
@@ -64,6 +64,8 @@ Valid <COMMAND> values are:
   delete ReservationName=<NAME>          Delete a reservation.
   help                                   Print this text.
   hold, release <JOB_LIST>               Prevent or allow the start of jobs.
+  listpids [<JOB>[.<STEP>]]              List the processes of jobs on this node.
+  pidinfo <PID>                          Print a process's job and its remaining time.
   ping                                   Print the name of the queue leader.
   reconfigure                            Do nothing, because settings take effect immediately.
   requeue [incomplete] <JOB_LIST>        Run jobs again. With `incomplete`, skip the finished ones.
@@ -71,7 +73,7 @@ Valid <COMMAND> values are:
   show <ENTITY> [<ID>]                   job, step, node, partition, reservation, license, config, hostnames, hostlist
   suspend, resume <JOB_LIST>             Pause or continue running jobs.
   top <JOB_LIST>                         Move jobs ahead of your other pending jobs.
-  update <SPECIFICATIONS>                JobId=, NodeName= or PartitionName=, followed by the new values
+  update <SPECIFICATIONS>                JobId=, StepId=, NodeName= or PartitionName=, followed by the new values
   version                                Print the version of Slurm whose commands are provided.
   wait_job <JOB>                         Wait until a job has started.
   write batch_script <JOB> [<FILE>]      Save the script of a job.
@@ -100,6 +102,8 @@ def main(arguments: Sequence[str]) -> int:
         "suspend": lambda words: _each_job(words, partial(_control_latest_run, action="suspend")),
         "resume": lambda words: _each_job(words, partial(_control_latest_run, action="thaw")),
         "top": top,
+        "listpids": scontrol_steps.list_pids,
+        "pidinfo": scontrol_steps.pid_info,
         "reboot": _reboot,
         "wait_job": _wait,
         "update": _update,
@@ -112,6 +116,7 @@ def main(arguments: Sequence[str]) -> int:
         "help": _help,
         "version": _print_version,
     }
+    verb = {"p": "ping", "pi": "ping"}.get(verb.lower(), verb)  # These abbreviations are older than `pidinfo`.
     if verb.lower() in actions:
         return actions[verb.lower()](words)
     matching = [name for name in actions if name.startswith(verb.lower())]
@@ -323,7 +328,7 @@ def _update(words: Sequence[str]) -> int:
                     raise
                 print(f"scontrol: {problem}\nslurm_update error: Invalid user id", file=sys.stderr)
                 return 1
-    raise OptionError("error: Specify what to update with JobId=, NodeName= or PartitionName=")
+    raise OptionError("error: Specify what to update with JobId=, StepId=, NodeName= or PartitionName=")
 
 
 def _expand_names(assignments: Mapping[str, str], field_names: Sequence[str]) -> dict[str, str]:
@@ -472,5 +477,6 @@ ENTITIES: Mapping[str, Callable[[str, dict[str, str]], int]] = {
     "jobid": _update_jobs,
     "nodename": _update_node,
     "partitionname": _update_partition,
+    "stepid": scontrol_steps.update_step,
 }
 """The update functions, by the field that identifies the entity."""

@@ -100,8 +100,10 @@ SRUN = OptionTable(
     + used("label/l", "multi-prog", "oversubscribe/s", "preserve-env/E", "quit-on-interrupt", "test-only", "whole",
             "exact", value=ValueMode.NONE)
     + [Option("cpu_bind", same_as="cpu-bind"), Option("mem_bind", same_as="mem-bind")]
-    + _inherent("srun always behaves this way", "disable-status/X", "interactive", "unbuffered/u", "external-launcher")
-    + _ignored("programs run from their path on each node", "bcast", "bcast-exclude", "compress",
+    + used("disable-status/X", value=ValueMode.NONE)
+    + used("bcast", value=ValueMode.OPTIONAL)
+    + _inherent("srun always behaves this way", "interactive", "unbuffered/u", "external-launcher")
+    + _ignored("--bcast copies only the program, uncompressed", "bcast-exclude", "compress",
                    "send-libs", value=ValueMode.OPTIONAL)
     + _ignored("messages use the nodes' existing connections", "accel-bind", "msg-timeout", "slurmd-debug",
                    "threads/T", "treewidth")

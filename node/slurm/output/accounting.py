@@ -123,12 +123,18 @@ def _step(line: JobRow, step_report: StepDocument) -> AccountingRecord:
     """Return the record for one step."""
     code = step_report["code"]
     end_unix_s = step_report["ended_unix_s"] or line.end_unix_s
+    if line.end_unix_s and not step_report["ended_unix_s"]:  # It was killed with the job's container.
+        code = 128 + signal.SIGKILL
+    if limit_s := step_report.get("time_limit_s"):
+        line = line.replace(task={**line.task, "time_limit_s": limit_s})
     if code - 128 in (signal.SIGKILL, signal.SIGTERM):
         state = "CANCELLED"
     else:
         state = "FAILED" if code else "COMPLETED"
     if code == 128 + signal.SIGKILL and line.result.get("oom_killed"):
         state = "OUT_OF_MEMORY"
+    if step_report.get("timed_out"):
+        state = "TIMEOUT"
     if not step_report["ended_unix_s"]:
         state = "CANCELLED" if line.end_unix_s else "RUNNING"
     result = {
