@@ -137,6 +137,38 @@ echo waits; srun -Q sleep 600; echo "goes on"; sleep 600 & wait
     assert lines == ["ready", "step", "waits", "goes on", "shell"]
 
 
+def test_tasks_on_all_nodes_get_each_signal_once(ana: User) -> None:
+    traps = "trap 'echo USR1 >>got.$SLURM_PROCID' USR1; trap 'echo USR2 >>got.$SLURM_PROCID' USR2"
+    ana.write("count.sh", f"#!/bin/bash\n{traps}; >got.$SLURM_PROCID; while :; do sleep 1 & wait; done\n", 0o755)
+    job = ana.shell("sbatch --parsable -N2 --mem=100M -o /dev/null --wrap 'trap : USR1; srun ./count.sh'").out.strip()
+    eventually("both run", lambda: len(list(ana.home.glob("got.?"))) == 2)
+    for count, options in enumerate((f"-s USR1 {job}", f"-f -s USR1 {job}", f"-s USR2 {job}.0"), 1):
+        ana.shell(f"scancel {options}")
+        eventually("both have it", lambda count=count: len(ana.shell("cat got.?").out.split()) >= 2 * count)
+    ana.shell(f"scancel {job}")
+    eventually("the step's signal", lambda: f"{job}.0|0:15" in ana.shell(f"sacct -nP -j {job} -o jobid,exitcode").out)
+    assert ana.shell("cat got.?").out.split() == ["USR1", "USR1", "USR2"] * 2
+
+
+def test_remote_tasks_end_at_their_time_limit_and_when_srun_is_killed(ana: User) -> None:
+    job, out = run_batch_job(
+        ana,
+        """#SBATCH -N2 -w n1,n2 --mem=100M
+srun -w n2 -N1 -n1 sh -c 'sleep 600 & echo $! >worker; wait' &
+until [ -s worker ]; do sleep 0.1; done
+kill -KILL $!
+srun -w n2 -N1 -n1 sh -c 'while kill -0 $(cat worker); do sleep 0.1; done 2>/dev/null'
+srun -t5 sh -c '>limited; sleep 600' &
+until [ -e limited ]; do sleep 0.1; done
+scontrol show step $SLURM_JOB_ID.2
+scontrol update StepId=$SLURM_JOB_ID.2 TimeLimit-=5
+wait
+""",
+    )
+    assert "TimeLimit=00:05:00" in out
+    assert ana.shell(f"sacct -nP -j {job} -o state").out.split()[2:] == ["CANCELLED", "COMPLETED", "TIMEOUT"]
+
+
 def test_srun_creates_job_and_salloc_lasts_until_its_command_exits(ana: User) -> None:
     ran = ana.shell("echo text | srun -Q -N2 -n2 --mem=100M -l sh -c 'cat; exit 3'")
     assert (ran.code, sorted(ran.out.splitlines())) == (3, ["0: text", "1: text"])

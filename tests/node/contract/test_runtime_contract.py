@@ -20,9 +20,9 @@ import pytest
 import trio
 
 from node.base.host.cgroups import ExtraLimits
-from node.base.host.devices.cdi import Device
+from node.base.host.devices.cdi import Device, HostFile
 from node.base.host.mounts.volumes import VolumeRoot
-from node.containers.runtime import compiler, launcher, supervisor
+from node.containers.runtime import compiler, launcher, steps, supervisor
 from node.containers.runtime.errors import (
     FEATURE_DESCRIPTIONS,
     ContainerError,
@@ -437,12 +437,25 @@ async def test_warning_can_target_only_main_process(backend: Backend, alone: boo
     assert backend.open().output.read_log("1.1.1", "stdout", 0, 100).data == b"ready\n" + output
 
 
-STEP = """printf '#!/bin/sh\\ntrap "echo srun" USR1; sh -c "$1" & wait; wait' > /tmp/srun; chmod +x /tmp/srun"""
+STEP = ": >/tmp/steps; export FOFOCA_JOB_ID=1 SLURM_JOB_ID=1"
+
+
+@pytest.fixture(scope="module")
+def step_launcher() -> Iterator[HostFile]:
+    """Yield srun under another name, because the supervisor must not depend on it."""
+    with shared_directory("srun") as directory:
+        path = compiler.ensure_compiled(
+            replace(steps.SRUN, flag_sets=(("-static", '-DSTEPS="/tmp/steps"'),)), directory
+        )
+        path.chmod(0o755)
+        yield HostFile(path, "/opt/renamed")
 
 
 @pytest.mark.parametrize("step_target", ["steps", "steps_only"])
-async def test_signal_reaches_selected_processes(backend: Backend, step_target: SignalTarget) -> None:
-    """The steps are the processes below an `srun`.
+async def test_signal_reaches_selected_processes(
+    backend: Backend, step_target: SignalTarget, step_launcher: HostFile
+) -> None:
+    """The steps are the tasks of an `srun`.
 
     If there are none, they are all processes that the command started.
     """
@@ -451,9 +464,9 @@ async def test_signal_reaches_selected_processes(backend: Backend, step_target: 
     runtime = backend.open()
     loop = "while :; do sleep 0.05; echo {} >&2; done"
     child = f"sh -c \"trap 'echo child' USR1; echo deaf; {loop.format('child')}\" &"
-    step = f"/tmp/srun \"trap 'echo step; exit' USR1; echo deaf; {loop.format('step')}\" &"
+    step = f"/opt/renamed sh -c \"trap 'echo step; exit' USR1; echo deaf; {loop.format('step')}\" &"
     line = f"{STEP}; trap 'echo main' USR1; {child} {step} {loop.format('main')}"
-    await start_container(runtime, backend.spec("1.1.1", ("/bin/sh", "-c", line)))
+    await start_container(runtime, backend.spec("1.1.1", ("/bin/sh", "-c", line), host_files=(step_launcher,)))
 
     def output() -> list[bytes]:
         return sorted(runtime.output.read_log("1.1.1", "stdout", 0, 1000).data.split())
