@@ -104,7 +104,14 @@ def _connect_input(parts: Sequence[StepPart], request: StepRequest, input_option
     copy_input(stdin, [part.input for part in readers])
 
 
-def _claim(containers: JobContainers, allocation: SlurmAllocation, parsed: ParsedOptions, request: StepRequest, name: str, control: StepControl) -> StepClaim:
+def _claim(
+    containers: JobContainers,
+    allocation: SlurmAllocation,
+    parsed: ParsedOptions,
+    request: StepRequest,
+    name: str,
+    control: StepControl,
+) -> StepClaim:
     overlaps = "overlap" in parsed or "oversubscribe" in parsed or "SLURM_STEP_ID" in os.environ
     is_compatible = is_compatible_job(allocation.variables)
     claim = StepClaim(
