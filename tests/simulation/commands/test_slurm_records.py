@@ -161,3 +161,12 @@ def test_commands_describe_their_options_and_fields(shell: Shell) -> None:
 def test_host_names_with_three_groups_have_the_order_of_slurm(shell: Shell) -> None:
     names = start(shell).output("scontrol show hostnames a[0-1]b[0-1]c[0-1]").split()
     assert names[:5] == ["a0b0c0", "a0b0c1", "a1b0c0", "a1b0c1", "a0b1c0"]
+
+
+@with_shell
+def test_array_of_multi_node_jobs_lists_the_nodes_of_each_element(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()] * 2)
+    ana = shell.login("ana")
+    job = sbatch(ana, "--array=0-1%1 -N2")
+    shell.wait_for_task(job, "running")
+    assert ana.output("squeue -h -o %K|%D|%C|%N") == "1%1|2|2|\n0|2|2|n[1-2]"
