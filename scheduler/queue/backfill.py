@@ -254,7 +254,7 @@ class BackfillPlan:
         """Plan a job's start around the holds of better-ranked jobs, and hold the capacity that it needs then."""
         reservation = self._reservation_of(queued)
         self._update_times(now, reservation)
-        earliest = self._earliest_plan(now, reservation)
+        earliest = self._earliest_plan(now, reservation) if queued.eq_class.victims else reservation
         due_s, names = earliest.shadow_window()
         window = self._pins.get(queued.key) or (max(now, due_s), names)
         peak_bytes = peak_in(queued.eq_class.constraints)
@@ -276,7 +276,7 @@ class BackfillPlan:
         """Return the plan in which a job preempts if it starts sooner that way, or else `reservation`."""
         queued = reservation.queued
         preempting = self._by_preemption.pop(queued.key, None)
-        if not queued.eq_class.victims or queued.key in self._pins:
+        if queued.key in self._pins:
             return reservation
         releases = self.releases_by_preemption(queued, now, reservation.due_s)
         if releases is None:
@@ -291,8 +291,10 @@ class BackfillPlan:
 
     def planned_start_s(self, key: int) -> float:
         """Return when a job is expected to start or to begin a preemption, or infinity if it has no reservation."""
-        plans = filter(None, (self.reservations.get(key), self._by_preemption.get(key)))
-        return min((plan.shadow_window()[0] for plan in plans), default=inf)
+        if key not in self.reservations:
+            return inf
+        plans = filter(None, (self.reservations[key], self._by_preemption.get(key)))
+        return min(plan.shadow_window()[0] for plan in plans)
 
     def pin(
         self, key: int, nodes: tuple[str, ...], since_s: float, amounts: dict[str, Resources] | None = None

@@ -296,12 +296,12 @@ class QueueLeader(Component):
         job = pending.job
         position = self.position(pending.job)
         start_s = self._start_s(pending.job)
+        quota, dimension = self.waitlist.limit_of(job)
         if entry := self.waitlist.entries.get(job):
             entry.position_sent = position
-            entry.limit_sent = self.waitlist.limit_of(job)
+            entry.limit_sent = quota, dimension
             entry.start_sent_s = start_s
             entry.uncontested_sent = self._is_uncontested(entry)
-        quota, dimension = self.waitlist.limit_of(job)
         status = PendingJobStatus(
             job=job,
             boot_epoch=pending.boot_epoch,
@@ -503,8 +503,8 @@ class QueueLeader(Component):
             return
         if self._has_urgent_update():
             self._send_waiting(fx)
-        if self.waitlist.waiting or self.waitlist.over_quota:
-            self._timers.set_if_unset(("publish", None), fx.now + self._config.leader_publish_s)
+        if self._timers.due_s(("publish", None)) is None and (self.waitlist.waiting or self.waitlist.over_quota):
+            self._timers.set(("publish", None), fx.now + self._config.leader_publish_s)
 
     def _has_urgent_update(self) -> bool:
         """Return whether the leader's status must be gossiped immediately.

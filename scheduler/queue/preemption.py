@@ -10,6 +10,7 @@ that are being stopped count as expected releases in the next plan.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from functools import partial
@@ -85,6 +86,9 @@ class PreemptionPlanner(Component):
         self._directives = directives
         self._preemptions: dict[int, _Preemption] = {}
         self._paused: dict[str, float] = {}
+        self._lowest_tiers: dict[str, int] = {}
+        """The lowest tier on each node that has preemptible tasks."""
+        self._lowest_tier_counts = Counter[int]()
         self._failed_searches: dict[int, _FailedSearch] = {}
         """The failed searches by queue key."""
         self._requests = self._retransmitter("preempt_messages", self._send_pending, QUICK_RETRY_S)
@@ -163,6 +167,7 @@ class PreemptionPlanner(Component):
 
     def on_nodes_changed(self, now: float, names: Collection[str]) -> None:
         """End the backoff of the jobs that could now use one of these nodes, before backfill gives it to others."""
+        self._update_lowest_tiers(names)
         for key, search in list(self._failed_searches.items()):
             suitable = self._suitable_nodes(search.queued, now, names)
             may_have_more_slots = suitable and search.queued.eq_class.search
@@ -230,13 +235,26 @@ class PreemptionPlanner(Component):
 
     # --- Helpers
 
+    def _update_lowest_tiers(self, names: Iterable[str]) -> None:
+        for name in names:
+            report = (self._view.get(name) or UNKNOWN).report
+            tier = report.tiers[0].tier if report is not None and report.tiers else None
+            if tier == self._lowest_tiers.get(name):
+                continue
+            if name in self._lowest_tiers:
+                self._lowest_tier_counts -= Counter([self._lowest_tiers.pop(name)])
+            if tier is not None:
+                self._lowest_tiers[name] = tier
+                self._lowest_tier_counts[tier] += 1
+
     def _starts_soon(self, now: float, due_s: float) -> bool:
         patience_s = self._settings.preemption.patience_s
         return due_s == -inf or now - patience_s < due_s <= now + patience_s
 
     def _releases_for(self, queued: QueuedJob, now: float, due_s: float) -> ReleaseEstimates | None:
         """Return the releases that include a job's victims, or None if it waits for `due_s` without preempting."""
-        if not self.is_on or self._starts_soon(now, due_s):
+        has_victims = min(self._lowest_tier_counts, default=inf) < -queued.rank.order
+        if not has_victims or not self.is_on or self._starts_soon(now, due_s):
             return None
         return ReleasesByPreemption(self._plan.releases, partial(self._largest_capacity, queued))
 

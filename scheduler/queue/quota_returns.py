@@ -60,13 +60,13 @@ class QuotaReturns(Component):
 
     def withhold(self, now: float) -> None:
         """Claim the capacity of the exited tasks. Call this before a pass, once the view has their nodes' reports."""
-        for node, ended in self._ended:
+        while self._ended:
+            node, ended = self._ended.pop()
             is_new = ended.id not in self._returned and ended.id not in self._withheld
             if is_new and self._view.alive(ended.home) and self._is_contested(ended):
                 self._withheld.add(ended.id)
                 self._view.claim(("quota", ended.id), node, self._view.occupied_by(node, ended.request), end_s=now)
                 self._timers.set(("quota_return", ended.id), now + TIMEOUT_S)
-        self._ended.clear()
 
     def _is_contested(self, ended: QuotaTaskEnded) -> bool:
         """Return whether one job may be waiting for the task's quotas, and another one for its capacity."""

@@ -331,6 +331,9 @@ class Waitlist(Component):
         self._recount(entry.pending.job)
 
     def _recount(self, job_id: int) -> None:
+        if job_id not in self._unschedulable and job_id not in self.over_quota:  # The job's ID is its first key.
+            self._set_aside.discard(job_id)
+            return
         for entry in self.entries_of(job_id):
             key = entry.queued.key
             if key not in self._unschedulable and key not in self.over_quota:

@@ -162,3 +162,13 @@ def test_explanation_names_all_partitions(shell: Shell) -> None:
     shell.ok("settings", "set", "partition/short", "constraints=node=retired")
     shell.advance(3)
     assert ana.output(f"squeue -h -j {job} -o %r") == "Resources"
+
+
+@with_shell
+def test_each_gang_of_an_array_chooses_its_partition(shell: Shell) -> None:
+    shell.start_cluster([HostSpec(cpus=2)] * 4)
+    shell.ok("settings", "set", "partition/left", "constraints=node in (n1, n2)", "tier=1")
+    shell.ok("settings", "set", "partition/right", "constraints=node in (n3, n4)")
+    ana = shell.login("ana")
+    array = submit(ana, "-p left,right -N2 -c2 -t 5 --array 0-1")
+    assert elements(ana, array) == ["0 R left 5:00 n[1-2]", "1 R right 5:00 n[3-4]"]
