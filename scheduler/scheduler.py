@@ -473,7 +473,6 @@ class Scheduler(Queries):
 
     def _message_handlers(self) -> dict[type[messages.Item], Callable[[Effects, str, Any], None]]:
         home = self._parts.home
-        leader = self._parts.leader
         executor = self._parts.executor
         responses = home.node_responses
         services = self._parts.services
@@ -507,13 +506,11 @@ class Scheduler(Queries):
             messages.PlaceTasks: home.on_place_tasks,
             messages.PlaceGang: home.on_place_gang,
             messages.HoldCapacity: self._on_hold_capacity,
-            messages.HoldAck: lambda _, sender, item: leader.on_hold_ack(sender, item),
+            **self._leader_message_handlers(),
             messages.PendingJobStatus: home.queue_client.on_pending_job_status,
             messages.SyncRequest: self._on_sync_request,
             messages.WatchJob: home.eligibility.job_watches.on_watch_job,
             messages.WatchedJobStatus: home.on_dependency_message,
-            messages.QuotaUsage: leader.on_quota_usage,
-            messages.UsageCharges: lambda fx, sender, item: leader.on_usage_charges(sender, item),
             messages.QuotaUsageAck: lambda fx, sender, item: home.quotas.on_quota_usage_ack(
                 sender, item.quota, item.version
             ),
@@ -524,12 +521,25 @@ class Scheduler(Queries):
             messages.PreemptTasks: home.requeues.on_preempt_tasks,
             messages.PreemptDeclined: executor.preemption.on_preempt_declined,
             messages.Preempt: executor.preemption.on_preempt,
-            messages.PreemptResponse: leader.on_preempt_response,
-            messages.PoolWorkers: leader.on_pool_workers,
             messages.YieldWorkers: executor.pool_workers.on_yield_workers,
             messages.TasksUpdated: home.updates.on_tasks_updated,
             messages.UpdateTasks: executor.updates.on_update_tasks,
             messages.LeaseGrant: executor.leases.on_lease_grant,
+            messages.NodeInstances: services.table.on_announcement,
+            messages.NodeInstancesAck: executor.instances.on_ack,
+            messages.StopInstance: services.on_stop_instance,
+            messages.VoteRequest: schedules.on_vote_request,
+            messages.VoteResponse: lambda _, sender, item: schedules.on_voted(sender, item),
+        }
+
+    def _leader_message_handlers(self) -> dict[type[messages.Item], Callable[[Effects, str, Any], None]]:
+        leader = self._parts.leader
+        return {
+            messages.HoldAck: lambda _, sender, item: leader.on_hold_ack(sender, item),
+            messages.QuotaUsage: leader.on_quota_usage,
+            messages.UsageCharges: lambda fx, sender, item: leader.on_usage_charges(sender, item),
+            messages.PreemptResponse: leader.on_preempt_response,
+            messages.PoolWorkers: leader.on_pool_workers,
             messages.PendingJob: leader.on_pending_job,
             messages.SyncDone: lambda fx, sender, item: leader.on_sync_done(sender, item),
             messages.DirectiveProcessed: leader.on_directive_processed,
@@ -537,11 +547,6 @@ class Scheduler(Queries):
             messages.QuotaTaskEnded: leader.on_task_ended,
             messages.QuotaReturned: lambda fx, sender, item: leader.quota_returns.on_returned(item),
             messages.DirectiveDeclined: lambda fx, sender, item: leader.on_directive_declined(item),
-            messages.NodeInstances: services.table.on_announcement,
-            messages.NodeInstancesAck: executor.instances.on_ack,
-            messages.StopInstance: services.on_stop_instance,
-            messages.VoteRequest: schedules.on_vote_request,
-            messages.VoteResponse: lambda _, sender, item: schedules.on_voted(sender, item),
         }
 
     def _on_admit(self, fx: Effects, sender: str, item: messages.Admit) -> None:

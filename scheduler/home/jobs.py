@@ -23,7 +23,6 @@ from scheduler.home.lifecycle import FINAL, LIVE, Phase, phase_of, state_of
 from scheduler.home.task_records import PACKED_TASKS_MIN, PackedRecords
 from scheduler.home.untried import UntriedTasks
 from scheduler.model.allocated import member_spec, task_request, task_spec
-from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.condition import NO_CONDITION, Condition
 from scheduler.model.environment import base_of
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
@@ -269,14 +268,6 @@ class Job:
         if terms is not None and terms.element is not None:
             return terms.element.time_limit_s
         return self.record.time_limit_of(index, attempt)
-
-    def starting_terms(self, index: int) -> AttemptTerms | None:
-        """Return the terms for a task's next attempt."""
-        spec = self.starting_spec
-        if self.record.own_time_limits and self.task_time_limits:
-            limit_s = self.record.time_limit_of(index, self.task(index).attempt + 1)
-            spec = msgspec.structs.replace(spec, time_limit_s=limit_s)
-        return AttemptTerms.of(spec)
 
     def is_unfinished(self, index: int) -> bool:
         return not (self.task_state(index).final or self.is_cancelled(index))

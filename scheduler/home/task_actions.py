@@ -228,7 +228,7 @@ class TaskActions(Component):
         boot_epoch = self._view.boot_epoch(node)
         follows_first_rank = job.spec.rank_of(index) > 0
         if step is Transition.REQUEST and terms is None:
-            terms = job.starting_terms(index)
+            terms = _starting_terms(job, index)
         new = advance(
             old,
             step,
@@ -377,6 +377,15 @@ class HomeComponent(Component):
         self._task_actions = actions
         self._jobs = actions.jobs
         self._attempts = actions.attempts
+
+
+def _starting_terms(job: Job, index: int) -> AttemptTerms | None:
+    """Return the terms for a task's next attempt."""
+    spec = job.starting_spec
+    if job.record.own_time_limits and job.task_time_limits:
+        limit_s = job.record.time_limit_of(index, job.task(index).attempt + 1)
+        spec = replace(spec, time_limit_s=limit_s)
+    return AttemptTerms.of(spec)
 
 
 def _is_durable(job: Job, step: Transition, *, is_recorded: bool) -> bool:
