@@ -71,7 +71,7 @@ def find_pools(bought: Scenario, expansion: Expansion, sample: Scenario) -> list
     sizes: dict[Hashable, set[Hashable]] = defaultdict(set)
     for job, run_s in enumerate(work.run_s):
         resolved = resolver.resolve(0.0, work.needs[job], work.estimate_s[job], work.details_of(job))
-        if not isinstance(resolved, str):
+        if not isinstance(resolved, str) and not resolved.spec.has_layouts:
             key = members(resolved.spec.queueing.partition, resolved.spec.request)
             demands_s[key][resolved.spec.request] += resolved.nodes * max(1, round(run_s))
             sizes[key].add(size_of(work, job))

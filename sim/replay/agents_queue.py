@@ -237,7 +237,7 @@ class AgentsQueue(JobResolver):
     def _deferred_until_unix_s(self, now_s: float, resolved: ResolvedJob) -> float:
         if not self._has_reservations or self.config.queue_policy == "fcfs":
             return 0.0
-        if resolved.nodes > 1:
+        if resolved.nodes > 1 and not resolved.spec.has_layouts:
             spec = replace(resolved.spec, gang=Gang(nodes=resolved.nodes))
         else:
             spec = resolved.spec
@@ -245,7 +245,7 @@ class AgentsQueue(JobResolver):
 
     def _place_now(self, now_s: float, job: int, resolved: ResolvedJob) -> bool:
         """Try to start a job immediately, as a home does while the queue is empty (`scheduler.home.fast_path`)."""
-        if self._has_reservations or resolved.held:
+        if self._has_reservations or resolved.held or resolved.spec.has_layouts:
             return False
         request = resolved.spec.request
         nodes = resolved.nodes
@@ -305,7 +305,7 @@ class AgentsQueue(JobResolver):
             order=number,
             since_s=now_s,
             nodes=nodes,
-            share=spec.request,
+            shares=self._orders.requests_of(number),
             tier=resolved.tier,
             qos=qos,
             is_preemptible=is_preemptible,

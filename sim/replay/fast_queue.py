@@ -23,7 +23,7 @@ from scheduler.model.settings import Partition
 from scheduler.queue.fair_share import FairShare, Owner
 from scheduler.settings.quotas import quota_limits
 from sim.replay.backfill import NO_JOBS
-from sim.replay.job_resolver import JobResolver, ResolvedJob, Rules
+from sim.replay.job_resolver import UNEQUAL_SHARES, JobResolver, ResolvedJob, Rules
 from sim.replay.job_shapes import Host
 from sim.replay.packed_nodes import PackedNodes
 from sim.replay.packed_reservations import NO_NODES, PackedReservation
@@ -189,7 +189,7 @@ class FastQueue(JobResolver):
         job = self._known.get(cache_key)
         if job is None:
             job = self._known[cache_key] = super()._resolve(now_s, need, estimate_s, details)
-        return job
+        return UNEQUAL_SHARES if isinstance(job, ResolvedJob) and job.spec.has_layouts else job
 
     def _classify(self, job_key: _JobKey) -> _JobClass | str:
         """Return a new class for a job, or the reason why the job is rejected."""

@@ -65,6 +65,9 @@ class InstantOrders(PlacementDirectives):
     def send(self, number: int, home: str, message: PlaceTasks | PlaceGang) -> None:
         self._issued.append(IssuedOrder(number, message.job, message.nodes))
 
+    def requests_of(self, number: int) -> Mapping[str, Resources]:
+        return self._directives[number].requests
+
     def take(self) -> list[IssuedOrder]:
         """Return and clear the orders issued since the last call."""
         issued, self._issued = self._issued, []

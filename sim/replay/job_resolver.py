@@ -37,7 +37,7 @@ class Oversized(str):
 
 
 TOO_LARGE = Oversized("request exceeds the capacity of the nodes")
-UNEQUAL_SHARES = Oversized(f"{TOO_LARGE} unless they get unequal shares, which Fofoca does not support")
+UNEQUAL_SHARES = Oversized(f"{TOO_LARGE} unless they get unequal shares, which the fast queue does not model")
 NOT_REQUEUED = "interrupted in a partition with requeue=false"
 OVERRUN_S = 600.0
 """Schedulers stop a job some time after its limit, and accounting logs include this delay in the run time."""
@@ -116,8 +116,6 @@ class JobResolver:
         spec = self.shapes.job(need, estimate_s, details)
         owner = details.user
         settings = self.policy.settings
-        if spec is None and self.shapes.needs_unequal_shares(need, details):
-            return UNEQUAL_SHARES
         if spec is None:
             if details.partition and settings.get(Partition, details.partition):
                 return Oversized(f"request exceeds the capacity of partition {details.partition}")
@@ -162,7 +160,7 @@ class JobResolver:
             account=account,
             draws=draws,
             held=held,
-            billing=self._charge_rate(owner, spec) * nodes,
+            billing=self._charge_rate(owner, mean_member(spec)) * nodes,
             nodes=nodes,
             tier=self.policy.tier(spec),
             constraints=requirements(spec),
@@ -194,3 +192,15 @@ def _policy_of(rules: Rules, config: SchedulerConfig) -> JobPolicy:
             "settings", f"{len(entries)} entries", "Each setting must be valid for a cluster and appear only once."
         )
     return policy
+
+
+def mean_member(spec: JobSpec) -> JobSpec:
+    """Return the spec with the mean request of a replayed job's nodes, for charging its usage."""
+    gang = spec.gang
+    if gang is None or not gang.is_flexible:
+        return spec
+    total = gang.shape(spec.request).total(gang.nodes)
+    extra = tuple((name, round(count / gang.nodes)) for name, count in total.extra)
+    return structs.replace(
+        spec, request=Resources(total.cpu_milli // gang.nodes, total.memory_bytes // gang.nodes, extra)
+    )

@@ -14,9 +14,10 @@ from math import ceil
 from typing import NamedTuple
 
 from scheduler.model.job import JobSpec, OnLost
+from scheduler.model.layout import choose_layout
 from scheduler.model.resources import Resources
 from scheduler.model.settings import DEFAULT_QOS, Account, Licence, Partition, Qos
-from scheduler.model.spec.gang import Gang
+from scheduler.model.spec.gang import Gang, GangAmount
 from scheduler.model.spec.queueing import Queueing
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.settings.store import ClusterSettings
@@ -25,6 +26,7 @@ from sim.replay.workload import Details
 MIB = 1 << 20
 """If node memory is unknown, nodes and jobs get one MiB per processor, so that memory never affects placement."""
 GPU = "gpu"
+_SMALLEST = Resources(1000, MIB)
 _NO_PARTITION = Partition()
 
 
@@ -69,8 +71,13 @@ class JobShapes:
         """Return the spec that the job's owner would submit, or None if the job can never fit in its partition."""
         partition = details.partition if self._partitions else ""
         nodes, share = self.share(need, details)
+        gang = Gang(nodes=nodes) if nodes > 1 else None
         if not nodes:
-            return None
+            gang = self._unequal_gang(need, details)
+            if gang is None:
+                return None
+            nodes = gang.nodes
+            share = _SMALLEST
         account = details.account if self._settings.get(Account, details.account) else ""
         if details.qos and not self._settings.get(Qos, details.qos):
             qos = details.qos.lower()
@@ -86,7 +93,7 @@ class JobShapes:
             request=share,
             time_limit_s=estimate_s,
             on_lost=OnLost.REQUEUE if restarts else OnLost.FAIL,
-            gang=Gang(nodes=nodes) if nodes > 1 else None,
+            gang=gang,
             queueing=Queueing(account=account, partition=partition, qos=qos, licences=licences),
         )
 
@@ -115,13 +122,22 @@ class JobShapes:
                 return nodes, share
         return 0, Resources()
 
-    def needs_unequal_shares(self, need: int, details: Details) -> bool:
-        """Return whether a job that has no spec ran on several nodes, and the largest nodes have enough in total."""
-        hosts = sorted(self.hosts_in(details.partition), key=lambda host: -host.processors)[: details.nodes]
-        total = sum((host.capacity for host in hosts), Resources())
-        memory_bytes = details.memory_mib * MIB if self._has_memory_data else 0
-        request = Resources(need * 1000, memory_bytes, _gpu_resources(details.gpus, ()))
-        return len(hosts) == details.nodes and len({host.capacity for host in hosts}) > 1 and fits(request, total)
+    def _unequal_gang(self, need: int, details: Details) -> Gang | None:
+        """Return a flexible gang with one task per processor on the recorded number of nodes, if that fits."""
+        if not 2 <= details.nodes <= min(need, details.gpus or need):
+            return None
+        memory_bytes = details.memory_mib * MIB // need if self._has_memory_data else MIB
+        models = [details.gpu_model] if details.gpus and details.gpu_model in self._models else []
+        gang = Gang(
+            nodes=details.nodes,
+            tasks=need,
+            per_task=GangAmount(cpu_milli=1000, memory_bytes=memory_bytes),
+            gpus=details.gpus,
+            per_gpu=GangAmount(extra=dict(_gpu_resources(1, models))),
+        )
+        shape = gang.shape(_SMALLEST)
+        slots = (shape.slots(host.capacity) for host in self.hosts_in(details.partition))
+        return gang if choose_layout(shape.counts, [node for node in slots if node.tasks]) else None
 
     def hosts_in(self, partition: str) -> list[Host]:
         """Return the nodes of a partition, or of the default partition for "". An unknown partition has all nodes."""

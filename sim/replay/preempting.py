@@ -36,7 +36,7 @@ class RunningJob(NamedTuple):
     order: int
     since_s: float
     nodes: tuple[str, ...]
-    share: Resources
+    shares: Mapping[str, Resources]
     tier: int
     qos: str
     is_preemptible: bool
@@ -160,7 +160,9 @@ class InstantPreemption(PreemptionPlanner):
         already_selected = [job for job in selected if name in self._running[job].nodes]
 
         def is_enough(chosen: Sequence[int]) -> bool:
-            return fits(amount, sum((self._running[job].share for job in (*already_selected, *chosen)), node.free))
+            return fits(
+                amount, sum((self._running[job].shares[name] for job in (*already_selected, *chosen)), node.free)
+            )
 
         return minimal_subset([job for job in jobs if job not in selected], is_enough)
 
@@ -186,7 +188,7 @@ class InstantPreemption(PreemptionPlanner):
     def _tiers(self, node: Node) -> Iterator[PreemptibleCapacity]:
         free = node.free + node.claimed
         for victim in sorted(self._ready.get(node.name, ())):
-            free = free + self._running[victim.job].share
+            free = free + self._running[victim.job].shares[node.name]
             yield PreemptibleCapacity(victim.tier, free)
 
 

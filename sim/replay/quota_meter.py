@@ -31,7 +31,7 @@ from scheduler.settings.quotas import (
     submission_demands,
     units_within,
 )
-from sim.replay.job_resolver import ResolvedJob
+from sim.replay.job_resolver import ResolvedJob, mean_member
 from sim.replay.share_meter import usage_row
 
 HOME = "home"
@@ -139,7 +139,13 @@ class QuotaMeter:
         return inf
 
     def _unfinished_usage(self, job: ResolvedJob) -> Draws:
-        return quota_usage(self._settings, job.owner, job.spec, running=0, unfinished=job.nodes)
+        return quota_usage(
+            self._settings,
+            job.owner,
+            job.spec,
+            running=0,
+            unfinished=len(job.spec.indices()) if job.spec.has_layouts else job.nodes,
+        )
 
     def _note_demands(self, demands: Draws) -> None:
         for name, amount in demands:
@@ -160,7 +166,7 @@ class QuotaMeter:
         while unix_s < now_unix_s:
             until_unix_s = min(now_unix_s, (unix_s // DAY_S + 1) * DAY_S)
             task_s = run.job.nodes * (until_unix_s - unix_s)
-            key, used = usage_row(self._settings, run.job.owner, run.job.spec, task_s, unix_s)
+            key, used = usage_row(self._settings, run.job.owner, mean_member(run.job.spec), task_s, unix_s)
             draws = budget_draws(self._settings, key, used, now_unix_s)
             if not draws:
                 return

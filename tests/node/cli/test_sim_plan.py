@@ -328,13 +328,13 @@ def test_partition_admits_the_sub_accounts_of_its_accounts(fofoca: Fofoca) -> No
     assert planned(fofoca, *TARGET, "--assoc", "assoc")["validation"]["jobs"] == 8
 
 
-def test_jobs_of_closed_partitions_and_jobs_with_unequal_shares_are_reported(fofoca: Fofoca) -> None:
+def test_jobs_of_closed_partitions_are_reported_and_jobs_with_unequal_shares_run(fofoca: Fofoca) -> None:
     conf = CONF.replace("c[1-2] CPUs=16", "c1 CPUs=32 RealMemory=65536\nNodeName=c2 CPUs=16")
     Path("slurm.conf").write_text(conf.replace("Nodes=g1", "Nodes=g1 State=DOWN"))
     write_dump(("batch", "cpu=48,mem=8G,node=2"), WHOLE, ON_GPU)
     notes = fofoca("sim", "site", "slurm.conf", "--sacct", "dump").err
     assert "partition gpu is closed" in notes
-    assert "unless they get unequal shares" in notes
+    assert "exceeds the capacity" not in notes
 
 
 def test_preempted_run_is_not_repeated_beside_its_recorded_next_run(fofoca: Fofoca) -> None:
