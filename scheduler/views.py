@@ -445,7 +445,10 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
     if record.result is not None:
         reason = "; ".join(filter(None, (reason, describe_freezes(record.result.stood))))
     reason = describe_condition(condition) or reason
-    exit_code = record.result.exit_code if record.result else None
+    deciding = record
+    if state is State.FAILED and record.state is not state:  # Another member has failed this element of an array.
+        deciding = next((task for task in map(job.task, job.members(index)) if task.state is state), record)
+    exit_code = deciding.result.exit_code if deciding.result else None
     endpoint = job.endpoints.get(index, NO_ENDPOINT)
     since_unix_s = job.started_unix_s.get(index, 0.0)
     if record.result is not None and state.final:

@@ -10,7 +10,8 @@ from __future__ import annotations
 from itertools import chain
 
 from scheduler.core.effects import Effects
-from scheduler.home.jobs import GangBarrier, Job
+from scheduler.home.gang_phases import GangBarrier
+from scheduler.home.jobs import Job
 from scheduler.model.condition import AWAITING_GANG, NO_CONDITION
 from scheduler.model.job import State
 from scheduler.model.messages import StartCommand

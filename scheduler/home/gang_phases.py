@@ -7,10 +7,21 @@ it has no node, and stays so if later attempts have fewer members.
 from __future__ import annotations
 
 from collections import Counter
+from dataclasses import dataclass
 
 from scheduler.home.lifecycle import FINAL, LIVE, Phase
 
 _PRECEDENCE = (Phase.FAILED, Phase.LOST, Phase.CANCELLED, Phase.SUCCEEDED)
+
+
+@dataclass(slots=True)
+class GangBarrier:
+    """The state of a gang's latest start (see `gang_barrier.py`)."""
+
+    is_open: bool | None = None
+    """While this is False, no command has run. None means that the gang has no barrier, or that its home restarted."""
+    ready_members: int = 0
+    """The number of leading ranks that have been seen at the barrier."""
 
 
 class GangPhases:

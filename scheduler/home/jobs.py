@@ -18,7 +18,7 @@ import msgspec
 from scheduler.core.records import JOBS, Rows, read_table, read_tasks_by_job
 from scheduler.home.bound_range import SAMPLES_MAX, BoundRange, RangeSizer
 from scheduler.home.failure_streaks import FailureStreaks, Streak
-from scheduler.home.gang_phases import GangPhases
+from scheduler.home.gang_phases import GangBarrier, GangPhases
 from scheduler.home.lifecycle import FINAL, LIVE, Phase, phase_of, state_of
 from scheduler.home.task_records import PACKED_TASKS_MIN, PackedRecords
 from scheduler.home.untried import UntriedTasks
@@ -108,16 +108,6 @@ class UnfitNode:
     def has_fault(self) -> bool:
         """Whether the node itself reported a fault, which may be temporary, as the cause of the failed start."""
         return self.failed_start is not None and self.failed_start.unfit
-
-
-@dataclass(slots=True)
-class GangBarrier:
-    """The state of a gang's latest start (see `gang_barrier.py`)."""
-
-    is_open: bool | None = None
-    """While this is False, no command has run. None means that the gang has no barrier, or that its home restarted."""
-    ready_members: int = 0
-    """The number of leading ranks that have been seen at the barrier."""
 
 
 def _failures(index: int, record: TaskRecord) -> Iterator[Failure]:

@@ -73,6 +73,13 @@ class Shape(NamedTuple):
         on_other_nodes = (counts.most_nodes - 1) * self.tasks_per_node_max
         return Slots(max(counts.tasks_per_node_min, counts.tasks - on_other_nodes), min(1, counts.gpus))
 
+    def fits_on_any(self, nodes: int) -> bool:
+        """Return whether this many nodes hold the gang even if each can take only the smallest share."""
+        counts = self.counts
+        least = self.smallest_share
+        nodes = min(nodes, counts.most_nodes)
+        return nodes >= counts.nodes_min and nodes * least.tasks >= counts.tasks and nodes * least.gpus >= counts.gpus
+
     def total(self, nodes: int) -> Resources:
         """Return the resources of a layout on this many nodes. The most uneven layout is used, which needs the most."""
         counts = self.counts

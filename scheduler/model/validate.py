@@ -207,34 +207,39 @@ def _check_parts(spec: JobSpec) -> None:
         is_network_valid, "network", spec.network, "Only the tasks of a gang can share a network. Use bridge or none."
     )
     if spec.gang is not None:
-        gang.check(spec.gang, spec.request)
-        _require(
-            spec.array is None or not spec.gang.components,
-            "gang",
-            "with array",
-            "A heterogeneous gang cannot be an array.",
-        )
-        _require(not spec.reuse, "gang", "with reuse", "The members of a gang cannot reuse containers.")
-        _require(
-            spec.on_lost is not OnLost.SINGLE,
-            "gang",
-            "with on_lost single",
-            "A gang is requeued or fails as a whole. Use requeue or fail.",
-        )
-        _require(
-            not spec.placement.has_hard_rules and not spec.placement.prefer_spread,
-            "placement",
-            "with a gang",
-            "A gang already runs on distinct nodes, and supports only labels, prefer_near and prefer_apart.",
-        )
-        has_aftercorr = spec.queueing.corresponding is not None
-        _require(
-            not has_aftercorr or spec.has_layouts,
-            "gang",
-            "with aftercorr",
-            "A gang starts as a whole, so it cannot have a per-task dependency.",
-        )
-        _require(spec.kind is JobKind.BATCH, "gang", f"kind {spec.kind.value}", "A gang must be a batch job.")
+        _check_gang(spec)
+
+
+def _check_gang(spec: JobSpec) -> None:
+    assert spec.gang is not None
+    gang.check(spec.gang, spec.request)
+    _require(
+        spec.array is None or not spec.gang.components,
+        "gang",
+        "with array",
+        "A heterogeneous gang cannot be an array.",
+    )
+    _require(not spec.reuse, "gang", "with reuse", "The members of a gang cannot reuse containers.")
+    _require(
+        spec.on_lost is not OnLost.SINGLE,
+        "gang",
+        "with on_lost single",
+        "A gang is requeued or fails as a whole. Use requeue or fail.",
+    )
+    _require(
+        not spec.placement.has_hard_rules and not spec.placement.prefer_spread,
+        "placement",
+        "with a gang",
+        "A gang already runs on distinct nodes, and supports only labels, prefer_near and prefer_apart.",
+    )
+    has_aftercorr = spec.queueing.corresponding is not None
+    _require(
+        not has_aftercorr or spec.has_layouts,
+        "gang",
+        "with aftercorr",
+        "A gang starts as a whole, so it cannot have a per-task dependency.",
+    )
+    _require(spec.kind is JobKind.BATCH, "gang", f"kind {spec.kind.value}", "A gang must be a batch job.")
 
 
 def _check_resources(request: Resources, limit: Resources) -> None:

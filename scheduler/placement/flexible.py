@@ -150,7 +150,7 @@ class LayoutSearch(NamedTuple):
         latest = NO_SLOTS
         for time_s, released in chain([(-inf, node.free)], releases):
             free += released
-            slots = Slots(*map(min, most, self.shape.slots(free)))
+            slots = min(most, self.shape.slots(free))
             if slots != latest:
                 openings.append((time_s, node.name, slots))
                 latest = slots

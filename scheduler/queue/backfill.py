@@ -206,7 +206,8 @@ class BackfillPlan:
     def awaited_nodes(self, now: float, queued: QueuedJob, scope: Scope) -> NodeSet:
         """Return the nodes that a job is waiting for. There are none if waiting would never let it start."""
         nodes = scope.nodes & self.scopes.usable
-        if not scope.is_exact:
+        search = queued.eq_class.search
+        if not scope.is_exact or (search and not search.shape.fits_on_any(nodes.bit_count())):
             estimate = self._estimate(now, queued.eq_class)
             nodes = self.scopes.set_of(estimate.times) if estimate.due_s < inf else 0
         elif nodes.bit_count() < queued.eq_class.nodes:

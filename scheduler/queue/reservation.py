@@ -121,13 +121,16 @@ class BackfillReservation:
     def _update_node(self, name: str) -> None:
         self._gaps.pop(name, None)
         node = self._view.get(name)
-        eq_class = self.queued.eq_class
         if node is None or not node.usable:
-            self._set_time(name, inf)
-        elif self.scope.is_exact or first_unmet(eq_class.constraints, node.labels) is None:
-            self._set_time(name, self._free_s(eq_class.amount, node))
+            self._plan_node(name, None)
+        elif self.scope.is_exact or first_unmet(self.queued.eq_class.constraints, node.labels) is None:
+            self._plan_node(name, node)
         else:
-            self._set_time(name, inf)
+            self._plan_node(name, None)
+
+    def _plan_node(self, name: str, node: Node | None) -> None:
+        """Record when the job can use a node. `node` is None if it never can."""
+        self._set_time(name, inf if node is None else self._free_s(self.queued.eq_class.amount, node))
 
     def _free_s(self, amount: Resources, node: Node) -> float:
         """Return when the job can take `amount` on a node without delaying a better-ranked job."""
@@ -258,15 +261,17 @@ class FlexibleReservation(BackfillReservation):
         self._openings: SortedList[Opening] = SortedList()
         self._shares: Shares = {}
 
-    def _update_node(self, name: str) -> None:
-        super()._update_node(name)
-        node = self._view.get(name)
+    def _plan_node(self, name: str, node: Node | None) -> None:
         old = self._by_node.get(name, [])
-        new = self._openings_of(node) if node is not None and name in self.times else []
+        new = self._openings_of(node) if node is not None else []
         if new != old:
             for opening in old:
                 self._openings.remove(opening)
-            self._openings.update(new)
+            for opening in new:
+                self._openings.add(opening)
+            self.times.pop(name, None)
+            if new:
+                self.times[name], _, _ = new[0]
             self._by_node[name] = new
             self._window = None
 

@@ -117,7 +117,7 @@ class NodeScopes:
         attainable, largest = self._size_indexes()
         by_preemption = largest.fitting(eq_class, matching) if eq_class.victims else 0
         is_exact = all(rule.soft or rule in static for rule in constraints) and not peak_in(constraints)
-        if eq_class.nodes and (eq_class.members or eq_class.search or rule_in(constraints).is_mandatory):
+        if eq_class.nodes and (eq_class.members or rule_in(constraints).is_mandatory):
             is_exact = False
         return Scope(
             attainable.fitting(eq_class, matching), by_preemption, eq_class.victims, is_exact, eq_class.not_before_s

@@ -112,6 +112,11 @@ class JobResolver:
             resolved = self._resolved[key] = self._resolve(now_s, need, estimate_s, details)
         return resolved
 
+    @property
+    def has_unequal_shares(self) -> bool:
+        """Whether any job that was resolved so far is a flexible gang."""
+        return any(isinstance(job, ResolvedJob) and job.spec.has_layouts for job in self._resolved.values())
+
     def _resolve(self, now_s: float, need: int, estimate_s: float, details: Details) -> ResolvedJob | str:
         spec = self.shapes.job(need, estimate_s, details)
         owner = details.user

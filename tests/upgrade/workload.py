@@ -47,6 +47,9 @@ class Workload:
                 self._lab.client("n1", self._lab.ana).delete(f"/v1/jobs/{job}")
             raise AssertionError(message) from None
         self._submit("waiting", "n1", queueing=LICENCE)
+        self._submit(
+            "waiting-gang", "n2", gang={"nodes": 2}, queueing={"after": [{"kind": "afterok", "job": self.jobs["gang"]}]}
+        )
         # A task creates its file before its home node receives the report of its start and its addresses.
         eventually("the home nodes report all starts", lambda: self._reported_starts() == RUNNING)
         self.before = self.tasks("n1")

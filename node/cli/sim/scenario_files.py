@@ -114,7 +114,10 @@ def note_queue_assumptions(scenario: Scenario) -> None:
     source = scenario.source
     assert scenario.cluster is not None
     note_split_jobs(source, scenario.cluster.types)
-    record_rejected_jobs(scenario.queue(), source, source.bad)
+    queue = scenario.queue()
+    record_rejected_jobs(queue, source, source.bad)
+    if queue.has_unequal_shares:
+        source.bad.assume("some jobs fit only with unequal shares, and the fast queue for long histories skips them")
     scenario.note_omissions(source.bad)
 
 

@@ -5,13 +5,17 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from scheduler.home.dependencies import progress_of_task
 from scheduler.home.history import ended_tasks
+from scheduler.home.jobs import Job
 from scheduler.model.events import CancelJob, RequeueJob
-from scheduler.model.job import ArrayRange, Constraint, JobSpec, Operator, State
+from scheduler.model.job import ArrayRange, Constraint, JobRecord, JobSpec, Operator, State
 from scheduler.model.settings import Partition, Policy, User
 from scheduler.model.spec.gang import Gang, GangAmount
 from scheduler.model.spec.queueing import Queueing
+from scheduler.model.task import Result, TaskRecord
 from scheduler.model.used_options import require_version
+from scheduler.views import job_view
 from tests.scheduler.cluster import SPEC, Cluster
 from tests.scheduler.queue.tiered_cluster import set_setting, tiered_cluster
 
@@ -158,3 +162,14 @@ def test_layout_is_fixed_while_agents_of_the_previous_release_can_be_members() -
     fixed = agent.with_settled_layout("user", flexible(6))
     assert (fixed.gang, fixed.request.cpu_milli) == (Gang(nodes=2), 750)
     require_version(fixed, agent.version)
+
+
+def test_element_has_the_state_and_exit_code_of_its_failed_member() -> None:
+    job = Job(JobRecord(1, "user", replace(SPEC, gang=Gang(nodes=2), array=ArrayRange(5, 5)), 0.0), since_s=0.0)
+    first, second = job.members(5)
+    job.put(first, TaskRecord(State.SUCCEEDED, 1, "n1", result=Result(exit_code=0)))
+    job.put(second, TaskRecord(State.RUNNING, 1, "n2"))
+    assert not progress_of_task(job, 5, now=0.0).ended
+    job.put(second, TaskRecord(State.FAILED, 1, "n2", result=Result(exit_code=3)))
+    (element,) = job_view(job, "n1", pending_reason="", chosen=None, first=0, count=None).tasks
+    assert (job.state, element.state, element.exit_code) == (State.FAILED, State.FAILED, 3)
