@@ -46,7 +46,7 @@ from scheduler.placement.flexible import LayoutSearch, search_in
 from scheduler.placement.node import Node
 from scheduler.placement.requirements import describe_missing, failover_host, requirements
 from scheduler.placement.topology import rule_in, topology_constraints
-from scheduler.settings.inherited import positions_of
+from scheduler.settings.inherited import has_earlier_constraints, positions_of
 from scheduler.settings.quotas import HELD, UNKNOWN_USAGE, describe_exceeded_quotas, describe_limit
 from scheduler.settings.store import ClusterSettings
 
@@ -161,6 +161,8 @@ def explain(
             if job.spec.unused_shape is not None and diagnosis.fitting < job.spec.unused_shape.counts.nodes_min:
                 search = LayoutSearch(job.spec.unused_shape, rule_in(requirements(job.spec)))
                 node_causes += describe_unused_shape(search, _permitted_nodes(job, view, reserved))
+            if settings is not None and has_earlier_constraints(settings, job.spec):
+                node_causes.append("without the policy slurm_compatible, it keeps its partition's earlier constraints")
             causes = _home_fault(view) or [*quota_reasons, *unfit, *node_causes, *queue_text]
         summary = f"{pending} {pluralize('task', pending)} waiting: {'; '.join(causes)}"
     else:

@@ -7,7 +7,7 @@ import random
 from msgspec.structs import replace
 
 from scheduler.model.job import Constraint, JobKind, JobSpec, Operator
-from scheduler.model.settings import AnySetting, Partition, Qos
+from scheduler.model.settings import AnySetting, Partition, Policy, Qos
 
 NARROW = "narrow"
 WIDE = "wide"
@@ -19,7 +19,12 @@ def partition_settings(seed: int, nodes: tuple[str, ...], now: float) -> dict[st
     rng = random.Random(f"partitions {seed} {now // CHANGE_INTERVAL_S}")
     members = tuple(sorted(rng.sample(nodes, max(1, len(nodes) // 2))))
     narrow = Partition(constraints=(Constraint("node", Operator.IN, members),), priority=rng.randint(-1, 3), qos=NARROW)
-    return {f"partition/{WIDE}": Partition(), f"qos/{NARROW}": Qos(running_jobs_max=3), f"partition/{NARROW}": narrow}
+    return {
+        "policy/default": Policy(slurm_compatible=True),
+        f"partition/{WIDE}": Partition(),
+        f"qos/{NARROW}": Qos(running_jobs_max=3),
+        f"partition/{NARROW}": narrow,
+    }
 
 
 def with_partition_list(rng: random.Random, spec: JobSpec | None) -> JobSpec | None:
