@@ -14,9 +14,12 @@ import sys
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from itertools import pairwise
+from math import sqrt
 from pathlib import Path
 from random import Random
 from statistics import fmean
+
+from msgspec.structs import replace
 
 from benchmarks.sim.sites import spreadsheet
 from benchmarks.sim.sites.cases import Case
@@ -26,7 +29,7 @@ from benchmarks.sim.sites.scores import Outcome, median_excess, relative_loss, s
 from benchmarks.sim.sites.site import HISTORY_WEEKS, PRICE, SIZE_FACTOR_MAX
 from benchmarks.sim.sites.workloads import LOGS
 from sim.purchase.advice import CHANCES, LIKELY, advise, chance_of
-from sim.purchase.estimate import Estimate
+from sim.purchase.estimate import Estimate, PoolNeed
 from sim.purchase.margin import MarginTable, load_table
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -39,13 +42,19 @@ CasesByWeeks = Mapping[int, Sequence[Case]]
 
 
 class Adviser:
-    """A way to estimate a site's need, and its errors. All advisers get their margins by the same method."""
+    """A way to estimate a site's need, and its errors. Without a `table`, its margins are fitted to these errors."""
 
-    def __init__(self, name: str, estimate: Callable[[Case, int], Estimate], cases: CasesByWeeks) -> None:
+    def __init__(
+        self,
+        name: str,
+        estimate: Callable[[Case, int], Estimate],
+        cases: CasesByWeeks,
+        table: MarginTable | None = None,
+    ) -> None:
         self.name = name
         self.estimate = estimate
         self.errors = [self._error(case, weeks) for weeks in cases for case in cases[weeks]]
-        self._tables = {log: fit_without(self.errors, log) for log in LOGS}
+        self._tables = {log: table or fit_without(self.errors, log) for log in LOGS}
 
     def table_for(self, case: Case) -> MarginTable:
         return self._tables[case.recipe.log]
@@ -67,6 +76,14 @@ class Adviser:
         added = (case.nodes_needed or SIZE_FACTOR_MAX * case.site.nodes + 1) - case.site.nodes
         ratio = fmean(estimate.capacity_ratio((count,)) for count in (added - 1, added))
         return Error(case.recipe.log, weeks, ratio, estimate.capacity_ratio((0,)))
+
+
+def blended(case: Case, weeks: int) -> Estimate:
+    """Return the geometric mean of the planner's need and that of the spreadsheet with waits."""
+    estimate = case.estimate(weeks)
+    factor = sqrt(spreadsheet.with_waits(case.site, weeks).capacity_ratio((0,)) / estimate.capacity_ratio((0,)))
+    pools = [PoolNeed(pool.existing * factor, [added * factor for added in pool.per_node]) for pool in estimate.pools]
+    return replace(estimate, pools=pools)
 
 
 def has_chances(case: Case, weeks: int) -> bool:
@@ -200,6 +217,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--cache", type=Path, default=ROOT / ".scratch/sites", help="The directory for the sites.")
     parser.add_argument("--label", default="default", help="The name under which the planner's estimates are cached.")
     parser.add_argument("--fit", type=Path, metavar="FILE", help="Write the table of margins, fitted on all logs.")
+    parser.add_argument("--shipped", action="store_true", help="Give the planner and the blend the shipped margins.")
     parser.add_argument("--verify", type=int, default=0, metavar="N", help="Check N random plans with the command.")
     options = parser.parse_args()
     if len(set(options.logs)) < 2:
@@ -210,25 +228,28 @@ def parse_options() -> argparse.Namespace:
 def main() -> None:
     options = parse_options()
 
-    def load(per_log: int, *, has_choice: bool = False) -> list[Case]:
-        recipes = [Recipe(log, number, has_choice) for number in range(per_log) for log in options.logs]
+    def load(per_log: int, weeks: int, *, has_choice: bool = False) -> list[Case]:
+        logs = [log for log in options.logs if LOGS[log].history_weeks in (weeks, HISTORY_WEEKS)]
+        recipes = [Recipe(log, number, has_choice) for number in range(per_log) for log in logs]
         return [Case(recipe, options.cache, options.label) for recipe in recipes]
 
-    sites = load(max(SITES_PER_LOG.values()))
-    cases = {weeks: sites[: count * len(options.logs)] for weeks, count in SITES_PER_LOG.items()}
+    cases = {weeks: sites for weeks, count in SITES_PER_LOG.items() if (sites := load(count, weeks))}
     stated = {weeks: [case for case in cases[weeks] if has_chances(case, weeks)] for weeks in cases}
-    planner = Adviser("Planner", Case.estimate, stated)
+    table = load_table() if options.shipped else None
+    planner = Adviser("Planner", Case.estimate, stated, table)
+    blend = Adviser("Blend", blended, stated, table)
     plain = Adviser("Spreadsheet", lambda case, weeks: spreadsheet.proportional(case.site, weeks), stated)
     informed = Adviser("Spreadsheet with waits", lambda case, weeks: spreadsheet.with_waits(case.site, weeks), stated)
     if options.fit:
         options.fit.write_text(format_table(fit(planner.errors)))
     for weeks in cases:
-        print_scores([planner, plain, informed], plain, stated[weeks], weeks)
+        print_scores([planner, blend, plain, informed], plain, stated[weeks], weeks)
         print_logs(planner, plain, stated[weeks], weeks)
         print_buying_nothing(planner, stated[weeks], weeks)
         print_exceptions(planner, cases[weeks], weeks)
-    choices = load(CHOICE_SITES_PER_LOG, has_choice=True)
-    print_choices(planner, plain, choices)
+    choices = load(CHOICE_SITES_PER_LOG, HISTORY_WEEKS, has_choice=True)
+    if choices:
+        print_choices(planner, plain, choices)
     plans = [(case, weeks) for weeks in cases for case in cases[weeks]]
     plans += [(case, HISTORY_WEEKS) for case in choices]
     Random(0).shuffle(plans)

@@ -1,4 +1,4 @@
-"""Draw a site from 47 consecutive weeks of a log. Its load, rules and target depend only on the first 26."""
+"""Draw a site from consecutive weeks of a log. Its load, rules and target depend only on its history."""
 
 from __future__ import annotations
 
@@ -52,6 +52,10 @@ class Recipe(NamedTuple):
         return kinds[(2 * list(LOGS).index(self.log) + self.number) % len(kinds)]
 
     @property
+    def history_weeks(self) -> int:
+        return LOGS[self.log].history_weeks
+
+    @property
     def name(self) -> str:
         suffix = "-choice" if self.has_choice else ""
         return f"{self.log}-{self.number}-{self.kind}{suffix}"
@@ -67,7 +71,7 @@ def generate(recipe: Recipe) -> Site:
         offers.append(SECOND_OFFERS[recipe.kind])
     jobs = _sized_jobs(recipe, nodes, rng)
     history = [job for job in jobs if job.submit_s < HISTORY_S]
-    rules = _rules(recipe.kind, history, nodes, rng)
+    rules = _rules(recipe, history, nodes, rng)
     metric = rng.choice(("p95_wait", "p95_wait", "mean_wait"))
 
     queue = TrueQueue(history, [node] * nodes, rules)
@@ -85,15 +89,17 @@ def generate(recipe: Recipe) -> Site:
 
 def _sized_jobs(recipe: Recipe, nodes: int, rng: Random) -> list[Job]:
     """Return the log's jobs from a random week, scaled so that the history has a random load."""
-    weeks = HISTORY_WEEKS + FUTURE_WEEKS
+    weeks = recipe.history_weeks + FUTURE_WEEKS
+    history_s = recipe.history_weeks * WEEK_S
+    offset_s = HISTORY_S - history_s  # Histories of all lengths end at the same time.
     begin_s = rng.randint(0, LOGS[recipe.log].weeks - weeks) * WEEK_S
     submissions = [
-        job._replace(submit_s=job.submit_s - begin_s)
+        job._replace(submit_s=job.submit_s - begin_s + offset_s)
         for job in sample(LOGS[recipe.log])
         if 0 <= job.submit_s - begin_s < weeks * WEEK_S
     ]
     history = [job for job in submissions if job.submit_s < HISTORY_S]
-    wanted_core_s = rng.uniform(0.5, 0.85) * nodes * NODE_CORES * HISTORY_S
+    wanted_core_s = rng.uniform(0.5, 0.85) * nodes * NODE_CORES * history_s
     cores_max = nodes // 2 * NODE_CORES
     scale = wanted_core_s / sum(job.size * job.run_s for job in history)
     for _ in range(5):  # The bound on a job's size makes the load a nonlinear function of the scale.
@@ -150,7 +156,8 @@ def _grown(jobs: Sequence[Job], growth: float, rng: Random) -> list[Job]:
     return sorted(grown)
 
 
-def _rules(kind: str, history: Sequence[Job], nodes: int, rng: Random) -> Rules:
+def _rules(recipe: Recipe, history: Sequence[Job], nodes: int, rng: Random) -> Rules:
+    kind = recipe.kind
     if kind == "policy":
         return Rules(rng.choice(POLICIES))
     if kind in ("maintenance", "mixed"):
@@ -169,5 +176,5 @@ def _rules(kind: str, history: Sequence[Job], nodes: int, rng: Random) -> Rules:
         return Rules(user_cores_max=round(nodes * rng.uniform(0.5, 0.7)) * NODE_CORES)
     mean_jobs: dict[int, float] = defaultdict(float)
     for job in history:
-        mean_jobs[job.user] += job.run_s / HISTORY_S
+        mean_jobs[job.user] += job.run_s / (recipe.history_weeks * WEEK_S)
     return Rules(user_jobs_max=ceil(3 * max(mean_jobs.values())) + 1)

@@ -1,20 +1,23 @@
-"""The benchmark's sites run the jobs of eleven public logs, which are read from the directory in FOFOCA_TRACES.
+"""The benchmark's sites run the jobs of 14 public logs, which are read from the directory in FOFOCA_TRACES.
 
-Ten logs are from Dror Feitelson's Parallel Workloads Archive (cs.huji.ac.il/labs/parallel/workload).
-`theta_2022.swf` has data of the Argonne Leadership Computing Facility, and is in the GitHub repository
-mochiiten9158/cqsimplus.
+Twelve logs are from Dror Feitelson's Parallel Workloads Archive (cs.huji.ac.il/labs/parallel/workload).
+`theta_2022.swf` and `data_thetagpu.csv` have data of the Argonne Leadership Computing Facility. They are in the GitHub
+repositories mochiiten9158/cqsimplus and DIR-LAB/lumos.
 """
 
 from __future__ import annotations
 
+import csv
 import gzip
 import sys
 from collections.abc import Iterator
 from functools import cache
 from math import ceil
+from pathlib import Path
 from random import Random
 from typing import NamedTuple
 
+from benchmarks.sim.sites.site import HISTORY_WEEKS
 from benchmarks.sim.sites.true_queue import DAY_S, WEEK_S
 from benchmarks.traces import KTH, TRACES_DIRECTORY
 
@@ -23,10 +26,12 @@ RUN_MAX_S = 2 * DAY_S
 
 
 class PublicLog(NamedTuple):
-    """An SWF file, and the number of weeks from its beginning that are used."""
+    """An SWF or CSV file, and the number of weeks from its beginning that are used."""
 
     file: str
     weeks: int
+    history_weeks: int = HISTORY_WEEKS
+    """The length of its sites' histories. A short log cannot provide a full history and the future."""
 
 
 LOGS = {
@@ -41,6 +46,10 @@ LOGS = {
     "ross": PublicLog("Sandia-Ross-2001-1.1-cln.swf.gz", 160),
     "sp2": PublicLog("SDSC-SP2-1998-4.2-cln.swf.gz", 104),
     "theta": PublicLog("theta_2022.swf", 51),
+    # A log's position determines the kinds of its sites, so add logs at the end.
+    "atlas": PublicLog("LLNL-Atlas-2006-2.1-cln.swf.gz", 27, history_weeks=6),
+    "curie": PublicLog("CEA-Curie-2011-2.1-cln.swf.gz", 36, history_weeks=6),
+    "thetagpu": PublicLog("data_thetagpu.csv", 29, history_weeks=6),
 }
 
 
@@ -70,16 +79,41 @@ def _read(log: PublicLog) -> Iterator[Submission]:
     path = TRACES_DIRECTORY / log.file
     if not path.exists():
         sys.exit(f"Trace {path} not found.\n{__doc__}")
-    data = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
-    rows = [line.split() for line in data.splitlines() if line.strip()[:1].isdigit()]
-    users: dict[bytes, int] = {}
+    rows = list(_csv_rows(path) if path.suffix == ".csv" else _swf_rows(path))
+    users: dict[str, int] = {}
     for row in rows:
-        submit_s = int(row[1]) - int(rows[0][1])
-        run_s = float(row[3])
-        size = float(row[4])
-        if run_s <= 0 or size <= 0 or not 0 <= submit_s < log.weeks * WEEK_S:
+        submit_s = row.submit_s - rows[0].submit_s
+        if row.run_s <= 0 or row.size <= 0 or not 0 <= submit_s < log.weeks * WEEK_S:
             continue
-        # In a log without users, jobs with the same size and time limit belong to one user.
-        owner = row[11] if row[11] != b"-1" else row[4] + b" " + row[8]
-        limit_s = min(RUN_MAX_S, 60 * ceil(max(run_s, float(row[8])) / 60))
-        yield Submission(submit_s, min(ceil(run_s), limit_s), limit_s, users.setdefault(owner, len(users)), size)
+        limit_s = min(RUN_MAX_S, 60 * ceil(max(row.run_s, row.limit_s) / 60))
+        user = users.setdefault(row.owner, len(users))
+        yield Submission(submit_s, min(ceil(row.run_s), limit_s), limit_s, user, row.size)
+
+
+class _Row(NamedTuple):
+    submit_s: int
+    run_s: float
+    limit_s: float
+    owner: str
+    size: float
+
+
+def _swf_rows(path: Path) -> Iterator[_Row]:
+    data = gzip.decompress(path.read_bytes()) if path.suffix == ".gz" else path.read_bytes()
+    for line in data.splitlines():
+        if line.strip()[:1].isdigit():
+            fields = line.decode().split()
+            # In a log without users, jobs with the same size and time limit belong to one user.
+            owner = fields[11] if fields[11] != "-1" else f"{fields[4]} {fields[8]}"
+            yield _Row(int(fields[1]), float(fields[3]), float(fields[8]), owner, size=float(fields[4]))
+
+
+def _csv_rows(path: Path) -> Iterator[_Row]:
+    for fields in csv.DictReader(path.read_text().splitlines()):
+        yield _Row(
+            submit_s=round(float(fields["submit_time"])),
+            run_s=float(fields["run_time"]),
+            limit_s=float(fields["wall_time"]),
+            owner=fields["user"],
+            size=float(fields["node_num"]),
+        )
