@@ -3,21 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import Any, cast
 
-from scheduler.model.ranges import Ranges, ranges_contain
-
-if TYPE_CHECKING:
-    from node.slurm.jobs import ListedJob
-
-
-class ListedComponent(NamedTuple):
-    """The identity of a component."""
-
-    offset: int
-    id: int
-    members: Ranges
-    """The indices of its tasks in the gang."""
+from node.slurm.jobs import ListedComponent, ListedJob
+from scheduler.model.ranges import ranges_contain
 
 
 def components_of(job: ListedJob) -> Iterator[ListedComponent]:

@@ -7,7 +7,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
 from operator import mul
-from typing import Any, NotRequired, cast
+from typing import Any, NamedTuple, NotRequired, cast
 
 from fofoca.documents import (
     AskedDocument,
@@ -20,7 +20,6 @@ from fofoca.documents import (
 )
 from node.base.notation.host_lists import compress_hosts
 from node.base.notation.task_ranges import ELEMENTS_FROM, element_number, parse_ranges
-from node.slurm.component_rows import ListedComponent
 from node.slurm.job_totals import Totals, allocated_totals, smallest_totals
 from node.slurm.limit_reasons import limit_reason
 from scheduler.model import released_reasons
@@ -60,6 +59,15 @@ _REQUESTED_BY_NAME = ("node=", "node in (")
 _EXCLUDED_BY_NAME = ("node!=", "node not in (")
 _BY_NAME = _REQUESTED_BY_NAME + _EXCLUDED_BY_NAME
 """The prefixes of constraints that select nodes by name."""
+
+
+class ListedComponent(NamedTuple):
+    """The identity of a component."""
+
+    offset: int
+    id: int
+    members: Ranges
+    """The indices of its tasks in the gang."""
 
 
 class ListedJob(JobSummaryDocument):
