@@ -33,7 +33,6 @@ KNOWN_DIFFERENCES = {
     ],
     "Features newer than Slurm 22.05": ["start and end", "scancel 999999", "sstat -n -j 999999"],
     "Requeue notice": ["requeues itself once"],
-    "Heterogeneous jobs": ["a heterogeneous job"],
     "Last digits of job ids": ["a port from the id"],
     "Steps of a job with `--export=NAMES`": ["what steps see of chosen variables"],
 }
@@ -41,6 +40,7 @@ KNOWN_DIFFERENCES = {
 
 
 NEEDS_SETTING = {
+    "a heterogeneous job",
     "squeue -h -j $held -o '%A|%a|%b|%C|%c|%D|%f|%F|%g|%h|%H|%I|%J|%j|%k|%K|%l|%m|%n|%N|%O|%y|%x'",
 }
 """Commands whose output matches only with `slurm_compatible`, which is off in this lab."""
