@@ -926,6 +926,7 @@ class PreviousAttemptDocument(TypedDict):
     result: ResultDocument | None
     preempted_unix_s: NotRequired[float]
     unconfirmed: NotRequired[bool]
+    member_lost: NotRequired[bool]
     time_limit_s: NotRequired[float | None]
     layout: NotRequired[list[NodeShareDocument]]
 

@@ -57,6 +57,8 @@ class TaskView(msgspec.Struct, frozen=True):
     previous_limits_s: dict[int, float | None] = {}
     """The time limits of earlier attempts that differ from the task's, by attempt."""
     layout: Layout = ()
+    attempts_with_lost_member: tuple[int, ...] = ()
+    """For a gang in an array, the earlier attempts in which no node observed the exit of another member."""
     own_terms: dict[int, FormerTerms] = {}
     """By attempt, the terms that differ from what the job and `former_terms` imply."""
 
@@ -430,6 +432,20 @@ def job_view(
     )
 
 
+def _attempts_with_lost_member(job: Job, index: int, record: TaskRecord) -> tuple[int, ...]:
+    if job.spec.array is None or job.spec.rank_of(index):
+        return ()
+    attempts = []
+    for previous in record.previous:
+        member_count = sum(share.containers for share in previous.layout or ())
+        for member in job.spec.member_indices(index, member_count)[1:]:
+            results = [run.result for run in job.task(member).previous if run.attempt == previous.attempt]
+            if any(result is None or result.exit_code is None for result in results):
+                attempts.append(previous.attempt)
+                break
+    return tuple(attempts)
+
+
 def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) -> TaskView:
     state = _own_state(job, index, record)
     reason = record.reason
@@ -473,6 +489,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         condition=condition,
         started_unix_s=since_unix_s,
         previous=record.previous,
+        attempts_with_lost_member=_attempts_with_lost_member(job, index, record) if record.previous else (),
         time_limit_s=msgspec.UNSET if limit_s == job.spec.time_limit_s else limit_s,
         preempted_unix_s=record.preempted_unix_s,
         former_terms=job.record.former_terms,

@@ -111,7 +111,7 @@ def earlier_attempts(line: JobRow) -> Iterator[JobRow]:
         is_lost = any(_result_or_empty(other).get("exit_code") is None for other in (attempt, *member_attempts))
         if _was_preempted(attempt):
             state = "PREEMPTED"
-        elif is_lost:
+        elif is_lost or attempt.get("member_lost"):
             state = "NODE_FAIL"
         else:
             state = "REQUEUED"

@@ -12,6 +12,7 @@ tests/node/cli/test_option_table.py checks that the table and the structs match.
 
 from __future__ import annotations
 
+from scheduler.model.gang_options import GANG
 from scheduler.model.option_row import (
     API_ONLY,
     CORES,
@@ -437,58 +438,6 @@ HEALTH = (
            "restarted according to its restart policy and backoff, a `batch` task is retried up to `attempts_max`, and "
            "a gang fails. With `report`, the task keeps running and becomes healthy again when its checks pass.",
            live=True),
-)  # fmt: skip
-
-GANG = (
-    Option("nodes", "gang.nodes", number(1),
-        "Run as a gang on this many nodes. All tasks start together or not at all.", "The maximum is 999.",
-           live=True, common=True),
-    Option("tasks-per-node", "gang.tasks_per_node", number(1), "Number of gang tasks on each node.",
-           "A gang can have up to 65,536 tasks in total. `cpu` and `memory` apply to each task.",
-           slurm="ntasks-per-node"),
-    Option("within", "gang.within", text("LABEL"),
-           "Run the gang on nodes that have the same value of this label, such as rack.",
-           "The gang waits until enough of these nodes are free.", since=4),
-    Option("domains", "gang.domains_max", number(1),
-           "Number of different values of the --within label that the gang's nodes may have.", slurm="switches",
-           since=4),
-    Option("within-wait", "gang.within_wait_s", TIME,
-           "Waiting time after which the --within label is only a preference.", default="no limit", since=4),
-    Option("", "gang.components", API_ONLY,
-           "Sizes of the nodes of a heterogeneous gang, as a list of `nodes`, `cpu_milli`, `memory_bytes` and `extra`.",
-           "Each size must be at least the job's own request. `sbatch` sets this field for `#SBATCH hetjob`.", since=4),
-    Option("prefer-within", "gang.prefer_within", text("LABEL"),
-           "Run the gang on nodes with as few different values of this label as possible, without waiting.",
-           default="switch", since=4),
-    Option("include-node", "gang.including", many("NODE"), "Make this node one of the gang's nodes.",
-           "The scheduler chooses the others.", slurm="nodelist", since=5),
-    Option("max-nodes", "gang.nodes_max", number(1),
-           "Largest number of nodes. The gang gets the fewest that have capacity when it starts.",
-           default="the value of --nodes", since=8),
-    Option("most-nodes", "gang.prefer_most_nodes", FLAG, "Take as many nodes as have capacity, up to --max-nodes.",
-           since=8),
-    Option("", "gang.range_is_optional", API_ONLY,
-           "Use the range only with the policy `slurm_compatible`, or if `nodes` idle nodes are too few.", since=8),
-    Option("total-tasks", "gang.tasks", number(1), "Number of tasks to spread over the nodes of a gang.",
-           "`tasks-per-node` is then the minimum for each node.", slurm="ntasks", since=8),
-    Option("max-tasks-per-node", "gang.tasks_per_node_max", number(1), "Largest share of --total-tasks on one node.",
-           default="no limit", since=8),
-    Option("", "gang.per_task", API_ONLY, "Resources of each task, if a node's tasks share one container.",
-           "The job's own request is then the minimum for each node. With `total-gpus`, and for a script with "
-           "`total-tasks`, the default is the job's request.", live=True, since=8),
-    Option("task-cpu", "gang.per_task.cpu_milli", CORES,
-           "CPU cores for each task. The tasks of a node then share one container.", since=8),
-    Option("task-memory", "gang.per_task.memory_bytes", SIZE, "Memory for each task of a shared container.", since=8),
-    Option("task-extra", "gang.per_task.extra", many("NAME[:COUNT]", "typed-counts"),
-           "Custom resources for each task of a shared container.", since=8),
-    Option("total-gpus", "gang.gpus", number(1),
-           "Number of GPUs of the whole gang. Each node runs one container with at least one of them.", since=8),
-    Option("", "gang.per_gpu", API_ONLY, "Resources for each of `total-gpus`.", since=8),
-    Option("cpu-per-gpu", "gang.per_gpu.cpu_milli", CORES, "CPU cores for each of --total-gpus.", since=8),
-    Option("memory-per-gpu", "gang.per_gpu.memory_bytes", SIZE, "Host memory for each of --total-gpus.", since=8),
-    Option("extra-per-gpu", "gang.per_gpu.extra", many("NAME[:COUNT]", "typed-counts"),
-           "Custom resources for each of --total-gpus, such as the type gpu:a100.", default="gpu", since=8),
-    Option("tasks-per-gpu", "gang.tasks_per_gpu", number(1), "Number of tasks for each of --total-gpus.", since=8),
 )  # fmt: skip
 
 QUEUEING = (

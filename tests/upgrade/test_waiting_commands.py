@@ -86,5 +86,7 @@ def test_command_that_cannot_retain_its_modules_imports_the_current_ones(
     with waiting_command(library, *modules) as command:
         library.unlink()
         library.symlink_to(released.REPOSITORY)
-        command.communicate(LATE_MODULES)
+        # Only srun and salloc import the module for terminals.
+        late_modules = LATE_MODULES if SLURM in modules else LATE_MODULES.removeprefix("node.slurm.commands.terminal")
+        command.communicate(late_modules)
     assert command.returncode == 0

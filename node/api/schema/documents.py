@@ -191,6 +191,7 @@ class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     `unconfirmed` is true if the task was in a batch on a node that failed, so it may never have started there.
     `time_limit_s` is present if the attempt's limit differs from that of the latest attempt.
+    `member_lost` is true for a gang in an array if no node observed the exit of another member.
     """
 
     attempt: int
@@ -199,6 +200,7 @@ class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):
     result: ResultDocument | None
     preempted_unix_s: float | msgspec.UnsetType = msgspec.UNSET
     unconfirmed: bool | msgspec.UnsetType = msgspec.UNSET
+    member_lost: bool | msgspec.UnsetType = msgspec.UNSET
     time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
     layout: tuple[NodeShareDocument, ...] | msgspec.UnsetType = msgspec.UNSET
 

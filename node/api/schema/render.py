@@ -237,6 +237,7 @@ def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:
                 PreviousAttemptDocument,
                 attempt,
                 layout=_layout(spec, task.index, attempt.layout or ()),
+                member_lost=attempt.attempt in task.attempts_with_lost_member or msgspec.UNSET,
                 result=_result(attempt.result, task.former_terms, task.own_terms.get(attempt.attempt)),
                 time_limit_s=task.previous_limits_s.get(attempt.attempt, msgspec.UNSET),
             )

@@ -84,13 +84,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
             values["CPUS_PER_TASK"] = available
     variables = {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
     variables |= _rerun_variables(allocation) | _layout_variables(allocation, script.tasks, from_client)
-    if components := dict(spec.env).get(job_components.VARIABLE):
-        variables |= job_components.variables(components, nodes, str(job_id))
-        variables |= job_components.record_variables(script.components, variables["SLURM_JOB_PARTITION"])
-        if not spec.queueing.exclusive:  # srun reads the capacity of all the job's nodes from this variable
-            layout = job_components.parse_components(components)
-            counts = [component.cpus_per_node for component in layout for _ in range(component.nodes)]
-            variables["SLURM_JOB_CPUS_PER_NODE"] = format_repeated_counts(counts)
+    variables |= _component_variables(allocation, nodes)
     return {
         **variables,
         "SLURMD_NODENAME": node,
@@ -98,6 +92,21 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "ENVIRONMENT": "BATCH",
         NODE_INDEX_VARIABLE: str(node_index),
     }
+
+
+def _component_variables(allocation: Allocation, nodes: Sequence[str]) -> dict[str, str]:
+    """Return the variables of a heterogeneous job."""
+    spec = allocation.spec
+    components = dict(spec.env).get(job_components.VARIABLE)
+    if not components or spec.script is None:
+        return {}
+    variables = job_components.variables(components, nodes, str(slurm_job_id(allocation)))
+    variables |= job_components.record_variables(spec.script.components, spec.queueing.partition or ALL_NODES)
+    if not spec.queueing.exclusive:  # srun reads the capacity of all the job's nodes from this variable
+        layout = job_components.parse_components(components)
+        counts = [component.cpus_per_node for component in layout for _ in range(component.nodes)]
+        variables["SLURM_JOB_CPUS_PER_NODE"] = format_repeated_counts(counts)
+    return variables
 
 
 def _layout_variables(allocation: Allocation, tasks: int, from_client: Mapping[str, str]) -> dict[str, str]:

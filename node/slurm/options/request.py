@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
+from fofoca.documents import GangDocument
 from fofoca.transport.json_body import escape_invalid_bytes
 from node.base.errors import InvalidValue
 from node.base.notation import job_components
@@ -125,9 +126,9 @@ def job_body(
     return {name: value for name, value in body.items() if value not in (None, {}, [])}
 
 
-def _needs_other_nodes(options: Mapping[str, str], gang: Mapping[str, Any], listed: int) -> bool:
+def _needs_other_nodes(options: Mapping[str, str], gang: GangDocument, listed: int) -> bool:
     """Return whether --nodelist names required nodes to which the scheduler adds others, instead of permitted ones."""
-    nodes: int = gang.get("nodes", 1)
+    nodes = gang.get("nodes", 1)
     can_grow = COMPATIBLE_OPTION in options and gang.get("nodes_max", 0) > nodes and not _topology(options)
     return 0 < listed < nodes or (listed == nodes and can_grow)
 

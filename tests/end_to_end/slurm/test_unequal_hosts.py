@@ -50,7 +50,7 @@ srun --mpi=pmix hostname | {COUNT}
 srun ./program | cut -d' ' -f2 | {COUNT}
 """,
     )
-    assert out.splitlines() == ["n[3,1-2] 4,2(x2) 4,2(x2)", *["2 n1 2 n2 4 n3"] * 3, "8 28"]
+    assert out.splitlines() == ["n[1-3] 2(x2),4 2(x2),4", *["2 n1 2 n2 4 n3"] * 3, "8 28"]
     assert ana.shell(f"sacct -nXP -o alloccpus,nnodes -j {job}").out == "8|3\n"
 
 

@@ -192,6 +192,7 @@ def test_warning_states_that_job_stays_pending(capsys):
 def test_submit_warns_about_script_directives_like_sbatch(fofoca, agent, tmp_path):
     script = tmp_path / "job.sh"
     script.write_text("#!/bin/sh\n#SBATCH -o /no-such-directory/out\ntrue\n")
+    agent.prepare("GET", "/v1/settings/policy", [])
     agent.prepare("GET", "/v1/settings/partition", [])
     agent.prepare("POST", "/v1/jobs", {"id": 1001})
     result = fofoca("submit", str(script))

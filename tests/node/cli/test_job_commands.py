@@ -286,6 +286,7 @@ def test_submitted_script_gets_its_partitions_default_memory(fofoca, agent, tmp_
         {"name": "main", "default": True, "memory_per_cpu_bytes": 1 << 30},
         {"name": "big", "memory_per_node_bytes": 8 << 30},
     ]
+    agent.prepare("GET", "/v1/settings/policy", [])
     agent.prepare("GET", "/v1/settings/partition", partitions)
     agent.prepare("POST", "/v1/jobs", {"id": 1001})
     assert fofoca("submit", *options, str(script)).code == 0
