@@ -36,7 +36,7 @@ void open_list(void) {
     if (!is_open) {
         return;
     }
-    list = mmap(NULL, sizeof *list, PROT_READ | PROT_WRITE, MAP_SHARED | MAP_POPULATE, list_file, 0);
+    list = mmap(NULL, sizeof *list, PROT_READ | PROT_WRITE, MAP_SHARED, list_file, 0);
     if (list == MAP_FAILED) {
         list = NULL;
     }
