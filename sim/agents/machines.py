@@ -50,7 +50,6 @@ from scheduler.model.task import Allocation, AllocationId, Result
 from sim.kernel import Kernel
 
 STOPPED = Result(exit_code=143, signal=15)
-LOST = Result(error="the host was restarted")
 QUIET_S = 3600.0
 
 
@@ -166,7 +165,9 @@ class Machines:
     def lose(self, host: Host) -> None:
         """Crash a host with all of its containers. Its disk is preserved for a restart."""
         self.stop_agent(host)
-        host.ended.update(dict.fromkeys(host.running, LOST))
+        # A result without a start time would count as a failed start. Its home estimates the run time.
+        lost = Result(error="the host was restarted", started_unix_s=self.unix_s, ended_unix_s=self.unix_s)
+        host.ended.update(dict.fromkeys(host.running, lost))
         for table in (host.running, host.due_s, host.frozen_left_s):
             table.clear()
 
