@@ -25,6 +25,8 @@ from sim.text_files import read_text
 
 LIVE = "live"
 SCHEDULER = "scheduler"
+HEADER_LINES_MAX = 10
+"""The header of a table can follow a title."""
 _FILE_KINDS = {"cluster": "the nodes", "settings": "settings", "assoc": "associations", "qos": "QOS"}
 
 
@@ -76,13 +78,17 @@ def _kind_of(path: str) -> str:
     text = read_text(path, SNAPSHOT_BYTES_MAX).lstrip()
     if re.match(r"\[\s*[{\]]", text):
         return "settings"
-    header, _, _ = text.partition("\n")
-    if text.startswith(("#", "{")) or "=" in header:
+    if text.startswith("{"):
         return "cluster"
-    columns = set(re.findall(r"\w+", header.lower()))
-    if {"account", "user"} <= columns:
-        return "assoc"
-    return "qos" if "name" in columns else "cluster"
+    for line in text.splitlines()[:HEADER_LINES_MAX]:
+        if "=" in line or "#" in line:
+            continue
+        columns = {column.strip('" ') for column in re.split(r"[|,;\t]", line.lower())}
+        if {"account", "user"} <= columns:
+            return "assoc"
+        if "name" in columns:
+            return "qos"
+    return "cluster"
 
 
 def _load(files: dict[str, str]) -> Description:

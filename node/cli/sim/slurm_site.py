@@ -32,13 +32,13 @@ def import_site(conf: str, assoc: str | None, qos: str | None) -> SlurmSite:
         site.not_taken.append(f"the limits of QOS {name} (add --qos FILE)")
     tree = AccountTree(accounting)
     imported, differences = site_settings(conf, dump=None, qos=qos, tree=tree)
-    settings = imported | {key: fields for key, fields in tree.settings.items() if key not in imported}
+    settings = imported | {key: dict(fields) for key, fields in tree.settings.items() if key not in imported}
     for name in unknown_qos:
         del settings["qos", name]
     for fields in settings.values():
         if fields.get("qos") in unknown_qos:
             del fields["qos"]
-    if not tree.names("association"):
+    if not any(kind == "association" for kind, _ in settings):
         for fields in settings.values():
             fields.pop("members_only", None)
             fields.pop("require_association", None)
