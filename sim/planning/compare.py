@@ -20,6 +20,7 @@ from sim.planning.scenario import Scenario
 from sim.planning.sweep import parallel_map
 from sim.replay.engines import AGENT_SIMULATION, FAST_QUEUE, FOFOCA_QUEUE, Engine, fastest_engine
 from sim.replay.fast_queue import JobCache
+from sim.replay.jobs import Schedule
 from sim.replay.workload import Workload
 from sim.results.measures import mean, percentile, summarise
 from sim.results.validation import Validation, compare_waits
@@ -33,11 +34,10 @@ DELAY_RANGE_S = (60.0, 900.0)
 NOTABLE_UTILISATION = 0.005
 GROUP_KINDS = ("user", "account", "partition")
 NEVER_STARTS = "the job waits forever, for example for a budget that is spent"
+_STUDENT_95 = {2: 12.71, 3: 4.30, 4: 3.18, 5: 2.78, 6: 2.57, 8: 2.36, 10: 2.26, 20: 2.09}
+"""The two-sided 95% quantile of Student's t-distribution, by the number of samples."""
 _STUDENT_99 = {2: 63.66, 3: 9.92, 4: 5.84, 5: 4.60, 6: 4.03, 8: 3.50, 10: 3.25, 20: 2.86}
-"""The two-sided 99% quantile of Student's t-distribution, by the number of samples.
-
-A comparison tests many groups and shows the extremes, so 95% would select some by chance.
-"""
+"""The quantile for groups. A comparison shows the extremes of many groups, so 95% would select some by chance."""
 
 
 class Change(NamedTuple):
@@ -182,7 +182,20 @@ def replay_at(scenario: Scenario, submit_s: Sequence[float], progress: Callable[
         else:
             waits_s[job] = start_s - submit_s[job]
     preempted = {order[index]: times for index, times in schedule.preempted.items()}
-    return Replay(waits_s, not_run, preempted, summarise(schedule).utilisation)
+    return Replay(waits_s, not_run, preempted, _utilisation(schedule))
+
+
+def _utilisation(schedule: Schedule) -> float:
+    """Return the busy fraction of the cores until the last submission. One long job would dominate the makespan."""
+    work = schedule.workload
+    last_s = work.submit_s[-1]
+    capacity_core_s = schedule.processors * (last_s - work.submit_s[0])
+    busy_core_s = 0.0
+    for job, start_s in enumerate(schedule.starts_s):
+        if start_s is not None and start_s < last_s:
+            cores = work.details_of(job).cpu_milli / 1000 or work.needs[job]
+            busy_core_s += cores * min(work.run_s[job], last_s - start_s)
+    return busy_core_s / capacity_core_s if capacity_core_s else summarise(schedule).utilisation
 
 
 def common_waits(jobs: Iterable[int], before: Replay, after: Replay) -> tuple[list[float], list[float]]:
@@ -220,18 +233,24 @@ def _groups(work: Workload, pairs: Sequence[tuple[Replay, Replay]]) -> list[Grou
         waits = [common_waits(jobs, *pair) for pair in pairs]
         counts = [len(before_s) for before_s, _ in waits]
         if all(counts):
-            groups.append(GroupChange(kind, name, counts[0], _wait_change(waits, mean)))
+            groups.append(GroupChange(kind, name, counts[0], _wait_change(waits, mean, _STUDENT_99)))
     return sorted(groups, key=lambda group: group.wait_s.difference)
 
 
-def _wait_change(waits: Sequence[tuple[list[float], list[float]]], measure: Callable[[list[float]], float]) -> Change:
+def _wait_change(
+    waits: Sequence[tuple[list[float], list[float]]],
+    measure: Callable[[list[float]], float],
+    quantiles: Mapping[int, float] = _STUDENT_95,
+) -> Change:
     samples = [(measure(before_s), measure(after_s)) for before_s, after_s in waits]
-    return _change(samples, max(NOTABLE_S, NOTABLE * fmean(before_s for before_s, _ in samples)))
+    return _change(samples, max(NOTABLE_S, NOTABLE * fmean(before_s for before_s, _ in samples)), quantiles)
 
 
-def _change(samples: Sequence[tuple[float, float]], notable: float = 0.0) -> Change:
+def _change(
+    samples: Sequence[tuple[float, float]], notable: float = 0.0, quantiles: Mapping[int, float] = _STUDENT_95
+) -> Change:
     """Summarize the (before, after) values of all runs."""
-    quantile = _STUDENT_99[max(count for count in _STUDENT_99 if count <= len(samples))]
+    quantile = quantiles[max(count for count in quantiles if count <= len(samples))]
     noise = quantile * stdev(after - before for before, after in samples) * sqrt(1 + 1 / len(samples))
     befores, afters = zip(*samples, strict=True)
     return Change(fmean(befores), fmean(afters), max(noise, notable))

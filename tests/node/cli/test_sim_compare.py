@@ -67,6 +67,12 @@ def test_first_screen_and_report_name_who_gains_and_loses(fofoca: Fofoca) -> Non
     assert "user ben" in Path("change.html").read_text()
 
 
+def test_utilisation_covers_the_time_until_the_last_submission(fofoca: Fofoca) -> None:
+    write_jobs(("ana", 0, 100, 1), ("ana", 0, 10, 1), ("ben", 30_000, 1, 1))
+    utilisation = document(fofoca, "compare dump cluster.toml limit.json")["figures"]["utilisation"]
+    assert (utilisation["before"], utilisation["after"]) == pytest.approx((1, 0.5))
+
+
 def test_rejected_jobs_are_listed_and_do_not_count_as_shorter_waits(fofoca: Fofoca) -> None:
     Path("proposed.conf").write_text(f"{CONF} MaxTime=10")
     result = document(fofoca, "compare dump today.conf proposed.conf")
