@@ -212,6 +212,14 @@ def _note_missing_types(full_cluster: Cluster, scaled: Cluster, findings: Findin
         findings.assume(f"at {scaled.node_count} nodes, the count of {', '.join(missing)} is rounded to 0")
 
 
+def _scaled_clusters(full_cluster: Cluster, shares: Sequence[float], findings: Findings) -> dict[int, Cluster]:
+    """Return the cluster at each share of its nodes, by its number of processors."""
+    clusters = [_scale(full_cluster, share) for share in shares]
+    for cluster in clusters:
+        _note_missing_types(full_cluster, cluster, findings)
+    return {cluster.processors: cluster for cluster in clusters}
+
+
 def _batch(
     trace: str,
     mapping: str | None,
@@ -241,12 +249,8 @@ def _batch(
     if description is not None:
         cluster_findings = description.findings
         slurm = description.slurm
-        full_cluster = description.batch_nodes()
-        scaled_clusters = [_scale(full_cluster, share) for share in on.shares]
-        clusters = {cluster.processors: cluster for cluster in scaled_clusters}
+        clusters = _scaled_clusters(description.batch_nodes(), on.shares, cluster_findings)
         sizes = list(clusters)
-        for cluster in clusters.values():
-            _note_missing_types(full_cluster, cluster, cluster_findings)
     source = read_batch(trace, max(sizes, default=0), strong == "strong", strict, mapping, slurm=slurm)
     sizes = sizes or [source.processors]
     if description is None:
