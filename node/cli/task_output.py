@@ -14,6 +14,7 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from math import inf
 
 from fofoca.documents import LogGapDocument
 from fofoca.transport.agents import Agents, ApiResponse
@@ -30,14 +31,15 @@ RESUME_TIMEOUT_S = 20.0
 """How long to retry, on the same agent or another, when an agent stops in the middle of the output."""
 
 
-def follow_all(streams: Sequence[Stream]) -> None:
-    """Print the streams until all have ended. After an error, call it again to resume."""
+def follow_all(streams: Sequence[Stream], duration_s: float = inf) -> None:
+    """Print the streams until all have ended, or for `duration_s`. After an error, call it again to resume."""
+    until_s = time.monotonic() + duration_s
     active = [stream for stream in streams if not stream.ended]
-    while active:
+    while active and time.monotonic() < until_s:
         for stream in active:
             stream.together = active
         # Long-poll a single stream. Poll multiple streams in turn.
-        wait_s = FOLLOW_WAIT_S if len(active) == 1 else None
+        wait_s = min(FOLLOW_WAIT_S, duration_s) if len(active) == 1 else None
         progressed = [stream.copy(wait_s) for stream in active]
         for stream in active:
             if stream.ended:

@@ -9,6 +9,7 @@ import sys
 import threading
 import time
 from collections.abc import Sequence
+from math import inf
 from typing import Any, NoReturn
 
 import click
@@ -21,15 +22,17 @@ from node.cli import job_body
 from node.cli.explanation import conclusion_lines
 from node.cli.options import job
 from node.cli.output import print_warnings
-from node.cli.task_output import Stream, follow_all
+from node.cli.task_output import POLL_INTERVAL_S, Stream, follow_all
 from node.command_support import connect
 from node.command_support.exit_codes import INCOMPLETE, INTERRUPTED, PIPE_CLOSED, TASK_FAILED
 from node.command_support.task_pages import fetch_full_job, with_all_tasks
 from node.command_support.waiting import RETRY_S, is_retryable, wait_for
 from node.operations.job_outcome import describe_outcome
 from scheduler.model.job_name import job_name
+from scheduler.model.layout import RANK_STRIDE
 from scheduler.model.placeholders import PLACEHOLDER_SCRIPT
 
+NEW_TASKS_POLL_S = 2.0
 EXPLAIN_AFTER_S = 1.0
 PROGRESS_S = 3.0
 STOP_S_MAX = 30.0
@@ -216,6 +219,7 @@ class _OutputThread(threading.Thread):
         self._name = name
         self._descriptor = descriptor
         self.pipe_closed = self.incomplete = False
+        self._may_gain_tasks = True
 
     def run(self) -> None:
         try:
@@ -232,11 +236,14 @@ class _OutputThread(threading.Thread):
     def _copy(self) -> None:
         streams: list[Stream] = []
         last_response_at: float | None = time.monotonic()  # the job was just accepted
-        while not streams or any(not stream.ended for stream in streams):
+        while self._may_gain_tasks or any(not stream.ended for stream in streams):
             try:
-                streams = streams or self._streams()
+                if self._may_gain_tasks:
+                    streams += self._new_streams({stream.task for stream in streams})
                 last_response_at = last_response_at or time.monotonic()
-                follow_all(streams)
+                follow_all(streams, NEW_TASKS_POLL_S if self._may_gain_tasks else inf)
+                if self._may_gain_tasks and all(stream.ended for stream in streams):
+                    time.sleep(POLL_INTERVAL_S)
             except (AgentUnreachable, ApiProblem) as error:
                 last_response_at = max(
                     (stream.last_response_at for stream in streams if stream.last_response_at), default=last_response_at
@@ -248,12 +255,21 @@ class _OutputThread(threading.Thread):
                 time.sleep(RETRY_S)
         self.incomplete = any(stream.incomplete for stream in streams)
 
-    def _streams(self) -> list[Stream]:
-        tasks = fetch_full_job(self._agents, self._job_id)["tasks"]
-        prefixed = len(tasks) > 1
+    def _new_streams(self, known: set[int]) -> list[Stream]:
+        """Return streams for the other tasks. A range of nodes or an array of gangs gains tasks with each start."""
+        job = fetch_full_job(self._agents, self._job_id)
+        request = job.get("asked", {})
+        is_gang_array = bool(request.get("array") and request.get("nodes"))
+        flexible = request.get("flexible") or {}
+        is_open_ended = is_gang_array or "nodes_max" in flexible
+        self._may_gain_tasks = is_open_ended and job["state"] in ("pending", "running")
+        indices = {task["index"] for task in job["tasks"]}
+        if is_gang_array:
+            for share in (share for task in job["tasks"] for share in task.get("layout", ())):
+                containers = 1 if "per_task" in flexible else share["tasks"]
+                indices.update(share["index"] + rank * RANK_STRIDE for rank in range(containers))
+        prefixed = is_open_ended or len(indices) > 1
         return [
-            Stream(
-                self._agents, self._job_id, task["index"], self._name, prefixed, self._descriptor, attempt=1, held=True
-            )
-            for task in tasks
+            Stream(self._agents, self._job_id, index, self._name, prefixed, self._descriptor, attempt=1, held=True)
+            for index in sorted(indices - known)
         ]
