@@ -253,6 +253,9 @@ def _counts(parsed: ParsedOptions, allocation: SlurmAllocation, capacity: Sequen
     per_node = _number(parsed, "ntasks-per-node")
     if parsed.get("nodes"):
         nodes_min, nodes_max = node_range(parsed.get("nodes"))
+        if nodes_min > len(capacity) and _number(parsed, "relative"):
+            cause = f"--relative={parsed.get('relative')} leaves {len(capacity)} of the job's nodes"
+            raise OptionError(f"error: {TOO_MANY_NODES}: {cause}, but the step needs {nodes_min}")
         if nodes_min > len(capacity):
             raise allocation.refusal(TOO_MANY_NODES)
         nodes_max = min(nodes_max, len(capacity))

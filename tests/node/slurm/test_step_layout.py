@@ -47,7 +47,7 @@ def test_step_gets_its_nodes_and_ranks(line, variables, nodes, ranks):
     [
         ("-w n1 -x n1", "n1 both required and excluded"),
         ("-x n[1-3]", "leaves none"),
-        ("-N2 --relative=2", "Node count"),
+        ("-N2 --relative=2", "--relative=2 leaves 1"),
         ("-n13", "More processors"),
         ("-n3 -m arbitrary -w n1,n2", "2 entries for 3 tasks"),
     ],
