@@ -101,6 +101,7 @@ class NodeContainers:
         self._failover_host = failover_host
         self._name = config.node_name
         self._has_keys = has_keys
+        self._commands_installed = trio.Event()
         self._labels = config.node_labels()
         self.accounts = Accounts(config.host.users, lambda uid: self.ranges.is_container(uid))
 
@@ -210,6 +211,7 @@ class NodeContainers:
             agent=directory,
             allow_devices=base.runtime.allow_devices,
             has_unrouted_ipv6=has_ipv6_pool and ":" not in base.gossip.address[0],
+            commands_installed=self._commands_installed if directory else None,
         )
 
     @cached_property
@@ -244,6 +246,7 @@ class NodeContainers:
             await trio.to_thread.run_sync(user_programs.install, directory, library)
         except (NodeError, OSError) as error:
             log.warning("cannot install the fofoca and Slurm commands for this host's users", why=str(error))
+        self._commands_installed.set()
 
     def _limiter(self, base: BaseParts) -> Limiter:
         runtime = base.runtime

@@ -60,6 +60,8 @@ class HostGrants(msgspec.Struct, frozen=True):
     """Lets the runtime grant devices, given their cgroup rules."""
     has_unrouted_ipv6: bool = False
     """Whether containers have IPv6 addresses that other nodes cannot reach."""
+    commands_installed: trio.Event | None = None
+    """Set once the agent has tried to install commands such as `srun`, which are missing after a reboot."""
 
     async def add(self, spec: ContainerSpec, allocation: Allocation) -> ContainerSpec:
         """Return the spec with the job's script, host user and host access added.
@@ -85,6 +87,8 @@ class HostGrants(msgspec.Struct, frozen=True):
         uses_host_network = allocation.spec.network == HOST_NETWORK
         if uses_host_network and not self.settings.allows_network:
             raise NotAllowed("this node does not allow jobs to use the host's network (host.network)")
+        if self.commands_installed is not None and not self.commands_installed.is_set():
+            await self.commands_installed.wait()
         writable = self.settings.writable
         if devices := shared_devices(self.settings.devices, user, host_network=uses_host_network):
             self.allow_devices([device.rule for device in devices])

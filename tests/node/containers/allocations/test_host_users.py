@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 import pytest
+import trio
 from starlette.datastructures import Headers
 
 from cluster import KeyRing
@@ -59,7 +60,7 @@ async def fetch(home: str, job: int) -> str:
     return f"#!/bin/sh\n# of {job} from {home}\n"
 
 
-async def granted(of: Allocation, settings: HostSection | None = None) -> ContainerSpec:
+async def granted(of: Allocation, settings: HostSection | None = None, **fields: Any) -> ContainerSpec:
     container = container_spec(
         of,
         RuntimeSection(),
@@ -68,7 +69,16 @@ async def granted(of: Allocation, settings: HostSection | None = None) -> Contai
         image=ImageStack((Path("/image"),)),
         user_base=100_000,
     )
-    return await HostGrants("n2", settings or HostSection(), SameAccounts(), fetch, "/run/fofoca").add(container, of)
+    grants = HostGrants("n2", settings or HostSection(), SameAccounts(), fetch, "/run/fofoca", **fields)
+    return await grants.add(container, of)
+
+
+async def test_script_starts_only_after_srun_is_installed(autojump_clock) -> None:
+    installed = trio.Event()
+    with pytest.raises(trio.TooSlowError), trio.fail_after(60):
+        await granted(allocation(), commands_installed=installed)
+    installed.set()
+    assert (await granted(allocation(), commands_installed=installed)).script == TEXT
 
 
 def test_service_accounts_are_not_allowed_by_default() -> None:
