@@ -73,6 +73,7 @@ def documents() -> Rows:
     documents = {
         **vars(import_first("node.api.workloads.sites", "node.api.sites")),
         **vars(import_first("node.api.schema.documents", "node.api.documents")),
+        **vars(import_first("node.api.schema.image_documents", "node.api.schema.documents", "node.api.documents")),
     }
     for name, kind in documents.items():
         if inspect.isclass(kind) and issubclass(kind, msgspec.Struct) and name.endswith("Document"):

@@ -19,7 +19,13 @@ from node.api.framework.parameters import CACHE, Parameter
 from node.api.framework.problems import from_error
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import BYTES, MISSING, ResponseType, route
-from node.api.schema.documents import ImageCopyDocument, ImageDocument, ImageNameDocument, PrunedDocument, PruneDocument
+from node.api.schema.image_documents import (
+    ImageCopyDocument,
+    ImageDocument,
+    ImageNameDocument,
+    PrunedDocument,
+    PruneDocument,
+)
 from node.api.schema.render import to_document
 from node.base.errors import Conflict, NotFound, NotPermitted, UnknownImage
 from node.images.build import BuildRequest, parse_build_request

@@ -6,7 +6,7 @@ import msgspec
 
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
-from node.api.schema.documents import HostDocument, RegistryDocument
+from node.api.schema.image_documents import HostDocument, RegistryDocument
 from node.api.schema.render import to_document
 from node.images.registry.shared import SharedRegistries
 from scheduler.model.notice import NoticeKind
