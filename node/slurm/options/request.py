@@ -118,7 +118,7 @@ def job_body(
     if body["gang"] is not None:
         body["gang"] |= _topology(options)
     requested_nodes = listed_nodes(options)
-    if _needs_other_nodes(options, body["gang"] or {}, len(requested_nodes)):
+    if _needs_other_nodes(options, body["gang"], len(requested_nodes)):
         body["gang"]["including"] = requested_nodes
     elif requested_nodes:
         body["constraints"].append(f"node in ({', '.join(requested_nodes)})")
@@ -126,8 +126,10 @@ def job_body(
     return {name: value for name, value in body.items() if value not in (None, {}, [])}
 
 
-def _needs_other_nodes(options: Mapping[str, str], gang: GangDocument, listed: int) -> bool:
+def _needs_other_nodes(options: Mapping[str, str], gang: GangDocument | None, listed: int) -> bool:
     """Return whether --nodelist names required nodes to which the scheduler adds others, instead of permitted ones."""
+    if gang is None:
+        return False
     nodes = gang.get("nodes", 1)
     can_grow = COMPATIBLE_OPTION in options and gang.get("nodes_max", 0) > nodes and not _topology(options)
     return 0 < listed < nodes or (listed == nodes and can_grow)
