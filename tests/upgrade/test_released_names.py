@@ -1,4 +1,4 @@
-"""The names to which agents reduce records are exactly those of release 0.6."""
+"""The field names that agents and commands send to earlier releases exist in those releases."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import sys
 
 import pytest
 
+from node.slurm.brief_lists import BRIEF_FIELDS
 from scheduler.model.released_names import RELEASED_NAMES
 from tests.upgrade import record_names, released
 
@@ -25,3 +26,12 @@ def test_names_are_those_of_the_release(tmp_path):
 def test_no_released_class_is_renamed():
     """The records of a renamed class would not be reduced."""
     assert RELEASED_NAMES.keys() - record_names.record_names().keys() == set()
+
+
+def test_previous_release_accepts_the_fields_of_brief_lists(tmp_path):
+    if error := released.export(tmp_path):
+        pytest.skip(error)
+    program = "from node.api.jobs.list_rows import FIELDS; print(*FIELDS)"
+    environment = os.environ | released.environment(tmp_path)
+    accepted = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
+    assert set(BRIEF_FIELDS.split(",")) - set(accepted.split()) == set()

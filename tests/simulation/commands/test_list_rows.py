@@ -1,6 +1,6 @@
 """Shared rows, selected fields and long lists give every reader the same results as a plain list."""
 
-from node.api.jobs.list_rows import ALWAYS_SENT, FIELDS
+from node.api.jobs.list_rows import ALWAYS_SENT, FIELDS, IMPLIED_FIELDS
 from node.slurm import brief_lists
 from node.slurm.output.accounting import COLUMNS
 from node.slurm.output.job_columns import BY_LETTER, BY_NAME
@@ -14,7 +14,7 @@ class BriefDocument(dict):
 
     def __init__(self, values, prefix):
         super().__init__(values)
-        sent = {*ALWAYS_SENT, "asked", "asked.flexible", "steps", *brief_lists.BRIEF_FIELDS.split(",")}
+        sent = {*ALWAYS_SENT, *IMPLIED_FIELDS, "asked", "steps", *brief_lists.BRIEF_FIELDS.split(",")}
         self.omitted = FIELDS - sent
         self.prefix = prefix
 
