@@ -223,11 +223,7 @@ def _batch(
         settings = applicable_settings(source, without_nodes(settings, source.bad), source.bad, on_nodes=on_nodes)
     note_ignored_requests(source, [policy], "--node-type", on_nodes=on_nodes)
     trials = BatchInputs(source, settings)
-    job_nodes_max = max((details.nodes for details in source.workload.details), default=0)
-    ample = []
-    for node_cores in cores:
-        nodes_for_largest_job = (trials.largest + node_cores - 1) // node_cores
-        ample.append(max(AMPLE, job_nodes_max, nodes_for_largest_job))
+    ample = _ample_counts(source, trials.largest, cores)
 
     def machine(fleet: Sequence[int]) -> int | Cluster:
         cluster = Cluster(tuple(node_type.with_count(count) for node_type, count in zip(types, fleet, strict=True)))
@@ -265,6 +261,16 @@ def _batch(
 
     first_size = max(trials.largest, round(trials.mean_load)) // max(cores)
     return judge, first_size, unfit
+
+
+def _ample_counts(source: BatchTrace, largest: int, cores: Sequence[int]) -> list[int]:
+    """Return a number of nodes for each type that is enough for any job, which has at most `largest` processors."""
+    job_nodes_max = max((details.nodes for details in source.workload.details), default=0)
+    ample = []
+    for node_cores in cores:
+        nodes_for_largest_job = (largest + node_cores - 1) // node_cores
+        ample.append(max(AMPLE, job_nodes_max, nodes_for_largest_job))
+    return ample
 
 
 def _unfit_types(
