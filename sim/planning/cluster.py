@@ -92,7 +92,8 @@ class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         memory_mib = self.memory_bytes // MIB
         number = self.count if count is None else count
         names = [*self.names[:number], *(f"{self.name}-{index}" for index in range(len(self.names) + 1, number + 1))]
-        return [NodeSpec(name, cpu_milli, memory_mib, self.gpus, self.model) for name in names]
+        labels = tuple(sorted(self.labels.items()))
+        return [NodeSpec(name, cpu_milli, memory_mib, self.gpus, self.model, labels=labels) for name in names]
 
     def with_count(self, count: int) -> NodeType:
         return msgspec.structs.replace(self, count=count)

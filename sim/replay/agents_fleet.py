@@ -46,7 +46,7 @@ class AgentsFleet:
                 sequence=1,
                 capacity=_capacity(spec),
                 allocatable=_capacity(spec),
-                labels=((MODEL_LABEL, spec.model),) if spec.model else (),
+                labels=_labels(spec),
             )
             self._view.set_membership(name, Membership.ALIVE, report.number)
             self._view.update_report(report)
@@ -118,6 +118,13 @@ def _can_share(node: Node, demand: Demand) -> bool:
         if demand.gpu_milli <= free_milli < WHOLE_MILLI:
             return node.fits(demand)
     return False
+
+
+def _labels(spec: NodeSpec) -> tuple[tuple[str, str], ...]:
+    labels = dict(spec.labels)
+    if spec.model:
+        labels[MODEL_LABEL] = spec.model
+    return tuple(sorted(labels.items()))
 
 
 def _capacity(spec: NodeSpec) -> Resources:

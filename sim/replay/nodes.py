@@ -37,6 +37,7 @@ class NodeSpec(NamedTuple):
     memory_mib: int
     gpus: int = 0
     model: str = ""
+    labels: tuple[tuple[str, str], ...] = ()
 
 
 class Node:
