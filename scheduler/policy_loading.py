@@ -38,9 +38,20 @@ def load_score_function(policy: str, directory: str) -> ScoreFunction | None:
     return function
 
 
-def _globals_of(module: str, directory: str) -> dict[str, Any]:
+def policy_file(policy: str, directory: str) -> str | None:
+    """Return the source file of a `module:function` policy that has been loaded, if its module has one."""
+    module, _, _ = policy.partition(":")
+    return _local_file(module, directory) or import_module(module).__file__
+
+
+def _local_file(module: str, directory: str) -> str | None:
     # The directory stays out of the import path, where its other files could replace Fofoca's modules.
     spec = None if "." in module else PathFinder.find_spec(module, [directory])
-    if spec is None or spec.origin is None:
+    return None if spec is None else spec.origin
+
+
+def _globals_of(module: str, directory: str) -> dict[str, Any]:
+    path = _local_file(module, directory)
+    if path is None:
         return vars(import_module(module))
-    return run_path(spec.origin, run_name="placement_policy")
+    return run_path(path, run_name="placement_policy")

@@ -133,6 +133,10 @@ class Findings:
         """Record how an ambiguity in the file was resolved. Each assumption is stored once, with its first example."""
         self._assumed.setdefault(assumption, example)
 
+    def retract(self, assumption: str) -> None:
+        """Remove an assumption that no longer holds, if it was recorded."""
+        self._assumed.pop(assumption, None)
+
     def number(self, text: str, read: Callable[[str, str], float] = parse_number) -> float:
         """Parse a number as `values.parse_number` does.
 

@@ -15,8 +15,10 @@ from sim.text_files import Findings, read_text
 
 def read_site(conf: str, assoc: str | None, qos: str | None = None) -> SlurmSite:
     path = conf  # The file that is being read, for error messages.
+    included_files: list[str] = []
     try:
-        slurm_site = read_slurm_conf(read_text(conf), partial(_included, Path(conf).parent))
+        slurm_site = read_slurm_conf(read_text(conf), partial(_included, Path(conf).parent, included_files))
+        slurm_site.included_files = included_files
         if qos is not None:
             path = qos
             tables.add_qos(slurm_site, _table(qos, "qos", tables.QOS_NEEDS, tables.QOS_MAY_HAVE))
@@ -38,8 +40,8 @@ def _table(path: str, entity: str, needed: tuple[str, ...], optional: tuple[str,
         return table.read(lambda row: {name: row[index].strip() for name, index in indexes.items()})
 
 
-def _included(directory: Path, name: str) -> str | None:
-    """Return the text of a file that slurm.conf includes, or None if it is missing.
+def _included(directory: Path, found: list[str], name: str) -> str | None:
+    """Return the text of a file that slurm.conf includes, or None if it is missing. Add its path to `found`.
 
     The file is looked up next to slurm.conf first, because a copied configuration rarely keeps its original paths.
     """
@@ -50,5 +52,6 @@ def _included(directory: Path, name: str) -> str | None:
     )
     for path in candidates:
         if path.is_file():
+            found.append(str(path))
             return read_text(path)
     return None

@@ -9,9 +9,9 @@ from __future__ import annotations
 
 import random
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import partial
-from math import sqrt
+from math import ceil, sqrt
 from statistics import fmean, stdev
 from typing import NamedTuple
 
@@ -20,6 +20,7 @@ from sim.planning.scenario import Scenario
 from sim.planning.sweep import parallel_map
 from sim.replay.engines import AGENT_SIMULATION, FAST_QUEUE, FOFOCA_QUEUE, Engine, fastest_engine
 from sim.replay.fast_queue import JobCache
+from sim.replay.job_resolver import NOT_REQUEUED
 from sim.replay.jobs import Schedule
 from sim.replay.workload import Workload
 from sim.results.measures import mean, percentile, summarise
@@ -66,6 +67,16 @@ class GroupChange(NamedTuple):
     wait_s: Change
 
 
+class GroupLoss(NamedTuple):
+    """The additional jobs of one user, account or partition that do not finish or are preempted."""
+
+    kind: str
+    name: str
+    jobs: int
+    unfinished: int
+    preempted: int
+
+
 class Replay(NamedTuple):
     """The results of one run on one cluster. Jobs are identified by their index in the unchanged history."""
 
@@ -73,6 +84,10 @@ class Replay(NamedTuple):
     not_run: Mapping[int, str]
     preempted: Mapping[int, int]
     utilisation: float
+
+    @property
+    def rejections(self) -> int:
+        return sum(reason != NOT_REQUEUED for reason in self.not_run.values())
 
 
 class ClusterComparison(NamedTuple):
@@ -89,9 +104,22 @@ class ClusterComparison(NamedTuple):
     """The first cluster's replay of the unchanged history."""
     after: Replay
     validation: Validation
+    losses: Sequence[GroupLoss] = ()
+    """The groups that lose jobs, starting with the largest loss. A shorter wait does not make them winners."""
+    not_simulated: Sequence[str] = ()
+    """The parts of the change that the replays lack."""
+
+    @property
+    def newly_killed(self) -> dict[int, str]:
+        """The jobs that start, but are now interrupted and not requeued."""
+        return {job: reason for job, reason in self.newly_unfinished.items() if reason == NOT_REQUEUED}
 
     @property
     def newly_rejected(self) -> dict[int, str]:
+        return {job: reason for job, reason in self.newly_unfinished.items() if reason != NOT_REQUEUED}
+
+    @property
+    def newly_unfinished(self) -> dict[int, str]:
         return {job: reason for job, reason in self.after.not_run.items() if job not in self.before.not_run}
 
     @property
@@ -149,6 +177,7 @@ def compare_clusters(
         before=replays[0],
         after=replays[1],
         validation=compare_waits(work, starts_s),
+        losses=_losses(work, pairs),
     )
 
 
@@ -212,7 +241,7 @@ def _figures(jobs: range, pairs: Sequence[tuple[Replay, Replay]]) -> dict[str, C
         "p50_wait_s": _wait_change(waits, lambda waits_s: percentile(waits_s, 50)),
         "p95_wait_s": _wait_change(waits, lambda waits_s: percentile(waits_s, 95)),
         "utilisation": _change(utilisations, NOTABLE_UTILISATION),
-        "jobs_rejected": _change([(len(before.not_run), len(after.not_run)) for before, after in pairs]),
+        "jobs_rejected": _change([(before.rejections, after.rejections) for before, after in pairs]),
         "jobs_preempted": _change([(len(before.preempted), len(after.preempted)) for before, after in pairs]),
     }
 
@@ -235,6 +264,25 @@ def _groups(work: Workload, pairs: Sequence[tuple[Replay, Replay]]) -> list[Grou
         if all(counts):
             groups.append(GroupChange(kind, name, counts[0], _wait_change(waits, mean, _STUDENT_99)))
     return sorted(groups, key=lambda group: group.wait_s.difference)
+
+
+def _losses(work: Workload, pairs: Sequence[tuple[Replay, Replay]]) -> list[GroupLoss]:
+    losses = []
+    for (kind, name), jobs in jobs_by_group(work).items():
+        unfinished = _increase(jobs, [(before.not_run, after.not_run) for before, after in pairs])
+        preempted = _increase(jobs, [(before.preempted, after.preempted) for before, after in pairs])
+        if unfinished or preempted:
+            losses.append(GroupLoss(kind, name, len(jobs), unfinished, preempted))
+    return sorted(losses, key=lambda loss: (-loss.unfinished, -loss.preempted))
+
+
+def _increase(jobs: Sequence[int], affected: Sequence[tuple[Container[int], Container[int]]]) -> int:
+    """Return how many more of the jobs are affected after the change on average, or 0 if that may be chance."""
+    counts = [(sum(job in before for job in jobs), sum(job in after for job in jobs)) for before, after in affected]
+    change = _change(counts)
+    if change.before and not change.is_clear:
+        return 0
+    return max(0, ceil(change.difference))
 
 
 def _wait_change(

@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from scheduler.model.formatting import pluralize
-from sim.planning.compare import GROUP_KINDS, Change, ClusterComparison, GroupChange, common_waits
+from sim.planning.compare import GROUP_KINDS, Change, ClusterComparison, GroupChange, GroupLoss, common_waits
 from sim.replay.workload import Workload
 from sim.results.measures import format_wait
 from sim.results.report import Part, page, waits_plot
@@ -35,6 +35,19 @@ class Table(NamedTuple):
 
 
 def headline(comparison: ClusterComparison) -> str:
+    gaps = comparison.not_simulated
+    result = _describe_result(comparison)
+    if not gaps:
+        return result
+    names = "; ".join(gaps[:EXAMPLES])
+    if len(gaps) > EXAMPLES:
+        names += f"; and {len(gaps) - EXAMPLES} more, which --json lists"
+    if comparison.before == comparison.after:
+        return f"The effect is unknown, because these changes were not simulated: {names}."
+    return f"The result is incomplete, because these changes were not simulated: {names}. {result}"
+
+
+def _describe_result(comparison: ClusterComparison) -> str:
     if not comparison.before.waits_s.keys() & comparison.after.waits_s.keys():
         return "No job runs on both sides, so their waits cannot be compared."
     wait = comparison.figures["mean_wait_s"]
@@ -46,6 +59,8 @@ def headline(comparison: ClusterComparison) -> str:
         sentence = f"The mean wait does not change clearly ({before} before, {after} after)"
     if comparison.newly_rejected:
         sentence += f", and {_count(len(comparison.newly_rejected))} would no longer run"
+    if comparison.newly_killed:
+        sentence += f", and preemption would kill {_count(len(comparison.newly_killed))}"
     return f"{sentence}."
 
 
@@ -60,20 +75,33 @@ def summary_tables(comparison: ClusterComparison) -> list[Table]:
     """Return the overall figures, and the groups that gain and lose most. The latter tables can be empty."""
     rows = [[label, *_cells(comparison.figures[name], formatter)] for name, (label, formatter) in _FIGURES.items()]
     clear = [group for group in comparison.groups if group.wait_s.is_clear]
-    gains = [group for group in clear if group.wait_s.difference < 0]
+    losers = {(loss.kind, loss.name) for loss in comparison.losses}
+    gains = [group for group in clear if group.wait_s.difference < 0 and (group.kind, group.name) not in losers]
     losses = [group for group in reversed(clear) if group.wait_s.difference > 0]
+    tables = [Table("Overall", ("", *_CHANGE_COLUMNS), rows)]
+    if comparison.losses:
+        tables.append(_lost_jobs_table(comparison.losses))
     return [
-        Table("Overall", ("", *_CHANGE_COLUMNS), rows),
+        *tables,
         _leaders_table("Largest gains in mean wait", gains),
         _leaders_table("Largest losses in mean wait", losses),
     ]
+
+
+def _lost_jobs_table(losses: Sequence[GroupLoss]) -> Table:
+    rows = []
+    for kind, count in LEADERS.items():
+        for loss in [loss for loss in losses if loss.kind == kind][:count]:
+            rows.append([f"{kind} {loss.name}", f"{loss.jobs:,}", f"{loss.unfinished:+,}", f"{loss.preempted:+,}"])
+    return Table("Largest losses of jobs", ("", "jobs", "rejected or killed", "preempted"), rows)
 
 
 def affected_jobs(comparison: ClusterComparison) -> list[str]:
     """Return sentences about the jobs that the second cluster rejects, accepts or preempts."""
     work = comparison.workload
     lines = _by_reason(work, "Newly rejected", comparison.newly_rejected)
-    lines += _by_reason(work, "No longer rejected", comparison.newly_accepted)
+    lines += _by_reason(work, "Newly killed", comparison.newly_killed)
+    lines += _by_reason(work, "No longer rejected or killed", comparison.newly_accepted)
     preempted = list(comparison.after.preempted)
     if preempted:
         lines.append(f"Preempted in the run without delays: {_describe_jobs(work, preempted)}.")
@@ -94,6 +122,9 @@ def comparison_document(comparison: ClusterComparison) -> dict[str, Any]:
         "figures": {name: _change_document(change) for name, change in comparison.figures.items()},
         **groups,
         "newly_rejected": _job_documents(work, "reason", comparison.newly_rejected),
+        "newly_killed": _job_documents(work, "reason", comparison.newly_killed),
+        "job_losses": [loss._asdict() for loss in comparison.losses],
+        "not_simulated": list(comparison.not_simulated),
         "newly_accepted": _job_documents(work, "reason", comparison.newly_accepted),
         "preempted": _job_documents(work, "times", comparison.after.preempted),
         "validation": comparison.validation.document(),
@@ -104,12 +135,17 @@ def comparison_report(comparison: ClusterComparison, before: str, after: str, no
     """Return the HTML page. `before` and `after` are the names of the clusters."""
     work = comparison.workload
     wait = comparison.figures["mean_wait_s"]
-    is_worse = bool(comparison.newly_rejected) or (wait.is_clear and wait.difference > 0)
+    is_worse = bool(comparison.newly_unfinished) or (wait.is_clear and wait.difference > 0)
     text = "\n".join(affected_jobs(comparison))
-    overall, gains, losses = map(_part, summary_tables(comparison))
+    *overall, gains, losses = map(_part, summary_tables(comparison))
     parts: list[Part] = [
-        {"kind": "headline", "title": headline(comparison), "text": text, "warning": is_worse},
-        overall,
+        {
+            "kind": "headline",
+            "title": headline(comparison),
+            "text": text,
+            "warning": is_worse or bool(comparison.not_simulated),
+        },
+        *overall,
         {"kind": "tables", "parts": [gains, losses]},
         {"kind": "answers", "pairs": [("Reliability", f"{method(comparison)}\n{comparison.validation.describe()}")]},
         waits_plot(["before", "after"], common_waits(range(len(work)), comparison.before, comparison.after)),
@@ -126,7 +162,7 @@ def _detail_tables(comparison: ClusterComparison) -> list[Table]:
         rows = [[group.name, f"{group.jobs:,}", *_cells(group.wait_s, format_wait)] for group in groups]
         tables.append(Table(f"Mean wait by {kind}", (kind, "jobs", *_CHANGE_COLUMNS), rows))
     job_lists: list[tuple[str, str, Mapping[int, object]]] = [
-        ("Newly rejected jobs", "reason", comparison.newly_rejected),
+        ("Newly rejected or killed jobs", "reason", comparison.newly_unfinished),
         ("Jobs preempted after the change", "times", comparison.after.preempted),
     ]
     for title, field, values in job_lists:

@@ -88,6 +88,12 @@ FOFOCA_QUEUE = Engine(
 )
 AGENT_SIMULATION = Engine("agent simulation", FOFOCA_QUEUE.honours | {"preemption.freeze_timed"})
 
+ACCOUNTING_LIMITS = frozenset(
+    feature
+    for feature in AGENT_SIMULATION.honours
+    if feature.partition(".")[0] in _LIMITED.split() and feature.endswith(("_max", "_max_s", "_min"))
+)
+"""The limits of users, accounts, associations and QOS."""
 NEVER_SIMULATED = _NOTICES | USAGE_RESETS | {"partition.groups"}
 """A trace records neither Unix groups nor how a job reacts to a signal."""
 WITHOUT_EFFECT = (

@@ -78,7 +78,7 @@ class JobShapes:
                 return None
             nodes = gang.nodes
             share = _SMALLEST
-        account = details.account if self._settings.get(Account, details.account) else ""
+        account = self._account(details.account)
         if details.qos and not self._settings.get(Qos, details.qos):
             qos = details.qos.lower()
         else:
@@ -96,6 +96,12 @@ class JobShapes:
             gang=gang,
             queueing=Queueing(account=account, partition=partition, qos=qos, licences=licences),
         )
+
+    def _account(self, recorded: str) -> str:
+        """Return the account to request. An unknown one is omitted, unless the cluster requires an association."""
+        # An import has no associations with Slurm's root account.
+        is_checked = self._settings.policy.require_association and recorded != "root"
+        return recorded if is_checked or self._settings.get(Account, recorded) else ""
 
     def share(self, need: int, details: Details) -> tuple[int, Resources]:
         """Return the job's node count and its resources per node. The count is 0 if too few nodes are large enough."""

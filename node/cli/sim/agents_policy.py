@@ -229,23 +229,25 @@ def applicable_settings(source: BatchTrace, settings: Settings, findings: Findin
         findings.assume("the trace has no user names, so users are named u1, u2, ... by their numbers")
     if on_nodes and _lacks_memory_data(source):
         findings.assume(NO_MEMORY_DATA)
-    _note_undefined_names(source, settings, findings)
-    return settings
-
-
-def _note_undefined_names(source: BatchTrace, settings: Settings, findings: Findings) -> None:
-    """Record the accounts, QOS and licences of jobs that the settings lack, although they have others of that kind."""
-    from scheduler.model.settings import DEFAULT_QOS
-
-    defined = {name.lower() for name, _ in settings}
-    kinds = {name.partition("/")[0] for name in defined}
-    used: set[tuple[str, str]] = set()
-    for job in set(source.workload.details):
-        used.update([("account", job.account), ("qos", job.qos), *(("licence", name) for name, _ in job.licences)])
-    names = {f"{kind}/{name.lower()}" for kind, name in used if name and kind in kinds}
-    undefined = sorted(names - defined - {f"qos/{DEFAULT_QOS}"})
+    undefined = undefined_names(source, settings)
     if undefined:
         findings.assume(
             "jobs run as if they had not requested an account, QOS or licence that the settings lack",
             ", ".join(undefined[:3]),
         )
+    return settings
+
+
+def undefined_names(source: BatchTrace, settings: Settings) -> list[str]:
+    """Return the accounts, QOS and licences of jobs that the settings lack, although they have others of that kind."""
+    from scheduler.model.settings import DEFAULT_QOS, Policy
+
+    defined = {name.lower() for name, _ in settings}
+    kinds = {name.partition("/")[0] for name in defined}
+    if any(isinstance(value, Policy) and value.require_association for _, value in settings):
+        kinds.discard("account")  # These jobs are rejected.
+    used: set[tuple[str, str]] = set()
+    for job in set(source.workload.details):
+        used.update([("account", job.account), ("qos", job.qos), *(("licence", name) for name, _ in job.licences)])
+    names = {f"{kind}/{name.lower()}" for kind, name in used if name and kind in kinds}
+    return sorted(names - defined - {f"qos/{DEFAULT_QOS}"})

@@ -67,6 +67,7 @@ def compare(
     fofoca sim compare DUMP cluster.toml,today.json proposed.json
     fofoca sim compare DUMP live --set user/ana cpu_max=64
     """
+    from node.cli.sim.compare_gaps import unsimulated_changes
     from node.cli.sim.compare_sides import load_sides
     from sim.planning.compare import compare_clusters
     from sim.planning.compare_report import comparison_document, comparison_report
@@ -75,13 +76,15 @@ def compare(
         raise CommandError("There is nothing to compare. Add a second cluster, or change a setting with --set.")
     check_writable("--report", report)
     sides = load_sides(before, after, changes, report)
-    first, second = _scenarios(history, [side.description for side in sides], engine, mapping, strict)
+    descriptions = [side.description for side in sides]
+    first, second = _scenarios(history, descriptions, engine, mapping, strict)
     findings = [first.source.bad, *(side.description.findings for side in sides)]
     try:
         with _progress(2 * runs, len(first.source.workload)) as progress:
             comparison = compare_clusters(first, second, runs, progress=progress)
     except KeyboardInterrupt:
         raise CommandError("The comparison was interrupted. Fewer --runs are faster.", exit_codes.INTERRUPTED) from None
+    comparison = comparison._replace(not_simulated=unsimulated_changes(descriptions, first, second))
     record_dropped_jobs(comparison.rejected_by_both, first.source.bad)
     print_findings(*findings, rows="jobs")
     print_validation(comparison.validation)
@@ -99,6 +102,7 @@ def _scenarios(
     history: str, descriptions: Sequence[Description], engine: str, mapping: str | None, strict: bool
 ) -> list[Scenario]:
     """Return the history on each cluster, and record the assumptions."""
+    from node.cli.sim.compare_sides import with_recorded_accounts
     from sim.planning.compare import on_common_engine
     from sim.replay.engines import AGENT_SIMULATION, FOFOCA_QUEUE
     from sim.traces.batch import MEMORY_IGNORED, SlurmRules, read_batch
@@ -108,7 +112,7 @@ def _scenarios(
     source.bad.check_share()
     source.bad.assume("the nodes are empty before the first job, and no user has any past fair-share usage")
     scenarios = []
-    for description in descriptions:
+    for description in with_recorded_accounts(descriptions, source):
         scenario = description.scenario(source)
         if source.knows_memory and not description.slurm.counts_memory:
             description.findings.assume(MEMORY_IGNORED)

@@ -12,16 +12,20 @@ from node.api.cluster.settings import document
 from node.cli.commands.settings import parse_fields
 from node.cli.sim.agents_policy import to_settings
 from node.cli.sim.description import Description
-from node.cli.sim.loader import load_description
+from node.cli.sim.loader import TABLES_IGNORED, load_description
 from node.cli.sim.progress import is_same_file
 from node.command_support.exit_codes import CommandError
 from scheduler.model.errors import InvalidSpec
-from scheduler.model.settings import KINDS, SettingEntry
+from scheduler.model.settings import KINDS, Account, AnySetting, Association, Partition, SettingEntry, check_setting
+from scheduler.placement.fit import first_unmet
 from scheduler.settings.associations import check_references
+from scheduler.settings.job_policy import NODE
 from scheduler.settings.store import ClusterSettings
 from sim.planning.cluster import parse_scheduler_table
 from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX
 from sim.text_files import read_text
+from sim.traces.batch import NO_RULES
+from sim.traces.batch_trace import BatchTrace
 
 LIVE = "live"
 SCHEDULER = "scheduler"
@@ -49,6 +53,12 @@ def load_sides(before: str, after: str | None, changes: Sequence[tuple[str, str]
         second = first._replace(findings=copy.deepcopy(first.findings))
     else:
         second = _load(after_files)
+        if _is_cluster_file(second) and not _is_cluster_file(first) and "settings" not in after_files:
+            second = _with_inherited_rules(second, first)
+    has_same_file = "settings" in before_files and before_files["settings"] == after_files["settings"]
+    if has_same_file and second.replaced_settings and dict(second.replaced_settings) != dict(first.replaced_settings):
+        gap = f"the settings in {after_files['cluster']} ({after_files['settings']} replaces them)"
+        second = second._replace(not_simulated=(*second.not_simulated, gap))
     first.findings.path = "before"
     second.findings.path = "after"
     second = _with_changes(second, changes)
@@ -93,7 +103,63 @@ def _kind_of(path: str) -> str:
 
 def _load(files: dict[str, str]) -> Description:
     path = None if files["cluster"] == LIVE else files["cluster"]
-    return load_description(path, settings=files.get("settings"), assoc=files.get("assoc"), qos=files.get("qos"))
+    return load_description(
+        path,
+        settings=files.get("settings"),
+        assoc=files.get("assoc"),
+        qos=files.get("qos"),
+        tables_advice="write the side as slurm.conf,ASSOCIATIONS,QOS",
+        follows_enforcement=True,
+    )
+
+
+def _is_cluster_file(description: Description) -> bool:
+    return description.live is None and description.site is None
+
+
+def _with_inherited_rules(after: Description, before: Description) -> Description:
+    """Give a cluster file, which cannot contain settings, those of a slurm.conf or a snapshot."""
+    from msgspec.structs import replace
+
+    settings = dict(before.settings)
+    labels = [{NODE: spec.name, **dict(spec.labels)} for spec in before.nodes.specs]
+    for name, setting in before.settings:
+        if isinstance(setting, Partition) and not any(first_unmet(setting.constraints, node) for node in labels):
+            settings[name] = replace(setting, constraints=())
+    after.findings.retract(TABLES_IGNORED)
+    after.findings.assume("the settings are those of BEFORE, and a partition that had all nodes still has all")
+    if before.live is not None:
+        after.findings.assume("the cluster file replaces the snapshot's policies and ratios, and has no services")
+    return after._replace(
+        settings=list(settings.items()),
+        slurm=before.slurm if after.slurm == NO_RULES else after.slurm,
+        site=before.site,
+        not_simulated=before.not_simulated,
+    )
+
+
+def with_recorded_accounts(descriptions: Sequence[Description], source: BatchTrace) -> Sequence[Description]:
+    """Define all accounts of the history, if a slurm.conf without associations has rules for some of them.
+
+    Otherwise a rule for one account would also change the fair-share tree.
+    """
+    kinds = {type(setting) for description in descriptions for _, setting in description.settings}
+    if Account not in kinds or Association in kinds or not all(description.site for description in descriptions):
+        return descriptions
+    source.bad.assume("the accounts are those of the history, with equal shares and without sub-accounts")
+    recorded: dict[str, AnySetting] = {}
+    for account in sorted({job.account for job in source.workload.details} - {""}):
+        try:
+            check_setting(f"account/{account}", Account())
+        except InvalidSpec:
+            source.bad.assume("jobs run without an account whose name is not valid in Fofoca", account)
+        else:
+            recorded[f"account/{account}"] = Account()
+    completed = []
+    for description in descriptions:
+        settings = recorded | dict(description.settings)
+        completed.append(description._replace(settings=list(settings.items())))
+    return completed
 
 
 def _with_changes(description: Description, changes: Sequence[tuple[str, str]]) -> Description:
@@ -135,4 +201,4 @@ def _with_setting(description: Description, name: str, fields: dict[str, Any]) -
     current.merge([SettingEntry(other, 1, 1, value) for other, value in settings.items()], 0.0)
     check_references(current, name, setting)
     settings[name] = setting
-    return description._replace(settings=list(settings.items()))
+    return description._replace(settings=list(settings.items()), edited=(*description.edited, name))

@@ -6,6 +6,7 @@ from dataclasses import replace
 from typing import NamedTuple
 
 from node.cli.sim.agents_policy import Settings, applicable_settings
+from node.slurm.site_import.slurm_conf import SlurmSite
 from scheduler.model.config import SchedulerConfig
 from sim.planning.cluster import Cluster
 from sim.planning.live_snapshot import Live
@@ -30,6 +31,14 @@ class Description(NamedTuple):
     live: Live | None = None
     ratio_changes: Changes = Changes()
     """The ratios that replace those of the nodes in `live`, which can differ from node to node."""
+    site: SlurmSite | None = None
+    """The imported slurm.conf, if the settings come from one."""
+    not_simulated: tuple[str, ...] = ()
+    """The directives of slurm.conf that a replay lacks."""
+    replaced_settings: Settings = ()
+    """The cluster's own settings, if a settings file has replaced them."""
+    edited: tuple[str, ...] = ()
+    """The names of the settings that the command line has changed."""
 
     def with_ratios(self, cpu: float | None, memory: float | None) -> Description:
         """Return the description with these overcommit ratios on all nodes. None leaves a ratio unchanged."""

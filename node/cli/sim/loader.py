@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import re
 from collections import Counter
+from pathlib import Path
 
 from node.cli.sim import snapshot_client
 from node.cli.sim.agents_policy import read_settings, to_settings
 from node.cli.sim.description import Description
-from node.cli.sim.slurm_site import cluster_of, import_site, rules_of
+from node.cli.sim.slurm_site import cluster_of, import_site, rules_of, unsimulated_directives
+from node.cli.slurm_files import read_site
 from node.command_support.exit_codes import CommandError
 from node.slurm.site_import.slurm_conf import SlurmSite
 from scheduler.model.config import PLACEMENT_POLICIES, SchedulerConfig
 from scheduler.model.errors import InvalidSpec
 from sim.planning.cluster import Cluster, parse_cluster_file, to_cluster
 from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX, Live, parse_live
+from sim.replay.engines import ACCOUNTING_LIMITS, without_features
 from sim.text_files import Findings, read_text
 
 LIVE_CLUSTER = "live cluster"
+TABLES_IGNORED = "the associations and QOS do not apply, because they complete only a slurm.conf"
 _SLURM_LINE = re.compile(r"^[ \t]*((NodeName|PartitionName|ClusterName)[ \t]*=|Include[ \t])", re.I | re.M)
 
 
@@ -28,10 +32,15 @@ def load_description(
     assoc: str | None = None,
     qos: str | None = None,
     is_slurm_conf: bool = False,
+    tables_advice: str = "convert the site with `fofoca sim site --assoc FILE --qos FILE`",
+    follows_enforcement: bool = False,
 ) -> Description:
     """Read the cluster in a file, or the live cluster if `path` is None. The file's contents determine its format.
 
-    The file `settings` replaces the cluster's own settings. The files `assoc` and `qos` complete a slurm.conf.
+    The file `settings` replaces the cluster's own settings. The files `assoc` and `qos` complete a slurm.conf, and
+    `tables_advice` explains how the command accepts them. As after an import, their limits always apply, unless
+    `follows_enforcement` leaves that to AccountingStorageEnforce.
+
     Raises CommandError or SimulationError if a file is invalid.
     """
     text = "" if path is None else read_text(path, SNAPSHOT_BYTES_MAX)
@@ -43,33 +52,65 @@ def load_description(
         site = import_site(path, assoc, qos)
         description = describe_site(site, findings)
         for directive in site.not_taken:
-            findings.assume(f"not imported: {directive}")
+            findings.assume(f"not imported: {directive}".replace("add --qos FILE", tables_advice))
         if assoc is None and qos is None and settings is None:
-            findings.assume("users and accounts have no limits (add --assoc and --qos to apply them)")
+            findings.assume(f"users and accounts have no limits ({tables_advice} to apply them)")
+        if settings is None and not site.enforces_limits:
+            description = _with_unenforced_limits(description, removes_them=follows_enforcement)
     elif text.lstrip().startswith("{"):
         description = describe_live(parse_live(text, path), findings)
     else:
         nodes, slurm, config = parse_cluster_file(text, path, findings)
         description = Description(nodes, findings, config=config, slurm=slurm)
     if (assoc or qos) and not is_slurm_conf:
-        findings.assume("--assoc and --qos do not apply, because they complete only a slurm.conf")
+        findings.assume(TABLES_IGNORED)
     if settings is None:
         return description
     if description.settings:
         findings.assume(f"{settings} replaces all settings of the cluster")
-    return description._replace(settings=read_settings(settings))
+    return description._replace(settings=read_settings(settings), site=None, replaced_settings=description.settings)
+
+
+def _with_unenforced_limits(description: Description, *, removes_them: bool) -> Description:
+    unlimited = without_features(description.settings, ACCOUNTING_LIMITS)
+    if unlimited == description.settings:
+        return description
+    if removes_them:
+        description.findings.assume("associations and QOS have no limits without AccountingStorageEnforce=limits")
+        return description._replace(settings=unlimited)
+    description.findings.assume(
+        "the limits of associations and QOS apply, although Slurm ignores them without AccountingStorageEnforce=limits"
+    )
+    return description
 
 
 def load_nodes(path: str) -> tuple[Cluster, Findings]:
     """Read a cluster for the placement of pods, which have no queue and get their policy and ratios from options."""
     description = load_description(path)
     if description.settings or description.config != SchedulerConfig():
-        description.findings.assume("only the nodes apply to pods, without the cluster's settings, policy and ratios")
+        description.findings.assume(
+            "only the nodes apply to pods, without the cluster's settings, policy and ratios "
+            "(use --policy and --overcommit)"
+        )
     return description.nodes, description.findings
 
 
+def included_files(path: str | None) -> list[str]:
+    """Return the further files on which a cluster's description depends."""
+    if path is None or not Path(path).is_file() or not _SLURM_LINE.search(read_text(path, SNAPSHOT_BYTES_MAX)):
+        return []
+    return read_site(path, assoc=None).included_files
+
+
 def describe_site(site: SlurmSite, findings: Findings) -> Description:
-    return Description(cluster_of(site), findings, to_settings(site.settings, findings.path), slurm=rules_of(site))
+    return Description(
+        nodes=cluster_of(site),
+        findings=findings,
+        settings=to_settings(site.settings, findings.path),
+        slurm=rules_of(site),
+        site=site,
+        not_simulated=unsimulated_directives(site),
+    )
 
 
 def describe_live(live: Live, findings: Findings) -> Description:

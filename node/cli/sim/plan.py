@@ -144,7 +144,9 @@ def plan(
         down=down,
     )
     rate = None if failures is None else parse_rate(failures)
-    needs_history = bool(target_texts) or budget is not None or service_growth in (None, RECORDED)
+    is_offline = bool(files["cluster"] and (down or overcommit))  # A snapshot alone can answer these options.
+    needs_trend = service_growth == RECORDED or (service_growth is None and not is_offline)
+    needs_history = bool(target_texts) or budget is not None or needs_trend
     inputs = read_inputs(**files, needs_history=needs_history, ratios=_ratios(overcommit))
     scenario, name, findings, _ = inputs
     if not target_texts and budget is None and len(scenario.source.workload):
@@ -286,7 +288,8 @@ def _with_service_growth(request: PurchaseRequest, text: str | None, inputs: Inp
             if list(growth) != [""]:  # The empty name stands for all accounts.
                 raise CommandError("--growth: Services cannot grow by account. Use --service-growth, such as 30%.")
             return request._replace(service_growth=growth[""])
-        text = text or RECORDED
+        if not text and inputs.live_history is not None:
+            text = RECORDED
     if text != RECORDED:
         return request._replace(service_growth=_share("--service-growth", text or "0%", f"30%, or {RECORDED}"))
     if inputs.live_history is None:

@@ -57,6 +57,15 @@ GOSSIP_S_MAX = 3600.0
 SHARED_OPTIONS = ("seed", "failures", "overcommit")
 
 
+def _one_placement(_context: click.Context, _parameter: click.Parameter, policies: Sequence[str]) -> str | None:
+    if len(policies) > 1:
+        raise CommandError(
+            "--placement can be given only once. To compare placement policies, use "
+            f"`fofoca sim compare TRACE CLUSTER --set scheduler policy={policies[0]}`."
+        )
+    return policies[0] if policies else None
+
+
 @click.command(short_help="Replay a trace under a policy.")
 @click.argument("trace", required=False, metavar="[TRACE]")
 @click.option("--processors", type=int, metavar="N", help="Number of processors.  [default: from the trace]")
@@ -66,7 +75,7 @@ SHARED_OPTIONS = ("seed", "failures", "overcommit")
                    "memory or GPUs). For --nodes: best-fit (default), spread, dot-product, packing, "
                    "clustering, fragmentation, first-fit, random, an agents' policy such as fofoca-best-fit, or "
                    "MODULE:FUNCTION.")  # fmt: skip
-@click.option("--placement", metavar="NAME|MODULE:FUNCTION",
+@click.option("--placement", metavar="NAME|MODULE:FUNCTION", multiple=True, callback=_one_placement,
               help="With TRACE and --cluster: the agents' placement policy.  [default: the cluster's]")  # fmt: skip
 @click.option("--clairvoyant", is_flag=True, help="Plan with the true run times instead of the users' estimates.")
 @filter_option
@@ -347,6 +356,7 @@ def _write_files(
 def _print(
     schedules: list[Schedule], scenarios: Sequence[Scenario], findings: Sequence[Findings], as_json: bool, strong: str
 ) -> None:
+    from sim.replay.engines import format_features
     from sim.results.measures import Summary, summarise
     from sim.results.validation import validate
 
@@ -365,6 +375,13 @@ def _print(
         return
     rows = [[name, *(_cell(name, getattr(summary, name)) for summary in summaries)] for name in Summary._fields[1:]]
     print_table(["", *(summary.policy for summary in summaries)], [*rows, ["engine", *engines]])
+    honoured = {feature for scenario in scenarios for feature in scenario.rule_features & scenario.engine.honours}
+    for scenario in scenarios:
+        ignored = honoured - scenario.engine.honours
+        if ignored:
+            print(
+                f"The column {scenario.policy_name} is not comparable, because it ignores {format_features(ignored)}."
+            )
 
 
 def _cell(name: str, value: Any) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -82,11 +83,22 @@ def read_inputs(
 
     _check_options(trace, slurm_conf, assoc, qos, cluster, mapping)
     description = load_description(
-        slurm_conf or cluster, settings=settings, assoc=assoc, qos=qos, is_slurm_conf=slurm_conf is not None
+        slurm_conf or cluster,
+        settings=settings,
+        assoc=assoc,
+        qos=qos,
+        is_slurm_conf=slurm_conf is not None,
+        tables_advice="add --assoc and --qos",
     )
     findings = description.findings
     live = description.live
     plans_only_services = cluster and live and not needs_history
+    if cluster and live and not trace and needs_history:
+        print(
+            f"{cluster} has no history, so the plan reads that of the live cluster. To plan offline, specify a TRACE, "
+            "or plan only services with --service-growth 0%.",
+            file=sys.stderr,
+        )
     finished = None if trace or plans_only_services else _finished_tasks(findings)
     if trace:
         source = read_batch(trace, ANY_SIZE, False, strict, mapping, slurm=description.slurm)

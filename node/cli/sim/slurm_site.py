@@ -16,6 +16,8 @@ from sim.traces.batch import SlurmRules
 
 _DIRECTIVE = re.compile(r"(?:partition \S+: )?(\w+)=")
 """Matches the start of a note about a global parameter or that of a partition."""
+_SIMULATED = re.compile(r"PreemptMode=CANCEL|their state is down")
+"""Matches the import's notes about directives that a replay does honour."""
 
 
 def import_site(conf: str, assoc: str | None, qos: str | None) -> SlurmSite:
@@ -42,6 +44,9 @@ def import_site(conf: str, assoc: str | None, qos: str | None) -> SlurmSite:
         for fields in settings.values():
             fields.pop("members_only", None)
             fields.pop("require_association", None)
+        denied_accounts = [name for fields in settings.values() for name in fields.get("denied_accounts", ())]
+        for name in denied_accounts:  # A replayed job keeps only an account that exists.
+            settings.setdefault(("account", name), {})
     _reduce_policy(site, settings)
     site.settings = [{"kind": kind, "name": name, **fields} for (kind, name), fields in settings.items()]
     site.not_taken = [note for note in site.not_taken if not _is_imported(note, differences)]
@@ -62,6 +67,10 @@ def _is_imported(note: str, differences: Sequence[str]) -> bool:
     if match is None or match[1] in IMPORTED[""]:
         return False
     return not any(difference.startswith(match[0]) for difference in differences)
+
+
+def unsimulated_directives(site: SlurmSite) -> tuple[str, ...]:
+    return tuple(str(note) for note in site.not_taken if not _SIMULATED.search(note))
 
 
 def cluster_of(slurm_site: SlurmSite) -> Cluster:

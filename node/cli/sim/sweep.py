@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
@@ -230,7 +231,7 @@ def _batch(
     strong: str,
     strict: bool,
 ) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:
-    from node.cli.sim.loader import load_description
+    from node.cli.sim.loader import included_files, load_description
     from sim.planning.scenario import Scenario
     from sim.planning.sweep import grid
     from sim.planning.trials import BatchInputs, batch_figures
@@ -287,7 +288,7 @@ def _batch(
         "clairvoyant": clairvoyant_values,
         "input": inputs,
     }
-    contents = fingerprint(trace, mapping, on.cluster, on.settings)
+    contents = fingerprint(trace, mapping, on.cluster, on.settings, *included_files(on.cluster))
     fixed = {"trace": [Path(trace).name], "contents": [contents], "filter": [strong]}
     return "batch", grid({**fixed, **axes}), work, source.bad.assumed + cluster_findings.assumed, validation
 
@@ -315,7 +316,8 @@ def _node_wise(
     inputs: list[int],
     strict: bool,
 ) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:
-    from node.cli.sim.loader import load_nodes
+    from node.cli.sim.loader import included_files, load_nodes
+    from scheduler.policy_loading import policy_file
     from sim.planning.sweep import grid
     from sim.planning.trials import NodeInputs
     from sim.replay.policies import check_policy
@@ -341,11 +343,12 @@ def _node_wise(
         figures = trials.run(run["input"], specs, run["policy"], ratios[run["overcommit"]], usage_source)
         return {**figures, "node_count": len(specs)}
 
+    policy_files = [policy_file(policy, str(Path.cwd())) for policy in policies if ":" in policy]
     fixed: dict[str, Sequence[Any]] = {
         "pods": [Path(pods).name],
         "cluster": [Path(cluster).name],
         "usage": [usage],
-        "contents": [fingerprint(pods, cluster, mapping, usage)],
+        "contents": [fingerprint(pods, cluster, mapping, usage, *policy_files, *included_files(cluster))],
     }
     axes: dict[str, Sequence[Any]] = {"policy": policies, "nodes": shares, "overcommit": list(ratios), "input": inputs}
     kind = "living" if usage_source or len(ratios) > 1 else "nodes"
@@ -380,6 +383,8 @@ def _sweep(out: str, runs: list[Parameters], work: Work, processes: int) -> bool
     stored = read_results(out)
     truncate_partial_line(out)
     todo = [run for run in runs if key(run) not in stored]
+    if len(todo) < len(runs):
+        print(f"Reusing {len(runs) - len(todo)} of {len(runs)} results from {out}.", file=sys.stderr)
     advance = progress_counter(len(runs), len(runs) - len(todo))
     try:
         with open(out, "a", encoding="utf-8") as file:

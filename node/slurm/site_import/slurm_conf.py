@@ -85,6 +85,8 @@ class SlurmSite:
     """The global parameters, by their names in lower case."""
     not_taken_live: list[str] = field(default_factory=list)
     """The part of `not_taken` that also affects a live cluster, and that `partitions` and `rules` do not show."""
+    included_files: list[str] = field(default_factory=list)
+    """The paths of the files that slurm.conf includes."""
 
     @property
     def whole_node_partitions(self) -> set[str]:
@@ -95,6 +97,17 @@ class SlurmSite:
             for partition in self.partitions
         }
         return {name for name, mode in modes.items() if is_linear or mode.lower() == "exclusive"}
+
+    @property
+    def enforcement(self) -> set[str]:
+        """The flags of AccountingStorageEnforce, in lower case."""
+        flags = {flag.strip() for flag in self.rules.get("accountingstorageenforce", "").lower().split(",")}
+        return flags - {"", "0", "none"}
+
+    @property
+    def enforces_limits(self) -> bool:
+        """Whether Slurm applies the limits of associations and QOS."""
+        return bool(self.enforcement & {"limits", "safe", "all", "2"})
 
     def skip(self, text: str) -> None:
         self.not_taken.append(text)
@@ -452,8 +465,6 @@ def _preemption(site: SlurmSite, rules: Mapping[str, str]) -> list[dict[str, Any
         site.skip(hazard)
     if setting is None:
         return []
-    if setting["mode"] == "freeze":
-        site.not_taken.append("preemptmode=SUSPEND (not simulated)")
     return [setting]
 
 

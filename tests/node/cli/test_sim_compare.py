@@ -136,6 +136,56 @@ def test_mistakes_are_explained(fofoca: Fofoca, arguments: str, message: str) ->
     assert message in done.err
 
 
+def rejected_users(fofoca: Fofoca, sides: str) -> list[str]:
+    return [job["user"] for job in document(fofoca, f"compare dump {sides}")["newly_rejected"]]
+
+
+def test_enforcement_decides_about_limits_and_deleted_accounts(fofoca: Fofoca) -> None:
+    Path("enforced.conf").write_text(f"{CONF}\nAccountingStorageEnforce=limits")
+    physics = "Account|User|Share|MaxJobs\nphysics|ana|1|1\n"
+    Path("physics").write_text(physics)
+    Path("both").write_text(f"{physics}biology|ben|1|\n")
+    _, ana = document(fofoca, "compare dump today.conf,both enforced.conf")["users"]
+    assert ana["mean_wait_s"]["before"] == 0 < ana["mean_wait_s"]["after"]
+    assert rejected_users(fofoca, "enforced.conf,both physics") == ["ben"]
+
+
+@pytest.mark.parametrize("rule", ["AllowAccounts=physics", "DenyAccounts=biology"])
+def test_account_rules_apply_without_associations(fofoca: Fofoca, rule: str) -> None:
+    Path("proposed.conf").write_text(f"{CONF} {rule}\nAccountingStorageEnforce=limits")
+    assert rejected_users(fofoca, "today.conf proposed.conf") == ["ben"]
+
+
+def test_cluster_file_inherits_the_settings_of_slurm_conf(fofoca: Fofoca) -> None:
+    Path("today.conf").write_text(f"{CONF} MaxTime=10")
+    rejected = document(fofoca, "compare dump today.conf cluster.toml")["figures"]["jobs_rejected"]
+    assert rejected["before"] == rejected["after"] == 1
+
+
+def test_user_whose_job_is_killed_is_no_winner(fofoca: Fofoca) -> None:
+    write_jobs(("ana", 0, 10, 2), ("ana", 1000, 10, 2), ("ben", 2000, 1, 2))
+    Path("proposed.conf").write_text(f"{CONF} PriorityTier=5\nPreemptType=preempt/partition_prio\nPreemptMode=CANCEL")
+    losses, _, gains = fofoca("sim", "compare", "dump", "today.conf", "proposed.conf").out.partition("LARGEST GAINS")
+    assert "preemption would kill 1 job" in losses
+    assert "not simulated" not in losses
+    assert "user ana" in losses
+    assert "user ana" not in gains
+
+
+@pytest.mark.parametrize(
+    ("change", "gap"),
+    [
+        ("proposed.conf", "partition fast: priorityjobfactor=9"),
+        ("--set user/anna cpu_max=1", "user/anna (no job matches"),
+        ("--set partition/fast time_limit_default_s=60", "time_limit_default_s of partition/fast"),
+    ],
+)
+def test_headline_names_changes_that_were_not_simulated(fofoca: Fofoca, change: str, gap: str) -> None:
+    Path("proposed.conf").write_text(f"{CONF} PriorityJobFactor=9")
+    done = fofoca("sim", "compare", "dump", "today.conf", *change.split())
+    assert f"The effect is unknown, because these changes were not simulated: {gap}" in done.out
+
+
 # --- One description for all commands
 
 
@@ -172,7 +222,7 @@ def test_slurm_conf_has_the_rules_of_an_import(fofoca: Fofoca) -> None:
     assert (fast["qos"], fast["allowed_qos"], fast["requeue"]) == ("small", ["normal"], False)
     without_tables = document(fofoca, "run dump --cluster slurm.conf")
     assert without_tables["jobs"] == 3
-    assert "not imported: the limits of QOS small (add --qos FILE)" in without_tables["assumed"]
+    assert any("the limits of QOS small (convert the site" in note for note in without_tables["assumed"])
 
 
 def test_overcommit_enlarges_the_nodes_of_a_batch_replay(fofoca: Fofoca) -> None:
@@ -198,3 +248,40 @@ def test_mapping_reads_recorded_waits(fofoca: Fofoca) -> None:
     keys = ("submit", "wait", "run", "processors")
     Path("mapping.toml").write_text("".join(f'{key} = {{column = "{key}"}}\n' for key in keys))
     assert document(fofoca, "run jobs.csv --mapping mapping.toml")["validation"]["recorded_mean_wait_s"] == 40
+
+
+def test_sweep_runs_an_edited_policy_again_with_the_node_labels(fofoca: Fofoca) -> None:
+    with Path("cluster.toml").open("a") as file:
+        file.write('count = 2\nlabels = {rack = "r1"}\n')
+    Path("pods.csv").write_text("name,cpu_milli,memory_mib,creation_time,deletion_time\na,1000,64,0,100\n")
+    for name in ("first", "second"):
+        body = f"return Path({name!r}).write_text(node.labels['rack'])"
+        Path("edited.py").write_text(f"from pathlib import Path\ndef score(request, node): {body}")
+        document(fofoca, "sweep --cluster cluster.toml --pods pods.csv --policy edited:score --out sweep.jsonl")
+        assert Path(name).read_text() == "r1"
+
+
+def test_sweep_runs_again_after_an_included_file_changes(fofoca: Fofoca) -> None:
+    Path("outer.conf").write_text("Include today.conf")
+    for rule, jobs in (("", 3), ("MaxTime=10", 2)):
+        Path("today.conf").write_text(f"{CONF} {rule}")
+        (result,) = document(fofoca, "sweep dump --cluster outer.conf --out sweep.jsonl")
+        assert result["figures"]["jobs"] == jobs
+
+
+def test_second_placement_policy_is_refused(fofoca: Fofoca) -> None:
+    done = fofoca("sim", "run", "dump", "--cluster", "cluster.toml", "--placement", "spread", "--placement", "best-fit")
+    assert "only once" in done.err
+
+
+def test_plan_for_failed_hosts_needs_only_the_snapshot(fofoca: Fofoca, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FOFOCA_API", f"unix://{Path.cwd()}/absent.sock")
+    write_live("live.json", Cluster(2).snapshot())
+    done = fofoca("sim", "plan", "--cluster", "live.json", "--down", "1", "--node-type", "a:cpu=4,memory=8G,price=1")
+    assert "no finished batch jobs and no services" in done.err
+
+
+def test_headline_reports_a_settings_file_that_hides_the_change(fofoca: Fofoca) -> None:
+    Path("proposed.conf").write_text(f"{CONF} MaxTime=10")
+    result = document(fofoca, "compare dump today.conf,limit.json proposed.conf")
+    assert result["not_simulated"] == ["the settings in proposed.conf (limit.json replaces them)"]
