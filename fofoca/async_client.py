@@ -263,13 +263,13 @@ class AsyncJob:
         """See `Job.wait`."""
         return await self._run(self._operations.wait(self.id, timeout, check))
 
-    async def logs(self, task: int | None = None, *, stream: Stream = "both") -> str:
+    async def logs(self, task: int | None = None, *, rank: int = 0, stream: Stream = "both") -> str:
         """See `Job.logs`."""
-        return await self._run(self._operations.logs(self.id, task, stream))
+        return await self._run(self._operations.logs(self.id, task, stream, rank))
 
-    async def follow(self, task: int | None = None, *, stream: Stream = "both") -> AsyncIterator[str]:
+    async def follow(self, task: int | None = None, *, rank: int = 0, stream: Stream = "both") -> AsyncIterator[str]:
         """See `Job.follow`."""
-        position = LogPosition(task, stream)
+        position = LogPosition(task, stream, rank=rank)
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         while not position.is_complete:
             data = await self._run(self._operations.next_output(self.id, position, follow=True))

@@ -298,16 +298,16 @@ class Job:
         """
         return self._run(self._operations.wait(self.id, timeout, check))
 
-    def logs(self, task: int | None = None, *, stream: Stream = "both") -> str:
+    def logs(self, task: int | None = None, *, rank: int = 0, stream: Stream = "both") -> str:
         """Return the output that a task has written so far. The default is the job's first task.
 
-        Bytes that are not UTF-8 are replaced.
+        `rank` selects a member of a gang, also within an element of an array. Bytes that are not UTF-8 are replaced.
         """
-        return self._run(self._operations.logs(self.id, task, stream))
+        return self._run(self._operations.logs(self.id, task, stream, rank))
 
-    def follow(self, task: int | None = None, *, stream: Stream = "both") -> Iterator[str]:
+    def follow(self, task: int | None = None, *, rank: int = 0, stream: Stream = "both") -> Iterator[str]:
         """Yield pieces of a task's output as they are written, until the task has finished."""
-        position = LogPosition(task, stream)
+        position = LogPosition(task, stream, rank=rank)
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         while not position.is_complete:
             data = self._run(self._operations.next_output(self.id, position, follow=True))

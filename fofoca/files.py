@@ -10,6 +10,7 @@ from typing import IO
 from fofoca.archives import Archive, ArchiveError, extract, pack_path, spool_files
 from fofoca.documents import JobDocument
 from fofoca.errors import AgentUnreachable, ClientError
+from fofoca.ranks import is_gang_array, task_label
 from fofoca.routes import API
 from fofoca.transport.agents import Agents
 
@@ -88,16 +89,19 @@ def download(
     """Download the artifacts of a job's finished tasks into a directory, and return the paths of the files.
 
     `job_id` can select tasks, as in "12001.0-9". Each task of an array or a gang gets a subdirectory that is named
-    after its index. Raises ClientError if there are no artifacts, or if they cannot be fetched or written.
+    after its index, or ELEMENT/RANK in an array of gangs. Raises ClientError if there are no artifacts, or if they
+    cannot be fetched or written.
     """
     job, digests = _artifacts(agents, job_id)
     if not digests:
         raise ClientError(_describe_no_artifacts(job))
     has_many_tasks = bool(job["asked"].get("array") or job["asked"].get("nodes"))
+    is_script = bool(job["asked"].get("directory"))  # Only its rank 0 has artifacts.
     paths = list[Path]()
     for index, digest in digests.items():
-        name = f"{job['id']}.{index}" if has_many_tasks else str(job["id"])
-        below = str(index) if has_many_tasks else ""
+        label = task_label(index, with_rank=is_gang_array(job) and not is_script)
+        name = f"{job['id']}.{label}" if has_many_tasks else str(job["id"])
+        below = label if has_many_tasks else ""
         chunks = fetch(agents, digest, job["owner"], progress, name)
         try:
             paths += [
@@ -148,8 +152,12 @@ def _artifacts(agents: Agents, job_id: int | str) -> tuple[JobDocument, dict[int
     """Return a job's document, and the digest of the artifacts of each task that has any."""
     digests = dict[int, str]()
     first = 0
+    ranks = None  # Older agents reject this parameter, and have no arrays of gangs.
     while True:
-        job = agents.get_job(job_id, first=first, count=TASKS_PER_PAGE).json()
+        job = agents.get_job(job_id, first=first, count=TASKS_PER_PAGE, ranks=ranks).json()
+        if is_gang_array(job) and not ranks:
+            ranks = 1
+            continue
         for task in job["tasks"]:
             result = task.get("result")
             if result and result.get("artifacts"):

@@ -30,6 +30,7 @@ from fofoca.errors import (
 from fofoca.failover import Failover
 from fofoca.job_body import Command, job_body, merged
 from fofoca.keyword_errors import naming_keywords, with_keywords
+from fofoca.ranks import member_index
 from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
 from fofoca.routes import API
 from fofoca.steps import Blocking, Operation
@@ -67,6 +68,8 @@ class LogPosition:
     offset: str = "0"
     attempt: int = 0
     is_complete: bool = False
+    rank: int = 0
+    """The rank of a gang's member, until the first request has included it in `task`."""
 
 
 @dataclass
@@ -259,9 +262,12 @@ class Operations:
 
     def next_output(self, job_id: int, position: LogPosition, follow: bool) -> Operation[bytes]:
         """Return the next piece of a task's output, and advance the position."""
-        if position.task is None:
+        if position.task is None or position.rank:
             job = (yield from self._get(API.get_job(job_id, count=1))).json()
-            position.task = job["tasks"][0]["index"]
+            task = job["tasks"][0]["index"] if position.task is None else position.task
+            is_array = job.get("asked", {}).get("array")
+            position.task = member_index(task, position.rank) if is_array or task else position.rank
+            position.rank = 0
         request = API.get_logs(
             job_id,
             task=position.task,
@@ -279,8 +285,8 @@ class Operations:
             warn_caller(f"Part of the output of job {job_id} is missing: {gaps}")
         return response.body
 
-    def logs(self, job_id: int, task: int | None, stream: Stream) -> Operation[str]:
-        position = LogPosition(task, stream)
+    def logs(self, job_id: int, task: int | None, stream: Stream, rank: int = 0) -> Operation[str]:
+        position = LogPosition(task, stream, rank=rank)
         pieces = []
         while not position.is_complete:
             piece = yield from self.next_output(job_id, position, follow=False)

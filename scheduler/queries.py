@@ -136,7 +136,14 @@ class Queries(LedgerQueries, WorkloadQueries):
         return allocation.spec if allocation is not None else None
 
     def job(
-        self, job_id: int, first: int = 0, count: int | None = None, tasks: Ranges = (), states: Collection[State] = ()
+        self,
+        job_id: int,
+        first: int = 0,
+        count: int | None = None,
+        tasks: Ranges = (),
+        states: Collection[State] = (),
+        *,
+        ranks: bool = False,
     ) -> JobView:
         """Return one of this home's jobs with `count` of its tasks, starting at offset `first`. Raises UnknownJob.
 
@@ -148,7 +155,7 @@ class Queries(LedgerQueries, WorkloadQueries):
             job,
             home=self._parts.node,
             pending_reason=reason,
-            chosen=chosen_tasks(job, tasks, states),
+            chosen=chosen_tasks(job, tasks, states, ranks=ranks),
             first=first,
             count=count,
         )

@@ -375,12 +375,14 @@ def _waits_for(job: Job) -> PendingReason:
     return PendingReason("priority" if job.queue_status.position > 0 else "resources", "")
 
 
-def chosen_tasks(job: Job, tasks: Ranges, states: Collection[State]) -> Iterable[int] | None:
+def chosen_tasks(job: Job, tasks: Ranges, states: Collection[State], *, ranks: bool = False) -> Iterable[int] | None:
     """Return the indices of the tasks that are in `tasks` and in one of `states`.
 
-    An empty filter matches all tasks. Return None if both filters are empty.
+    An empty filter matches all tasks. Return None if both filters are empty. With `ranks`, each element of an array of
+    gangs is followed by its other members.
     """
-    if not tasks and not states:
+    adds_members = ranks and job.gangs is not None and job.spec.array is not None
+    if not (tasks or states or adds_members):
         return None
     chosen: Iterable[int]
     if tasks and tasks[0][0] > job.shown_indices[-1] and tasks[0][0] in job.tasks:
@@ -390,6 +392,8 @@ def chosen_tasks(job: Job, tasks: Ranges, states: Collection[State]) -> Iterable
         chosen = chain.from_iterable(job.shown_indices[low : high + 1] for low, high in job.find_positions(tasks))
     else:
         chosen = job.shown_indices
+    if adds_members:
+        chosen = chain.from_iterable(map(job.element_tasks, chosen))
     if not states:
         return chosen
     return (index for index in chosen if _state(job, index) in states)

@@ -11,6 +11,7 @@ import click
 from click.shell_completion import CompletionItem
 
 from fofoca.documents import ServiceDocument
+from fofoca.ranks import member_index
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges, parse_job
 from node.cli import names
@@ -27,7 +28,7 @@ JOB_ID_MAX = 2**63 - 1
 T = TypeVar("T")
 
 
-_NAMED = re.compile(r"([A-Za-z].*?)(\.[0-9][0-9,-]*)?", re.DOTALL)
+_NAMED = re.compile(r"([A-Za-z].*?)(\.[0-9][0-9,/-]*)?", re.DOTALL)
 
 
 def with_job_id(text: str, *, only_reads: bool) -> str:
@@ -140,12 +141,12 @@ def find_task(agents: Agents, text: str) -> tuple[int, int]:
 
 
 def parse_task(text: str) -> tuple[int, int]:
-    """Parse `12001`, `12001.3` or `sweep.3` into (job ID, task index)."""
+    """Parse `12001`, `12001.3`, `sweep.3` or `12001.3/1` into (job ID, task index)."""
     text = with_job_id(text, only_reads=False)
-    match = re.fullmatch(r"([1-9][0-9]{0,18})(?:\.([0-9]{1,15}))?", text, re.ASCII)
+    match = re.fullmatch(r"([1-9][0-9]{0,18})(?:\.([0-9]{1,15})(?:/([0-9]{1,5}))?)?", text, re.ASCII)
     if match is None:
         raise CommandError(f"{text!r} is not a valid task. Use a job ID, or ID.INDEX for one task of a job.")
-    return int(match[1]), int(match[2] or 0)
+    return int(match[1]), member_index(int(match[2] or 0), rank=int(match[3] or 0))
 
 
 def with_option_names(problem: ApiProblem, known_options: set[str]) -> CommandError:

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from math import inf
 
 from fofoca.documents import LogGapDocument
+from fofoca.ranks import task_label
 from fofoca.transport.agents import Agents, ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.command_support.waiting import RETRY_S, UNAVAILABLE, is_retryable
@@ -153,7 +154,7 @@ class Stream:
         refused = isinstance(error, ApiProblem) and error.status != UNAVAILABLE
         if refused or last_response_time((self, *self.others)) is None:
             raise error
-        output = self.name + (f" of task {self.task}" if self.prefixed else "")
+        output = self.name + (f" of task {task_label(self.task)}" if self.prefixed else "")
         print(f"fofoca: The rest of {output} is unavailable: {error}", file=sys.stderr, flush=True)
         self.incomplete = self.ended = self.given_up = True
 
@@ -194,7 +195,7 @@ class Stream:
         The last output on a failed node may be missing. That does not mark the stream as incomplete if a later attempt
         followed.
         """
-        output = gap["stream"] + (f" of task {self.task}" if self.prefixed else "")
+        output = gap["stream"] + (f" of task {task_label(self.task)}" if self.prefixed else "")
         if self.newest > 1:
             output += f" of attempt {gap['attempt']}"
         if gap["end"] is None:
@@ -214,7 +215,7 @@ class Stream:
         self.write(data)
 
     def _label(self) -> bytes:
-        return f"[{self.task}] ".encode()
+        return f"[{task_label(self.task)}] ".encode()
 
     def _lines(self, data: bytes) -> Iterator[bytes]:
         lines = (self._partial_line + data).splitlines(keepends=True)

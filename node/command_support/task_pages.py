@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 
 from fofoca.documents import JobDocument, TaskDocument
+from fofoca.ranks import is_gang_array
 
 if TYPE_CHECKING:
     from fofoca.transport.agents import Agents
@@ -17,6 +18,20 @@ def fetch_full_job(agents: Agents, selector: int | str) -> JobDocument:
     """Return a job with all of its selected tasks."""
     job = agents.get_job(selector).json()
     return with_all_tasks(job, lambda first: agents.get_job(selector, first=first).json())
+
+
+def fetch_all_ranks(agents: Agents, selector: int | str) -> JobDocument:
+    """Return a job with all of its selected tasks, including every member in an array of gangs."""
+    job = fetch_full_job(agents, selector)
+    if is_gang_array(job):  # Older agents reject `ranks`, and have no such jobs.
+        job["tasks"] = list(tasks_from(0, lambda first: agents.get_job(selector, first=first, ranks=1).json()))
+    return job
+
+
+def is_open_ended(job: JobDocument) -> bool:
+    """Return whether a job can gain tasks with each start, as a range of nodes or an array of gangs does."""
+    flexible = job.get("asked", {}).get("flexible") or {}
+    return is_gang_array(job) or "nodes_max" in flexible
 
 
 def with_all_tasks(job: JobDocument, fetch_page: Callable[[int], JobDocument]) -> JobDocument:

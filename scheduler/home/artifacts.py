@@ -22,10 +22,17 @@ def artifacts_of(jobs: JobTable, owner: str, source: Input) -> list[tuple[str, s
     has_finished = job.finished if element is None else job.task_state(element).final
     if not has_finished:
         raise OperationNotAllowed("it has not finished. Add a dependency on it")
-    has_one_task = job.spec.array is None and (job.spec.gang is None or (job.spec.has_leader and job.spec.has_layouts))
-    if element is not None or has_one_task:
-        return [(digest, source.directory) for index, digest in _produced(jobs, job) if element in (None, index)]
-    return [(digest, f"{source.directory or job.spec.name}/{index}") for index, digest in _produced(jobs, job)]
+    spec = job.spec
+    archives = []
+    for index, digest in _produced(jobs, job, element):
+        below = ""
+        if spec.array is not None and element is None:
+            below += f"/{spec.element_of(index)}"
+        if spec.gang is not None and not (spec.has_leader and spec.has_layouts):
+            below += f"/{spec.rank_of(index)}"
+        parent = source.directory or spec.name
+        archives.append((digest, parent + below if below else source.directory))
+    return archives
 
 
 def checkpoints_of(job: Job, indices: Iterable[int]) -> tuple[tuple[int, str], ...]:
@@ -40,11 +47,14 @@ def checkpoints_of(job: Job, indices: Iterable[int]) -> tuple[tuple[int, str], .
     return tuple(latest.items())
 
 
-def _produced(jobs: JobTable, job: Job) -> Iterator[tuple[int, str]]:
+def _produced(jobs: JobTable, job: Job, element: int | None) -> Iterator[tuple[int, str]]:
     for index, run in sorted(successes(jobs, job).items()):
-        result = run.task(index).result
-        if result is not None and result.artifacts:
-            yield index, result.artifacts
+        if element not in (None, index):
+            continue
+        for member in run.element_tasks(index):
+            result = run.task(member).result
+            if result is not None and result.artifacts:
+                yield member, result.artifacts
 
 
 def archives_of_input(jobs: JobTable, identifier: str) -> list[str]:
@@ -53,4 +63,4 @@ def archives_of_input(jobs: JobTable, identifier: str) -> list[str]:
     job, element = jobs.find(int(job_id)) or (None, None)
     if job is None or job.record.owner != owner:
         return []
-    return [f"{owner}/{digest}" for index, digest in _produced(jobs, job) if element in (None, index)]
+    return [f"{owner}/{digest}" for _, digest in _produced(jobs, job, element)]

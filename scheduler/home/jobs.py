@@ -297,6 +297,12 @@ class Job:
             return range(index, index + 1)
         return self.spec.member_indices(index, gang.size_on(len(self.layout(index)) or gang.nodes))
 
+    def element_tasks(self, index: int) -> list[int]:
+        """Return a task's index, and the other placed members of its gang if the task stands for them."""
+        if self.gangs is None or self.spec.rank_of(index):
+            return [index]
+        return [member for member in self.members(index) if member == index or member in self.tasks]
+
     def live_members(self, index: int) -> list[int]:
         if self.gangs is not None:
             return list(self.gangs.live.get(self.spec.element_of(index), ()))

@@ -27,6 +27,8 @@ from node.base.notation.task_ranges import format_ranges
 from node.peers.events.cluster import ClusterEvents, EventBatch
 from node.peers.events.cursor import Cursor
 from node.peers.events.event import PAGE_MAX, Event, EventFilter, EventPage
+from scheduler.model.layout import RANK_STRIDE
+from scheduler.model.ranges import Ranges
 from scheduler.model.spec.queueing import UNIX_MAX_S
 
 STREAM = "text/event-stream"
@@ -136,7 +138,7 @@ def document(event: Event) -> EventDocument:
         unix_s=round(event.unix_s, 3),
         source=event.source,
         job=notice.job or None,
-        tasks=format_ranges(notice.tasks),
+        tasks=_format_tasks(notice.tasks),
         attempt=notice.attempt or None,
     )
 
@@ -157,3 +159,13 @@ def _filter(context: RequestContext) -> EventFilter:
         kinds=kinds,
         since_unix_s=context.seconds("since") or 0.0,
     )
+
+
+def _format_tasks(tasks: Ranges) -> str:
+    """Format task indices. In an array of gangs, `0-3/1` is rank 1 of the elements 0 to 3."""
+    parts = []
+    for first, last in tasks:
+        rank, element = divmod(first, RANK_STRIDE)
+        elements = format_ranges(((element, last % RANK_STRIDE),))
+        parts.append(f"{elements}/{rank}" if rank else elements)
+    return ",".join(parts)

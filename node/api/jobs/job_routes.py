@@ -104,6 +104,7 @@ def idempotency_key(context: RequestContext) -> str:
     WAIT,
     TASKS,
     Parameter("state", "string", "only tasks in these states, such as `failed,lost`"),
+    Parameter("ranks", YES, "in an array of gangs, list all members of each element"),
     Parameter("first", "integer", "number of tasks to skip", MAX_TASKS_PER_JOB),
     Parameter.up_to("count", "maximum number of tasks", TASKS_SHOWN_MAX, low=0),
     at=at_home_with_task_details,
@@ -119,7 +120,7 @@ async def show(context: RequestContext) -> JobDocument:
     if wait_s:
         with context.services.long_polls.by(context.principal.name):
             await jobs.wait(job_id, wait_s)
-    view = jobs.machine.job(job_id, first, count, context.tasks, states)
+    view = jobs.machine.job(job_id, first, count, context.tasks, states, ranks=context.flag("ranks"))
     warnings = ignored_image(context.services, view.spec, (task.node for task in view.tasks))
     return redact_for_caller(context, render.job(view, warnings))
 

@@ -17,6 +17,7 @@ import msgspec
 import trio
 from starlette.responses import Response
 
+from fofoca.ranks import task_label
 from node.api.framework.forward import (
     FAN_OUT_TIMEOUT_S,
     FORWARD_TIMEOUT_S,
@@ -277,6 +278,13 @@ async def _set_frozen(context: RequestContext, frozen: bool, *, suspends: bool =
     index = chosen_task(context)
     node, id = find_running(context.services, context.principal, job, index)
     await call_node(context.services, node, LIVE, _Live(id, frozen, context.principal.operator, suspends))
+    if context.job.spec.gang is not None and context.job.spec.array is not None:
+        element = context.services.jobs.machine.job(job, tasks=((index, index),), ranks=True)
+        for member in element.tasks[1:]:
+            if member.state is State.RUNNING:
+                member_id = AllocationId(job, member.index, member.attempt)
+                request = _Live(member_id, frozen, context.principal.operator, suspends)
+                await call_node(context.services, member.node, LIVE, request)
     return FrozenDocument(id=job, task=index, node=node, frozen=frozen)
 
 
@@ -342,7 +350,7 @@ def find_running(services: Services, caller: Principal, job: int, index: int) ->
     get_visible_job(services, caller, job)
     task = find_task(services, job, index)
     if task.state is not State.RUNNING:
-        raise NotFound(f"Task {job}.{index} is not running (state: {task.state}).")
+        raise NotFound(f"Task {job}.{task_label(index)} is not running (state: {task.state}).")
     return task.node, AllocationId(job, index, task.attempt)
 
 

@@ -16,6 +16,7 @@ import msgspec
 import trio
 from starlette.responses import Response
 
+from fofoca.ranks import task_label
 from node.api.framework.forward import FORWARD_TIMEOUT_S, at_home, chosen_task
 from node.api.framework.parameters import TASK, WAIT, YES, Parameter, whole_number
 from node.api.framework.request import RequestContext
@@ -162,7 +163,7 @@ class _TaskLog:
     def choose(self, attempt_text: str) -> None:
         """Select the attempt that the caller specified. Raises NotFound if it is not stored."""
         task = self.task
-        title = f"Task {task.index} of job {self._request.allocation.job}"
+        title = f"Task {task_label(task.index)} of job {self._request.allocation.job}"
         stored_numbers = [attempt.number for attempt in _attempts(task)]
         if attempt_text == PREVIOUS:
             if not task.previous:

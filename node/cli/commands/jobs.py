@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from fofoca.documents import AskedDocument, ExplanationDocument, FailureDocument, JobDocument, TaskDocument
+from fofoca.ranks import task_label
 from node.agent.notify.advice import advice, summarize_usage
 from node.base.errors import ApiProblem
 from node.base.notation.task_ranges import format_ranges
@@ -191,7 +192,7 @@ def _print_explanation(response: ExplanationDocument) -> None:
         print(f"  {printable(eviction)}")
     tasks = response.get("tasks", ())
     for task in tasks[:TASKS_EXPLAINED_MAX]:
-        print(f"  task {task['index']}: {printable(task['reason'])}")
+        print(f"  task {task_label(task['index'])}: {printable(task['reason'])}")
     if len(tasks) > TASKS_EXPLAINED_MAX:
         print(f"  ... and more tasks (`fofoca job show {response['id']}` shows them)")
     start_in_s = response.get("start_in_s")

@@ -14,7 +14,8 @@ from typing import Any, NamedTuple
 import click
 from click.shell_completion import CompletionItem
 
-from fofoca.documents import ServiceDocument
+from fofoca.documents import JobDocument, ServiceDocument
+from fofoca.ranks import is_gang_array, task_label
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges
@@ -26,7 +27,7 @@ from node.cli.task_output import Stream, follow_with_retries
 from node.cli.timed_output import Printer, TimedStream, follow, print_existing
 from node.command_support import connect
 from node.command_support.exit_codes import INCOMPLETE, CommandError
-from node.command_support.task_pages import fetch_full_job
+from node.command_support.task_pages import fetch_all_ranks, fetch_full_job, is_open_ended
 from node.command_support.waiting import is_retryable
 from scheduler.model.ranges import index_ranges, size
 
@@ -114,9 +115,12 @@ def logs(
         print_timed(options, timestamps, kind(options, source, owner, status=status))
         return
     tasks = JobTasks(source.id, ((task, task),)) if task is not None else source
-    indices, skipped = _readable_tasks(options, tasks)
+    job = _job_with_ranks(agents, tasks)
+    indices, skipped = _readable_tasks(options, job) if job else ([tasks.tasks[0][0]], 0)
     labelled = len(indices) + skipped > 1
-    if tail is not None or since is not None or timestamps:
+    if follow and job and _may_gain_output(job, tasks):
+        no_output = print_timed(options, timestamps, GangTasks(options, tasks))
+    elif tail is not None or since is not None or timestamps:
         no_output = print_timed(options, timestamps, options.job_streams(tasks.id, indices, labelled))
     else:
         no_output = _print_raw(options, tasks.id, indices, labelled)
@@ -139,7 +143,9 @@ class LogOptions:
 
     def job_streams(self, job_id: int, tasks: list[int], labelled: bool) -> list[TimedStream]:
         return [
-            stream for index in tasks for stream in self.task_streams(job_id, index, str(index) if labelled else "")
+            stream
+            for index in tasks
+            for stream in self.task_streams(job_id, index, task_label(index) if labelled else "")
         ]
 
     def task_streams(self, job_id: int, index: int, label: str) -> list[TimedStream]:
@@ -255,6 +261,51 @@ class ProjectTasks(Iterable[TimedStream]):
         return list(chain.from_iterable(polled)) if polled else None
 
 
+@dataclass
+class GangTasks(Iterable[TimedStream]):
+    """The output streams of a job whose members are known only when they are placed."""
+
+    options: LogOptions
+    selection: JobTasks
+    _seen: set[int] = field(default_factory=set)
+    _last_response_at: float | None = None
+
+    def __iter__(self) -> Iterator[TimedStream]:
+        return iter(self.poll_new_streams() or ())
+
+    def poll_new_streams(self) -> list[TimedStream] | None:
+        """Return the streams of new members, or None if no more can appear."""
+        try:
+            tasks = fetch_all_ranks(self.options.agents, self.selection.selector)["tasks"]
+        except (AgentUnreachable, ApiProblem) as error:
+            if not is_retryable(error, self._last_response_at):
+                raise
+            return []
+        self._last_response_at = time.monotonic()
+        indices = [task["index"] for task in tasks if task["index"] not in self._seen]
+        if not indices and not any(task["state"] in ("pending", "running") for task in tasks):
+            return None
+        self._seen.update(indices)
+        return self.options.job_streams(self.selection.id, indices, labelled=True)
+
+
+def _may_gain_output(job: JobDocument, selection: JobTasks) -> bool:
+    if not is_open_ended(job) or job["asked"].get("directory"):  # A script writes through its rank 0.
+        return False
+    return is_gang_array(job) or not selection.tasks
+
+
+def _job_with_ranks(agents: Agents, job: JobTasks) -> JobDocument | None:
+    """Return the job with the selected tasks, or None if the selection is a single container."""
+    if size(job.tasks) != 1:
+        return fetch_all_ranks(agents, job.selector)
+    with suppress(ApiProblem):  # The request for the output then reports the error, or retries.
+        document = fetch_all_ranks(agents, job.selector)
+        if is_gang_array(document):
+            return document
+    return None
+
+
 class SiteTasks(ServiceTasks):
     """The output streams of a site, which has one container at a time, or none while it is asleep."""
 
@@ -281,7 +332,7 @@ def print_timed(options: LogOptions, timestamps: bool, tasks: Iterable[TimedStre
     printer = Printer(timestamps)
     for stream in streams:
         stream.others = streams
-    if options.follow and isinstance(tasks, ServiceTasks | ProjectTasks):
+    if options.follow and isinstance(tasks, ServiceTasks | ProjectTasks | GangTasks):
         streams = follow(streams, printer, tasks.poll_new_streams)
     elif options.follow:
         streams = follow(streams, printer, lambda: None)
@@ -325,7 +376,7 @@ def _copy_existing(streams: list[Stream], *, auto_selected: bool) -> None:
         stream.attempt = attempt_by_task.get(stream.task, stream.attempt)
         stream.copy_existing()
         if auto_selected and stream.task not in attempt_by_task and 0 < int(stream.attempt) < stream.newest:
-            task_text = f" of task {stream.task}" if stream.prefixed else ""
+            task_text = f" of task {task_label(stream.task)}" if stream.prefixed else ""
             print(
                 f"fofoca: Attempt {stream.newest}{task_text} has no output yet. Showing attempt {stream.attempt}.",
                 file=sys.stderr,
@@ -347,15 +398,12 @@ def output_names(follow: bool, only_stdout: bool, only_stderr: bool) -> list[str
     return ["both"] if follow else ["stdout", "stderr"]
 
 
-def _readable_tasks(options: LogOptions, job: JobTasks) -> tuple[list[int], int]:
+def _readable_tasks(options: LogOptions, job: JobDocument) -> tuple[list[int], int]:
     """Return the indices of the selected tasks whose output can be read, and the number of other selected tasks.
 
     Prints one line for each unreachable node, because a request for each of its tasks would have to time out.
     """
-    if size(job.tasks) == 1:
-        index, _ = job.tasks[0]
-        return [index], 0
-    tasks = fetch_full_job(options.agents, job.selector)["tasks"]
+    tasks = job["tasks"]
     # An earlier or later attempt can be on another node.
     other_attempts = len(tasks) == 1 or options.attempt or options.since_unix_s is not None
     unreachable = set() if other_attempts else _unreachable_nodes(options.agents)
@@ -369,6 +417,8 @@ def _readable_tasks(options: LogOptions, job: JobTasks) -> tuple[list[int], int]
     for node, indices in sorted(skipped.items()):
         noun = "tasks" if len(indices) > 1 else "task"
         which = f"{noun} {format_ranges(tuple(index_ranges(sorted(indices))))}"
+        if is_gang_array(job):
+            which = f"{noun} {','.join(map(task_label, indices))}"
         print(f"fofoca: Node {node} is unreachable, so the output of {which} is missing.", file=sys.stderr, flush=True)
     return readable, len(tasks) - len(readable)
 

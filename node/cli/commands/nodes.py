@@ -6,17 +6,20 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any
+from typing import Any, cast
 
 import click
 
 from fofoca.documents import (
     AmountsDocument,
+    AskedDocument,
     MemberDocument,
     NodeDocument,
     NodeReservationDocument,
     PartialNodeDocument,
+    TaskDocument,
 )
+from fofoca.ranks import member_index, task_label
 from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem, ClientError
 from node.base.plain_text import printable
@@ -154,7 +157,7 @@ def print_node(agents: Agents, node: NodeDocument, width: int) -> None:
     if len(tasks) > ROWS_MAX and width != UNLIMITED:
         _print_first_rows(["JOB", "TASKS", *head], job_rows(tasks), width)
     elif tasks:
-        rows = [[f"{task['job']}.{task['index']}", *usage_cells([task])] for task in tasks]
+        rows = [[f"{task['job']}.{task_label(task['index'])}", *usage_cells([task])] for task in tasks]
         _print_first_rows(["TASK", *head], rows, width)
 
 
@@ -166,6 +169,16 @@ def _print_first_rows(head: list[str], rows: list[list[Any]], width: int) -> Non
         print(f"... and {len(rows) - len(shown):,} more (--wide shows all tasks)")
 
 
+def _containers_on(node: str, request: AskedDocument, task: TaskDocument) -> list[tuple[int, AskedDocument]]:
+    """Return the index and the size of each container that a listed task stands for on a node."""
+    shares = [share for share in task.get("layout", ()) if share["node"] == node]
+    if "per_task" in (request.get("flexible") or {}):
+        return [(share["index"], cast("AskedDocument", {**request, **share})) for share in shares]
+    if shares and request.get("array"):
+        return [(member_index(shares[0]["index"], rank), request) for rank in range(shares[0]["tasks"])]
+    return [(task["index"], request)] if task["node"] == node else []
+
+
 def print_tasks(agents: Agents, node: str, width: int | None) -> None:
     """Print the tasks on a node that the caller is allowed to see."""
     response = agents.list_jobs(state="running", tasks="live")
@@ -174,9 +187,11 @@ def print_tasks(agents: Agents, node: str, width: int | None) -> None:
     rows = []
     for job in response.json():
         for task in job["listed"]:
-            if task["node"] == node and task["state"] == "running":
-                task_id = f"{job['id']}.{task['index']}"
-                rows.append([task_id, job["name"], job["owner"], *request_cells(job["asked"])])
+            if task["state"] == "running":
+                for index, request in _containers_on(node, job["asked"], task):
+                    rows.append(
+                        [f"{job['id']}.{task_label(index)}", job["name"], job["owner"], *request_cells(request)]
+                    )
     listed = {row[0] for row in rows}
     rows += [row for row in _unreachable_home_rows(agents, node) if row[0] not in listed]
     if rows:
@@ -197,7 +212,7 @@ def _unreachable_home_rows(agents: Agents, node: str) -> list[list[Any]]:
         return []
     return [
         [
-            f"{task['job']}.{task['index']}",
+            f"{task['job']}.{task_label(task['index'])}",
             task["name"],
             task["owner"],
             output.cores(task["cpu_milli"]),

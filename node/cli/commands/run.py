@@ -25,11 +25,10 @@ from node.cli.output import print_warnings
 from node.cli.task_output import POLL_INTERVAL_S, Stream, follow_all
 from node.command_support import connect
 from node.command_support.exit_codes import INCOMPLETE, INTERRUPTED, PIPE_CLOSED, TASK_FAILED
-from node.command_support.task_pages import fetch_full_job, with_all_tasks
+from node.command_support.task_pages import fetch_all_ranks, is_open_ended, with_all_tasks
 from node.command_support.waiting import RETRY_S, is_retryable, wait_for
 from node.operations.job_outcome import describe_outcome
 from scheduler.model.job_name import job_name
-from scheduler.model.layout import RANK_STRIDE
 from scheduler.model.placeholders import PLACEHOLDER_SCRIPT
 
 NEW_TASKS_POLL_S = 2.0
@@ -256,19 +255,11 @@ class _OutputThread(threading.Thread):
         self.incomplete = any(stream.incomplete for stream in streams)
 
     def _new_streams(self, known: set[int]) -> list[Stream]:
-        """Return streams for the other tasks. A range of nodes or an array of gangs gains tasks with each start."""
-        job = fetch_full_job(self._agents, self._job_id)
-        request = job.get("asked", {})
-        is_gang_array = bool(request.get("array") and request.get("nodes"))
-        flexible = request.get("flexible") or {}
-        is_open_ended = is_gang_array or "nodes_max" in flexible
-        self._may_gain_tasks = is_open_ended and job["state"] in ("pending", "running")
+        """Return streams for the other tasks."""
+        job = fetch_all_ranks(self._agents, self._job_id)
+        self._may_gain_tasks = is_open_ended(job) and job["state"] in ("pending", "running")
         indices = {task["index"] for task in job["tasks"]}
-        if is_gang_array:
-            for share in (share for task in job["tasks"] for share in task.get("layout", ())):
-                containers = 1 if "per_task" in flexible else share["tasks"]
-                indices.update(share["index"] + rank * RANK_STRIDE for rank in range(containers))
-        prefixed = is_open_ended or len(indices) > 1
+        prefixed = is_open_ended(job) or len(indices) > 1
         return [
             Stream(self._agents, self._job_id, index, self._name, prefixed, self._descriptor, attempt=1, held=True)
             for index in sorted(indices - known)

@@ -53,7 +53,7 @@ def test_follow_stops_when_task_finishes(fofoca: Callable[..., Any], one_task: A
 def test_single_array_task_is_requested_directly(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/jobs/1/logs", piece(b"x", 1, True))
     assert fofoca("logs", "1", "--task", "3", "--stderr").out == "x"
-    assert agent.requests[0][2] == {
+    assert agent.requests[1][2] == {
         "task": 3,
         "stream": "stderr",
         "offset": 0,

@@ -8,6 +8,7 @@ import { badge, button, choice, command, definitions, failureCard, isFinal, tabl
 import { LogTail } from './log_tail.js';
 import { jobUsage, loadUsage, taskUsage } from './task_usage.js';
 
+const RANK_STRIDE = 1e10;
 const TASKS_STEP = 100;
 const SUMMARY_REFRESH_MS = 10_000;
 const TEXT_MAX = 400;
@@ -94,7 +95,9 @@ export function job(context, id) {
     return h('section', { 'aria-label': 'Task output', 'data-key': 'output' },
       h('h2', {}, 'Output'),
       tail.elements(
-        count('all') > 1 && h('label', {}, 'Task ', h('input', { type: 'number', min: 0, value: tail.task ?? 0, 'data-act': 'task', 'data-on': 'change' })),
+        count('all') > 1 && h('label', {}, 'Task ', h('input', { type: 'number', min: 0, value: (tail.task ?? 0) % RANK_STRIDE, 'data-act': 'task', 'data-on': 'change' })),
+        Boolean(data.asked.array && data.asked.nodes) && h('label', {}, 'Rank ',
+          h('input', { type: 'number', min: 0, value: Math.floor((tail.task ?? 0) / RANK_STRIDE), 'data-act': 'rank', 'data-on': 'change' })),
         attempts.length > 1 && choice('Attempt', 'attempt', { 0: 'latest', ...Object.fromEntries(attempts.map((each) => [` ${each}`, each])) }, tail.attempt ? ` ${tail.attempt}` : '0'),
       ));
   }
@@ -195,6 +198,11 @@ export function job(context, id) {
       only: (field) => again({ only: field.value, first: '' }),
       page: (button) => again({ first: button.value }),
       first: (field) => again({ first: Math.min(Number(field.max), Math.max(0, Math.trunc(field.value))) }),
+      rank(field) {
+        const element = (tail.task ?? 0) % RANK_STRIDE;
+        tail.change({ task: element + Math.max(0, Math.trunc(field.value)) * RANK_STRIDE, attempt: 0 });
+        context.reload();
+      },
       task(field) { tail.change({ task: Math.max(0, Math.trunc(field.value)), attempt: 0 }); context.reload(); },
       attempt: (field) => tail.change({ attempt: Number(field.value) }),
       ...LogTail.acts(() => tail),
