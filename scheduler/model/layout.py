@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
+from math import gcd
 from typing import NamedTuple
 
 RANK_STRIDE = 10**10
@@ -114,11 +115,26 @@ def _better_last(counts: Counts, slots: Sequence[Slots], positions: list[int], r
 
 def spread(counts: Counts, slots: Sequence[Slots]) -> list[Slots]:
     """Return the share of each of these nodes, which together have enough slots."""
+    if proportional := _in_proportion(counts, slots):
+        return proportional
     tasks = [node.tasks for node in slots]
     if counts.tasks:
         tasks = distribute_tasks(counts.tasks, tasks)
     gpus = distribute_tasks(counts.gpus, [node.gpus for node in slots])
     return list(map(Slots, tasks, gpus))
+
+
+def _in_proportion(counts: Counts, slots: Sequence[Slots]) -> list[Slots]:
+    """Return shares that all have the job's ratio of tasks to GPUs, or [] if the slots do not allow that."""
+    if not (counts.tasks and counts.gpus):
+        return []
+    groups = gcd(counts.tasks, counts.gpus)
+    group = Slots(counts.tasks // groups, counts.gpus // groups)
+    fitting = [min(node.tasks // group.tasks, node.gpus // group.gpus) for node in slots]
+    if sum(fitting) < groups:
+        return []
+    shares = [Slots(count * group.tasks, count * group.gpus) for count in distribute_tasks(groups, fitting)]
+    return shares if min(shares).tasks >= counts.tasks_per_node_min else []
 
 
 def distribute_tasks(tasks: int, slots: Sequence[int]) -> list[int]:
