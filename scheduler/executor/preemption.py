@@ -21,8 +21,8 @@ from scheduler.executor.freezing import PreemptionFreezer
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.executor.reporting import RELEASES_MAX
 from scheduler.model.messages import BATCH_MAX, Preempt, PreemptDeclined, PreemptResponse, PreemptTasks
-from scheduler.model.report import ExpectedRelease, PreemptibleCapacity
-from scheduler.model.resources import Resources
+from scheduler.model.report import ExpectedRelease, GangKey, PreemptibleCapacity
+from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.settings import DEFAULT_QOS, PreemptMode
 from scheduler.model.task import AllocationId
 from scheduler.placement.fit import fits
@@ -31,6 +31,7 @@ from scheduler.settings.associations import victim_sets
 from scheduler.settings.preemption_notice import notice_s
 
 TIERS_REPORTED_MAX = 8
+GANGS_REPORTED_MAX = 8
 SCAN_INTERVAL_S = 0.1
 """Minimum interval between scans for preemptible tasks. A scan takes a millisecond with 500 containers."""
 DECLINE_BACKOFF_S = 60.0
@@ -247,7 +248,22 @@ class NodePreemption(NodePart):
     def _choose_victims(self, now: float, item: Preempt) -> list[AllocationId] | None:
         """Return the tasks to preempt in addition to those already stopping, or None if all of them are not enough."""
         ready = [task for task in self._candidates(now, item) if task.from_s <= now]
-        return minimal_subset([id_ for _, _, id_ in sorted(ready)], lambda chosen: self._fits(item, chosen))
+        ready.sort(key=lambda task: (self._gang_of(task.id) not in item.gangs, task))
+        return minimal_subset([task.id for task in ready], lambda chosen: self._fits(item, chosen))
+
+    def _gang_of(self, id_: AllocationId) -> GangKey | None:
+        spec = self._allocations[id_].allocation.spec
+        return None if spec.gang is None else (id_.job, spec.element_of(id_.index))
+
+    def _gang_amounts(self, now: float, victims: list[_Preemptible]) -> tuple[tuple[GangKey, Resources], ...]:
+        if self._freezes:
+            return ()
+        amounts: dict[GangKey, Resources] = {}
+        for task in sorted(victims):
+            gang = self._gang_of(task.id)
+            if gang is not None and task.from_s <= now:
+                amounts[gang] = amounts.get(gang, NOTHING) + self._allocations[task.id].allocation.spec.request
+        return tuple(amounts.items())[:GANGS_REPORTED_MAX]
 
     def _fits(self, item: Preempt, chosen: Sequence[AllocationId]) -> bool:
         return fits(item.amount, self._free(item.tier, chosen))
@@ -285,7 +301,7 @@ class NodePreemption(NodePart):
             free = self._free(tier + 1, ready, finished)
             releases.append(ExpectedRelease(ceil(time_s * 1000), free - free_before))
             free_before = free
-        return PreemptibleCapacity(tier, free_now, qos, tuple(releases))
+        return PreemptibleCapacity(tier, free_now, qos, tuple(releases), self._gang_amounts(now, victims))
 
     def _tiers(self, now: float) -> tuple[PreemptibleCapacity, ...]:
         """Return, for each preemption tier, the capacity that would be free if all tasks up to it were preempted.

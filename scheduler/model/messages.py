@@ -527,6 +527,8 @@ class Preempt(Item, frozen=True, tag="preempt"):
     amount: Resources
     victims: tuple[Text, ...] = ()
     """If set, only the tasks with one of these QOS may be preempted."""
+    gangs: tuple[tuple[int, int], ...] = ()
+    """The (job, array index) of the gangs to preempt first, so that all nodes choose the same ones."""
 
 
 class PreemptResponse(Item, frozen=True, tag="preempting"):

@@ -21,6 +21,10 @@ class ExpectedRelease(msgspec.Struct, frozen=True, gc=False, array_like=True):
     amount: Resources
 
 
+GangKey = tuple[int, int]
+"""The job and the array index of a gang."""
+
+
 class PreemptibleCapacity(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The resources that would be free on a node if all tasks of this tier and below were preempted."""
 
@@ -30,6 +34,8 @@ class PreemptibleCapacity(msgspec.Struct, frozen=True, gc=False, array_like=True
     """If set, only the tasks with one of these QOS are counted."""
     ends: tuple[ExpectedRelease, ...] | None = None
     """The additions to `free` as other tasks finish or become preemptible. Release 0.7 does not report them."""
+    gangs: tuple[tuple[GangKey, Resources], ...] = ()
+    """The parts of `free` that gangs hold, in preemption order. A preempted gang also leaves its other nodes."""
 
 
 class Outlook(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -19,7 +19,7 @@ from math import inf
 from scheduler.core.effects import Effects
 from scheduler.model.config import QUICK_RETRY_S
 from scheduler.model.messages import Preempt, PreemptResponse
-from scheduler.model.report import PreemptibleCapacity
+from scheduler.model.report import GangKey, PreemptibleCapacity
 from scheduler.model.resources import Resources
 from scheduler.model.settings import PreemptMode
 from scheduler.placement.choice import unmet_preferences
@@ -30,6 +30,7 @@ from scheduler.placement.node import UNKNOWN, Node
 from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
 from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.equivalence import ANY_QOS, QueuedJob
+from scheduler.queue.gang_victims import GangVictims
 from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.queue.releases import ReleaseEstimates, ReleasesByPreemption
 from scheduler.settings.shared import Component, Shared
@@ -63,6 +64,7 @@ class _Preemption:
     """The capacity that must become free on each node, including any that is held for better-ranked jobs."""
     since_s: float
     until_s: float
+    gangs: tuple[GangKey, ...] = ()
     exit_s: float = 0.0
     """The longest time that any of the nodes has allowed its victims to exit."""
 
@@ -136,6 +138,7 @@ class PreemptionPlanner(Component):
         suitable = self._suitable_nodes(queued, fx.now)
         cost_of = partial(self._cost, queued, fx.now)
         chosen = self.choose_nodes(queued, count, cost_of) if suitable else {}
+        chosen, gangs = self._with_fewest_gangs(queued, chosen, suitable, fx.now)
         nodes = {name: cost_of(amount, self._view.get(name) or UNKNOWN) != NO_COST for name, amount in chosen.items()}
         if not any(nodes.values()):
             self._failed_searches[queued.key] = _FailedSearch(queued, fx.now + PAUSE_S, suitable)
@@ -145,7 +148,9 @@ class PreemptionPlanner(Component):
             name: self._plan.needed_free(queued, amount, self._view.get(name) or UNKNOWN, fx.now)
             for name, amount in chosen.items()
         }
-        self._preemptions[queued.job] = _Preemption(queued, number, nodes, amounts, fx.now, fx.now + RESPONSE_TIMEOUT_S)
+        self._preemptions[queued.job] = _Preemption(
+            queued, number, nodes, amounts, since_s=fx.now, until_s=fx.now + RESPONSE_TIMEOUT_S, gangs=gangs
+        )
         self._plan.pin(queued.key, tuple(nodes), fx.now, chosen if queued.eq_class.search else None)
         for node, must_preempt in nodes.items():
             if must_preempt:
@@ -234,6 +239,24 @@ class PreemptionPlanner(Component):
         self._failed_searches = {key: search for key, search in self._failed_searches.items() if search.until_s > now}
 
     # --- Helpers
+
+    def _with_fewest_gangs(
+        self, queued: QueuedJob, chosen: dict[str, Resources], suitable: set[str], now: float
+    ) -> tuple[dict[str, Resources], tuple[GangKey, ...]]:
+        """Return a job's amounts by node after sparing the victims it does not need, and the gangs to stop."""
+        search = queued.eq_class.search
+        if not search or not chosen:
+            return chosen, ()
+        victims = GangVictims(
+            search=search,
+            nodes=list(filter(None, map(self._view.get, sorted(suitable)))),
+            capacity_of=partial(self._largest_capacity, queued),
+            needed_free=lambda amount, node: self._plan.needed_free(queued, amount, node, now),
+        )
+        gangs = tuple(victims.fewest(chosen))
+        if gangs:
+            chosen = search.amounts(victims.layout_without(gangs))
+        return chosen, gangs
 
     def _update_lowest_tiers(self, names: Iterable[str]) -> None:
         for name in names:
@@ -343,7 +366,9 @@ class PreemptionPlanner(Component):
             tier = -int(queued.rank.order)
             amount = preemption.amounts[node]
             victims = () if queued.eq_class.victims == ANY_QOS else queued.eq_class.victims
-            fx.send(node, Preempt(self._directives.epoch, preemption.number, job, tier, amount, victims))
+            fx.send(
+                node, Preempt(self._directives.epoch, preemption.number, job, tier, amount, victims, preemption.gangs)
+            )
 
 
 def may_preempt(queued: QueuedJob, tier: int, qos: tuple[str, ...]) -> bool:
