@@ -44,9 +44,12 @@ from scheduler.settings.fixed_layouts import settle_layout
 from scheduler.settings.inherited import without_inherited
 from scheduler.settings.job_policy import can_requeue
 from scheduler.settings.quotas import (
+    LAYOUT_NODES,
     describe_exceeded_quotas,
     exceeded_quotas,
+    partition_violations,
     quota_demands,
+    total_on,
     units_within,
 )
 from scheduler.settings.store import ClusterSettings
@@ -453,7 +456,10 @@ class Queries(LedgerQueries, WorkloadQueries):
         ]
         queued = self._as_queued(owner, spec, now)
         total = self._parts.job_policy.exclusive_demand(owner, queued).total
-        limits = exceeded_quotas(self._parts.settings.settings, owner, queued, total)
+        limits = list(exceeded_quotas(self._parts.settings.settings, owner, queued, total))
+        if total is not None and total.get(LAYOUT_NODES):
+            narrowest = total_on(queued, total.get(LAYOUT_NODES))
+            limits += partition_violations(self._parts.settings.settings, owner, queued, narrowest)
         warnings += [JobWarning(limit.text, WarningCode.BEYOND_LIMIT, limit.quota) for limit in limits]
         has_default_time = spec.time_limit_s is None and queued.time_limit_s is not None
         budget = self._parts.job_policy.budget_behind_default(owner, queued) if has_default_time else None

@@ -27,7 +27,10 @@ def describe_missing_slots(search: LayoutSearch, nodes: Sequence[Node], *, when_
         largest_first = sorted(map(attrgetter(field), slots.values()), reverse=True)
         fitting = sum(largest_first[: counts.most_nodes])
         if fitting < total:
-            return f"the job needs {total} {noun} on {node_range}, but only {fitting} fit {when}"
+            text = f"the job needs {total} {noun} on {node_range}, but only {fitting} fit {when}"
+            if when_idle and counts.nodes_max == 1 and sum(largest_first) >= total:
+                text += " (--max-nodes allows more nodes)"
+            return text
     return f"the job needs {node_range}, but no such set of nodes can hold its tasks {when}"
 
 

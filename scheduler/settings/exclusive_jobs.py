@@ -8,7 +8,8 @@ Likewise, a flexible gang's range is narrowed to the node counts at which it is 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
+from heapq import nlargest
 from typing import NamedTuple
 
 from scheduler.model.allocated import exclusive_amount, task_request
@@ -62,8 +63,10 @@ class ExclusiveJobs:
             return AS_REQUESTED
         self._invalidate_caches()
         if not spec.queueing.exclusive:
-            return self._flexible_demand(owner, spec, NOTHING, oversized=())
+            return self._flexible_demand(owner, spec, sizes={}, oversized=())
         sizes = self._nodes_by_size(spec)
+        if spec.gang is not None and spec.gang.is_flexible:
+            return self._exclusive_flexible_demand(owner, spec, sizes)
         largest = NOTHING
         oversized = list[str]()
         for size, names in sizes.items():
@@ -83,18 +86,32 @@ class ExclusiveJobs:
             oversized_sizes = (size for size, names in sizes.items() if names[0] in oversized)
             size = next(oversized_sizes, NOTHING)
             return ExclusiveDemand(_total(spec, largest_of((largest, size))))
-        if spec.gang is not None and spec.gang.nodes_max:
-            return self._flexible_demand(owner, spec, largest, tuple(sorted(oversized)))
         return ExclusiveDemand(_total(spec, largest), tuple(sorted(oversized)))
 
+    def _exclusive_flexible_demand(
+        self, owner: str, spec: JobSpec, sizes: dict[Resources, list[str]]
+    ) -> ExclusiveDemand:
+        """Exclude the largest nodes until the gang is within its limits on any of the others, while it fits on them."""
+        allowed = dict(sizes)
+        oversized: tuple[str, ...] = ()
+        while True:
+            demand = self._flexible_demand(owner, spec, allowed, oversized)
+            violations = exceeded_quotas(self._settings, owner, spec, demand.total)
+            if not allowed or all(limit.is_shortfall or limit.quota.startswith("licence/") for limit in violations):
+                return demand
+            _, largest_nodes = allowed.popitem()
+            oversized = tuple(sorted((*oversized, *largest_nodes)))
+            if not self._fewest_nodes(spec, oversized):
+                return demand._replace(oversized_nodes=())  # The job must wait for a higher limit.
+
     def _flexible_demand(
-        self, owner: str, spec: JobSpec, size: Resources, oversized: tuple[str, ...]
+        self, owner: str, spec: JobSpec, sizes: Mapping[Resources, list[str]], oversized: tuple[str, ...]
     ) -> ExclusiveDemand:
         assert spec.gang is not None
         settings = self._settings
 
         def violates(nodes: int, *, minimum: bool) -> bool:
-            total = _total(spec, size, nodes)
+            total = _flexible_total(spec, sizes, nodes)
             violations = (
                 *exceeded_quotas(settings, owner, spec, total),
                 *partition_violations(settings, owner, spec, total_on(spec, nodes)),
@@ -110,14 +127,15 @@ class ExclusiveJobs:
                 range(most), True, lo=spec.gang.nodes + 1, key=lambda nodes: violates(nodes, minimum=False)
             )
             most = too_many - 1
-        total = _total(spec, size, fewest)
+        total = _flexible_total(spec, sizes, fewest)
         if most <= fewest:  # If the job needs more nodes than it may have, `total` shows which limit it exceeds.
             return ExclusiveDemand(total, oversized, (most, most))
         narrowest = dict(quota_demands(settings, owner, spec, total))
         node_draws = []
-        for name, widest in quota_demands(settings, owner, spec, _total(spec, size, most)):
+        wider = fewest + 1 if sizes else most  # Among whole nodes, the first further one is the largest.
+        for name, widest in quota_demands(settings, owner, spec, _flexible_total(spec, sizes, wider)):
             growth = widest - narrowest.get(name, NOTHING)
-            per_node = {dimension: -(-amount // (most - fewest)) for dimension, amount in growth.items() if amount > 0}
+            per_node = {dimension: -(-amount // (wider - fewest)) for dimension, amount in growth.items() if amount > 0}
             if per_node:
                 node_draws.append((name, as_resources(per_node)))
         return ExclusiveDemand(total, oversized, (fewest, most), tuple(node_draws))
@@ -167,10 +185,16 @@ class ExclusiveJobs:
         return self._sizes[key]
 
 
-def _total(spec: JobSpec, size: Resources, nodes: int = 0) -> Resources:
-    if spec.gang is not None and spec.gang.is_flexible:
-        nodes = nodes or spec.gang.nodes
-        occupied = exclusive_amount(spec, spec.request, size) if spec.queueing.exclusive else NOTHING
-        return largest_of((total_on(spec, nodes), occupied * nodes))
+def _flexible_total(spec: JobSpec, sizes: Mapping[Resources, list[str]], nodes: int) -> Resources:
+    """Return the most that a flexible gang gets on this many nodes. `sizes` has the nodes of an exclusive gang."""
+    amounts: dict[str, list[int]] = {}
+    for size, names in sizes.items():
+        for dimension, amount in exclusive_amount(spec, spec.request, size).items():
+            amounts.setdefault(dimension, []).extend([amount] * min(len(names), nodes))
+    occupied = as_resources({dimension: sum(nlargest(nodes, values)) for dimension, values in amounts.items()})
+    return largest_of((total_on(spec, nodes), occupied))
+
+
+def _total(spec: JobSpec, size: Resources) -> Resources:
     indices = range(spec.gang.size if spec.gang is not None else 1)
     return sum((exclusive_amount(spec, task_request(spec, index), size) for index in indices), NOTHING)
