@@ -46,6 +46,7 @@ from scheduler.placement.flexible import LayoutSearch, search_in
 from scheduler.placement.node import Node
 from scheduler.placement.requirements import describe_missing, failover_host, requirements
 from scheduler.placement.topology import rule_in, topology_constraints
+from scheduler.settings.fixed_layouts import with_unused_shape
 from scheduler.settings.inherited import has_earlier_constraints, positions_of
 from scheduler.settings.quotas import HELD, UNKNOWN_USAGE, describe_exceeded_quotas, describe_limit
 from scheduler.settings.store import ClusterSettings
@@ -158,8 +159,9 @@ def explain(
                 queue_text = []
             components = _describe_components(job, view, reserved, when_idle=False)
             node_causes = [components] if components and diagnosis.able else describe_causes(job, diagnosis)
-            if job.spec.unused_shape is not None and diagnosis.fitting < job.spec.unused_shape.counts.nodes_min:
-                search = LayoutSearch(job.spec.unused_shape, rule_in(requirements(job.spec)))
+            flexible = None if job.tasks else with_unused_shape(job.spec)
+            if flexible and flexible.gang and diagnosis.fitting < flexible.gang.nodes:
+                search = LayoutSearch(flexible.gang.shape(flexible.request), rule_in(requirements(job.spec)))
                 node_causes += describe_unused_shape(search, _permitted_nodes(job, view, reserved))
             if settings is not None and has_earlier_constraints(settings, job.spec):
                 node_causes.append("without the policy slurm_compatible, it keeps its partition's earlier constraints")

@@ -23,10 +23,9 @@ from scheduler.model.layout import RANK_STRIDE
 from scheduler.model.ranges import Ranges, positions_in, sequence_of, union_ranges
 from scheduler.model.reasons import Limit
 from scheduler.model.resources import Resources
-from scheduler.model.shape import Shape
 from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.files import Files
-from scheduler.model.spec.gang import Gang
+from scheduler.model.spec.gang import Gang, UnusedShape
 from scheduler.model.spec.life import Life
 from scheduler.model.spec.limits import Limits
 from scheduler.model.spec.networking import HOST_NETWORK, Networking
@@ -257,7 +256,7 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
     """An identifier that the jobs of one workflow share, or "". Users cannot set this field."""
     origin: Origin | None = None
     """The job that this rerun of a script continues. Users cannot set this field."""
-    unused_shape: Shape | None = None
+    unused_shape: UnusedShape | None = None
     """The shape that the job would have with `Policy.slurm_compatible`. Users cannot set this field."""
 
     @property

@@ -13,8 +13,9 @@ from msgspec.structs import replace
 from scheduler.model.allocated import with_request
 from scheduler.model.job import Constraint, JobSpec, Operator
 from scheduler.model.layout import Slots
-from scheduler.model.shape import Shape
-from scheduler.model.spec.gang import Gang, GangComponent
+from scheduler.model.resources import WHOLE
+from scheduler.model.shape import Shape, largest_of
+from scheduler.model.spec.gang import Gang, GangComponent, UnusedShape
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.flexible import search_in
 from scheduler.placement.gang_nodes import suitable_nodes
@@ -44,11 +45,30 @@ def settle_layout(
         share = _even_share(shape, count)
         able = [node for node in nodes if slots[node.name].tasks >= share.tasks and slots[node.name].gpus >= share.gpus]
         if choose_nodes(able, count, search.rule):
-            return replace(_fixed(spec, gang, [share] * count), unused_shape=search.shape if prefers_fixed else None)
+            unused = UnusedShape(gang, spec.request, spec.limit) if prefers_fixed else None
+            return replace(_fixed(spec, gang, [share] * count), unused_shape=unused)
     shares = sorted(search.choose(nodes, slots).values(), reverse=True)
     if not shares and (must_fix or not nodes):  # Suitable nodes may join later.
         return _fixed(spec, gang, [_even_share(shape, gang.nodes)] * gang.nodes)
     return _fixed(spec, gang, shares) if must_fix else replace(spec, gang=replace(gang, prefer_most_nodes=False))
+
+
+def with_unused_shape(spec: JobSpec) -> JobSpec | None:
+    """Return the spec with the flexible request that the policy replaced, or None if it has none or was resized."""
+    unused = spec.unused_shape
+    if unused is None:
+        return None
+    shape = unused.gang.shape(unused.request)
+    nodes = spec.gang.nodes if spec.gang is not None else 1
+    fixed = shape.amount(_even_share(shape, nodes))
+    if (fixed.cpu_milli, fixed.memory_bytes) != (spec.request.cpu_milli, spec.request.memory_bytes):
+        return None
+    on_named_node = [Constraint("node", Operator.IN, (name,)) for name in unused.gang.including]
+    constraints = tuple(rule for rule in spec.constraints if rule not in on_named_node)
+    request = largest_of((unused.request, WHOLE)) if spec.queueing.exclusive else unused.request
+    return replace(
+        spec, gang=unused.gang, request=request, limit=unused.limit, constraints=constraints, unused_shape=None
+    )
 
 
 def _even_share(shape: Shape, nodes: int) -> Slots:

@@ -146,6 +146,14 @@ class Gang(Part, frozen=True):
         return Shape(counts, request, self.per_task.request, tasks_per_node_max, per_gpu, self.tasks_per_gpu)
 
 
+class UnusedShape(Part, frozen=True):
+    """The fields of a job's spec before it was given a fixed layout."""
+
+    gang: Gang
+    request: Resources
+    limit: Resources
+
+
 def check(gang: Gang, request: Resources) -> None:
     require(1 <= gang.nodes <= GANG_NODES_MAX, "gang.nodes", gang.nodes, f"Use 1 to {GANG_NODES_MAX} nodes.")
     require(
