@@ -18,7 +18,7 @@ from scheduler.home.home_only_fields import with_short_array, without_home_only_
 from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import UNATTEMPTED, Job
 from scheduler.home.lifecycle import Phase, phase_of
-from scheduler.model.allocated import GPU, component_requests, whole_node
+from scheduler.model.allocated import GPU, component_requests, has_all_gpus, whole_node
 from scheduler.model.config import QUICK_RETRY_S, expected_run_s
 from scheduler.model.evictions import evicted_peak_bytes
 from scheduler.model.job import JobSpec
@@ -29,7 +29,7 @@ from scheduler.model.spec.script import as_sent
 from scheduler.model.task import AllocationId, count_restarts
 from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.fit import has_headroom
-from scheduler.placement.node import Membership
+from scheduler.placement.node import UNKNOWN, Membership
 from scheduler.settings.inherited import with_terms
 from scheduler.settings.shared import Component, Shared
 
@@ -137,7 +137,6 @@ class Attempts(Component):
         if job.spec.gang is not None and not reserve_s:
             gang_nodes = gang_nodes or _gang_nodes(job, member)
             layout = job.layout(member) if job.spec.gang.is_flexible else ()
-        gang_gpus = tuple(share.request.get(GPU) * share.containers for share in layout)
         restarts = []
         for index, attempt in tasks:
             if attempt > 1:
@@ -171,8 +170,15 @@ class Attempts(Component):
             expects_headroom=expects_headroom,
             gang_cores=self._gang_cores(job.spec, gang_nodes, layout),
             gang_tasks=tuple(share.tasks for share in layout),
-            gang_gpus=gang_gpus if any(gang_gpus) else (),
+            gang_gpus=self._gang_gpus(job.spec, gang_nodes, layout),
         )
+
+    def _gang_gpus(self, spec: JobSpec, nodes: tuple[str, ...], layout: Layout) -> tuple[int, ...]:
+        """Return the GPUs on each node of a flexible or exclusive gang, or () if it has none."""
+        gpus = tuple(share.request.get(GPU) * share.containers for share in layout)
+        if nodes and has_all_gpus(spec):
+            gpus = tuple((self._view.get(name) or UNKNOWN).largest.get(GPU) for name in nodes)
+        return gpus if any(gpus) else ()
 
     def _gang_cores(self, spec: JobSpec, nodes: tuple[str, ...], layout: Layout) -> tuple[int, ...]:
         """Return the cores on each node of a batch script's gang, or () if they are equal or unknown."""

@@ -5,7 +5,8 @@ Each task has one row, for its last attempt. Only `held_s` and the mean request 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import cache, partial
 
 import msgspec
 
@@ -58,7 +59,7 @@ class EndedTask(msgspec.Struct, frozen=True, kw_only=True):
     rank: int | msgspec.UnsetType = msgspec.UNSET
     """The task's rank, if its gang is flexible or in an array. The rank in any other gang is the index."""
     gang_total: tuple[int, int, int] | msgspec.UnsetType = msgspec.UNSET
-    """For rank 0 of a flexible gang, the millicores, memory and GPUs of all members in the last attempt."""
+    """For a flexible gang, the millicores, memory and GPUs of all members in the last attempt."""
 
     @property
     def is_first_rank(self) -> bool:
@@ -99,10 +100,11 @@ def ended_tasks(
         job = jobs[job_id]
         if owner not in (None, job.record.owner):
             continue
+        total_of = cache(partial(_gang_total, job))
         for index in _indices(job, after=after_index if job_id == after_job else -1):
             if len(tasks) == count:
                 return tuple(tasks), (tasks[-1].job, tasks[-1].index)
-            tasks.append(_make_row(job, index))
+            tasks.append(_make_row(job, index, total_of))
     return tuple(tasks), None
 
 
@@ -119,7 +121,9 @@ def _is_left_dormant(job: Job, index: int) -> bool:
     )
 
 
-def _make_row(job: Job, index: int) -> EndedTask:
+def _make_row(
+    job: Job, index: int, total_of: Callable[[int, int], tuple[int, int, int] | msgspec.UnsetType]
+) -> EndedTask:
     record = job.record
     spec = job.spec
     task = job.tasks[index]
@@ -165,13 +169,13 @@ def _make_row(job: Job, index: int) -> EndedTask:
         qos=payer.qos,
         held_s=held_s,
         rank=spec.rank_of(index) if spec.has_layouts else msgspec.UNSET,
-        gang_total=_gang_total(job, index, nodes),
+        gang_total=total_of(spec.element_of(index), nodes) if spec.has_layouts else msgspec.UNSET,
     )
 
 
 def _gang_total(job: Job, index: int, nodes: int) -> tuple[int, int, int] | msgspec.UnsetType:
     gang = job.spec.gang
-    if gang is None or not gang.is_flexible or job.spec.rank_of(index):
+    if gang is None or not gang.is_flexible:
         return msgspec.UNSET
     members = [member for member in job.spec.member_indices(index, gang.size_on(nodes)) if member in job.tasks]
     sizes = [_size(job, member, job.tasks[member].result or NEVER_RAN) for member in members]

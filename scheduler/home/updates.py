@@ -27,6 +27,7 @@ from scheduler.home.home_only_fields import without_home_only_fields
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.home.meters import Meters
+from scheduler.model.allocated import resized_layout
 from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.errors import JobBusy, LimitExceeded, OperationNotAllowed, OperatorRequired
 from scheduler.model.events import UpdateJob
@@ -309,9 +310,15 @@ class JobUpdates(Component):
         for id_ in update.applied:
             terms = _updated_terms(job, update, id_)
             self._meters.on_resized(fx, id_, job.spec_for_node(id_.index, with_terms(update.spec, terms)).request)
-            if job.is_current(id_, update.applied[id_]) and terms != job.tasks[id_.index].terms:
-                job.put(id_.index, msgspec.structs.replace(job.tasks[id_.index], terms=terms))
-                put_task(fx, job.id, id_.index, job.tasks[id_.index])
+            if not job.is_current(id_, update.applied[id_]):
+                continue
+            record = msgspec.structs.replace(job.tasks[id_.index], terms=terms)
+            if record.layout and (update.whole_job or job.spec.array is not None):
+                layout = resized_layout(with_terms(update.spec, terms), record.layout)
+                record = msgspec.structs.replace(record, layout=layout)
+            if record != job.tasks[id_.index]:
+                job.put(id_.index, record)
+                put_task(fx, job.id, id_.index, record)
         if update.timed:
             job.record = msgspec.structs.replace(job.record, own_time_limits=_time_limit_overrides(job, update))
         if update.whole_job:

@@ -101,6 +101,11 @@ def member_request(spec: JobSpec, index: int, layout: Layout) -> Resources:
     return request
 
 
+def resized_layout(spec: JobSpec, layout: Layout) -> Layout:
+    """Return the layout of a running gang whose members have all been updated to this spec."""
+    return tuple(replace(share, request=member_request(spec, 0, (share,))) for share in layout)
+
+
 def member_spec(spec: JobSpec, share: NodeShare, layout: Layout) -> JobSpec:
     """Return the spec of a gang's containers on one node, with the counts of the attempt's whole layout."""
     gang = spec.gang

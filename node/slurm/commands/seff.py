@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from typing import Any
 
+from fofoca.documents import TaskDocument
 from node.agent.notify.advice import JobUsage, advice, summarize_usage
 from node.base.errors import InvalidValue
 from node.base.notation.quantities import format_elapsed
+from node.base.notation.task_ranges import format_ranges
+from node.command_support.task_pages import tasks_from
 from node.slurm.agent_client import AgentClient
 from node.slurm.cluster_name import cluster_name
 from node.slurm.job_listing import lines
@@ -45,12 +49,12 @@ def main(arguments: Sequence[str]) -> int:
             code = 1
             continue
         _, ranges = ResolvedIds(jobs).own_run((job, ranges))
-        for text in _report(jobs[0], ranges):
+        for text in _report(agent, jobs[0], ranges):
             print(text)
     return code
 
 
-def _report(job: ListedJob, ranges: Ranges) -> list[str]:
+def _report(agent: AgentClient, job: ListedJob, ranges: Ranges) -> list[str]:
     from node.slurm.output.job_columns import group_name
 
     rows = [row for row in lines(job) if matches_selector(row, job["id"], ranges)]
@@ -58,6 +62,8 @@ def _report(job: ListedJob, ranges: Ranges) -> list[str]:
     if not rows:
         return [f"Job not found: {job['id']}"]
     line = next((row for row in rows if row.state in FAILURES), rows[0])
+    if job["asked"].get("array") and any(len(task.get("layout", ())) > 1 for task in tasks):
+        tasks = _with_all_ranks(agent, job["id"], ranges)
     usage = summarize_usage(tasks)
     code, _, signal = line.exit_code.partition(":")
     if signal != "0":
@@ -72,18 +78,34 @@ def _report(job: ListedJob, ranges: Ranges) -> list[str]:
             report.append("The last attempt did not run. Use sacct --duplicates for earlier ones.")
         return report
     report.append(f"State: {line.state} (exit code {code})")
+    request = _request_at_peak(line, tasks, usage)
     return [
         *report,
         *_efficiency(line, usage, sum(row.core_s for row in rows)),
+        *_memory_lines(line, usage, request.get("memory_bytes", 0)),
         *(f"Advice: {suggestion}" for suggestion in advice(line.asked, usage)),
     ]
 
 
-def _efficiency(line: JobRow, usage: JobUsage, reserved_s: float) -> list[str]:
-    """Return the efficiency lines.
+def _with_all_ranks(agent: AgentClient, job_id: int, ranges: Ranges) -> list[TaskDocument]:
+    selector = f"{job_id}.{format_ranges(ranges)}" if ranges else job_id
+    return list(tasks_from(0, lambda first: agent.request("GET", f"/v1/jobs/{selector}?ranks=1&first={first}")))
 
-    CPU time is summed over tasks. Memory is the highest peak, since it is requested per task.
-    """
+
+def _request_at_peak(line: JobRow, tasks: Sequence[TaskDocument], usage: JobUsage) -> Mapping[str, Any]:
+    """Return the size of the container that had the highest memory peak."""
+    if "per_task" not in (line.asked.get("flexible") or {}):
+        return line.asked
+    shares = {share["index"]: share for task in tasks for share in task.get("layout", ())}
+    for task in tasks:
+        result = task.get("result")
+        if result and result["memory_peak_bytes"] == usage.peak_bytes and task["index"] in shares:
+            return shares[task["index"]]
+    return line.asked
+
+
+def _efficiency(line: JobRow, usage: JobUsage, reserved_s: float) -> list[str]:
+    """Return the lines about size and CPU. CPU time is summed over tasks."""
     cores = max(1, line.cpus // line.node_count)
     tasks = line.tasks if line.node_count > 1 else usage.tasks * line.tasks  # A multi-node job has a result per node.
     size_lines = []
@@ -98,14 +120,12 @@ def _efficiency(line: JobRow, usage: JobUsage, reserved_s: float) -> list[str]:
         f"CPU Utilized: {format_elapsed(usage.cpu_s)}",
         f"CPU Efficiency: {_percent(usage.cpu_s, reserved_s)} of {format_elapsed(reserved_s)} core-walltime",
         f"Job Wall-clock time: {format_elapsed(usage.longest_s)}",
-        *_memory_lines(line, usage),
     ]
 
 
-def _memory_lines(line: JobRow, usage: JobUsage) -> list[str]:
+def _memory_lines(line: JobRow, usage: JobUsage, requested_bytes: int) -> list[str]:
     if not usage.peak_bytes:
         return ["Memory Utilized: not measured"]
-    requested_bytes = line.asked.get("memory_bytes", 0)
     efficiency = f"{_percent(usage.peak_bytes, requested_bytes)} of {_size(requested_bytes)}"
     scope = " per node" if line.node_count > 1 else ""
     return [f"Memory Utilized: {_size(usage.peak_bytes)}", f"Memory Efficiency: {efficiency}{scope}"]

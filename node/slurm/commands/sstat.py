@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from node.base.terminal.streams import verbatim
 from node.slurm.agent_client import AgentClient
+from node.slurm.jobs import UNFINISHED
 from node.slurm.options.job_selection import ResolvedIds, matches_selector, named_jobs
 from node.slurm.options.option_parser import OptionError, table_of
 from node.slurm.output.accounting import COLUMNS, fields, records
@@ -43,6 +44,7 @@ def main(arguments: Sequence[str]) -> int:
         return 0
     wanted = ResolvedIds(jobs).current_runs(*wanted)
     steps = (record for record in records(jobs, StepFetcher(agent)) if record.step)
+    steps = (record for record in steps if record.line.state in UNFINISHED)
     if named_steps:
         steps = (record for record in steps if record.step in named_steps)
     elif "allsteps" not in parsed:

@@ -99,7 +99,13 @@ def _changed_task(fields: Mapping[str, str], previous: GangAmountDocument, tasks
     per_task = previous.copy()
     if "NumCPUs" in fields:
         total_cores = _number("NumCPUs", fields["NumCPUs"].partition("-")[0])
-        per_task["cpu_milli"] = 1000 * -(-total_cores // max(1, tasks))
+        cores, remainder = divmod(total_cores, max(1, tasks))
+        if remainder:
+            raise OptionError(
+                f"error: Cannot divide NumCPUs={total_cores} among {tasks} tasks. "
+                f"Use a multiple of {tasks}, or also set NumTasks."
+            )
+        per_task["cpu_milli"] = 1000 * cores
     if "MinMemoryCPU" in fields:
         per_task["memory_bytes"] = parse_memory(fields["MinMemoryCPU"], "MinMemoryCPU") * per_task["cpu_milli"] // 1000
     elif "MinMemoryNode" in fields:

@@ -302,7 +302,7 @@ def node_variables(
         variables = {}
         if len(set(job_cpus)) > 1:
             variables["SLURM_CPUS_ON_NODE"] = str(request.cpus_per_task * share.tasks if is_exact else job_cpus[node])
-        if share.of_node:
+        if share.of_node or "SLURM_GPUS_ON_NODE" in allocation.variables:
             variables["SLURM_GPUS_ON_NODE"] = str(share.visible)
         all_variables.append(variables)
     return all_variables

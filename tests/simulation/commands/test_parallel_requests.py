@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import csv
+
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 
@@ -106,3 +108,60 @@ def test_native_clients_request_totals(shell: Shell) -> None:
         job = client.submit(["sleep", "600"], image="busybox", total_gpus=6, max_nodes=2, cpu_per_gpu=1.5).id
     layout = shell.wait_for_task(job, "running")["layout"]
     assert {share["node"]: share["cpu_milli"] for share in layout} == {"n1": 6000, "n2": 3000}
+
+
+@with_shell
+def test_waiting_job_starts_when_the_setting_is_switched_on(shell: Shell) -> None:
+    ana = start(shell, compatible=False)
+    job = int(ana.output("sbatch --parsable -n8 --wrap true"))
+    shell.advance(3)
+    assert not shell.running(job)
+    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
+    shell.advance(3)
+    assert ana.output(f"squeue -h -j {job} -o '%t %D %C'") == "R 2 8"
+
+
+@with_shell
+def test_reports_use_the_layout(shell: Shell) -> None:
+    ana = start(shell, compatible=True)
+    job = int(ana.output("sbatch --parsable -H -a0 -n6 -G6 --wrap true"))
+    assert "multiple of 6" in ana.run(f"scontrol update JobId={job} NumCPUs=8").err
+    ana.output(f"scontrol release {job}")
+    layout = shell.wait_for_task(job, "running")["layout"]
+    assert [(share["tasks"], share["extra"]["gpu"]) for share in layout] == [(4, 4), (2, 2)]
+    shell.advance(10)
+    shell.finish(job)
+    shell.advance(3)
+    assert "of 2.00 GB per node" in ana.output(f"seff {job}_0")
+    rows = csv.DictReader(shell.output("fofoca job history").splitlines())
+    assert [row["processors"] for row in rows] == ["6", "6"]
+
+    job = int(shell.output("fofoca submit --total-tasks 10 --max-nodes 3 -- sleep 600"))
+    shell.advance(3)
+    shell.ok("job", "update", job, "--memory", "300M")
+    assert "mem=3000M" in shell.output(f"sacct -nXP -o alloctres -j {job}")
+
+
+@with_shell
+def test_exclusive_job_takes_the_nodes_that_its_limit_allows(shell: Shell) -> None:
+    shell.start_cluster([HostSpec(4), HostSpec(8), HostSpec(6, config={"resources": {"extra": {"gpu": "3"}}})])
+    shell.ok("settings", "set", "user/ana", "resources_max=cpu=10")
+    ana = shell.login("ana")
+    assert outcome(ana, "-n9 --exclusive --mem=1G") == "2 10 2G 3"
+    assert outcome(ana, "-n11 --exclusive --mem=1G") == "PENDING"
+    shell.ok("settings", "set", "partition/two", "job_resources_max=nodes=2")
+    assert "3 nodes" in shell.login("bob").run("sbatch -p two -n18 --wrap true").err
+
+
+@with_shell
+def test_preemption_uses_all_nodes_of_its_first_victim(shell: Shell) -> None:
+    shell.start_cluster([HostSpec(4), HostSpec(8), HostSpec(6), HostSpec(2)])
+    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
+    shell.ok("settings", "set", "partition/urgent", "tier=10")
+    shell.ok("settings", "set", "preemption/default", "mode=requeue", "run_min=1s", "patience=1s")
+    ana = shell.login("ana")
+    ana.output("sbatch -a0-1 -N3 -n9 --no-requeue --wrap true")
+    shell.advance(3)
+    ana.output("sbatch -p urgent -n11 --wrap true")
+    shell.advance(12)
+    assert sorted(ana.output("squeue -h -o '%t %C'").splitlines()) == ["R 11", "R 9"]
