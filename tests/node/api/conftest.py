@@ -314,16 +314,28 @@ class FakeJobs:
         self.changed = trio.Event()
 
     def job(
-        self, job_id: int, first: int = 0, count: int | None = None, tasks: Ranges = (), states: Collection[State] = ()
+        self,
+        job_id: int,
+        first: int = 0,
+        count: int | None = None,
+        tasks: Ranges = (),
+        states: Collection[State] = (),
+        *,
+        ranks: bool = False,
     ) -> JobView:
         if job_id not in self.specs:
             raise UnknownJob(f"no job {job_id} in this fake")
         owner, spec = self.specs[job_id]
-        tasks = self.tasks[job_id]
-        wanted = [task for task in tasks if not states or task.state in states]
-        counts = Counter(task.state for task in tasks)
+        all_tasks = self.tasks[job_id]
+        wanted = [task for task in all_tasks if not states or task.state in states]
+        if tasks:
+            wanted = [task for task in wanted if any(low <= task.index <= high for low, high in tasks)]
+        counts = Counter(task.state for task in all_tasks)
         shown = tuple(wanted[first : None if count is None else first + count])
-        return JobView(job_id, spec.name, self.name, tasks[0].state, owner, NOW, dict(counts), spec, shown)
+        return JobView(job_id, spec.name, self.name, all_tasks[0].state, owner, NOW, dict(counts), spec, shown)
+
+    def has_task(self, job_id: int, index: int) -> bool:
+        return any(task.index == index for task in self.job(job_id).tasks)
 
     def latest_attempts(self, job_id: int) -> list[tuple[str, AllocationId]]:
         return [(task.node, AllocationId(job_id, task.index, task.attempt)) for task in self.tasks[job_id] if task.node]
