@@ -433,7 +433,7 @@ class AddressBook:
         return self._by_job.get(job, {})
 
     def blocking_peer(self, source: str, destination: str) -> str | None:
-        """Return the peer with which an exchange could allow a packet that the entries do not allow."""
+        """Return the peer with which an exchange could allow a held packet. No delegation applies to it."""
         is_outbound = source in self._owner_at
         local, remote = (source, destination) if is_outbound else (destination, source)
         node = self._node_at(remote)
@@ -446,7 +446,6 @@ class AddressBook:
         is_allowed = is_admitted if Guarded(remote) in entries else Fenced(peer.mark, local) not in entries
         if not is_outbound:
             is_allowed = is_allowed and is_admitted and Retired(peer.mark, local) not in entries
-            is_allowed = is_allowed or Delegated(peer.mark, local) in entries
         return None if peer.is_cleared and is_allowed else node
 
     def _node_at(self, address: str) -> str | None:

@@ -4,6 +4,9 @@ The same check runs twice. The first run sends a packet that fails it to the pac
 exchange listings with the other node. The second run drops the packet if it still fails.
 
 UDP packets are checked even in an established flow, because such a flow can outlast the owner of an address.
+
+A packet that left before its node guarded the destination can arrive after the check was delegated. A delegation
+therefore never accepts a held packet, and a guard also applies to established connections.
 """
 
 from __future__ import annotations
@@ -15,6 +18,7 @@ from node.network.nftables import Script
 from node.network.set_elements import Element, ElementChange, Value
 
 QUEUE_CHAIN = "to_agent"
+HELD_MARK = "0xf0f0ca02"
 HOLD_RATE_LIMIT = "limit rate over 100/second burst 2000 packets"
 """Limits the work that one container's forbidden packets cause in the agent."""
 SETS = """
@@ -35,7 +39,7 @@ _HOLD = f"""
   set holding4 {{ type ipv4_addr; size 65535; flags dynamic,timeout; timeout 20s; }}
   set holding6 {{ type ipv6_addr; size 65535; flags dynamic,timeout; timeout 20s; }}
   chain {QUEUE_CHAIN} {{
-    meta mark set 0
+    meta mark set {HELD_MARK}
     update @holding4 {{ ip saddr {HOLD_RATE_LIMIT} }} accept
     update @holding6 {{ ip6 saddr {HOLD_RATE_LIMIT} }} accept
   }}"""
@@ -50,9 +54,10 @@ def _entry_rules(family: str, version: int) -> str:
     source_admits = f"meta mark set {source} map @owner{version} meta mark . {destination} @peers{version}"
     destination_admits = f"meta mark set {destination} map @owner{version} meta mark . {source} @peers{version}"
     conditions = (
+        # This comes first, because the other rules overwrite the mark.
+        f"meta mark != {HELD_MARK} {inbound} meta mark . {destination} @delegated{version}",
         f"{outbound} {destination} @guarded{version} {source_admits}",
         f"{outbound} {destination} != @guarded{version} meta mark . {source} != @fenced{version}",
-        f"{inbound} meta mark . {destination} @delegated{version}",
         f"{inbound} {source} @guarded{version} meta mark . {destination} != @retired{version} {destination_admits}",
         f"{inbound} meta mark . {destination} != @fenced{version} {destination_admits}",
     )
@@ -63,6 +68,8 @@ def _check(name: str, priority: int, verdict: str) -> str:
     return f"""
   chain {name} {{
     type filter hook forward priority {priority}; policy accept;
+    ip daddr @guarded4 iifname @bridges ct direction original goto {name}_flow
+    ip6 daddr @guarded6 iifname @bridges ct direction original goto {name}_flow
     ct state established,related meta l4proto != udp accept
     iifname @bridges oifname @bridges accept
     iifname != @bridges oifname != @bridges accept

@@ -199,6 +199,22 @@ async def test_delegated_service_stays_isolated_after_its_guard_restarts(cluster
     assert not await reaches(cluster, stranger, instance)
 
 
+@pytest.mark.parametrize("user", ["ana", "ben"])
+@simulated
+async def test_only_the_owners_packet_reaches_an_instance_that_is_not_yet_guarded(cluster, user):
+    await cluster.start([HostSpec()] * 2)
+    neighbour = await start(cluster, user, "n1", home="n1")
+    client = await start(cluster, user, "n2", home="n2")
+    await trio.sleep(20)  # Delegation begins once the cluster has its version.
+    assert await reaches(cluster, client, neighbour)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(start_service, cluster, "n1")
+        while not (instances := [run for run in cluster.runs() if run.allocation.spec.service]):
+            await trio.sleep(0.001)
+        is_reached = await reaches(cluster, client, instances[0])
+    assert is_reached == (user == "ana")
+
+
 @simulated
 async def test_isolated_service_stays_separated_while_its_agent_is_down(cluster):
     await cluster.start([HostSpec()] * 3)

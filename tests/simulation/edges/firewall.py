@@ -92,8 +92,10 @@ class Firewall:
         return self._is_unfenced(source, destination)
 
     def lets_in(self, source: str, destination: str) -> bool:
-        if f"{self._cleared_mark(source)} . {destination}" in self._sets["delegated4"]:
-            return True
+        is_delegated = f"{self._cleared_mark(source)} . {destination}" in self._sets["delegated4"]
+        return is_delegated or self._lets_held_packet_in(source, destination)
+
+    def _lets_held_packet_in(self, source: str, destination: str) -> bool:
         if f"{self._cleared_mark(source)} . {destination}" in self._sets["retired4"]:
             return False
         return self.lets_out(destination, source) and self._admits(destination, source)
@@ -111,6 +113,8 @@ class Firewall:
     async def passes(self, check: Callable[[str, str], bool], source: str, destination: str) -> bool:
         if not check(source, destination) and self.queue is not None:
             await self.queue.hold(source, destination)
+            if check == self.lets_in:
+                return self._lets_held_packet_in(source, destination)
         return check(source, destination)
 
 
