@@ -9,6 +9,7 @@ import os
 import stat
 from collections.abc import Sequence
 
+from node.slurm.commands.broadcast_script import RECEIVE_SCRIPT
 from node.slurm.commands.srun import main as srun
 from node.slurm.options.option_parser import OptionError, table_of
 
@@ -18,16 +19,6 @@ OPTIONS = table_of(
     optional="compress/C",
 )
 USAGE = "Usage: sbcast [-CfFjpstvV] [--exclude] SOURCE DEST"
-RECEIVE_SCRIPT = r"""
-to=$1
-[ -d "$to" ] && to=${to%/}/$2
-if [ -e "$to" ] && [ -z "$5" ]; then echo "sbcast: error: $(hostname): $to: File exists" >&2; exit 1; fi
-part=$to.sbcast-$$
-cat >"$part" && chmod "$3" "$part" && { [ -z "$4" ] || touch -d "@$4" "$part"; } && mv -f "$part" "$to" && exit
-rm -f "$part"
-exit 1
-"""
-"""Arguments: $1 destination, $2 file name, $3 mode, $4 modification time (if preserved), $5 overwrite flag."""
 
 
 def main(arguments: Sequence[str]) -> int:

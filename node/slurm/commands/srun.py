@@ -116,7 +116,7 @@ def _run(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions) -> 
 
 def _broadcast(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions) -> str:
     """Copy the step's program to all of the job's nodes, and return its path there."""
-    from node.slurm.commands.sbcast import RECEIVE_SCRIPT
+    from node.slurm.commands.broadcast_script import RECEIVE_SCRIPT
 
     source = shutil.which(parsed.words[0])
     if source is None or not os.access(source, os.R_OK):
