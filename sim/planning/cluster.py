@@ -200,9 +200,9 @@ def parse_cluster_file(
         for entry in file.node:
             types.append(_node_type(entry, {node_type.name for node_type in types}))
     except msgspec.ValidationError as error:
-        reason = ": ".join(describe_field_error(error))
-        advice = "" if reason.startswith("scheduler") else "; define each node type in a [[node]] table"
-        raise BadTrace(str(path), reason + advice) from None
+        field, reason = describe_field_error(error)
+        advice = "" if field.startswith("scheduler") else "; define each node type in a [[node]] table"
+        raise BadTrace(str(path), f"{field}: {reason}{advice}") from None
     except (ValueError, InvalidSpec) as error:
         raise BadTrace(str(path), str(error)) from None
     if not 1 <= sum(node_type.count for node_type in types) <= NODES_MAX:
