@@ -64,7 +64,7 @@ def compare(
 
     \b
     fofoca sim compare DUMP today.conf proposed.conf --report change.html
-    fofoca sim compare DUMP cluster.toml,today.json proposed.json
+    fofoca sim compare DUMP nodes.toml,today.json proposed.json
     fofoca sim compare DUMP live --set user/ana cpu_max=64
     """
     from node.cli.sim.compare_gaps import unsimulated_changes
