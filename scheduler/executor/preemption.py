@@ -248,7 +248,8 @@ class NodePreemption(NodePart):
     def _choose_victims(self, now: float, item: Preempt) -> list[AllocationId] | None:
         """Return the tasks to preempt in addition to those already stopping, or None if all of them are not enough."""
         ready = [task for task in self._candidates(now, item) if task.from_s <= now]
-        ready.sort(key=lambda task: (self._gang_of(task.id) not in item.gangs, task))
+        ready = sorted(ready)
+        ready.sort(key=lambda task: self._gang_of(task.id) not in item.gangs)
         return minimal_subset([task.id for task in ready], lambda chosen: self._fits(item, chosen))
 
     def _gang_of(self, id_: AllocationId) -> GangKey | None:
