@@ -31,7 +31,6 @@ from scheduler.model.messages import Draws
 from scheduler.model.ranges import Ranges
 from scheduler.model.resources import Resources, format_amount
 from scheduler.model.settings import DEFAULT_QOS, AnySetting, Partition, PreemptMode
-from scheduler.model.spec.gang import check as check_gang
 from scheduler.model.spec.queueing import Dependency
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.model.timeline import Timeline
@@ -401,10 +400,9 @@ class Queries(LedgerQueries, WorkloadQueries):
         )
 
     def with_settled_layout(self, owner: str, spec: JobSpec) -> JobSpec:
-        """Fix a submitted job's layout if the policy or the cluster version requires that. Raises InvalidSpec."""
+        """Fix the layout of a valid gang if the policy or the cluster version requires that."""
         if spec.gang is None or spec.gang.per_task is None:
             return spec
-        check_gang(spec.gang, spec.request)
         return settle_layout(
             spec,
             requirements(self._as_queued(owner, spec, self._parts.clock.now)),

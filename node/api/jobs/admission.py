@@ -30,6 +30,7 @@ from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import JobWarning, WarningCode, warning_code
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.spec.files import Volume
+from scheduler.model.spec.gang import check as check_gang
 from scheduler.model.spec.networking import BRIDGE, HOST_NETWORK, Networking
 from scheduler.model.spec.user import GROUPS_MAX, HOST_IMAGE
 from scheduler.model.used_options import require_version
@@ -137,6 +138,8 @@ async def _admit_change(
         if spec.project and spec.networking.isolated is None and request.policy.isolate_projects:
             spec = replace(spec, networking=replace(spec.networking, isolated=True))
     host_accounts.check_change(context.principal, replace(change, new=spec))
+    if spec.gang is not None and spec.gang.is_flexible:  # The checks below divide by its counts and iterate over them.
+        check_gang(spec.gang, spec.request)
     if change.affects(_PARTITION):
         queued = change.old if change.source is Source.EDIT else None
         spec, partition_warnings = await admit_partitions(request, spec, queued)

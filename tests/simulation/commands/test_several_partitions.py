@@ -174,3 +174,19 @@ def test_each_gang_of_an_array_chooses_its_partition(shell: Shell) -> None:
     ana = shell.login("ana")
     array = submit(ana, "-p left,right -N2 -c2 -t 5 --array 0-1")
     assert elements(ana, array) == ["0 R left 5:00 n[1-2]", "1 R right 5:00 n[3-4]"]
+
+
+@with_shell
+def test_tasks_stay_on_one_node_if_any_partition_has_a_large_enough_one(shell: Shell) -> None:
+    ana = start_site(shell)
+    shell.ok("settings", "set", "partition/small", "constraints=node!=n2")
+    assert status(ana, submit(ana, "-p small,long -n4")) == "RUNNING long 10:00:00 n2"
+
+
+@with_shell
+def test_gang_is_validated_before_the_limits_of_its_partitions_apply(shell: Shell) -> None:
+    start_site(shell)
+    shell.ok("settings", "set", "partition/short", "memory_per_node_max=4G")
+    for partitions in ("short", "short,long"):
+        result = shell.run(f"fofoca submit --partition {partitions} --total-tasks 1 --tasks-per-node 2 -- true")
+        assert "The nodes need at least 2 tasks" in result.err
