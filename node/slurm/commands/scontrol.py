@@ -116,7 +116,6 @@ def main(arguments: Sequence[str]) -> int:
         "help": _help,
         "version": _print_version,
     }
-    verb = {"p": "ping", "pi": "ping"}.get(verb.lower(), verb)  # These abbreviations are older than `pidinfo`.
     if verb.lower() in actions:
         return actions[verb.lower()](words)
     matching = [name for name in actions if name.startswith(verb.lower())]

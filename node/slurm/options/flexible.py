@@ -114,7 +114,10 @@ def _totals(options: Mapping[str, str], nodes_min: int, nodes_max: int) -> dict[
     if gpus > nodes_min:  # Otherwise each node gets one.
         gang["gpus"] = gpus
         nodes_max = min(nodes_max, gpus)
-    if "gpus" in gang and per_gpu and not per_node and tasks in (None, gpus * per_gpu):
+    # A fixed layout rounds the GPUs up, which must not add tasks to those of --ntasks.
+    may_gain_gpus = COMPATIBLE_OPTION not in options and gpus % nodes_min != 0
+    follows_gpus = tasks is None or (tasks == gpus * (per_gpu or 0) and not may_gain_gpus)
+    if "gpus" in gang and per_gpu and not per_node and follows_gpus:
         gang["tasks_per_gpu"] = per_gpu
     elif tasks:
         gang["tasks"] = tasks

@@ -70,6 +70,7 @@ def test_released_requests_keep_their_layout_without_the_setting(shell: Shell) -
         "-n14": "3 14 7G",
         "--gpus=6": "2 2 1G 6",
         "-n2 --ntasks-per-gpu=1": "1 2 1G 2",
+        "-N2 -n6 --gpus=3 --ntasks-per-gpu=2": "2 6 3G 4",
     }
     assert {options: outcome(ana, options) for options in expected} == expected
     shell.ok("node", "cordon", "n3")
