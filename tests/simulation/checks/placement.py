@@ -6,6 +6,7 @@ import re
 from collections import Counter, defaultdict
 from itertools import pairwise
 
+from scheduler.model.layout import RANK_STRIDE
 from scheduler.model.resources import Resources
 from sim.checks.guarantees import capacity_errors
 from tests.simulation.checks.model import end_of, matches
@@ -148,7 +149,9 @@ def jobs_wait_for_their_conditions(evidence: Evidence):
         was_stopped = job in evidence.history.jobs_affected_by("(DELETE|POST) /v1/jobs/{id}.*")
         if throttle and evidence.is_calm() and not was_stopped and body.get("kind") != "service":
             for run in runs:
-                if sum(other.job == job for other in evidence.running(run.started_unix_s)) > int(throttle[1]):
+                members = [other for other in evidence.running(run.started_unix_s) if other.job == job]
+                attempts = {(member.index % RANK_STRIDE, member.attempt) for member in members}
+                if len(attempts) > int(throttle[1]):
                     yield run.started_unix_s, f"{run.name} exceeds the limit of the array {body['array']}"
 
 

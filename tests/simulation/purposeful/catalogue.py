@@ -7,7 +7,16 @@ import dataclasses
 from msgspec.structs import replace
 
 from tests.simulation import stored
-from tests.simulation.purposeful import connections, controllers, failures, preemption, queues, recovery, restrictions
+from tests.simulation.purposeful import (
+    connections,
+    controllers,
+    failures,
+    layouts,
+    preemption,
+    queues,
+    recovery,
+    restrictions,
+)
 from tests.simulation.purposeful.script import Script
 from tests.simulation.scenarios import table
 from tests.simulation.workload.generate import generate
@@ -24,6 +33,7 @@ FIXED_SEEDS = {
     queues.shares: 1,
     queues.contention: 2,
     queues.placement: 2,
+    layouts.layouts: 2,
     preemption.preemption: 2,
     preemption.workers: 1,
     failures.restarts: 1,

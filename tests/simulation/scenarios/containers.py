@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from scheduler.model.layout import RANK_STRIDE
 from tests.simulation.cluster import Cluster, Run
 from tests.simulation.scenarios.table import Selector, Step
 
@@ -34,7 +35,7 @@ class Containers:
         if run not in self._descriptions:
             names = {job: name for name, job in self.job_ids.items()}
             name = names.get(run.job) or run.allocation.spec.name
-            self._descriptions[run] = Selector(name, str(run.index), run.spec.argv[-1][:20], run.host)
+            self._descriptions[run] = Selector(name, str(run.index % RANK_STRIDE), run.spec.argv[-1][:20], run.host)
         return self._descriptions[run]
 
     def running(self, text: str) -> list[Run]:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from node.agent.data_directory import DataDirectory
+from scheduler.model.layout import RANK_STRIDE
 from tests.simulation.cluster import Cluster
 
 COLLECTIONS = ("jobs", "nodes", "settings", "services", "schedules", "secrets", "suspensions", "volumes", "sites")
@@ -46,6 +47,16 @@ def stable_values(document: Any, path: str = "/v1") -> Iterator[tuple[str, objec
         yield path, document
 
 
+def _array_members(job: dict[str, Any], task: dict[str, Any]) -> Iterator[tuple[int, str]]:
+    """Yield the index and node of each member of an array's gang. The API lists only rank 0 as a task."""
+    if not job["asked"].get("array"):
+        return
+    has_shared_containers = "per_task" in (job["asked"].get("flexible") or {})
+    for share in task.get("layout") or ():
+        for offset in range(1 if has_shared_containers else share["tasks"]):
+            yield share["index"] + offset * RANK_STRIDE, share["node"]
+
+
 def view_errors(cluster: Cluster, views: dict[str, Any]) -> Iterator[str]:
     """Judge the views of a quiet cluster whose hosts are all reachable."""
     running = [run for run in cluster.runs() if run.ended_unix_s is None]
@@ -56,6 +67,8 @@ def view_errors(cluster: Cluster, views: dict[str, Any]) -> Iterator[str]:
         for task in document["tasks"]:
             if task["state"] == "running":
                 reported.add((job["id"], task["index"], task["attempt"], task["node"]))
+                for index, node in _array_members(document, task):
+                    reported.add((job["id"], index, task["attempt"], node))
         if (job["state"], job["tasks"]) != (document["state"], document["counts"]):
             yield f"the list has {job}, but the job is {document}"
         if job["state"] == "pending" and not views[f"reasons/{job['id']}"]:

@@ -26,6 +26,7 @@ FEATURES = {
     "arrays": Feature("/v1/jobs", "array|retries|reuse|network$"),
     "short tasks": Feature(f"{_SUBMIT}|DELETE /v1/jobs|hold|release|rerun", "array"),
     "gangs": Feature(f"{_SUBMIT}|requeue|explain", r"gang\."),
+    "layouts": Feature("/v1/jobs", r"array|gang\.(nodes|nodes_max|tasks|per_task.cpu_milli)$|queueing.deadline"),
     "dependencies": Feature(
         f"{_SUBMIT}|workflows|rerun|release|(PATCH|DELETE) /v1/jobs", r"queueing\.(after|sing|begin|hold|unmet)|array"
     ),
