@@ -67,8 +67,8 @@ def view_errors(cluster: Cluster, views: dict[str, Any]) -> Iterator[str]:
         for task in document["tasks"]:
             if task["state"] == "running":
                 reported.add((job["id"], task["index"], task["attempt"], task["node"]))
-                for index, node in _array_members(document, task):
-                    reported.add((job["id"], index, task["attempt"], node))
+                members = _array_members(document, task)
+                reported.update((job["id"], index, task["attempt"], node) for index, node in members)
         if (job["state"], job["tasks"]) != (document["state"], document["counts"]):
             yield f"the list has {job}, but the job is {document}"
         if job["state"] == "pending" and not views[f"reasons/{job['id']}"]:
