@@ -113,14 +113,13 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     kill_wait_s = _seconds(site.rules, "killwait", KILL_WAIT_S)
     if kill_wait_s > KILL_WAIT_S:
         yield Hazard(f"KillWait={site.rules['killwait']} (sbatch jobs are killed {KILL_WAIT_S} seconds after SIGTERM)")
-    enforced = {flag.strip() for flag in site.rules.get("accountingstorageenforce", "").lower().split(",")}
-    enforced -= {"", "0", "none"}
+    enforced = site.enforcement
     policy = settings["policy", "default"] = {
         "require_association": bool(enforced - {"nojobs", "nosteps"}),
         "stop_grace_max_s": kill_wait_s,
         "slurm_compatible": True,
     }
-    if enforced & {"limits", "safe", "all", "2"}:
+    if site.enforces_limits:
         policy |= {"services": "unlimited", "freeze": "operators", "resize": "operators", "bursting": False}
     else:
         yield Hazard("AccountingStorageEnforce without limits (the limits of accounts and QOS always apply)")
