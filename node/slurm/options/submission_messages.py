@@ -164,7 +164,8 @@ def _describe_even_spread(body: Mapping[str, Any]) -> str:
 
 def _missing_features(body: Mapping[str, Any], nodes: Sequence[NodeDocument]) -> list[str]:
     """Return the required features that no node has."""
-    features = (constraint for constraint in body.get("constraints", ()) if re.fullmatch(r"[\w.-]+", constraint))
+    conjunctions = (text for text in body.get("constraints", ()) if re.fullmatch(r"[\w.&-]+", text))
+    features = (feature for text in conjunctions for feature in text.split("&"))
     return [feature for feature in features if not any(feature in node["labels"] for node in nodes)]
 
 
