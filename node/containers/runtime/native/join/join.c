@@ -47,6 +47,7 @@
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/wait.h>
+#include <termios.h>
 #include <unistd.h>
 
 enum { GROUPS_MAX = 16, USAGE = 2, NOT_JOINED = 126, NOT_EXECUTABLE = 126, NOT_FOUND = 127 };
@@ -127,6 +128,15 @@ int ioctl(int fd, unsigned long request, ...) {
         give_to_owner(result);
     }
     return result;
+}
+
+/* lxc-attach would discard the input that was typed before it started. */
+int tcsetattr(int fd, int when, const struct termios *attributes) {
+    static int (*real)(int, int, const struct termios *);
+    if (!real) {
+        real = (int (*)(int, int, const struct termios *))dlsym(RTLD_NEXT, "tcsetattr");
+    }
+    return real(fd, is_attach && when == TCSAFLUSH ? TCSADRAIN : when, attributes);
 }
 
 __attribute__((constructor)) static void on_load(void) {
