@@ -5,6 +5,7 @@ Earlier releases treated these lines as comments, so they apply only under the p
 
 from __future__ import annotations
 
+import os
 import re
 import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -21,12 +22,25 @@ _LONG_FLAGS = ("-cwd", "-env", "-eo", "-ext", "-mig", "-nnodes", "-network", "-o
 """The flags of LSF that would otherwise be read as a supported letter with an attached value."""
 _PBS_NAMES = {"-A": "account", "-J": "array", "-M": "mail-user", "-N": "job-name", "-q": "partition", "-t": "array"}
 _PBS_FILES = {"-e": "error", "-o": "output"}
+_PBS_PLACEHOLDERS = {
+    "PBS_JOBID": "%j", "PBS_JOBNAME": "%x", "PBS_ARRAYID": "%a", "PBS_ARRAY_INDEX": "%a", "PBS_O_WORKDIR": ".",
+    "USER": "%u",
+}  # fmt: skip
+_VARIABLE = re.compile(r"\$\{(\w+)\}|\$(\w+)")
+_REPLACEMENTS = {
+    "PBS_O_WORKDIR": "$SLURM_SUBMIT_DIR", "PBS_JOBID": "$SLURM_JOB_ID", "PBS_JOBNAME": "$SLURM_JOB_NAME",
+    "PBS_ARRAYID": "$SLURM_ARRAY_TASK_ID", "PBS_ARRAY_INDEX": "$SLURM_ARRAY_TASK_ID", "PBS_NP": "$SLURM_NTASKS",
+    "PBS_NODEFILE": "the output of `srun hostname`", "LSB_JOBID": "$SLURM_JOB_ID",
+    "LSB_JOBINDEX": "$SLURM_ARRAY_TASK_ID",
+}  # fmt: skip
+_JOINED = "joined"
+"""A temporary key among the options, which records `-j oe` until all lines are read."""
 _PBS_FIXED: dict[str, Options] = {
     "-h": {"hold": ""},
     "-r n": {"requeue": "no"},
     "-r y": {"requeue": "yes"},
     "-V": {},  # sbatch exports all variables by default.
-    "-j oe": {},  # It also joins both streams by default.
+    "-j oe": {_JOINED: ""},
 }
 _PBS_MAIL = {"a": "FAIL", "b": "BEGIN", "e": "END", "n": "NONE"}
 _PBS_COUNTS = {"ncpus": "mincpus", "ngpus": "gpus-per-node", "procs": "ntasks"}
@@ -56,7 +70,44 @@ def foreign_options(script: str, options: Mapping[str, str], site: Site) -> tupl
                 warnings.append(f"line {number}: {prefix} {text} is ignored: it is not supported, so use #SBATCH")
             else:
                 translated |= values
+    if prefixes == {"#PBS"}:
+        _adjust_pbs_files(translated)
+        if (minutes := translated.get("time", "")).isdecimal():
+            warnings.append(f"#PBS -l walltime={minutes} means minutes, as in Slurm: write HH:MM:SS instead")
+    if prefixes:
+        warnings += _unset_variable_warnings(script)
     return translated, warnings
+
+
+def _adjust_pbs_files(options: Options) -> None:
+    """Apply `-j oe`, and give each element of an array its own files, as Torque does."""
+    if options.pop(_JOINED, None) is not None:
+        options.pop("error", None)
+    for name in _PBS_FILES.values():
+        if "array" in options and name in options and not re.search(r"%\d*[ajJ]|^/dev/|^none$", options[name]):
+            options[name] += "-%a"
+
+
+def _unset_variable_warnings(script: str) -> Iterator[str]:
+    """Report the variables of PBS and LSF that the script's commands read. Slurm does not set them either."""
+    commands = "\n".join(line for line in script.split("\n") if not line.lstrip().startswith("#"))
+    names = {braced or plain for braced, plain in _VARIABLE.findall(commands)}
+    for name in sorted(names):
+        if name.startswith(("PBS_", "LSB_")) and f"{name}=" not in commands:
+            yield f"${name} is not set in the job: use {_REPLACEMENTS.get(name, 'the matching SLURM_ variable')}"
+
+
+def _pbs_file(flag: str, value: str) -> Options | None:
+    """Translate `[HOST:]PATH`, which may name a directory. Return None if it has an unknown variable."""
+    home = os.path.expanduser("~")
+    known = {**_PBS_PLACEHOLDERS, "HOME": home, "PBS_O_HOME": home}
+    path = re.sub(r"^[\w.-]+:(?=[/$])", "", value).replace("^array_index^", "%a")
+    path = _VARIABLE.sub(lambda match: known.get(match[1] or match[2], match[0]), path)
+    if "$" in path:
+        return None
+    if path.endswith("/") or os.path.isdir(path):
+        path = os.path.join(path, f"%x.{flag[1]}%j")
+    return {_PBS_FILES[flag]: path}
 
 
 def _translate(arguments: str, read_flag: Callable[[str, str], Iterator[Translation]]) -> Iterator[Translation]:
@@ -94,7 +145,7 @@ def _pbs(flag: str, value: str) -> Iterator[Translation]:
     elif flag in _PBS_NAMES:
         yield text, {_PBS_NAMES[flag]: value}
     elif flag in _PBS_FILES:
-        yield text, {_PBS_FILES[flag]: value}
+        yield text, _pbs_file(flag, value)
     elif flag == "-m" and set(value) <= _PBS_MAIL.keys():
         yield text, {"mail-type": ",".join(_PBS_MAIL[letter] for letter in value)}
     elif flag == "-v":
@@ -151,7 +202,7 @@ def _bsub(flag: str, value: str) -> Iterator[Translation]:
     elif flag in _BSUB_NAMES:
         options = {_BSUB_NAMES[flag]: value}
     elif flag in _BSUB_FILES:
-        options = {_BSUB_FILES[flag]: value}
+        options = {_BSUB_FILES[flag]: value.replace("%I", "%a")}
     elif flag == "-J" and "[" not in value:  # Brackets request an array.
         options = {"job-name": value}
     elif flag == "-m":
