@@ -60,7 +60,8 @@ def _raw_terminal(enabled: bool) -> Iterator[None]:
     try:
         yield
     finally:
-        termios.tcsetattr(descriptor, termios.TCSADRAIN, saved_attributes)
+        with contextlib.suppress(termios.error):  # The terminal may have been closed.
+            termios.tcsetattr(descriptor, termios.TCSADRAIN, saved_attributes)
 
 
 @contextlib.contextmanager

@@ -12,7 +12,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 
 from fofoca.transport.agents import Agents
@@ -21,6 +21,7 @@ from node.command_support.exec_session import ExecSession
 from node.command_support.umask import current_umask
 from node.command_support.waiting import is_retryable
 from node.slurm.agent_client import with_retries
+from node.slurm.commands.session_guard import guarded
 from node.slurm.commands.submission import dry_run, print_warnings, submit, submit_line, with_site_defaults
 from node.slurm.options.components import ignored_in_later_components
 from node.slurm.options.flexible import listed_nodes
@@ -137,6 +138,7 @@ class NewAllocation:
         """
         self._agents = agents
         self._session: ExecSession | None = None
+        self._guard = ExitStack()
         self._releasing = threading.Event()
         self.revoked = threading.Event()
         """Set if the nodes are lost before they are released."""
@@ -148,6 +150,8 @@ class NewAllocation:
             self._wait(request, quiet, within_s)
             if keep_alive:
                 self._session = ExecSession(agents, self.job, {"argv": KEEPALIVE_COMMAND, "idle_s": SESSION_IDLE_S})
+                if program == "srun":  # The command of a killed salloc may still be using the nodes.
+                    self._guard.enter_context(guarded([self._session], None))
                 output = self._session.output()
                 self.allocation = _allocation(self.job, output)
                 threading.Thread(target=self._watch_session, args=(output,), daemon=True).start()
@@ -221,6 +225,7 @@ class NewAllocation:
         except (ClientError, KeyboardInterrupt, MemoryError, RuntimeError):  # A low ulimit can prevent threads.
             with suppress(ClientError):
                 self._agents.cancel_job(self.job)
+        self._guard.close()
 
 
 def read_allocation(agents: Agents, job: int, task: int = 0) -> SlurmAllocation:

@@ -12,6 +12,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 
 from node.base.notation import job_components
 from node.base.terminal.streams import verbatim
@@ -56,6 +57,7 @@ def main(arguments: Sequence[str]) -> int:
             shell = os.environ.get("SHELL", "/bin/sh")
             code = on_terminal(agents, placeholder.allocation, [shell], os.getcwd(), _outside_of_jobs(os.environ))
     finally:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)  # Both the login shell and the kernel report a hangup.
         if placeholder.revoked.is_set():
             _print_status(f"Job allocation {placeholder.job} has been revoked.", quiet)
         else:
@@ -116,4 +118,5 @@ def _signal_when_revoked(placeholder: NewAllocation, process: subprocess.Popen[b
 
 def _print_status(text: str, quiet: bool) -> None:
     if not quiet:
-        print(f"salloc: {text}", file=sys.stderr, flush=True)
+        with suppress(OSError):  # The nodes must also be released after the terminal has closed.
+            print(f"salloc: {text}", file=sys.stderr, flush=True)
