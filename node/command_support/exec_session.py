@@ -56,6 +56,8 @@ class ExecSession:
         self.id: str = response["session"]
         self._input_error: Exception | None = None
         self.is_closed = False
+        self.wait_s = WAIT_S
+        """How long `output` waits before it yields an empty chunk."""
 
     def feed(self, read: Callable[[int], bytes]) -> threading.Thread:
         """Start a background thread that sends the data returned by `read` until end of file."""
@@ -106,7 +108,7 @@ class ExecSession:
 
     def _fetch_output(self, stdout: int, stderr: int) -> ApiResponse:
         return self._with_retries(
-            lambda: self._agents.get_session_output(self.id, stdout=stdout, stderr=stderr, wait_s=WAIT_S)
+            lambda: self._agents.get_session_output(self.id, stdout=stdout, stderr=stderr, wait_s=self.wait_s)
         )
 
     def _with_retries(self, send_request: Callable[[], ApiResponse]) -> ApiResponse:

@@ -10,12 +10,13 @@ import re
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from node.base.notation.job_components import STEP_PREFIXES, VARIABLE, step_environment
 from node.base.notation.task_ranges import parse_ranges
 from node.slurm.commands.output_files import truncate_output_files
+from node.slurm.commands.step_input import PartInput, copy_input, reads_stdin
 from node.slurm.commands.step_parts import FORWARDED_SIGNALS
 from node.slurm.options.option_parser import OptionError, ParsedOptions
 from node.slurm.options.sbatch_options import SRUN
@@ -38,6 +39,14 @@ class _Step(NamedTuple):
 
     component: int
     parsed: ParsedOptions
+
+
+class _Child(NamedTuple):
+    """The srun process of one step. `variables` are added to its environment."""
+
+    command: list[str]
+    variables: dict[str, str]
+    reads_stdin: bool
 
 
 def is_heterogeneous(commands: Sequence[ParsedOptions]) -> bool:
@@ -104,8 +113,8 @@ def _select_steps(commands: Sequence[ParsedOptions]) -> list[_Step]:
     return sorted(steps, key=lambda step: step.component)
 
 
-def _child_commands(steps: Sequence[_Step]) -> Iterator[tuple[list[str], dict[str, str]]]:
-    """Prepare the steps' output files, and yield the srun command and the additional variables of each step."""
+def _child_commands(steps: Sequence[_Step]) -> Iterator[_Child]:
+    """Prepare the steps' output files, and yield the srun process of each step."""
     program = PROGRAM if os.path.exists(PROGRAM) else sys.argv[0]
     allocations = [SlurmAllocation.read(step_environment(os.environ, step.component)) for step in steps]
     requests = [step_request(step.parsed, allocation) for step, allocation in zip(steps, allocations, strict=True)]
@@ -114,7 +123,9 @@ def _child_commands(steps: Sequence[_Step]) -> Iterator[tuple[list[str], dict[st
     for (_, parsed), allocation, request in zip(steps, allocations, requests, strict=True):
         _truncate_shared_files(parsed, request._replace(first_rank=first_rank), allocation)
         command = [program, *SRUN.format(parsed.values), "--", *parsed.words]
-        yield command, {RANKS_VARIABLE: f"{first_rank},{all_tasks}"}
+        ranks = range(first_rank, first_rank + request.tasks)
+        input_option = "0" if "pty" in steps[0].parsed else parsed.get("input", "all")
+        yield _Child(command, {RANKS_VARIABLE: f"{first_rank},{all_tasks}"}, reads_stdin(input_option, ranks))
         first_rank += request.tasks
 
 
@@ -129,17 +140,19 @@ def _truncate_shared_files(parsed: ParsedOptions, request: StepRequest, allocati
     parsed.values |= shared.values
 
 
-def _run_concurrently(commands: Sequence[tuple[Sequence[str], Mapping[str, str]]], kill_on_failure: bool) -> int:
-    """Run the commands concurrently, each with its additional variables.
-
-    They receive terminal signals directly, and only the first one reads stdin.
-    """
+def _run_concurrently(children: Sequence[_Child], kill_on_failure: bool) -> int:
+    """Run the steps concurrently. They receive terminal signals directly, and each reader gets all of stdin."""
     running: dict[int, subprocess.Popen[bytes]] = {}
-    for command, variables in commands:
-        process = subprocess.Popen(
-            command, stdin=subprocess.DEVNULL if running else None, env={**os.environ, **variables}
-        )
+    reader_stdin = subprocess.PIPE if sum(child.reads_stdin for child in children) > 1 else None
+    inputs = []
+    for child in children:
+        stdin = reader_stdin if child.reads_stdin else subprocess.DEVNULL
+        process = subprocess.Popen(child.command, stdin=stdin, env={**os.environ, **child.variables})
         running[process.pid] = process
+        if process.stdin is not None:
+            inputs.append(PartInput(b""))
+            inputs[-1].feed(process.stdin)
+    copy_input(0, inputs)
 
     def forward_signal(number: int, _frame: object) -> None:
         for process in list(running.values()):

@@ -82,6 +82,8 @@ def wrap_in_launcher(
         rank_spec.append("e" + parsed.get("error"))
     if "label" in parsed:
         rank_spec.append("l")
+    if "unbuffered" in parsed:
+        rank_spec.append("U")
     if parsed.get("open-mode").startswith("a"):
         rank_spec.append("a")
     words = [*launcher(kind), str(request.tasks), PROGRAM, "--rank", *rank_spec, "--", *parsed.words]

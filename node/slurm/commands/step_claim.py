@@ -12,13 +12,12 @@ from typing import NamedTuple
 from node.base.errors import ClientError, NodeError
 from node.command_support.exec_session import ExecSession
 from node.slurm.commands.job_containers import JobContainers
-from node.slurm.commands.step_parts import write_all
+from node.slurm.commands.step_parts import LAST_EVENTS_S, write_all
 from node.slurm.options.steps import PROGRAM, StepRequest
 
 WHOLE_NODE_CPUS = 1 << 20
 """More CPUs than any node has, so that such a step waits for the whole node."""
 LIMIT_MAX = (1 << 32) - 1
-LAST_EVENTS_S = 2.0
 
 
 class StepLimits(NamedTuple):

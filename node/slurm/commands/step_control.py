@@ -15,7 +15,8 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 
-from node.slurm.commands.step_marks import REQUEST_STATUS
+from node.slurm.commands.step_marks import REQUEST_STATUS, REQUEST_WAIT_EXPIRED
+from node.slurm.commands.step_output import FIRST_EXIT
 from node.slurm.commands.step_parts import FORWARDED_SIGNALS, StepPart, print_messages
 from node.slurm.options.option_parser import ParsedOptions
 from node.slurm.options.steps import kills_on_bad_exit
@@ -50,6 +51,8 @@ class StepControl:
         self._prints_status = is_compatible and "disable-status" not in parsed
         self._is_compatible = is_compatible
         self._is_quiet = "quiet" in parsed
+        self._wait_s = int(parsed.get("wait")) if parsed.get("wait").isdecimal() else 0
+        self._has_task_exited = False
         self._actions: queue.SimpleQueue[Action] = queue.SimpleQueue()
         self._workers: dict[StepPart | None, _Worker] = defaultdict(_Worker)
         """The worker of each part, and under None the one that prints messages."""
@@ -79,6 +82,7 @@ class StepControl:
         handlers = {number: signal.signal(number, self._on_signal) for number in FORWARDED_SIGNALS}
         try:
             for part in parts:
+                part.on_event = partial(self._on_part_event, part)
                 part.launch()
                 threading.Thread(target=self._wait_for_part, args=(part,), daemon=True).start()
             while self._running:
@@ -101,8 +105,22 @@ class StepControl:
             part.input.close()
             self._actions.put(partial(self._on_part_exit, part, code))
 
+    def _on_part_event(self, part: StepPart, event: str) -> None:
+        if event == FIRST_EXIT:
+            self._actions.put(self._on_task_exit)
+
+    def _on_task_exit(self) -> None:
+        if self._wait_s and not self._has_task_exited:
+            self._after(min(self._wait_s, threading.TIMEOUT_MAX), self._on_wait_expired)
+        self._has_task_exited = True
+
+    def _on_wait_expired(self) -> None:
+        # The launcher of an older release takes no requests.
+        self._for_each_part(lambda part: part.request(REQUEST_WAIT_EXPIRED) or part.signal(signal.SIGTERM))
+
     def _on_part_exit(self, part: StepPart, code: int) -> None:
         self._running.discard(part)
+        self._on_task_exit()
         self._code = max(self._code, code if code >= 0 else 128 - code)
         if code and self._kills_on_failure:
             self._for_each_part(lambda other: other.signal(signal.SIGTERM))

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from typing import IO
 
 PIECE_BYTES = 64 << 10
 PIECES_AHEAD = 4
@@ -28,6 +29,17 @@ class PartInput:
     def read(self, size_bytes: int) -> bytes:
         """Return the next input. A launch specification with a large environment needs several requests."""
         return self._launch_spec.read(size_bytes) or self.pieces.get()
+
+    def feed(self, pipe: IO[bytes]) -> None:
+        """Start a thread that writes this input to a pipe and then closes both."""
+        threading.Thread(target=self._feed, args=(pipe,), daemon=True).start()
+
+    def _feed(self, pipe: IO[bytes]) -> None:
+        with suppress(OSError), pipe:  # The reader may exit before the end of its input.
+            while piece := self.read(PIECE_BYTES):
+                pipe.write(piece)
+                pipe.flush()
+        self.close()
 
     def close(self) -> None:
         """Accept no further input, so that a part that has exited does not hold up the others."""

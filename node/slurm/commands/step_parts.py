@@ -8,13 +8,17 @@ import signal
 import subprocess
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 
 from node.base.errors import ApiProblem, ClientError
+from node.command_support.exec_session import WAIT_S
 from node.slurm.commands.job_containers import PART_COMMAND, JobContainers
-from node.slurm.commands.step_input import PIECE_BYTES, PartInput
+from node.slurm.commands.step_input import PartInput
+from node.slurm.commands.step_output import EVENT, LineJoiner, atomic_pieces
 
+LAST_EVENTS_S = 2.0
+REST_OF_LINE_S = 0.2
 CONCURRENT_SESSIONS_MAX = 32
 FILES_PER_NODE = 3
 """The open files for one node's input, output and signals."""
@@ -32,6 +36,8 @@ class StepPart(ABC):
         self._node_index = node_index
         self._step = step
         self.input = PartInput(launch_spec)
+        self.on_event: Callable[[str], None] = lambda _: None
+        """Another thread calls this with each event of the launcher."""
         self._is_lost = False
         self._end_of_wait = threading.Event()
 
@@ -78,23 +84,28 @@ class LocalPart(StepPart):
 
     def __init__(self, containers: JobContainers, node_index: int, step: int, launch_spec: bytes) -> None:
         super().__init__(containers, node_index, step, launch_spec)
+        self._events, writer = os.pipe()
         # In srun's process group, the launcher would receive Ctrl-C both from the terminal and from srun.
-        self._process = subprocess.Popen(PART_COMMAND, stdin=subprocess.PIPE, start_new_session=True)
+        self._process = subprocess.Popen(
+            [*PART_COMMAND, str(writer)], stdin=subprocess.PIPE, start_new_session=True, pass_fds=[writer]
+        )
+        os.close(writer)
 
     def launch(self) -> None:
-        threading.Thread(target=self._feed, daemon=True).start()
-
-    def _feed(self) -> None:
         assert self._process.stdin is not None
-        with suppress(OSError):
-            while piece := self.input.read(PIECE_BYTES):
-                self._process.stdin.write(piece)
-                self._process.stdin.flush()
-        with suppress(OSError):
-            self._process.stdin.close()
+        self.input.feed(self._process.stdin)
 
     def wait(self) -> int:
-        return self._process.wait()
+        reader = threading.Thread(target=self._read_events, daemon=True)
+        reader.start()
+        code = self._process.wait()
+        reader.join(LAST_EVENTS_S)  # The launcher of an older release passes the pipe on to its tasks' children.
+        return code
+
+    def _read_events(self) -> None:
+        with open(self._events, "rb") as events:
+            for line in events:
+                self.on_event(line.decode().strip())
 
     def _signal_launcher(self, number: signal.Signals) -> bool:
         self._process.send_signal(number)
@@ -109,7 +120,7 @@ class RemotePart(StepPart):
 
     def __init__(self, containers: JobContainers, node_index: int, step: int, launch_spec: bytes) -> None:
         super().__init__(containers, node_index, step, launch_spec)
-        self.session = containers.session(node_index, PART_COMMAND)
+        self.session = containers.session(node_index, [*PART_COMMAND, "2"])
         self._has_lost_output = False
 
     def launch(self) -> None:
@@ -141,12 +152,22 @@ class RemotePart(StepPart):
             self.stop_waiting_for_node()
 
     def _relay_output(self) -> int:
-        for out, err, code in self.session.output():
-            self._write_output(1, out)
-            self._write_output(2, err)
-            if code is not None:
-                return 1 if code == 0 and self._has_lost_output else code
-        return 1
+        stdout = LineJoiner()
+        stderr = LineJoiner()
+        code = None
+        try:
+            for chunk in self.session.output():
+                out, err, code = chunk
+                self._write_output(1, stdout.add(out))
+                errors = stderr.add(err)
+                for event in EVENT.findall(errors):
+                    self.on_event(event.decode())
+                self._write_output(2, EVENT.sub(b"", errors))
+                self.session.wait_s = REST_OF_LINE_S if stdout.held or stderr.held else WAIT_S
+        finally:
+            self._write_output(1, stdout.held)
+            self._write_output(2, stderr.held)
+        return code or int(self._has_lost_output)
 
     def _write_output(self, descriptor: int, data: bytes) -> None:
         """Write the tasks' output. As in Slurm, they continue on a full disk, because other ranks may depend on them.
@@ -154,7 +175,8 @@ class RemotePart(StepPart):
         Raises ConnectionError if the reader has exited, where a local task would get SIGPIPE.
         """
         try:
-            write_all(descriptor, data)
+            for piece in atomic_pieces(data):
+                write_all(descriptor, piece)
         except ConnectionError:
             raise
         except OSError as error:

@@ -481,7 +481,7 @@ def _texts(
     for letter, name in (("i", "input"), ("o", "output"), ("e", "error"), ("w", "wait")):
         if name in parsed:
             yield letter + parsed.get(name)
-    for letter, name in (("l", "label"), ("q", "quiet")):
+    for letter, name in (("l", "label"), ("q", "quiet"), ("U", "unbuffered")):
         if name in parsed:
             yield letter
     yield from binding_directives(parsed, request)

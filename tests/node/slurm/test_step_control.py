@@ -17,6 +17,7 @@ from node.containers.runtime import steps
 from node.slurm.commands.output_files import truncate_output_files
 from node.slurm.commands.scontrol_steps import JobProcess, job_processes
 from node.slurm.commands.step_input import PartInput, copy_input
+from node.slurm.commands.step_output import LineJoiner, atomic_pieces
 from node.slurm.options.programs import with_prolog_and_epilog
 from node.slurm.options.sbatch_options import SRUN
 from node.slurm.options.steps import StepRequest
@@ -226,3 +227,28 @@ def test_claim_takes_the_first_candidate_with_enough_gpus(job):
     job.environment |= {"FOFOCA_NODES": "n1,n2,n3", "SLURM_FOFOCA_GPUS_PER_NODE": "4,0,2"}
     claims = (job.start("--claim", "0", "1", "1", "1", "2", "name", "1", "2", "0") for _ in range(3))
     assert [claim.stdout.readline() for claim in claims] == ["0 3 2\n", "1 3 0\n", "2 12 0\n"]
+
+
+def test_labelled_lines_stay_whole(job, options):
+    expected = sorted(f"{rank}: {text}" for rank in (0, 1) for text in (*range(1, 30001), "end"))
+    is_intact = job(*options, "-n2", "-l", "sh", "-c", "seq 30000; printf end")[1] == expected
+    assert is_intact
+
+
+def test_unbuffered_labelled_prompt_appears(start):
+    assert start("-n2", "-lu", "sh", "-c", "printf name; cat").stdout.read(7).endswith(": name")
+
+
+def test_relay_writes_whole_lines_and_releases_prompts():
+    joiner = LineJoiner()
+    assert [joiner.add(chunk) for chunk in (b"a\nb", b"c\nname?", b"")] == [b"a\n", b"bc\n", b"name?"]
+    lines = [bytes(3000) + b"\n", bytes(3000) + b"\n", bytes(5000) + b"\n", b"end"]
+    assert list(atomic_pieces(b"".join(lines))) == lines
+
+
+def test_step_of_a_stopped_srun_can_be_cancelled(job, start):
+    step = start("sh", "-c", WITH_WORKER)
+    step.stdout.readline()
+    step.send_signal(signal.SIGSTOP)
+    job("--signal", "0", str(signal.SIGKILL.value))
+    assert step.wait(30) == 137

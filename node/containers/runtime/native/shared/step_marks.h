@@ -23,6 +23,7 @@ enum {
     REQUEST_STATUS = 100,   /* print the state of the tasks */
     REQUEST_NEW_LIMIT,      /* the step's time limit has changed */
     REQUEST_JOB_ENDING,     /* the job's other processes have received the stop signal */
+    REQUEST_WAIT_EXPIRED,   /* the time of --wait has passed since a task exited on another node */
     REQUEST_ALL_STEPS = 256 /* added to a signal that every launcher of the job receives */
 };
 

@@ -2,7 +2,7 @@
  *
  *   srun [OPTION...] COMMAND...
  *       Run a simple single-node step. All other steps are delegated to fofoca-slurm in the same directory.
- *   srun --part
+ *   srun --part [EVENTS_DESCRIPTOR]
  *       Run this node's tasks of a step that was started elsewhere. Reads directives, then task input, from stdin.
  *   srun --rank [DIRECTIVE...] -- COMMAND...
  *       Run one task under an MPI launcher, with the rank that the launcher assigned.
@@ -267,8 +267,8 @@ static int is_simple(int count, char **arguments) {
                 self.disable_status = passed = 1;
                 break;
             case 'u':
-                passed = 1;
-                break; /* a step always behaves this way */
+                self.unbuffered = passed = 1;
+                break;
             default:
                 note_ignored(found, index);
                 passed = 1;
@@ -481,6 +481,10 @@ int main(int count, char **arguments) {
         return 2;
     }
     if (!strcmp(arguments[1], "--part")) {
+        self.events_file = count > 2 ? atoi(arguments[2]) : 0;
+        if (self.events_file > STDERR_FILENO) {
+            fcntl(self.events_file, F_SETFD, FD_CLOEXEC);
+        }
         return run_part();
     }
     if (!strcmp(arguments[1], "--rank")) {

@@ -13,6 +13,13 @@
 #include "srun_support.h"
 #include "step_marks.h"
 
+/* Resume a stopped srun if it must deliver a signal that ends its step. */
+static void resume_for(pid_t pid, int number) {
+    if (pid > 1 && (number == SIGKILL || is_termination(number))) {
+        kill(pid, SIGCONT);
+    }
+}
+
 /* Print the step's events, one per line, until its result arrives on stdin. */
 static void report_events(struct step *step, int signals) {
     struct pollfd sources[] = {{0, POLLIN, 0}, {signals, POLLIN, 0}};
@@ -23,11 +30,13 @@ static void report_events(struct step *step, int signals) {
                 dprintf(1, "ending\n");
             } else if (info.ssi_signo == REQUEST_SIGNAL && info.ssi_int < REQUEST_STATUS) {
                 dprintf(1, "signal %d\n", info.ssi_int);
+                resume_for(getppid(), info.ssi_int);
             }
         }
         if (!sources[0].revents && is_due(step_deadline(step))) {
             step->timed_out = 1;
             dprintf(1, "timeout\n");
+            resume_for(getppid(), SIGTERM);
         }
     }
 }
@@ -96,6 +105,7 @@ static struct step *lock_running_step(unsigned id) {
 
 int signal_step(unsigned id, int number) {
     struct step *step = lock_running_step(id);
+    resume_for(step->srun_pid, number);
     return step->takes_requests ? !send_request(step->srun_pid, number) : kill(step->srun_pid, number) < 0;
 }
 

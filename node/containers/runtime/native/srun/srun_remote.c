@@ -71,6 +71,9 @@ static void apply_directive(char *at) {
         case 'l':
             self.label = 1;
             break;
+        case 'U':
+            self.unbuffered = 1;
+            break;
         case 'q':
             self.quiet = 1;
             break;

@@ -50,7 +50,7 @@ int send_request(pid_t pid, int request) {
     return sigqueue(pid, REQUEST_SIGNAL, (union sigval){.sival_int = request}) == 0;
 }
 
-static int is_termination(int number) {
+int is_termination(int number) {
     return number == SIGTERM || number == SIGINT || number == SIGHUP || number == SIGQUIT;
 }
 

@@ -28,4 +28,7 @@ void tie_task(struct task *task);
 
 void untie_task(struct task *task);
 
+/* Return whether a signal is a request to exit that a process can handle. */
+int is_termination(int number);
+
 #endif

@@ -148,18 +148,13 @@ static int write_output(int file, const char *data, size_t length) {
     return file != stuck_file;
 }
 
-void copy_labelled(struct task *task, int which) {
-    static char text[PIECE_BYTES], line[PIECE_BYTES + 32];
+static void write_labelled(struct task *task, int which, const char *text, size_t count) {
+    static char line[PIECE_BYTES + 32];
     char label[24];
-    ssize_t count = read(task->fds[which], text, sizeof text);
-    if (count <= 0) {
-        close_file(&task->fds[which]);
-        return;
-    }
     int digits = snprintf(NULL, 0, "%d", self.tasks - 1);
     int width = snprintf(label, sizeof label, "%*d: ", digits, task->rank);
     interrupt_every(TICK_MS);
-    for (char *at = text, *end; at < text + count; at = end) {
+    for (const char *at = text, *end; at < text + count; at = end) {
         end = memchr(at, '\n', text + count - at);
         end = end ? end + 1 : text + count;
         int before = task->begun[which] ? 0 : width;
@@ -172,6 +167,50 @@ void copy_labelled(struct task *task, int which) {
         task->begun[which] = end[-1] != '\n';
     }
     interrupt_every(0);
+}
+
+/* Return the length of the incomplete last line that must wait for its end. A progress bar does not wait. */
+static size_t length_to_hold(const char *text, size_t count) {
+    const char *newline = memrchr(text, '\n', count);
+    const char *start = newline ? newline + 1 : text;
+    size_t length = text + count - start;
+    int is_progress_bar = length && memchr(start, '\r', length - 1);
+    return self.unbuffered || self.tasks == 1 || is_progress_bar || length == PIECE_BYTES ? 0 : length;
+}
+
+void close_labelled(struct task *task, int which) {
+    struct held_line *held = &task->held[which];
+    if (held->length) {
+        held->text[held->length] = '\n'; /* another task's label would otherwise continue the line */
+        write_labelled(task, which, held->text, held->length + 1);
+    }
+    free(held->text);
+    *held = (struct held_line){0};
+    close_file(&task->fds[which]);
+}
+
+void copy_labelled(struct task *task, int which) {
+    struct held_line *held = &task->held[which];
+    if (!held->text && !(held->text = malloc(PIECE_BYTES))) {
+        fail("cannot buffer the output");
+    }
+    ssize_t count = read(task->fds[which], held->text + held->length, PIECE_BYTES - held->length);
+    if (count <= 0) {
+        close_labelled(task, which);
+        return;
+    }
+    size_t total = held->length + count;
+    held->length = length_to_hold(held->text, total);
+    write_labelled(task, which, held->text, total - held->length);
+    memmove(held->text, held->text + total - held->length, held->length);
+}
+
+void report_event(const char *name) {
+    if (self.events_file == STDERR_FILENO) {
+        queue_message("\036event %s", name);
+    } else if (self.events_file) {
+        dprintf(self.events_file, "%s\n", name);
+    }
 }
 
 void queue_message(const char *format, ...) {

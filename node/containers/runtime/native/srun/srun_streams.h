@@ -26,6 +26,12 @@ void send_input(struct task *task);
 /* Copy a task's stdout (0) or stderr (1), and prefix each line with the rank: "3: text". */
 void copy_labelled(struct task *task, int which);
 
+/* Write the incomplete last line of such a stream, and close the stream. */
+void close_labelled(struct task *task, int which);
+
+/* Report an event to the srun that started this part. node/slurm/commands/step_output.py lists the events. */
+void report_event(const char *name);
+
 /* Store a line for stderr. Event handlers use this, because they must not block. */
 __attribute__((format(printf, 1, 2))) void queue_message(const char *format, ...);
 

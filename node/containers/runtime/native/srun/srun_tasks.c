@@ -176,6 +176,7 @@ static void report_states(void) {
 static void on_task_exit(struct task *task, int status) {
     if (self.running-- == self.local && self.wait_s > 0) {
         self.wait_until_ms = monotonic_ms() + self.wait_s * 1000LL;
+        report_event("first-exit");
     }
     task->ended = 1;
     task->status = status;
@@ -224,6 +225,8 @@ static void on_request(int request) {
         report_states();
     } else if (request == REQUEST_JOB_ENDING) {
         self.is_ending = 1;
+    } else if (request == REQUEST_WAIT_EXPIRED) {
+        self.wait_until_ms = monotonic_ms();
     } else if (request != REQUEST_NEW_LIMIT) {
         signal_tasks(request & ~REQUEST_ALL_STEPS, request & REQUEST_ALL_STEPS);
     }
@@ -348,10 +351,14 @@ static int poll_streams(void) {
 static void wait_for_tasks(void) {
     while (self.running || has_open_output()) {
         if (!poll_streams() && !self.running) {
-            return;
+            break;
         }
         handle_events();
         flush_messages();
+    }
+    for (struct task *task = self.here; task < self.here + self.local; task++) {
+        close_labelled(task, 0);
+        close_labelled(task, 1);
     }
 }
 

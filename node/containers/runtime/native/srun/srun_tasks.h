@@ -8,6 +8,11 @@
 
 enum { TASKS_MAX = 4096, REPORT_DELAY_MS = 300 };
 
+struct held_line {
+    char *text;
+    size_t length;
+};
+
 struct task {
     pid_t pid;
     int rank, ended, unreported, status;
@@ -16,6 +21,7 @@ struct task {
     int64_t input_sent;
     int fds[2], begun[2]; /* the output pipes for --label, and whether each is in the middle of a line */
     int tie[2];           /* see tie_task() */
+    struct held_line held[2];
 };
 
 struct local_step {
@@ -24,6 +30,8 @@ struct local_step {
     int is_ending;       /* whether the tasks were sent a signal that normally terminates them */
     int is_wrapped;      /* whether each task is a shell that runs a prolog, the program and an epilog */
     int disable_status;  /* whether a single Ctrl-C reaches the tasks */
+    int unbuffered;      /* whether --label copies incomplete lines */
+    int events_file;     /* the descriptor for report_event(), or 0 */
     struct step *record; /* the step's entry in the table, or NULL if another process owns it */
     int64_t limit_at_ms; /* the time limit, if the entry's owner is of a release that does not enforce it */
     int64_t wait_until_ms, kill_at_ms;
