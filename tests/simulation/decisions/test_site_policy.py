@@ -54,7 +54,8 @@ def test_imported_site_admits_only_its_members(shell: Shell) -> None:
     job = ana.output(f"{submit} -c2")
     assert ana.run(f"scontrol update JobId={job} Partition=staff").code == 1
     ana.output(f"scontrol update JobId={job} Account=two")
-    assert ana.output(f"squeue -h -j {job} -o '%a %m'") == "two 300M"
+    assert ana.output(f"squeue -h -j {job} -o '%a %m'") == "two 150M"  # Slurm shows the amount per core.
+    assert "mem=300M" in ana.output(f"sacct -nXP -j {job} -o reqtres")
     eventually("the change is logged", lambda: "policy/default" in shell.output("sacctmgr -nP show transactions"))
     shell.ok("settings", "set", "policy/default", "stop_grace_max=10s")
     assert re.search("KillWait *= 10 sec", ana.output("scontrol show config"))
