@@ -123,10 +123,15 @@ def with_site_defaults(site: Site, options: Mapping[str, str], *, sets_memory: b
     if sets_memory:
         options = with_default_memory(site, options)
     has_total = options.get("ntasks", "1") != "1" or "gpus" in options
+    if not has_total or FLEXIBLE_OPTION in options:
+        return options
     # The commands can be newer than the running agent, which would reject a flexible gang.
-    if has_total and FLEXIBLE_OPTION not in options and site.get_cluster_version()["supported"] >= 8:
-        options[FLEXIBLE_OPTION] = ""
-    return options
+    if site.get_cluster_version()["supported"] >= 8:
+        return {**options, FLEXIBLE_OPTION: ""}
+    from node.slurm.commands.even_spread import with_enough_nodes  # imported lazily: needed only during an upgrade
+
+    partitions = [_partition_of(site, {"partition": name}) for name in options.get("partition", "").split(",")]
+    return with_enough_nodes(options, site.list_nodes(), partitions)
 
 
 def submit(site: Site, body: Mapping[str, Any], failed: str) -> int:

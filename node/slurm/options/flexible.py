@@ -51,7 +51,7 @@ def flexible_sizes(options: Mapping[str, str]) -> tuple[dict[str, Any], int]:
 
     The amounts and the number of tasks are then those of the smallest node and the fewest nodes.
     """
-    nodes_min, nodes_max = _node_counts(options)
+    nodes_min, nodes_max = node_counts(options)
     even, tasks = sizes({**options, "nodes": str(nodes_min)})
     gang = _totals(options, nodes_min, nodes_max)
     has_one_gpu_type = "," not in options.get("gpus", "")
@@ -78,7 +78,7 @@ def flexible_sizes(options: Mapping[str, str]) -> tuple[dict[str, Any], int]:
     return {**sizes(smallest)[0], "gang": gang}, tasks
 
 
-def _node_counts(options: Mapping[str, str]) -> tuple[int, int]:
+def node_counts(options: Mapping[str, str]) -> tuple[int, int]:
     """Return the fewest and the most nodes that the options permit."""
     is_compatible = COMPATIBLE_OPTION in options
     tasks = number(options, "ntasks")
