@@ -1,0 +1,29 @@
+"""Test the warning for a `--time` without a unit, which means seconds here but minutes in Slurm."""
+
+from __future__ import annotations
+
+import pytest
+
+from node.cli.job_body import body_of
+from node.cli.options.job import JobCommand, options
+
+
+def parse_options(*arguments: str) -> dict[str, object]:
+    command = JobCommand("submit")
+    options(command)
+    return command.make_context("submit", list(arguments)).params
+
+
+@pytest.mark.parametrize("seconds", [1, 30, 60])
+def test_small_bare_time_warns_once_and_stays_in_seconds(seconds: int, capsys: pytest.CaptureFixture[str]) -> None:
+    body = body_of((), parse_options("--strict", "--time", str(seconds)))
+    printed = capsys.readouterr()
+    assert body["time_limit_s"] == seconds
+    assert printed.out == ""
+    assert printed.err.count(f"--time {seconds} is in seconds. Write {seconds}m for minutes") == 1
+
+
+@pytest.mark.parametrize("text", ["30s", "1m", "0:00:30", "0.5", "0", "61", "", "²"])
+def test_other_times_do_not_warn(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert parse_options("--time", text)["time"] == text
+    assert capsys.readouterr().err == ""
