@@ -55,6 +55,8 @@ class RolloutInstance:
     """Whether the instance must be replaced even if it has the desired version."""
     may_be_running: bool = True
     """Whether the instance has a running container, or had one when its node was last reachable."""
+    may_be_cancelled: bool = False
+    """Whether the instance's node has only just returned, so that its home node may be about to stop it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +107,7 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
     starting = [instance for instance in new if not instance.ready]
     idle = [instance for instance in old if not instance.ready]
     serving = [instance for instance in old if instance.ready]
-    stop = pick_surplus(new, len(new) - goal.replicas)
+    stop = _safe_surplus(new, goal.replicas)
     old_needed = max(0, goal.replicas - len(ready))
     surplus = [*idle, *pick_surplus(serving, len(serving) - old_needed)]
     missing = max(0, goal.replicas - len(new))
@@ -123,12 +125,23 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
     else:
         to_evict = pick_surplus([instance for instance in serving if instance.frees_capacity], spare)
     stop += surplus or to_evict
-    done = not old and not start and not stop and len(ready) == goal.replicas
+    done = not old and not start and not stop and len(ready) == len(new) == goal.replicas
     if done:
         activity = ""
+    elif not stop and len(new) > goal.replicas:
+        activity = "waiting to see which instances continue after the return of their node"
     else:
         activity = _describe_step(goal, start, stop, starting, to_evict, leaving or old)
     return RolloutStep(start=start, stop=tuple(instance.job for instance in stop), done=done, activity=activity)
+
+
+def _safe_surplus(instances: Sequence[RolloutInstance], replicas: int) -> list[RolloutInstance]:
+    """Return the surplus instances, but stop no running instance in favour of one that may have been cancelled."""
+    surplus = pick_surplus(instances, len(instances) - replicas)
+    surplus_jobs = {instance.job for instance in surplus}
+    if any(instance.may_be_cancelled and instance.job not in surplus_jobs for instance in instances):
+        return [instance for instance in surplus if not instance.may_be_running]
+    return surplus
 
 
 def are_on_distinct_nodes(instances: Sequence[RolloutInstance]) -> bool:

@@ -39,6 +39,8 @@ TAKEOVER_S = 120.0
 RETENTION_S = 24 * 3600.0
 """How long the instances and routes of a host are retained without any confirmation."""
 REVIEW_INTERVAL_S = 5.0
+RETURN_STATUS_INTERVALS = 2
+"""Within this many of a returning node's status intervals, the home nodes have stopped its outdated instances."""
 GONE = (Membership.FAILED, Membership.UNHEARD)
 
 
@@ -60,6 +62,9 @@ class InstanceTable(Component):
         """The nodes that have not been alive since their hosts failed. A removal changes their membership to LEFT."""
         self._failed_boots: dict[str, int] = {}
         """By node, the boot epoch of the last agent that failed with its host and has been succeeded by another."""
+        self._announced_boots: dict[str, int] = {}
+        self._returned_s: dict[str, float] = {}
+        """By node, the time of its agent's first announcement or of its last recovery from a failure."""
         self.started_s = 0.0
         self.settled = False
         self.changed: dict[str, None] = {}
@@ -142,6 +147,9 @@ class InstanceTable(Component):
 
     def on_announcement(self, fx: Effects, node: str, announcement: NodeInstances) -> None:
         fx.send(node, NodeInstancesAck(announcement.service, announcement.boot_epoch, announcement.sequence))
+        if self._announced_boots.get(node) != announcement.boot_epoch:
+            self._announced_boots[node] = announcement.boot_epoch
+            self._returned_s[node] = fx.now
         if not announcement.service:
             self._on_reset(node, announcement)
             return
@@ -218,12 +226,19 @@ class InstanceTable(Component):
     def on_member(self, node: str) -> None:
         if self._view.membership(node) is Membership.FAILED:
             self._failed_nodes.add(node)
-        elif self._view.alive(node):
-            self._failed_nodes.discard(node)
+        elif self._view.alive(node) and node in self._failed_nodes:
+            self._failed_nodes.remove(node)
+            self._returned_s[node] = self._wall.now
         self.changed.update({key: None for key, announced in self._announcements.items() if node in announced})
         self.changed.update(dict.fromkeys(self._retained_services(node)))
 
+    def has_just_returned(self, node: str, now: float) -> bool:
+        """Return whether a node may still announce instances that were cancelled while it was unreachable."""
+        return now - self._returned_s[node] < RETURN_STATUS_INTERVALS * self._config.holding_interval_s
+
     def on_forgotten(self, node: str) -> None:
+        self._announced_boots.pop(node, None)
+        self._returned_s.pop(node, None)
         self._synced_nodes.discard(node)
         self._failed_nodes.discard(node)
         self._failed_boots.pop(node, None)

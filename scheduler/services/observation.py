@@ -55,6 +55,7 @@ class ServiceObserver(Component):
                 node,
                 why=instance.why,
                 must_replace=self._needs_new_home(service, instance),
+                may_be_cancelled=self._table.has_just_returned(node, now),
             )
             for node, instance in self._remote_instances(announced, jobs, service)
         )

@@ -87,3 +87,28 @@ async def test_disk_is_full_for_a_while(cluster, mode):
     await trio.sleep(30)
 
     await assert_only_the_first_instances_run(cluster)
+
+
+@pytest.mark.parametrize("fault", ["freeze", "isolate"])
+@simulated
+async def test_replacement_outlives_a_cancelled_instance_that_returns(cluster, fault):
+    await deploy(cluster, "replicated")
+    home, _ = await controller_and_other(cluster)
+    await change_controller(cluster)
+    controller, _ = await controller_and_other(cluster)
+    (victim,) = (host for host in cluster.hosts.values() if host not in (home, controller))
+
+    if fault == "freeze":
+        victim.freeze()
+    else:
+        cluster.network.partition([victim.name], [home.name, controller.name])
+    await trio.sleep(60)
+    cluster.heal()
+    # The controller receives the announcement before the instance's home can stop the instance.
+    cluster.network.partition([victim.name], [home.name])
+    await trio.sleep(8)
+    cluster.heal()
+    await trio.sleep(40)
+
+    assert [run.host for run in cluster.runs() if run.ended_unix_s is not None] == [victim.name]
+    assert len(cluster.runs()) == 4
