@@ -28,6 +28,7 @@ from scheduler.home.attempts import AdmitOptions
 from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, Transition, phase_of
+from scheduler.home.missing_attempts import MissingAttempts
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.model.allocated import task_request
 from scheduler.model.config import GANG_RESERVE_FACTOR_MAX
@@ -74,6 +75,7 @@ class _GangPlacement:
 class Gangs(HomeComponent):
     def __init__(self, actions: TaskActions) -> None:
         super().__init__(actions)
+        self._missing_attempts = MissingAttempts(actions)
         self._placements: dict[GangKey, _GangPlacement] = {}
         self._timeouts: dict[int, int] = {}
         self._exiting: dict[GangKey, tuple[set[AllocationId], float]] = {}
@@ -99,7 +101,10 @@ class Gangs(HomeComponent):
         shares = dict(zip(directive.nodes, directive.shares or repeat(Slots(gang.tasks_per_node)), strict=False))
         if not self._is_suitable(job, directive.nodes):  # The leader's view of these nodes can be outdated.
             shares = {} if gang.nodes_max else self._choose_shares(job)  # Only the leader can apply quotas to a range.
-        if not gang.shape(job.starting_spec.request).accepts(list(shares.values())):  # It may have been updated.
+        for node in shares:
+            self._missing_attempts.delay_successors(fx, job, node)
+        shape = gang.shape(job.starting_spec.request)  # It may have been updated.
+        if not job.placeable or not shape.accepts(list(shares.values())):
             fx.send(leader, DirectiveDeclined(directive.epoch, directive.directive_id, 1))
             return
         options = AdmitOptions(directive.epoch, directive.directive_id, directive.rank)
@@ -321,19 +326,19 @@ class Gangs(HomeComponent):
         has_run = may_have_run or any(result is not None and result.started_unix_s for result in results.values())
         has_run = has_run or any(phase_of(job.tasks[member]) is Phase.RUNNING for member in live)
         exiting = set()
-        if has_run:
-            for member in live:
-                record = job.tasks[member]
-                if member not in results and self._view.alive(record.node):
-                    exiting.add(AllocationId(job.id, member, record.attempt))
+        for index in live:
+            record = job.tasks[index]
+            id_ = AllocationId(job.id, index, record.attempt)
+            step = Transition.REFUSE if phase_of(record) is Phase.REQUESTED else Transition.RETRY
+            self._task_actions.advance(fx, job, index, step, reason=reason, result=results.get(index), is_lost=has_run)
+            if job.is_missing(id_, record.node):
+                continue  # The gang's only member may continue if its host returns.
+            self._attempts.stop(record.node, id_)
+            if has_run and index not in results and self._view.alive(record.node):
+                exiting.add(id_)
         if exiting:
             self._exiting[key] = exiting, fx.now + pause_s
             pause_s = max(pause_s, job.spec.stop_grace_s + self._attempts.response_timeout_s)  # if a node fails too
-        for index in live:
-            self._stop(job, index)
-            requested = phase_of(job.tasks[index]) is Phase.REQUESTED
-            step = Transition.REFUSE if requested else Transition.RETRY
-            self._task_actions.advance(fx, job, index, step, reason=reason, result=results.get(index), is_lost=has_run)
         queued = live if job.gangs is None else [job.spec.element_of(any_member)]
         for index in queued:
             self._task_actions.retry_later(fx, job, index, pause_s)

@@ -303,6 +303,9 @@ class Job:
             return [index]
         return [member for member in self.members(index) if member == index or member in self.tasks]
 
+    def is_only_member(self, index: int) -> bool:
+        return self.members(index) == range(index, index + 1)
+
     def live_members(self, index: int) -> list[int]:
         if self.gangs is not None:
             return list(self.gangs.live.get(self.spec.element_of(index), ()))

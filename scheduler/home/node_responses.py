@@ -138,8 +138,8 @@ class NodeResponses(HomeComponent):
                 continue
             if not job.is_current(id_, node) or job.spec.on_lost is OnLost.FAIL:
                 continue
-            may_continue = id_.index in job.resumed and job.spec.on_lost is OnLost.REQUEUE and job.spec.gang is None
-            if may_continue and batch_grace.is_unreachable(node):
+            may_continue = id_.index in job.resumed and job.spec.on_lost is OnLost.REQUEUE
+            if may_continue and job.is_only_member(id_.index) and batch_grace.is_unreachable(node):
                 # The request only repeats one from before this agent's restart, so the attempt is probably running.
                 self._restarts.attempt_lost(fx, job, id_.index, "the node did not respond")
             else:
@@ -212,18 +212,20 @@ class NodeResponses(HomeComponent):
 
     def on_gone(self, fx: Effects, node: str, gone: Gone) -> None:
         """Handle attempts that a node does not have. Those that it had admitted are lost."""
+        is_unreachable = self._task_actions.batch_grace.is_unreachable(node)  # A failover agent has no tasks.
+        reason = f"node {node} failed" if is_unreachable else f"node {node} no longer has the task"
         for id_ in gone.ids:
             self._attempts.stopped(node, id_)
             job = self._jobs.get(id_.job)
             if job is None:
                 continue
-            if not self._task_actions.batch_grace.is_unreachable(node):  # A failover agent has no tasks.
+            if not is_unreachable:
                 self._missing.on_gone(fx, node, id_)
             is_current = job.is_current(id_, node)
             if is_current and self._task_actions.batch_grace.protects(job, node):
                 continue
             if is_current and phase_of(job.tasks[id_.index]) is not Phase.REQUESTED:
-                self._restarts.attempt_lost(fx, job, id_.index, f"node {node} no longer has the task")
+                self._restarts.attempt_lost(fx, job, id_.index, reason)
             else:
                 self._task_actions.on_exited(fx, job, id_)
                 self._gangs.member_exited(fx, job, id_)

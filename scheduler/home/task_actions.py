@@ -242,7 +242,7 @@ class TaskActions(Component):
         )
         if step is Transition.LOSE and new.result is None:  # No later result replaces this estimate.
             new = replace(new, result=self._meters.estimate(fx.now, job, id_, reason))
-        is_missing = result is None and new.previous is not old.previous and self._may_return(job, old)
+        is_missing = result is None and new.previous is not old.previous and self._may_return(job, index)
         if is_missing:
             new = replace(new, tries_before_loss=old.tries)
         if step in COUNTED:
@@ -273,13 +273,14 @@ class TaskActions(Component):
             self._leases.attempt_ended(id_)
         self.mark_changed(fx, job)
 
-    def _may_return(self, job: Job, record: TaskRecord) -> bool:
+    def _may_return(self, job: Job, index: int) -> bool:
         """Return whether an attempt that is being given up may continue if its host returns.
 
         A gang's other members are stopped, a lease has expired by now, and licences pass to other jobs.
         """
         spec = job.spec
-        if record.leaving or spec.gang is not None or spec.on_lost is OnLost.SINGLE or spec.queueing.licences:
+        record = job.task(index)
+        if record.leaving or not job.is_only_member(index) or spec.on_lost is OnLost.SINGLE or spec.queueing.licences:
             return False
         return self.batch_grace.is_unreachable(record.node)
 

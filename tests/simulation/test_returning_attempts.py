@@ -105,3 +105,18 @@ async def test_batch_task_runs_and_is_charged_once(cluster, home, run_s):
     assert (await send(cluster, "GET", f"jobs/{job['id']}"))["state"] == "succeeded"
     (usage,) = await send(cluster, "GET", "usage")
     assert (usage["attempts"], round(usage["core_ms"] / 1000)) == (1, run_s)
+
+
+@pytest.mark.parametrize(("home", "run_s"), [("n1", 70), ("n2", 110)])
+@simulated
+async def test_flexible_gang_on_one_node_continues(cluster, home, run_s):
+    await cluster.start([WITH_QUOTA] * 3, ha=True)
+    gang = {"nodes": 1, "nodes_max": 4, "tasks": 4, "per_task": {"cpu_milli": 100}}
+    body = SERVER | {"argv": ["sleep", str(run_s)], "constraints": ["node=n2"], "gang": gang}
+    job = await send(cluster, "POST", "jobs", body, node=home)
+    await trio.sleep(5)
+
+    await suffer(cluster, "isolate", cluster.hosts["n2"])
+
+    assert len(cluster.runs()) == 1
+    assert (await send(cluster, "GET", f"jobs/{job['id']}"))["state"] == "succeeded"

@@ -8,7 +8,7 @@ from scheduler.model.codec import encode
 from scheduler.model.events import GossipReceived, MessagesReceived, ResourcesMeasured
 from scheduler.model.gossip import encode_gossip
 from scheduler.model.job import Constraint, OnLost, Operator, State
-from scheduler.model.messages import ANSWERED_BEFORE, NODE_RESTARTED, OLDER_LEADER, Refused
+from scheduler.model.messages import ANSWERED_BEFORE, NODE_RESTARTED, OLDER_LEADER, Gone, Refused, Started
 from scheduler.model.notice import NoticeKind
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
@@ -45,6 +45,16 @@ def test_gang_that_ran_on_its_failed_home_runs_again_only_if_it_may(on_lost: OnL
     home.boot()
     refuse(home, "n9", job)
     assert home.machine.job(job).tasks[0].state is state
+
+
+def test_task_that_a_failover_agent_lacks_was_lost_with_its_host():
+    home = Dispatcher()
+    job = home.submit()
+    ((node, id_),) = home.requested_attempts()
+    home.receive(node, Started(id_))
+    fail_over(home, node)
+    home.receive(node, Gone((id_,)))
+    assert home.machine.job(job).last_failure.reason == f"node {node} failed"
 
 
 def test_requeued_task_of_failed_home_has_an_event_and_a_last_failure():
