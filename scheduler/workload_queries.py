@@ -57,6 +57,16 @@ class WorkloadQueries:
         services = self._parts.services
         return services.table.with_last_resort(services.definitions.get(key), services.serving(key))
 
+    def usable_instances(self) -> list[Instance]:
+        """Return the instances that may keep their established flows, even if new ones go to other instances."""
+        services = self._parts.services
+        return [
+            instance
+            for service in services.definitions.all()
+            for node, instance in services.table.of_service(service.key)
+            if instance.is_healthy and not services.table.is_stranded(node, instance, service.version)
+        ]
+
     def are_instances_known(self) -> bool:
         """Return whether this node has received the instances of all services since it started."""
         return self._parts.services.table.settled

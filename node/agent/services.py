@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
+from math import inf
 from pathlib import Path
 
 import msgspec
@@ -22,6 +23,7 @@ from node.network.pools import PortKey
 from node.network.services.loopback_ports import LoopbackPorts
 from node.network.services.service_addresses import address_route
 from node.network.services.service_ports import Routes, loopback_ports, routes_of
+from node.network.services.udp_flows import PROBE_INTERVAL_S, backends_of_instances
 from scheduler.model.events import PinServiceAddress
 from scheduler.model.messages import NodeInstances
 from scheduler.model.service import service_key
@@ -90,7 +92,8 @@ class NodeServices:
 
     async def _update_routes(self, network: ContainerNetwork, separation: Separation, loopback: LoopbackPorts) -> None:
         while True:
-            await self._wake.wait()
+            with trio.move_on_after(PROBE_INTERVAL_S if network.has_draining_backends else inf):
+                await self._wake.wait()
             self._wake = trio.Event()
             addresses = network.service_addresses.assign(self._machine.service_address_steps())
             served = self._machine.served()
@@ -107,9 +110,10 @@ class NodeServices:
                 for key, address in addresses.items()
                 if served.get(key)
             }
+            standby = backends_of_instances(self._machine.usable_instances())
             try:
                 separation.update()
-                await trio.to_thread.run_sync(network.update_services, routes, address_routes)
+                await trio.to_thread.run_sync(network.update_services, routes, address_routes, standby)
             except NetworkError as error:
                 log.error("cannot route service ports and addresses to their instances", why=str(error))
                 self._wake.set()

@@ -52,6 +52,16 @@ class _Flow(NamedTuple):
 
 def delete_udp_flows(backends: Collection[Endpoint]) -> None:
     """Delete the flows that lead to these backends. Port 0 matches every port. Raises OSError."""
+    for flow in _flows_to(backends):
+        _delete(flow)
+
+
+def has_udp_flows(backend: Endpoint) -> bool:
+    """Return whether a flow leads to this backend. Port 0 matches every port. Raises OSError."""
+    return any(_flows_to({backend}))
+
+
+def _flows_to(backends: Collection[Endpoint]) -> Iterator[_Flow]:
     for address in {address for address, _ in backends}:
         packed = ip_address(address).packed
         family, source_kind = (socket.AF_INET, _IPV4_SOURCE) if len(packed) == 4 else (socket.AF_INET6, _IPV6_SOURCE)
@@ -60,7 +70,7 @@ def delete_udp_flows(backends: Collection[Endpoint]) -> None:
         for flow in _flows(family, wanted):
             backend_address, _ = flow.backend
             if flow.backend in backends or (backend_address, 0) in backends:
-                _delete(flow)
+                yield flow
 
 
 def forget_misdirected(ports: Mapping[int, Collection[Endpoint]]) -> None:

@@ -8,7 +8,7 @@ containers that should exist, so no stale rule survives.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import replace
 from ipaddress import ip_network
 from math import inf
@@ -32,7 +32,7 @@ from node.network.pools import QUARANTINE_S, AddressPool, AddressRange, PortKey,
 from node.network.records import Attachment, AttachmentRecords, Interface, PublishedPort
 from node.network.saved_peers import SavedPeers
 from node.network.services.service_addresses import AddressRoutes, ServiceAddresses
-from node.network.services.service_ports import Routes
+from node.network.services.service_ports import Backend, Routes
 from scheduler.model.gang_members import first_ranks, gang_element
 from scheduler.model.spec.networking import HOST_NETWORK, SHARED, Networking, Publish
 from scheduler.model.task import NO_ENDPOINT, Allocation, AllocationId, Endpoint
@@ -313,8 +313,12 @@ class ContainerNetwork:
         self._gang_nodes.clear()
         return nodes
 
-    def update_services(self, routes: Routes, addresses: AddressRoutes) -> None:
-        self._firewall.update_services(routes, addresses)
+    def update_services(self, routes: Routes, addresses: AddressRoutes, standby: Set[Backend] = frozenset()) -> None:
+        self._firewall.update_services(routes, addresses, standby)
+
+    @property
+    def has_draining_backends(self) -> bool:
+        return bool(self._firewall.draining)
 
     def update_separation(self, pairs: frozenset[tuple[str, str]]) -> None:
         self._firewall.update_separation(pairs)

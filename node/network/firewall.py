@@ -14,7 +14,7 @@ from cluster.address_book import AddressBook
 from node.base import logs
 from node.network import known_cluster, remote_rules, rules
 from node.network.bridges import NetworkError, enable_hairpin
-from node.network.conntrack import delete_udp_flows, forget_misdirected
+from node.network.conntrack import forget_misdirected
 from node.network.known_cluster import KnownCluster
 from node.network.local_networks import NetworkSettings
 from node.network.nftables import Nftables, Script
@@ -22,6 +22,7 @@ from node.network.packet_queue import PacketQueue
 from node.network.records import Attachment, AttachmentRecords
 from node.network.services.service_addresses import AddressRoutes
 from node.network.services.service_ports import SYN_TIMEOUTS, Backend, Routes, udp_backends
+from node.network.services.udp_flows import move_flows
 from node.network.table_reuse import emptying_script
 
 log = logs.get("network")
@@ -52,6 +53,8 @@ class Firewall:
         self._needs_reload = False
         self.packet_queue: PacketQueue | None = None
         self.separated = known_cluster.read_separation(directory)
+        self.draining = known_cluster.read_draining(directory)
+        """The backends that have established UDP flows, but receive no new ones."""
         self._ingress = known_cluster.read_ingress(directory)
         self._saved_cluster, self.routes, self._addresses = known_cluster.read(directory)
         self._saved_until_s = time.monotonic() + saved_state_ttl_s
@@ -219,32 +222,31 @@ class Firewall:
             except OSError as error:
                 raise refusal from error
 
-    def update_services(self, routes: Routes, addresses: AddressRoutes) -> None:
+    def update_services(self, routes: Routes, addresses: AddressRoutes, standby: Set[Backend]) -> None:
         """Route the services' published ports and virtual addresses to their instances.
 
+        The `standby` backends keep their UDP flows while they respond, so repeat the call while any is `draining`.
         Raises NetworkError on failure.
         """
-        with self._rules_lock:
-            before = (self.routes, self._addresses)
-            after = (routes, addresses)
-            if after == before:
-                return
-            self._rule_loader.run(rules.services_changed(self._context, before, after))
-            self.routes, self._addresses = after
-        self.enable_hairpins()
-        old_routes, old_addresses = before
-        old_backends = {backend for route in old_addresses.values() for backend in route.backends}
-        new_backends = {backend for route in addresses.values() for backend in route.backends}
-        old_udp = udp_backends(old_routes)
-        new_udp = udp_backends(routes)
-        # Flows to an instance that is still ready continue, even if new flows now prefer a local instance.
-        removed = old_backends.union(*old_udp.values()) - new_backends.union(*new_udp.values())
-        # Port 0 stands for every port of an address.
-        removed = {(address, port) for address, port in removed if (address, 0) not in new_backends}
-        self._redirect_udp({port: backends for port, backends in new_udp.items() if port not in old_udp})
+        before = (self.routes, self._addresses)
+        after = (routes, addresses)
+        if after == before and not self.draining:
+            return
+        if after != before:
+            old_udp = udp_backends(self.routes)
+            with self._rules_lock:
+                self._rule_loader.run(rules.services_changed(self._context, before, after))
+                self.routes, self._addresses = after
+            self.enable_hairpins()
+            new_udp = udp_backends(routes)
+            self._redirect_udp({port: backends for port, backends in new_udp.items() if port not in old_udp})
         try:
-            delete_udp_flows(removed)
-            known_cluster.write_services(self._directory, routes, addresses)
+            draining = move_flows(_flow_backends(*before) | self.draining, _flow_backends(*after), standby)
+            if draining != self.draining:
+                self.draining = draining
+                known_cluster.write_draining(self._directory, draining)
+            if after != before:
+                known_cluster.write_services(self._directory, routes, addresses)
         except OSError as error:
             log.warning("cannot save service routes or delete stale UDP flows", why=str(error))
 
@@ -280,6 +282,12 @@ class Firewall:
             attachment = self._records.find_by_address(address)
             if attachment is not None:
                 enable_hairpin(attachment.interfaces[0].host_end)
+
+
+def _flow_backends(routes: Routes, addresses: AddressRoutes) -> set[Backend]:
+    """Return the backends that can receive a new UDP flow, through either a published port or a service address."""
+    backends = {backend for route in addresses.values() for backend in route.backends}
+    return backends.union(*udp_backends(routes).values())
 
 
 def _udp_ports(attachments: Iterable[Attachment]) -> dict[int, set[Backend]]:

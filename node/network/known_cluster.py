@@ -17,7 +17,7 @@ from node.network.pools import PortKey
 from node.network.remote.status import NetworkStatus
 from node.network.rules import IngressAccess
 from node.network.services.service_addresses import AddressRoutes
-from node.network.services.service_ports import Routes, ServiceRoute
+from node.network.services.service_ports import Backend, Routes, ServiceRoute
 from scheduler.model.messages import NodeInstances
 
 FILE = "cluster"
@@ -28,6 +28,7 @@ SEPARATION_FILE = "separation"
 INGRESS_FILE = "ingress"
 STATUSES_FILE = "statuses"
 INSTANCES_FILE = "instances"
+DRAINING_FILE = "draining"
 T = TypeVar("T")
 
 
@@ -64,6 +65,14 @@ def write_services(directory: Path, routes: Routes, addresses: AddressRoutes) ->
     """Save the port routes and address routes, each atomically and without syncing. Raises OSError on failure."""
     _replace(directory, ROUTES_FILE, msgspec.json.encode(list(routes.items())))
     _replace(directory, ADDRESSES_FILE, msgspec.json.encode(addresses))
+
+
+def read_draining(directory: Path) -> frozenset[Backend]:
+    return _load(directory / DRAINING_FILE, frozenset[Backend]) or frozenset()
+
+
+def write_draining(directory: Path, backends: frozenset[Backend]) -> None:
+    _replace(directory, DRAINING_FILE, msgspec.json.encode(backends))
 
 
 def read_separation(directory: Path) -> frozenset[tuple[str, str]]:

@@ -37,9 +37,9 @@ def record_backend_counts(cluster):
     counts = {}
     for name, host in cluster.hosts.items():
 
-        def update_services(routes, addresses, name=name, update=host.base.network.update_services):
+        def update_services(routes, addresses, standby, name=name, update=host.base.network.update_services):
             counts[name] = sum(len(route.instances) for route in addresses.values())
-            update(routes, addresses)
+            update(routes, addresses, standby)
 
         host.base.network.update_services = update_services
     return counts

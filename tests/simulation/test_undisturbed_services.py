@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 import trio
 
+from node.network.services import udp_flows
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
 
 WEB = "/v1/services/web"
@@ -112,3 +115,21 @@ async def test_replacement_outlives_a_cancelled_instance_that_returns(cluster, f
 
     assert [run.host for run in cluster.runs() if run.ended_unix_s is not None] == [victim.name]
     assert len(cluster.runs()) == 4
+
+
+@simulated
+async def test_udp_flows_outlive_an_agent_but_not_its_host(cluster):
+    await deploy(cluster, "replicated")
+    moved = set()
+    with (
+        patch.object(udp_flows, "has_udp_flows", return_value=True),
+        patch.object(udp_flows, "delete_udp_flows", moved.update),
+        patch.object(udp_flows, "_responds", return_value=True) as responds,
+    ):
+        cluster.hosts["n3"].stop()
+        await trio.sleep(20)
+        assert not moved
+
+        responds.return_value = False
+        await trio.sleep(2)
+        assert len(moved) == 1

@@ -50,7 +50,7 @@ def test_udp_flow_is_redirected_after_its_conntrack_entry_is_deleted() -> None:
     assert done.returncode == 0, done.stderr
 
 
-LATE_BACKEND = """
+NETWORK = """
 import socket, subprocess, sys
 from pathlib import Path
 from node.network.container_network import ContainerNetwork
@@ -67,6 +67,8 @@ network = ContainerNetwork(settings, Path(sys.argv[1]), Nftables())
 network.recover(())
 client = socket.socket(type=socket.SOCK_DGRAM)
 client.bind(("10.1.1.1", 0))
+"""
+LATE_BACKEND = """
 for port in (6001, 6002):
     client.sendto(b"early", ("10.2.2.1", 5514))
     server = socket.socket(type=socket.SOCK_DGRAM)
@@ -82,4 +84,36 @@ for port in (6001, 6002):
 @pytest.mark.root
 @pytest.mark.skipif(shutil.which("nft") is None, reason="no nft")
 def test_steady_udp_client_reaches_a_service_that_starts_later_or_comes_back(tmp_path: Path) -> None:
-    subprocess.run(["unshare", "--net", sys.executable, "-c", LATE_BACKEND, tmp_path], timeout=60, check=True)
+    subprocess.run(["unshare", "--net", sys.executable, "-c", NETWORK + LATE_BACKEND, tmp_path], timeout=60, check=True)
+
+
+STANDBY_BACKEND = """
+first, second = ("10.1.1.2", 6001), ("10.1.1.3", 6001)
+servers = {backend: socket.socket(type=socket.SOCK_DGRAM) for backend in (first, second)}
+for backend, server in servers.items():
+    server.bind(backend)
+    server.settimeout(5)
+
+def check(preferred, standby, receiver):
+    network.update_services({("udp", 5514): ServiceRoute(four=(preferred,))}, {}, standby)
+    client.sendto(b"ping", ("10.2.2.1", 5514))
+    assert servers[receiver].recv(9) == b"ping"
+    assert network.has_draining_backends == (receiver != preferred)
+
+check(first, standby=set(), receiver=first)
+check(second, standby={first}, receiver=first)
+network = ContainerNetwork(settings, Path(sys.argv[1]), Nftables())
+check(second, standby={first}, receiver=first)
+check(second, standby=set(), receiver=second)
+check(first, standby={second}, receiver=second)
+host_failure = "table inet t { chain a { type filter hook input priority 0; ip daddr 10.1.1.3 drop; }; }"
+subprocess.run(["nft", host_failure], check=True)
+check(first, standby={second}, receiver=first)
+"""
+
+
+@pytest.mark.root
+@pytest.mark.skipif(shutil.which("nft") is None, reason="no nft")
+def test_udp_flow_stays_with_a_less_preferred_instance_until_it_stops_or_its_host_fails(tmp_path: Path) -> None:
+    command = ["unshare", "--net", sys.executable, "-c", NETWORK + STANDBY_BACKEND, tmp_path]
+    subprocess.run(command, timeout=60, check=True)
