@@ -93,6 +93,7 @@ def test_sbatch_accepts_slurms_forms_of_values(shell: Shell) -> None:
     ana = shell.login("ana")
     result = ana.run("sbatch -H -C ib,GPU_MEM:12GB --array=[1-3]%2 --mail-type=START,END --wrap true")
     assert "--mail-type=START is ignored" in result.err
+    assert "Invalid feature specification" in ana.run("sbatch -C ib,unknown --wrap true").err
     assert ana.output("squeue -h -o %K,%f").split() == ["1-3%2,ib&GPU_MEM=12GB"]
     assert "Invalid job array specification" in ana.run("sbatch -n1 : -a0-1 --wrap true").err
     shell.ok("settings", "set", "partition/main", "default=true")
