@@ -1356,6 +1356,7 @@ class StepDocument(TypedDict):
     peak_bytes: int
     time_limit_s: int
     timed_out: bool
+    oom_ruled_out: bool
 
 class SubmittedDocument(TypedDict):
     id: int

@@ -570,6 +570,7 @@ class StepDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     - `time_limit_s`: the step's own time limit while it is running, or 0.
     - `timed_out`: whether the step was stopped at that limit.
+    - `oom_ruled_out`: whether the step was killed, and lack of memory is known not to be the cause.
     """
 
     id: int
@@ -583,6 +584,7 @@ class StepDocument(msgspec.Struct, frozen=True, kw_only=True):
     peak_bytes: int
     time_limit_s: int = 0
     timed_out: bool = False
+    oom_ruled_out: bool = False
 
 
 class TaskStepsDocument(msgspec.Struct, frozen=True, kw_only=True):

@@ -22,8 +22,10 @@ FALLBACK_PROGRAM = "fofoca-slurm"
 STEPS = "steps"
 """The file name of the list of steps, which is next to the job's script."""
 _HEAD = struct.Struct("<IIII")
-_STEP = struct.Struct("<III4xi3x?qqqq64s128s")
+_STEP = struct.Struct("<III4xi3xBqqqq64s128s")
 """The layout of `struct step` in srun_steps.h."""
+_TIMED_OUT = 1
+_OOM_RULED_OUT = 2
 STEPS_MAX = 1024
 BYTES_MAX = _HEAD.size + STEPS_MAX * _STEP.size
 
@@ -43,6 +45,7 @@ class JobStep(msgspec.Struct, frozen=True, array_like=True):
     time_limit_s: int = 0
     """The step's own limit while it runs, or 0."""
     timed_out: bool = False
+    oom_ruled_out: bool = False
 
 
 class TaskSteps(msgspec.Struct, frozen=True, array_like=True):
@@ -69,7 +72,7 @@ def read(path: Path) -> tuple[JobStep, ...]:
 def _steps(content: bytes) -> Iterator[JobStep]:
     complete_bytes = (len(content) - _HEAD.size) // _STEP.size * _STEP.size
     for fields in _STEP.iter_unpack(content[_HEAD.size : _HEAD.size + max(0, complete_bytes)]):
-        id_, is_running, tasks, code, timed_out, started_ms, ended_ms, cpu_ms, peak_kb, name, node_bitmap = fields
+        id_, is_running, tasks, code, flags, started_ms, ended_ms, cpu_ms, peak_kb, name, node_bitmap = fields
         if started_ms <= 0:
             continue
         yield JobStep(
@@ -83,5 +86,6 @@ def _steps(content: bytes) -> Iterator[JobStep]:
             cpu_s=max(0, cpu_ms) / 1000,
             peak_bytes=max(0, peak_kb) << 10,
             time_limit_s=ended_ms & 0xFFFFFFFF if is_running else 0,  # The two fields share their bytes.
-            timed_out=timed_out,
+            timed_out=bool(flags & _TIMED_OUT),
+            oom_ruled_out=bool(flags & _OOM_RULED_OUT),
         )

@@ -188,5 +188,5 @@ def run_step(
         code = control.wait(parts, f"{allocation.variables['SLURM_JOB_ID']}.{claim.step}", node_names[0])
     finally:
         with stack:
-            claim.release(code)
+            claim.release(code, oom_ruled_out=control.oom_ruled_out)
     return code

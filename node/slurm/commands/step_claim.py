@@ -75,9 +75,9 @@ class StepClaim:
         assert self._process.stdout is not None
         return iter(self._process.stdout)
 
-    def release(self, code: int) -> None:
+    def release(self, code: int, *, oom_ruled_out: bool = False) -> None:
         """Release the reservation and record the step's exit code."""
-        result_line = b"%d 0 0\n" % code
+        result_line = b"%d 0 0 %d\n" % (code, oom_ruled_out)
         if self._process is not None:
             assert self._process.stdin is not None
             with suppress(BrokenPipeError), self._process.stdin as pipe:  # A killed claim is already released.

@@ -16,7 +16,7 @@ from functools import partial
 from math import inf
 
 from node.slurm.commands.step_marks import REQUEST_STATUS, REQUEST_WAIT_EXPIRED
-from node.slurm.commands.step_output import FIRST_EXIT
+from node.slurm.commands.step_output import FIRST_EXIT, OOM_RULED_OUT
 from node.slurm.commands.step_parts import FORWARDED_SIGNALS, StepPart, print_messages
 from node.slurm.options.option_parser import ParsedOptions
 from node.slurm.options.steps import kills_on_bad_exit
@@ -57,10 +57,17 @@ class StepControl:
         self._workers: dict[StepPart | None, _Worker] = defaultdict(_Worker)
         """The worker of each part, and under None the one that prints messages."""
         self._running: set[StepPart] = set()
+        self._killed: set[StepPart] = set()
+        self._killed_without_oom: set[StepPart] = set()
         self._code = 0
         self._interrupted_s = -inf
         self._step_id = ""
         self._first_node = ""
+
+    @property
+    def oom_ruled_out(self) -> bool:
+        """Whether tasks were killed, but none for lack of memory."""
+        return bool(self._killed) and self._killed <= self._killed_without_oom
 
     def on_claim_event(self, event: str) -> None:
         """Handle an event of the step's claim. Any thread may call this."""
@@ -108,6 +115,8 @@ class StepControl:
     def _on_part_event(self, part: StepPart, event: str) -> None:
         if event == FIRST_EXIT:
             self._actions.put(self._on_task_exit)
+        elif event == OOM_RULED_OUT:
+            self._actions.put(partial(self._killed_without_oom.add, part))
 
     def _on_task_exit(self) -> None:
         if self._wait_s and not self._has_task_exited:
@@ -122,6 +131,8 @@ class StepControl:
         self._running.discard(part)
         self._on_task_exit()
         self._code = max(self._code, code if code >= 0 else 128 - code)
+        if code in (-signal.SIGKILL, 128 + signal.SIGKILL):
+            self._killed.add(part)
         if code and self._kills_on_failure:
             self._for_each_part(lambda other: other.signal(signal.SIGTERM))
 

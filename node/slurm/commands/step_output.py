@@ -10,6 +10,8 @@ EVENT = re.compile(rb"srun: \x1eevent ([a-z-]+)\n")
 """An event of report_event() in srun_streams.c. It is sent through stderr, because a session has no third stream."""
 FIRST_EXIT = "first-exit"
 """The event that the first task of a part with --wait has exited."""
+OOM_RULED_OUT = "oom-ruled-out"
+"""The event that tasks were killed, but not for lack of memory."""
 
 
 class LineJoiner:

@@ -131,7 +131,7 @@ def _step(line: JobRow, step_report: StepDocument) -> AccountingRecord:
         state = "CANCELLED"
     else:
         state = "FAILED" if code else "COMPLETED"
-    if code == 128 + signal.SIGKILL and line.result.get("oom_killed"):
+    if code == 128 + signal.SIGKILL and line.result.get("oom_killed") and not step_report.get("oom_ruled_out"):
         state = "OUT_OF_MEMORY"
     if step_report.get("timed_out"):
         state = "TIMEOUT"

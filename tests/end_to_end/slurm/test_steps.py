@@ -509,3 +509,49 @@ def test_script_does_not_continue_after_a_step_that_lost_a_host(ana: User) -> No
     eventually("the job completes", lambda: ana.shell(f"sacct -nXP -o state -j {job}").out == "COMPLETED\n")
     assert ana.shell(f"sacct -nXPD -o state -j {job}").out.split() == ["NODE_FAIL", "COMPLETED"]
     assert (ana.home / "step-codes").read_text() == "0\n"
+
+
+def test_lines_wait_and_kill_causes_span_nodes(ana: User) -> None:
+    job, out = run_batch_job(
+        ana,
+        """#SBATCH -N2 -n4 --mem=100M
+srun -l seq 30000 | (sleep 1; grep -cE '^[0-3]: [0-9]+$')
+srun -W1 sh -c '[ $SLURM_PROCID = 3 ] || sleep 600' 2>errors
+srun sh -c 'kill -9 $$' 2>>errors
+srun -Q -N1 -n1 sh -c 'kill -9 $$'
+srun -Q -N1 -n1 tail /dev/zero
+grep -c event errors
+""",
+    )
+    assert out.split()[:2] == ["120000", "0"]
+    assert ana.shell(f"sacct -nP -j {job} -o state").out.split()[3:] == [*["CANCELLED"] * 3, "OUT_OF_MEMORY"]
+
+
+def test_every_component_receives_the_input(ana: User) -> None:
+    assert ana.shell("echo hi | srun -Q --mem=50M wc -c : --mem=50M wc -c").out == "3\n3\n"
+
+
+def test_killed_srun_releases_its_job(ana: User) -> None:
+    ana.shell(
+        "{ srun -J orphan --mem=50M sh -c '>begun; sleep 600' & }; until [ -e begun ]; do sleep 0.1; done; kill -9 $!"
+    )
+    eventually("the job has finished", lambda: not ana.shell("squeue -h -n orphan").out, timeout_s=60)
+
+
+def test_salloc_keeps_early_input_and_releases_its_job_on_hangup(ana: User) -> None:
+    ana.write(
+        "hangup.py",
+        """import os, pty
+pid, terminal = pty.fork()
+if not pid:
+    os.execvp("salloc", ["salloc", "-J", "hangup", "--mem=50M"])
+os.write(terminal, b"echo typed$((1 + 1))\\n")
+screen = b""
+while b"typed2" not in screen:
+    screen += os.read(terminal, 1000)
+os.close(terminal)
+os.wait()
+""",
+    )
+    assert ana.shell("timeout 40 /usr/bin/python3 hangup.py").code == 0
+    eventually("the job has finished", lambda: not ana.shell("squeue -h -n hangup").out, timeout_s=60)

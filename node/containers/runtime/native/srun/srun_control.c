@@ -65,6 +65,7 @@ int hold_claim(int count, char **words) {
     }
     mask_requests(SIG_BLOCK);
     struct step *step = claim(nodes, &demand);
+    int64_t oom_kills = count_oom_kills();
     int signals = open_signals(); /* this process must survive the step's signals to record its result */
     if (demand.takes_requests) {
         mark_process(step->id, 0);
@@ -81,11 +82,13 @@ int hold_claim(int count, char **words) {
     if (demand.takes_requests) {
         report_events(step, signals);
     }
-    int code;
+    int code, oom_ruled_out = 0;
     long long cpu_ms = 0, peak_kb = 0;
-    if (scanf("%d %lld %lld", &code, &cpu_ms, &peak_kb) < 1) {
+    if (scanf("%d %lld %lld %d", &code, &cpu_ms, &peak_kb, &oom_ruled_out) < 1) {
         code = 128 + SIGKILL; /* the calling srun has died */
+        oom_ruled_out = has_no_oom_kill_since(oom_kills);
     }
+    step->oom_ruled_out = oom_ruled_out != 0;
     end_step(step, code, cpu_ms, peak_kb);
     return 0;
 }

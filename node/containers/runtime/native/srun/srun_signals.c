@@ -129,6 +129,7 @@ void signal_tasks(int number, int to_all_steps) {
     if (number < 1 || number >= NSIG) {
         return;
     }
+    self.has_sent_kill |= number == SIGKILL;
     self.is_ending |= is_termination(number) || number == SIGKILL;
     if (is_warning(number, to_all_steps)) {
         spared.number = number;

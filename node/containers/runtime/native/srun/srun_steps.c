@@ -153,6 +153,7 @@ static int choose_nodes(int *nodes, const struct demand *demand, uint64_t *gpus)
         if (step->srun_pid && !is_locked(STEP + each)) {
             step->srun_pid = 0;
             step->code = 137;
+            step->oom_ruled_out = 1;
             step->ended_ms = now_ms();
         }
         for (int node = 0; step->srun_pid && node < all; node++) {

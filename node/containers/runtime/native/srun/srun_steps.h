@@ -18,13 +18,14 @@ enum { STEPS_MAX = 1024, NODES_MAX = 1024, POLL_MS = 5, PID_MAX = (1 << 22) - 1 
 enum { LIST, NEXT, CONTROLLER, STEP };
 
 /* node/containers/runtime/steps.py depends on this layout. So does the srun of earlier releases, which shares the table
- * in a job that runs through an upgrade. It leaves `takes_requests`, `timed_out` and `running` at 0. */
+ * in a job that runs through an upgrade. It leaves the three flags and `running` at 0. */
 struct step {
     uint32_t id, srun_pid, tasks, cpus; /* srun_pid is 0 after the step finishes; cpus is per node */
     int32_t code;
     uint16_t node_count;
     uint8_t takes_requests; /* whether srun_pid handles REQUEST_SIGNAL and enforces the time limit */
-    uint8_t timed_out;
+    uint8_t timed_out : 1;
+    uint8_t oom_ruled_out : 1; /* whether the step was killed, but not for lack of memory */
     int64_t started_ms;
 
     union {

@@ -79,3 +79,20 @@ void set_number(const char *name, int value) {
     snprintf(text, sizeof text, "%d", value);
     setenv(name, text, 1);
 }
+
+int64_t count_oom_kills(void) {
+    long long count = -1;
+    FILE *file = fopen("/proc/vmstat", "re");
+    if (!file) {
+        return -1;
+    }
+    for (char line[128]; count < 0 && fgets(line, sizeof line, file);) {
+        sscanf(line, "oom_kill %lld", &count);
+    }
+    fclose(file);
+    return count;
+}
+
+int has_no_oom_kill_since(int64_t count) {
+    return count >= 0 && count_oom_kills() == count;
+}

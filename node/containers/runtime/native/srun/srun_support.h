@@ -34,4 +34,10 @@ int env_number(const char *name, int otherwise);
 
 void set_number(const char *name, int value);
 
+/* Return the host's count of OOM kills, or -1 if it is unknown. A step has no cgroup with a count of its own. */
+int64_t count_oom_kills(void);
+
+/* Return whether that count is known, and still has an earlier value. */
+int has_no_oom_kill_since(int64_t count);
+
 #endif

@@ -180,6 +180,10 @@ static void on_task_exit(struct task *task, int status) {
     }
     task->ended = 1;
     task->status = status;
+    if (exit_code(task) == 128 + SIGKILL && !self.has_sent_kill) {
+        /* An MPI launcher also reports the kills of other hosts. */
+        self.suspects_oom |= getenv(LAUNCHER_VARIABLE) || !has_no_oom_kill_since(self.oom_kills);
+    }
     task->unreported = status && !self.quiet;
     close_file(&task->input);
     untie_task(task);
@@ -405,6 +409,7 @@ int run(const int *ranks) {
     mark_process(self.step, has_tasks ? MARK_LAUNCHER : 0);
     self.is_wrapped = has_tasks && getenv(WRAPPER_VARIABLE);
     unsetenv(WRAPPER_VARIABLE);
+    self.oom_kills = count_oom_kills();
     for (; self.running < self.local; self.running++) {
         start(&self.here[self.running], self.first_local + self.running);
     }
@@ -413,6 +418,12 @@ int run(const int *ranks) {
     }
     wait_for_tasks();
     release_cpus();
+    if (highest_code() == 128 + SIGKILL && !self.suspects_oom) {
+        report_event("oom-ruled-out");
+        if (self.record) {
+            self.record->oom_ruled_out = 1;
+        }
+    }
     report_failures();
     flush_messages();
     return highest_code();

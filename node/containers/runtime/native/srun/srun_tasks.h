@@ -32,6 +32,9 @@ struct local_step {
     int disable_status;  /* whether a single Ctrl-C reaches the tasks */
     int unbuffered;      /* whether --label copies incomplete lines */
     int events_file;     /* the descriptor for report_event(), or 0 */
+    int has_sent_kill;   /* whether srun itself has sent SIGKILL to the tasks */
+    int suspects_oom;    /* whether a task may have been killed for lack of memory */
+    int64_t oom_kills;   /* count_oom_kills() before the tasks started */
     struct step *record; /* the step's entry in the table, or NULL if another process owns it */
     int64_t limit_at_ms; /* the time limit, if the entry's owner is of a release that does not enforce it */
     int64_t wait_until_ms, kill_at_ms;
