@@ -148,10 +148,12 @@ def compare_clusters(
     runs: int = RUNS,
     processes: int = 0,
     progress: Callable[[int, int], None] = lambda _replay, _jobs: None,
+    physical_cores: Sequence[int] = (0, 0),
 ) -> ClusterComparison:
     """Compare two scenarios from `on_common_engine` that have the same jobs, in at least two runs.
 
-    The worker processes call `progress` with the number of their replay and its submitted jobs.
+    The worker processes call `progress` with the number of their replay and its submitted jobs. Utilisation refers to
+    each side's `physical_cores`, or if that is 0, to the scenario's cores, which depend on overcommit and services.
     """
     work = before.source.workload
     mean_gap_s = (work.submit_s[-1] - work.submit_s[0]) / len(work)
@@ -161,7 +163,11 @@ def compare_clusters(
     def play(number: int) -> Replay:
         run, side = divmod(number, 2)
         submit_s = delayed_arrivals(work, delay_s, seed=run) if run else work.submit_s
-        return replay_at((before, after)[side], submit_s, partial(progress, number))
+        scenario = (before, after)[side]
+        replay = replay_at(scenario, submit_s, partial(progress, number))
+        if not physical_cores[side]:
+            return replay
+        return replay._replace(utilisation=replay.utilisation * scenario.processors / physical_cores[side])
 
     replays = parallel_map(play, range(2 * runs), processes)
     pairs = list(zip(replays[::2], replays[1::2], strict=True))

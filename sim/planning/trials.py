@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from scheduler.model.config import SchedulerConfig
 from sim.planning.cluster import Cluster
 from sim.planning.resample import resample_jobs, resample_visits
 from sim.planning.scenario import Scenario, Settings
@@ -28,12 +29,11 @@ NODE_FIGURES = (
 
 
 class BatchInputs:
-    """A batch trace (input 0) and its resamples. `settings` configures the agents' queue."""
+    """A batch trace (input 0) and its resamples. `settings` and `config` configure the agents' queue."""
 
-    def __init__(self, source: BatchTrace, settings: Settings = ()) -> None:
+    def __init__(self, source: BatchTrace, settings: Settings = (), config: SchedulerConfig | None = None) -> None:
         self.workload = source.workload
-        self._source = source
-        self._settings = settings
+        self._scenario = Scenario(source, settings=settings, config=config or SchedulerConfig())
         self._inputs: dict[int, Workload] = {0: source.workload}
 
     @property
@@ -61,7 +61,7 @@ class BatchInputs:
         return batch_figures(self.scenario(number, machine)._replace(policy=policy, clairvoyant=clairvoyant))
 
     def scenario(self, number: int, machine: int | Cluster) -> Scenario:
-        return Scenario(self._source, settings=self._settings).with_workload(self.get(number)).with_size(machine)
+        return self._scenario.with_workload(self.get(number)).with_size(machine)
 
     def queue(self, number: int, machine: int | Cluster) -> AgentsQueue:
         """Create the agents' queue for an input."""

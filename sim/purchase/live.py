@@ -14,6 +14,7 @@ from scheduler.model.job import JobKind, State
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition
+from scheduler.model.task import TaskRecord
 from scheduler.placement.fit import fits
 from sim.errors import BadValue
 from sim.planning.cluster import Cluster, to_cluster
@@ -70,7 +71,7 @@ def batch_capacity(
 
 
 def service_replicas(live: Live, moved: Sequence[Moved] = ()) -> list[Replica]:
-    """Return the instances of services that are running or waiting for a node."""
+    """Return the instances of services that are starting, running or waiting for a node."""
     destinations = {move.task: move.now for move in moved}
     settings = {name: setting for node in live.nodes for name, setting in node.settings}
     replicas = []
@@ -78,8 +79,8 @@ def service_replicas(live: Live, moved: Sequence[Moved] = ()) -> list[Replica]:
         record = job.record
         spec = job.record.spec
         if spec.kind is JobKind.SERVICE:
-            running = [(f"{record.id}.{index}", task.node) for index, task in job.tasks if task.state is State.RUNNING]
-            nodes = [destinations.get(name, node) for name, node in running]
+            placed = [(f"{record.id}.{index}", task.node) for index, task in job.tasks if _is_placed(task)]
+            nodes = [destinations.get(name, node) for name, node in placed]
             if not (record.cancelled or record.held):
                 nodes += [""] * pending_tasks(job)
             service = f"{record.owner}/{spec.service.name if spec.service else record.id}"
@@ -90,6 +91,11 @@ def service_replicas(live: Live, moved: Sequence[Moved] = ()) -> list[Replica]:
     return replicas
 
 
+def _is_placed(task: TaskRecord) -> bool:
+    """Return whether a task holds resources. A task is still pending while its node pulls the image."""
+    return bool(task.node) and task.state in (State.PENDING, State.RUNNING)
+
+
 def with_excess_waiting(scenario: Scenario, live: Live, changes: Changes) -> Scenario:
     """Return the scenario in which the replicas that exceed their nodes at a lower overcommit ratio need new ones."""
     free = {node.node: _overcommitted(node.report, changes).allocatable for node in live.nodes if node.report}
@@ -98,7 +104,7 @@ def with_excess_waiting(scenario: Scenario, live: Live, changes: Changes) -> Sce
         record = job.record
         request = replace(record.spec.request, extra=())
         for index, task in job.tasks:
-            if record.spec.kind is not JobKind.SERVICE or task.state is not State.RUNNING or task.node not in free:
+            if record.spec.kind is not JobKind.SERVICE or not _is_placed(task) or task.node not in free:
                 continue
             if fits(request, free[task.node]):
                 free[task.node] -= request

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import mmap
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -79,9 +80,10 @@ def compare(
     descriptions = [side.description for side in sides]
     first, second = _scenarios(history, descriptions, engine, mapping, strict)
     findings = [first.source.bad, *(side.description.findings for side in sides)]
+    cores = [description.nodes.processors for description in descriptions]
     try:
         with _progress(2 * runs, len(first.source.workload)) as progress:
-            comparison = compare_clusters(first, second, runs, progress=progress)
+            comparison = compare_clusters(first, second, runs, progress=progress, physical_cores=cores)
     except KeyboardInterrupt:
         raise CommandError("The comparison was interrupted. Fewer --runs are faster.", exit_codes.INTERRUPTED) from None
     comparison = comparison._replace(not_simulated=unsimulated_changes(descriptions, first, second))
@@ -119,6 +121,9 @@ def _scenarios(
             scenario = scenario._replace(source=source.without_memory())
         note_split_jobs(scenario.source, description.batch_nodes().types)
         note_unused_nodes(scenario, description.findings)
+        waiting = sum(not replica.node for replica in scenario.services)
+        if waiting:
+            description.findings.assume(f"{waiting} service replicas are waiting for a node, and use no resources")
         scenarios.append(scenario)
     scenarios = on_common_engine(scenarios, {"queue": FOFOCA_QUEUE, "agents": AGENT_SIMULATION}.get(engine))
     for description, scenario in zip(descriptions, scenarios, strict=True):
@@ -129,9 +134,8 @@ def _scenarios(
 @contextmanager
 def _progress(replays: int, jobs: int) -> Iterator[Callable[[int, int], None]]:
     """Yield a function with which worker processes report their submitted jobs, and display the total."""
-    from multiprocessing.sharedctypes import RawArray
-
-    submitted = RawArray("q", replays)
+    shared = mmap.mmap(-1, 8 * replays)  # Forked workers share an anonymous mapping, which needs no file.
+    submitted = memoryview(shared).cast("q")
     finished = threading.Event()
     began = time.monotonic()
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from node.api.cluster.settings import document
 from node.cli.commands.settings import parse_fields
 from node.cli.sim.agents_policy import to_settings
+from node.cli.sim.compare_builtin import with_builtin_scheduler, without_builtin_scheduler
 from node.cli.sim.description import Description
 from node.cli.sim.loader import TABLES_IGNORED, load_description
 from node.cli.sim.progress import is_same_file
@@ -62,8 +63,9 @@ def load_sides(before: str, after: str | None, changes: Sequence[tuple[str, str]
     first.findings.path = "before"
     second.findings.path = "after"
     second = _with_changes(second, changes)
-    has_same_nodes = (first.nodes, first.config, first.slurm) == (second.nodes, second.config, second.slurm)
-    if has_same_nodes and dict(first.settings) == dict(second.settings):
+    first, second = with_builtin_scheduler([first, second])
+    has_same_rules = (first.config, first.slurm) == (second.config, second.slurm)
+    if has_same_rules and dict(first.settings) == dict(second.settings) and first.batch_nodes() == second.batch_nodes():
         second.findings.assume("the simulated nodes and settings are the same as before")
     after_name = ",".join(after_files.values())
     if changes:
@@ -109,7 +111,7 @@ def _load(files: dict[str, str]) -> Description:
         assoc=files.get("assoc"),
         qos=files.get("qos"),
         tables_advice="write the side as slurm.conf,ASSOCIATIONS,QOS",
-        follows_enforcement=True,
+        as_operated=True,
     )
 
 
@@ -182,6 +184,8 @@ def _with_configuration(description: Description, fields: dict[str, Any]) -> Des
     if fields.get("policy"):
         description = description.with_placement(str(fields.pop("policy")))
     table = parse_scheduler_table(fields)
+    if table.queue_policy:
+        description = without_builtin_scheduler(description)
     description = description._replace(config=table.applied_to(description.config))
     return description.with_ratios(table.overcommit_cpu, table.overcommit_memory)
 

@@ -33,13 +33,15 @@ def load_description(
     qos: str | None = None,
     is_slurm_conf: bool = False,
     tables_advice: str = "convert the site with `fofoca sim site --assoc FILE --qos FILE`",
-    follows_enforcement: bool = False,
+    as_operated: bool = False,
 ) -> Description:
     """Read the cluster in a file, or the live cluster if `path` is None. The file's contents determine its format.
 
     The file `settings` replaces the cluster's own settings. The files `assoc` and `qos` complete a slurm.conf, and
-    `tables_advice` explains how the command accepts them. As after an import, their limits always apply, unless
-    `follows_enforcement` leaves that to AccountingStorageEnforce.
+    `tables_advice` explains how the command accepts them.
+
+    By default, the cluster is described as after an import, and drained nodes are in service. With `as_operated`,
+    AccountingStorageEnforce decides whether limits apply, and drained nodes are left out.
 
     Raises CommandError or SimulationError if a file is invalid.
     """
@@ -47,7 +49,7 @@ def load_description(
     findings = Findings(path or LIVE_CLUSTER)
     is_slurm_conf = is_slurm_conf or bool(_SLURM_LINE.search(text))
     if path is None:
-        description = describe_live(snapshot_client.fetch_snapshot(), findings)
+        description = describe_live(snapshot_client.fetch_snapshot(), findings, omits_drained=as_operated)
     elif is_slurm_conf:
         site = import_site(path, assoc, qos)
         description = describe_site(site, findings)
@@ -56,9 +58,9 @@ def load_description(
         if assoc is None and qos is None and settings is None:
             findings.assume(f"users and accounts have no limits ({tables_advice} to apply them)")
         if settings is None and not site.enforces_limits:
-            description = _with_unenforced_limits(description, removes_them=follows_enforcement)
+            description = _with_unenforced_limits(description, removes_them=as_operated)
     elif text.lstrip().startswith("{"):
-        description = describe_live(parse_live(text, path), findings)
+        description = describe_live(parse_live(text, path), findings, omits_drained=as_operated)
     else:
         nodes, slurm, config = parse_cluster_file(text, path, findings)
         description = Description(nodes, findings, config=config, slurm=slurm)
@@ -113,9 +115,22 @@ def describe_site(site: SlurmSite, findings: Findings) -> Description:
     )
 
 
-def describe_live(live: Live, findings: Findings) -> Description:
+def describe_live(live: Live, findings: Findings, *, omits_drained: bool = False) -> Description:
     """Describe a snapshot. If its nodes are configured differently, the most common configuration applies."""
+    from msgspec.structs import replace
+
+    drained = [node.node for node in live.nodes if node.report is not None and node.report.draining]
+    if omits_drained:
+        live = replace(live, states=live.states | dict.fromkeys(drained, "drained"))
+    elif drained:
+        findings.assume("drained nodes run jobs, as if they were back in service", ", ".join(drained[:3]))
     nodes = to_cluster(live)
+    absent = sorted(live.states.keys() - {spec.name for spec in nodes.specs})
+    if absent:
+        findings.assume(
+            f"{len(absent)} of the {len(live.states)} nodes are left out, because they are out of service",
+            ", ".join(absent[:3]),
+        )
     settings = {name: setting for node in live.nodes for name, setting in node.settings}
     counts = Counter(node.rules for node in live.nodes if node.rules is not None)
     ((rules, _),) = counts.most_common(1)

@@ -28,9 +28,11 @@ from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
     from sim.planning.cluster import NodeType
+    from sim.planning.scenario import Scenario
     from sim.planning.sizing import Judge, Sizing, Trial
     from sim.planning.targets import Target
     from sim.planning.trials import BatchInputs
+    from sim.replay.agents_queue import AgentsQueue
     from sim.text_files import Findings
     from sim.traces.batch_trace import BatchTrace
 
@@ -58,6 +60,8 @@ PROCESSOR = "processor"
     "GPUs.  "
     "[default: fofoca with --node-type if TRACE has memory or GPUs, otherwise easy; best-fit for --pods]",
 )
+@click.option("--placement", metavar="NAME",
+              help="Placement policy for TRACE with --node-type, such as spread or MODULE:FUNCTION.")  # fmt: skip
 @settings_option
 @click.option("--pods", metavar="PODS.csv", help="Tasks with arrival and departure times, instead of a batch trace.")
 @click.option(
@@ -80,6 +84,7 @@ def size(
     target_texts: Sequence[str],
     type_texts: Sequence[str],
     policy: str | None,
+    placement: str | None,
     pods: str | None,
     mapping: str | None,
     resamples: int,
@@ -107,6 +112,8 @@ def size(
 
     if (trace is None) == (pods is None):
         raise CommandError("Specify exactly one of TRACE and --pods.")
+    if placement and (pods or not type_texts):
+        raise CommandError("--placement requires TRACE and --node-type. With --pods, use --policy.")
     figures = BATCH_FIGURES if trace is not None else NODE_FIGURES
     targets = [parse_target(text, figures) for text in target_texts]
     types, type_findings = _types(type_texts, pods is not None)
@@ -114,29 +121,21 @@ def size(
     extra: dict[str, Any] = {}
     rules = read_settings(settings)
     if trace is not None:
-        from sim.planning.node_fit import needs_larger_nodes
-        from sim.planning.scenario import Scenario, default_policy
         from sim.traces.batch import read_batch
 
         # Ignore the cluster size in the trace, because the search determines the size.
         source = read_batch(trace, 1 << 30, strong == "strong", strict, mapping)
-        needs_nodes = bool(type_texts) and needs_larger_nodes(source, types)
         if not policy:
-            policy = "fofoca" if rules or needs_nodes else default_policy(source, on_nodes=bool(type_texts))
-        judge, start, unfit = _batch(source, policy, rules, types, inputs, on_nodes=bool(type_texts))
+            policy = "fofoca" if rules or placement else _default_policy(source, types, on_nodes=bool(type_texts))
+        scenario = _scenario(source, policy, placement, rules)
+        judge, start, unfit = _batch(scenario, types, inputs, on_nodes=bool(type_texts))
         findings = source.bad
-        extra["validation"] = validate_recorded_cluster(Scenario(source, policy="easy")).document()
-        if source.workload.recorded_waits_s and policy == "fofoca":
-            print(
-                "validation: This check uses one pool of processors, without memory, GPUs or settings. To check the "
-                "replay on your own nodes, use `fofoca sim run` with --cluster and --settings.",
-                file=sys.stderr,
-            )
+        extra["validation"] = _validate(source, policy)
     else:
         assert pods is not None
         if strong == "strong":
             raise CommandError("--filter can only be used with TRACE.")
-        judge, start, unfit, findings = _nodes(pods, mapping, policy or "best-fit", types, inputs, strict)
+        judge, start, unfit, findings = _nodes(pods, mapping, policy or "best-fit", rules, types, inputs, strict)
     tried: list[Trial] = []
     try:
         with progress_line() as show:
@@ -187,10 +186,47 @@ def _types(texts: Sequence[str], needed: bool) -> tuple[list[NodeType], Findings
     return parsed or [NodeType(PROCESSOR, cpu=1, memory="1M")], findings
 
 
+def _validate(source: BatchTrace, policy: str) -> Mapping[str, Any]:
+    from sim.planning.scenario import Scenario
+
+    validation = validate_recorded_cluster(Scenario(source, policy="easy"))
+    if source.workload.recorded_waits_s and policy == "fofoca":
+        print(
+            "validation: This check uses one pool of processors, without memory, GPUs or settings. To check the "
+            "replay on your own nodes, use `fofoca sim run` with --cluster and --settings.",
+            file=sys.stderr,
+        )
+    return validation.document()
+
+
+def _has_speeds(types: Sequence[NodeType]) -> bool:
+    return any(node_type.speed != 1 for node_type in types)
+
+
+def _default_policy(source: BatchTrace, types: Sequence[NodeType], *, on_nodes: bool) -> str:
+    from sim.planning.node_fit import needs_larger_nodes
+    from sim.planning.scenario import default_policy
+
+    if on_nodes and (_has_speeds(types) or needs_larger_nodes(source, types)):
+        return "fofoca"
+    return default_policy(source, on_nodes=on_nodes)
+
+
+def _scenario(source: BatchTrace, policy: str, placement: str | None, settings: Settings) -> Scenario:
+    from sim.planning.scenario import Scenario
+    from sim.replay.jobs import AGENTS, check_policy
+    from sim.replay.policies import placement_config
+
+    check_policy(policy)
+    if not placement:
+        return Scenario(source, settings=settings, policy=policy)
+    if policy != AGENTS:
+        raise CommandError(f"--placement requires the policy {AGENTS}. Remove --policy {policy}.")
+    return Scenario(source, settings=settings, config=placement_config(placement))
+
+
 def _batch(
-    source: BatchTrace,
-    policy: str,
-    settings: Settings,
+    scenario: Scenario,
     types: Sequence[NodeType],
     inputs: Sequence[int],
     *,
@@ -202,27 +238,28 @@ def _batch(
     """
     from sim.errors import BadValue
     from sim.planning.cluster import Cluster
-    from sim.planning.node_fit import describe_oversized
-    from sim.planning.scenario import Scenario
     from sim.planning.sweep import parallel_map
     from sim.planning.trials import BatchInputs
     from sim.replay.engines import PLANNER
-    from sim.replay.job_resolver import Oversized
-    from sim.replay.jobs import AGENTS, check_policy
+    from sim.replay.jobs import AGENTS
 
-    check_policy(policy)
+    source = scenario.source
+    policy = scenario.policy
+    settings = scenario.settings
     cores = [node_type.cpu_milli // 1000 for node_type in types]
     if not all(cores):
         raise BadValue(
             "node-type", types[cores.index(0)].name, "A node type for a batch trace needs at least one whole core."
         )
-    scenario = Scenario(source, settings=settings, policy=policy)
     scenario.note_omissions(source.bad)
     uses_agents_queue = policy == AGENTS or scenario.engine is not PLANNER
     if uses_agents_queue:
         settings = applicable_settings(source, without_nodes(settings, source.bad), source.bad, on_nodes=on_nodes)
-    note_ignored_requests(source, [policy], "--node-type", on_nodes=on_nodes)
-    trials = BatchInputs(source, settings)
+    elif _has_speeds(types):
+        source.bad.assume(f"--policy {policy} ignores the speed of the nodes (use --policy {AGENTS})")
+    if not (uses_agents_queue and on_nodes):
+        note_ignored_requests(source, [policy], "--node-type", on_nodes=on_nodes)
+    trials = BatchInputs(source, settings, scenario.config)
     ample = _ample_counts(source, trials.largest, cores)
 
     def machine(fleet: Sequence[int]) -> int | Cluster:
@@ -231,21 +268,12 @@ def _batch(
 
     @cache
     def rejects_more(fleet: tuple[int, ...]) -> bool:
-        return trials.queue(0, machine(fleet)).refusals(source.workload).total() > refused.total()
+        return trials.queue(0, machine(fleet)).refusals(source.workload).total() > always_rejected
 
-    if uses_agents_queue:  # Count the jobs that are rejected at any cluster size.
-        queue = trials.queue(0, machine(ample))
-        refused = queue.refusals(source.workload)
-        too_large = sum(count for reason, count in refused.items() if isinstance(reason, Oversized))
-        if too_large and on_nodes:
-            raise CommandError(
-                f"{too_large} of {len(source.workload)} jobs need more cores, memory or GPUs per node than any "
-                f"--node-type has. {describe_oversized(source, types)} Add a larger node type, or remove these jobs "
-                "from the trace."
-            )
-        record_rejected_jobs(queue, source, source.bad)
+    if uses_agents_queue:
+        always_rejected = _count_rejected(source, trials.queue(0, machine(ample)), types, on_nodes=on_nodes)
     if uses_agents_queue and on_nodes:
-        unfit = _unfit_types(source, trials, types, ample, refused.total())
+        unfit = _unfit_types(source, trials, types, ample, always_rejected)
     else:
         unfit = []
     print_findings(source.bad, rows="jobs")
@@ -261,6 +289,26 @@ def _batch(
 
     first_size = max(trials.largest, round(trials.mean_load)) // max(cores)
     return judge, first_size, unfit
+
+
+def _count_rejected(source: BatchTrace, queue: AgentsQueue, types: Sequence[NodeType], *, on_nodes: bool) -> int:
+    """Record and count the jobs that are rejected at any size. Raises CommandError if a size would be meaningless."""
+    from sim.planning.node_fit import describe_oversized
+    from sim.replay.job_resolver import Oversized
+
+    refused = queue.refusals(source.workload)
+    too_large = sum(count for reason, count in refused.items() if isinstance(reason, Oversized))
+    if too_large and on_nodes:
+        raise CommandError(
+            f"{too_large} of {len(source.workload)} jobs need more cores, memory or GPUs per node than any "
+            f"--node-type has. {describe_oversized(source, types)} Add a larger node type, or remove these jobs "
+            "from the trace."
+        )
+    record_rejected_jobs(queue, source, source.bad)
+    if refused.total() == len(source.workload):
+        print_findings(source.bad, rows="jobs")
+        raise CommandError("Cannot size the cluster, because the settings reject every job. Change --settings.")
+    return refused.total()
 
 
 def _ample_counts(source: BatchTrace, largest: int, cores: Sequence[int]) -> list[int]:
@@ -293,7 +341,13 @@ def _unfit_types(
 
 
 def _nodes(
-    pods: str, mapping: str | None, policy: str, types: Sequence[NodeType], inputs: Sequence[int], strict: bool
+    pods: str,
+    mapping: str | None,
+    policy: str,
+    settings: Settings,
+    types: Sequence[NodeType],
+    inputs: Sequence[int],
+    strict: bool,
 ) -> tuple[Judge, int, list[int], Findings]:
     from sim.planning.sweep import parallel_map
     from sim.planning.trials import NodeInputs
@@ -302,6 +356,8 @@ def _nodes(
 
     check_policy(policy)
     visits, findings = read_tasks(pods, mapping, strict)
+    if settings:
+        findings.assume("--settings is ignored, because pods have no queue, owners or partitions")
     print_findings(findings)
     trials = NodeInputs(visits)
     unplaced = [trials.never_placed(node_type.specs(1), policy) for node_type in types]
@@ -354,6 +410,10 @@ def _print(
     price = f", {sizing.price:.12g} in total" if priced else ""
     fleet = _format_fleet(types, sizing.best.counts)
     share = f"{sizing.best.share:.0%}"
+    unfinished = round(sizing.best.figures.get("jobs_unfinished", 0))
+    if unfinished:
+        total = unfinished + round(sizing.best.figures["jobs"])
+        print(f"\nThis result excludes {unfinished} of the {total} jobs, because the settings do not let them run.")
     print(f"\n{fleet}{price}: enough. It meets the targets for {share} of the inputs. Results on the trace:")
     output.print_table(
         [output.heading("METRIC", "FIGURE"), "VALUE"],

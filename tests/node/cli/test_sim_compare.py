@@ -12,10 +12,11 @@ from msgspec.structs import replace
 
 from node.cli.sim import snapshot_client
 from node.cli.sim.what_if_history import read_history
+from scheduler.model.job import JobKind, State
 from scheduler.model.settings import User
 from sim.planning import compare
 from sim.planning.cluster import format_snapshot, read_cluster
-from sim.planning.live_snapshot import Live, write_live
+from sim.planning.live_snapshot import Live, encode_live, write_live
 from tests.sim.planning.live_cluster import Cluster
 
 Fofoca = Callable[..., Any]
@@ -24,6 +25,7 @@ CONF = """\
 NodeName=n1 CPUs=2 RealMemory=8000
 PartitionName=main Nodes=n1 Default=YES
 PartitionName=fast Nodes=n1"""
+SIZE = "size dump --target max_wait<1m --resamples 0 --node-type n:cpu=2,memory=8G"
 ONE_JOB = '[{"kind": "user", "name": "ana", "running_jobs_max": 1}]'
 
 
@@ -285,3 +287,97 @@ def test_headline_reports_a_settings_file_that_hides_the_change(fofoca: Fofoca) 
     Path("proposed.conf").write_text(f"{CONF} MaxTime=10")
     result = document(fofoca, "compare dump today.conf,limit.json proposed.conf")
     assert result["not_simulated"] == ["the settings in proposed.conf (limit.json replaces them)"]
+
+
+def write_snapshots(before: Live, after: Live) -> None:
+    Path("before.json").write_bytes(encode_live(before))
+    Path("after.json").write_bytes(encode_live(after))
+    write_jobs(("ana", 0, 10, 4), ("ben", 2000, 1, 4))
+
+
+@pytest.mark.parametrize("state", [State.PENDING, State.RUNNING])
+def test_placed_service_keeps_its_cores(fofoca: Fofoca, state: State) -> None:
+    cluster = Cluster(2)
+    empty = cluster.snapshot()
+    cluster.submit("web", cores=3, kind=JobKind.SERVICE)
+    cluster.submit("waiting", cores=5, kind=JobKind.SERVICE)
+    live = cluster.snapshot()
+    home, other = live.nodes
+    web, waiting = home.jobs
+    web = replace(web, tasks=tuple((index, replace(task, state=state)) for index, task in web.tasks))
+    write_snapshots(empty, replace(live, nodes=(replace(home, jobs=(web, waiting)), other)))
+    done = fofoca("sim", "compare", "dump", "before.json", "after.json")
+    assert "The mean wait rises" in done.out
+    assert "same as before" not in done.err
+    assert "1 service replicas are waiting" in done.err
+
+
+def test_drained_node_is_left_out_of_a_comparison_and_reported_elsewhere(fofoca: Fofoca) -> None:
+    live = Cluster(2).snapshot()
+    first, second = live.nodes
+    drained = replace(second, report=replace(second.report, draining=True, accepting=False))
+    write_snapshots(live, replace(live, nodes=(first, drained)))
+    done = fofoca("sim", "compare", "dump", "before.json", "after.json")
+    assert "The mean wait rises" in done.out
+    assert "1 of the 2 nodes are left out" in done.err
+    assert "drained nodes run jobs" in fofoca("sim", "run", "dump", "--cluster", "after.json").err
+
+
+def test_node_that_is_missing_from_a_snapshot_is_reported(fofoca: Fofoca) -> None:
+    live = Cluster(2).snapshot()
+    write_snapshots(live, replace(live, nodes=live.nodes[:1], missing=("n2",)))
+    assert "1 of the 2 nodes are left out" in fofoca("sim", "run", "dump", "--cluster", "after.json").err
+
+
+def test_utilisation_refers_to_physical_cores(fofoca: Fofoca) -> None:
+    write_jobs(("ana", 0, 10, 1), ("ben", 30_000, 1, 1))
+    figures = document(fofoca, "compare dump cluster.toml --set scheduler overcommit_cpu=2")["figures"]
+    assert figures["utilisation"]["after"] == pytest.approx(0.5)
+
+
+def test_builtin_scheduler_does_not_backfill(fofoca: Fofoca) -> None:
+    write_jobs(("ana", 0, 10, 1), ("ana", 1000, 10, 2), ("ana", 2000, 1, 1))
+    Path("builtin.conf").write_text(f"SchedulerType=sched/builtin\n{CONF}")
+    done = fofoca("sim", "compare", "dump", "today.conf", "builtin.conf")
+    assert "The mean wait rises" in done.out
+    assert "not simulated" not in done.out
+    assert "does not change" in fofoca("sim", "compare", "dump", "builtin.conf", "cluster.toml").out
+    assert "falls" in fofoca("sim", "compare", "dump", "builtin.conf", "--set", "scheduler", "queue_policy=easy").out
+
+
+def test_builtin_scheduler_does_not_block_a_separate_partition(fofoca: Fofoca) -> None:
+    write_jobs(("ana", 0, 10, 2), ("ana", 1000, 10, 2), ("ben", 2000, 1, 1))
+    conf = "NodeName=n[1-2] CPUs=2\nPartitionName=main Nodes=n1 Default=YES\nPartitionName=fast Nodes=n2"
+    conf += "\nPriorityType=priority/basic"
+    Path("today.conf").write_text(conf)
+    Path("builtin.conf").write_text(f"SchedulerType=sched/builtin\n{conf}")
+    wait_s = document(fofoca, "compare dump today.conf builtin.conf")["figures"]["mean_wait_s"]
+    assert wait_s["before"] == wait_s["after"]
+
+
+def test_size_applies_or_reports_the_speed_of_nodes(fofoca: Fofoca) -> None:
+    Path("dump").write_text(Path("dump").read_text().replace(",mem=64M", ""))
+    assert document(fofoca, f"{SIZE},speed=100")["nodes"] == {"n": 1}
+    assert "ignores the speed" in fofoca("sim", *f"{SIZE},speed=100 --policy easy".split()).err
+
+
+def test_size_names_rejected_jobs_in_its_conclusion(fofoca: Fofoca) -> None:
+    Path("limit.json").write_text('[{"kind": "user", "name": "ana", "cpu_milli_max": 500}]')
+    done = fofoca("sim", *f"{SIZE} --settings limit.json --policy fcfs".split())
+    assert "excludes 2 of the 3 jobs" in done.out
+    assert "counts only processors" not in done.err
+    write_jobs(("ana", 0, 10, 1))
+    assert "reject every job" in fofoca("sim", *f"{SIZE} --settings limit.json".split()).err
+
+
+def test_size_reports_that_settings_do_not_apply_to_pods(fofoca: Fofoca) -> None:
+    Path("pods.csv").write_text("name,cpu_milli,memory_mib,creation_time,deletion_time\nweb,1000,64,0,9\n")
+    command = "size --pods pods.csv --target refused<1% --resamples 0 --node-type n:cpu=2,memory=8G"
+    assert "--settings is ignored" in fofoca("sim", *command.split(), "--settings", "limit.json").err
+
+
+def test_size_uses_the_placement_policy(fofoca: Fofoca) -> None:
+    write_jobs(("ana", 0, 10, 1), ("ana", 1000, 10, 1), ("ben", 2000, 1, 2))
+    Path("dump").write_text(Path("dump").read_text().replace("mem=64M", "node=1"))
+    assert document(fofoca, f"{SIZE} --placement best-fit")["nodes"] == {"n": 2}
+    assert document(fofoca, f"{SIZE} --placement spread")["nodes"] == {"n": 3}
