@@ -58,6 +58,8 @@ def submission_refusal(settings: ClusterSettings, quota: str, dimension: str) ->
         limit=(quota, dimension),
     )
 
+_UsageGroup = tuple[AttemptTerms | None, Collection[int], int]
+
 
 class QuotaReporter(Component):
     """Sums one home's quota usage: its unfinished jobs, the services that it controls, and its spent budgets."""
@@ -130,7 +132,7 @@ class QuotaReporter(Component):
         planning_spec = job.planning_spec
         unfinished = 0 if job.finished else job.unfinished
         all_draws = [quota_usage(self._settings, owner, planning_spec, running=0, unfinished=unfinished)]
-        for terms, indices, range_slots in _usage_groups(job):
+        for (terms, indices, range_slots), count in self._distinct_groups(job):
             spec = with_terms(planning_spec, terms)
             resized_total, counted_s = self._meters.standing(job, indices)
             if counted_s and has_budgets(self._settings):  # The counted time is already spent.
@@ -141,8 +143,23 @@ class QuotaReporter(Component):
             if total is not None and spec.has_layouts:
                 total += ONE_NODE * len({job.tasks[index].node for index in indices})
             running = len(indices) + range_slots
-            all_draws.append(quota_usage(self._settings, owner, spec, running, unfinished=0, total=total))
+            draws = quota_usage(self._settings, owner, spec, running, unfinished=0, total=total)
+            all_draws.append(draws if count == 1 else tuple((name, amount * count) for name, amount in draws))
         return sum_draws(all_draws)
+
+    def _distinct_groups(self, job: Job) -> list[tuple[_UsageGroup, int]]:
+        """Return the usage groups with their counts. An array can run hundreds of gangs that use the same amounts."""
+        spec = job.spec
+        if spec.gang is None or spec.array is None or spec.queueing.exclusive or has_budgets(self._settings):
+            return [(group, 1) for group in _usage_groups(job)]
+        equal: dict[Hashable, list[_UsageGroup]] = {}
+        for group in _usage_groups(job):
+            terms, indices, _ = group
+            requests = tuple(member_request(spec, index, job.tasks[index].layout) for index in indices)
+            node_count = len({job.tasks[index].node for index in indices})
+            resized_total, _ = self._meters.standing(job, indices)
+            equal.setdefault((terms, requests, node_count, resized_total), []).append(group)
+        return [(groups[0], len(groups)) for groups in equal.values()]
 
     def _expected_end_s(self, job: Job) -> float:
         """Return the time by which all live tasks of a job are expected to have finished."""
@@ -357,7 +374,7 @@ def _counted(job: Job) -> Collection[int]:
     return (*job.live, *job.stopping) if job.stopping else job.live
 
 
-def _usage_groups(job: Job) -> Iterator[tuple[AttemptTerms | None, Collection[int], int]]:
+def _usage_groups(job: Job) -> Iterator[_UsageGroup]:
     """Yield (terms, indices, slots of ranges) for each gang, or for the tasks that have the same terms."""
     spec = job.spec
     if not (job.slots or job.stopping):
