@@ -89,7 +89,7 @@ def _report(agent: AgentClient, job: ListedJob, ranges: Ranges) -> list[str]:
 
 def _with_all_ranks(agent: AgentClient, job_id: int, ranges: Ranges) -> list[TaskDocument]:
     selector = f"{job_id}.{format_ranges(ranges)}" if ranges else job_id
-    return list(tasks_from(0, lambda first: agent.request("GET", f"/v1/jobs/{selector}?ranks=1&first={first}")))
+    return list(tasks_from(0, lambda first: agent.get_job(selector, ranks=1, first=first)))
 
 
 def _request_at_peak(line: JobRow, tasks: Sequence[TaskDocument], usage: JobUsage) -> Mapping[str, Any]:
