@@ -566,6 +566,7 @@ class Executor(Component):
             self._stop(fx, self._allocations[older], "a newer attempt of this task exists")
         if refusal is None:
             self.holds.on_started(id_.job, id_.attempt)
+            self.preemption.on_admitted(request.spec)
             if request.reserve_s:
                 end_s = fx.now + expected_run_s(request.spec, self._config)
                 claim = claim_of(request.owner, request.spec)

@@ -20,6 +20,7 @@ from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.freezing import PreemptionFreezer
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.executor.reporting import RELEASES_MAX
+from scheduler.model.job import JobSpec
 from scheduler.model.messages import BATCH_MAX, Preempt, PreemptDeclined, PreemptResponse, PreemptTasks
 from scheduler.model.report import ExpectedRelease, GangKey, PreemptibleCapacity
 from scheduler.model.resources import NOTHING, Resources
@@ -90,6 +91,15 @@ class NodePreemption(NodePart):
     @property
     def _freezes(self) -> bool:
         return self._job_policy.settings.preemption.mode is PreemptMode.FREEZE
+
+    def on_admitted(self, spec: JobSpec) -> None:
+        """Scan without delay if a higher-tier task takes capacity that the report lists as preemptible.
+
+        Otherwise, the leader could stop tasks on other nodes for a gang that can no longer start here.
+        """
+        tiers = self._reporter.tiers
+        if tiers and self._job_policy.tier(spec) > tiers[0].tier:
+            self._next_scan_s = -inf
 
     def on_started(self, now: float, id_: AllocationId) -> None:
         """Record the time at which this agent first saw the task running."""
