@@ -7,6 +7,8 @@ from collections.abc import Collection
 from functools import partial
 from math import inf
 
+from msgspec.structs import replace
+
 from scheduler.components import Components
 from scheduler.executor.learning import TaskNeed
 from scheduler.executor.orphans import ORPHANED_REASON
@@ -403,9 +405,12 @@ class Queries(LedgerQueries, WorkloadQueries):
         """Fix the layout of a valid gang if the policy or the cluster version requires that."""
         if spec.gang is None or spec.gang.per_task is None:
             return spec
+        queued = self._as_queued(owner, spec, self._parts.clock.now)
+        if any(bound.dimension == "min-nodes" for bound in partition_violations(self.cluster_settings, owner, queued)):
+            spec = replace(spec, gang=replace(spec.gang, range_is_optional=False))
         return settle_layout(
             spec,
-            requirements(self._as_queued(owner, spec, self._parts.clock.now)),
+            requirements(queued),
             self._parts.view,
             slurm_compatible=self.cluster_settings.policy.slurm_compatible,
             must_fix=not self.version.allows(8),

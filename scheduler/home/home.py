@@ -451,7 +451,7 @@ class Home(Component):
         if event.spec.service is not None and event.spec.time_limit_s != job.spec.time_limit_s:
             check_no_time_limit(event.spec)
         self.eligibility.check_change(job, event.spec)
-        spec = permitted_update(self._job_policy, self.quotas, job, event)
+        spec = permitted_update(self._job_policy, self.quotas, self._view, job, event)
         if job.waiting:
             deadlines.check_deadline(spec, self._wall.unix_s(fx.now))
         event = msgspec.structs.replace(event, spec=spec)

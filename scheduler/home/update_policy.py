@@ -10,11 +10,15 @@ from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
+from scheduler.placement.cluster_view import ClusterView
+from scheduler.settings.fixed_layouts import spread_if_too_large
 from scheduler.settings.inherited import with_terms
 from scheduler.settings.job_policy import JobPolicy
 
 
-def permitted_update(policy: JobPolicy, quotas: QuotaReporter, job: Job, event: UpdateJob) -> JobSpec:
+def permitted_update(
+    policy: JobPolicy, quotas: QuotaReporter, view: ClusterView, job: Job, event: UpdateJob
+) -> JobSpec:
     """Return the job's new spec. Raises a SchedulerError if the settings or a quota forbid it."""
     owner = job.record.owner
     old = job.spec
@@ -30,6 +34,9 @@ def permitted_update(policy: JobPolicy, quotas: QuotaReporter, job: Job, event: 
             policy.check_resized(owner, with_terms(new, AttemptTerms(partition)))
     if new.queueing.partition != old.queueing.partition:
         new = policy.change_partition(owner, new, old.queueing.partition)
+    may_not_fit = (new.request, new.queueing.partition) != (old.request, old.queueing.partition)
+    if may_not_fit and not (job.tasks or job.ranges) and policy.version.allows(8):
+        new = spread_if_too_large(new, view)
     if event.operator:
         return new
     if is_longer(new.time_limit_s, old.time_limit_s):

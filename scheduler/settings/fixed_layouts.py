@@ -19,6 +19,7 @@ from scheduler.model.spec.gang import Gang, GangComponent, UnusedShape
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.flexible import search_in
 from scheduler.placement.gang_nodes import suitable_nodes
+from scheduler.placement.requirements import requirements
 from scheduler.placement.topology import choose_nodes
 
 
@@ -69,6 +70,16 @@ def with_unused_shape(spec: JobSpec) -> JobSpec | None:
     return replace(
         spec, gang=unused.gang, request=request, limit=unused.limit, constraints=constraints, unused_shape=None
     )
+
+
+def spread_if_too_large(spec: JobSpec, view: ClusterView) -> JobSpec:
+    """Return a queued spec with its flexible request if a new submission would keep that request too."""
+    flexible = with_unused_shape(spec)
+    if flexible is None or flexible.gang is None:
+        return spec
+    optional = replace(flexible, gang=replace(flexible.gang, range_is_optional=True))
+    settled = settle_layout(optional, requirements(flexible), view, slurm_compatible=False, must_fix=False)
+    return settled if settled.gang is not None and settled.gang.is_flexible else spec
 
 
 def _even_share(shape: Shape, nodes: int) -> Slots:

@@ -14,7 +14,7 @@ from node.base.errors import InvalidValue
 from node.base.notation import job_components
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
-from scheduler.model.spec.gang import GANG_NODES_MAX, Gang, GangAmount
+from scheduler.model.spec.gang import GANG_NODES_MAX, Gang, GangAmount, UnusedShape
 
 GPU = "gpu"
 Ratio = tuple[int, int]
@@ -31,7 +31,9 @@ def resized(spec: JobSpec, nodes: int | None, tasks: int | None) -> JobSpec:
         return spec
     if gang.is_flexible:
         return _with_counts(spec, gang, nodes, tasks)
+    unused_shape = None
     if nodes is None:
+        unused_shape = _resized_unused_shape(spec, tasks)
         nodes = gang.nodes
     if job_components.VARIABLE in env or gang.components:
         raise InvalidValue(
@@ -59,11 +61,19 @@ def resized(spec: JobSpec, nodes: int | None, tasks: int | None) -> JobSpec:
         spec,
         request=request,
         limit=limit,
-        unused_shape=None,
+        unused_shape=unused_shape,
         gang=replace(gang, nodes=nodes) if nodes * gang.tasks_per_node > 1 else None,
         script=replace(script, tasks=tasks),
         env=tuple(sorted(env.items())),
     )
+
+
+def _resized_unused_shape(spec: JobSpec, tasks: int | None) -> UnusedShape | None:
+    """Return the job's flexible request with another task count, or None if its other counts could contradict that."""
+    unused = spec.unused_shape
+    if unused is None or unused.gang.tasks_per_node_max or unused.gang.gpus or not unused.gang.tasks:
+        return None
+    return replace(unused, gang=_with_counts(spec, unused.gang, nodes=None, tasks=tasks).gang)
 
 
 def _with_counts(spec: JobSpec, gang: Gang, nodes: int | None, tasks: int | None) -> JobSpec:
