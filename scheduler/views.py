@@ -235,6 +235,8 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
     ended_unix_s = job.ended_unix_s if job.finished else 0.0
     listed = islice(listed_indices(job, tasks), TASKS_LISTED_MAX)
     task_views = tuple(_task_view(job, index, job.task(index), pending_reason="") for index in listed)
+    if job.gangs is not None and job.spec.array is not None:
+        task_views = tuple(_with_usage_of_all_ranks(job, task) for task in task_views)
     schedule, _ = parse_run_key(record.key)
     return JobSummary(
         *_facts(job, home),
@@ -258,6 +260,30 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
         nodes=_nodes(job),
         operator_holds=_format_indices(job, record.operator_holds) if record.operator_holds else "",
     )
+
+
+def _with_usage_of_all_ranks(job: Job, element: TaskView) -> TaskView:
+    """Give each attempt of an array element the total CPU time and the highest memory peak of its members."""
+
+    def combined(result: Result | None, attempt: int, layout: Layout) -> Result | None:
+        if result is None:
+            return None
+        results = [result]
+        indices = job.spec.member_indices(element.index, sum(share.containers for share in layout))
+        for member in map(job.task, indices[1:]):
+            by_attempt = {member.attempt: member.result} | {run.attempt: run.result for run in member.previous}
+            if member_result := by_attempt.get(attempt):
+                results.append(member_result)
+        cpu_ns = sum(part.cpu_ns for part in results)
+        peak_bytes = max(part.memory_peak_bytes for part in results)
+        return msgspec.structs.replace(result, cpu_ns=cpu_ns, memory_peak_bytes=peak_bytes)
+
+    previous = tuple(
+        msgspec.structs.replace(run, result=combined(run.result, run.attempt, run.layout or ()))
+        for run in element.previous
+    )
+    latest = combined(element.result, element.attempt, element.layout)
+    return msgspec.structs.replace(element, result=latest, previous=previous)
 
 
 _View = TypeVar("_View", JobSummary, JobView)
@@ -372,6 +398,9 @@ def _waits_for(job: Job) -> PendingReason:
         if not dimension:
             return PendingReason("limit", quota)
         return PendingReason("limit", f"{quota} {dimension}", limit=(quota, dimension))
+    violation = job.exclusive_demand.partition_limit
+    if violation is not None and not job.spec.queueing.partitions:
+        return PendingReason("limit", violation.text, limit=(violation.quota, violation.dimension))
     return PendingReason("priority" if job.queue_status.position > 0 else "resources", "")
 
 

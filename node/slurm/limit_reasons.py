@@ -27,6 +27,10 @@ def refusal_reason(problem: ApiProblem) -> str:
     return limit_reason(problem.document.get("limit") or released_reasons.limit_in(str(problem)))
 
 
+def _partition_reason(dimension: str) -> str:
+    return "PartitionNodeLimit" if dimension == "nodes" else "PartitionConfig"
+
+
 def limit_reason(limit: Sequence[str] | None) -> str:
     """Return Slurm's reason for a quota and its dimension, or "" if Slurm has none."""
     if limit is None:
@@ -34,7 +38,7 @@ def limit_reason(limit: Sequence[str] | None) -> str:
     quota, dimension = limit
     kind, _, name = quota.partition("/")
     if kind not in _KINDS:
-        return ""
+        return _partition_reason(dimension) if kind == "partition" else ""
     prefix = "QOS" if kind == "qos" else "Assoc"
     is_per_account = kind == "qos" and "@" in name.partition(":")[0]
     if is_per_account and dimension in ("jobs", "submitted"):

@@ -18,12 +18,13 @@ from scheduler.home.explain_layouts import describe_missing_slots, describe_unus
 from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
+from scheduler.home.topology_waits import relaxed_spec
 from scheduler.home.unfit_nodes import describe_unfit, exclude_unfit_nodes
 from scheduler.model.allocated import component_requests
 from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, SUSPENDED, Condition, FreezeTotals
 from scheduler.model.evictions import describe_evictions
 from scheduler.model.formatting import pluralize
-from scheduler.model.job import PendingReason, State
+from scheduler.model.job import JobRecord, PendingReason, State
 from scheduler.model.job_warning import WarningCode
 from scheduler.model.reasons import for_job
 from scheduler.model.resources import format_amount
@@ -196,7 +197,7 @@ def explain(
         unfit=tuple(unfit),
         last_failure=last_failure(job),
         evictions=describe_evictions(job.tasks.items()),
-        unschedulable=_describe_unschedulable(job, diagnosis, view) if pending and not unfit else "",
+        unschedulable=_describe_unschedulable(job, diagnosis, diagnoses) if pending and not unfit else "",
         quota_reason=quota_reasons[0] if quota_reasons else "",
     )
 
@@ -209,6 +210,8 @@ def _quota_reasons(job: Job, settings: ClusterSettings | None) -> list[str]:
         exceeded = list(describe_exceeded_quotas(settings, job.record.owner, job.spec, total))
         if exceeded:
             return exceeded
+    if violation := job.exclusive_demand.partition_limit:
+        return [violation.text]
     if not quota:
         return []
     if job.queue_status.quota_dimension == UNKNOWN_USAGE:
@@ -266,6 +269,7 @@ def unschedulable_reasons(
     job: Job, diagnoses: DiagnosisCache, reserved: ReservedNodeMap = NO_RESERVED_NODES
 ) -> list[str]:
     """Return the reasons why a job could not start even if the cluster were idle. The list is empty if it could."""
+    job = _after_topology_wait(job) or job
     diagnosis = _diagnose(job, diagnoses, reserved, when_idle=True)
     needed = job.spec.gang.nodes if job.spec.gang is not None else 1
     if diagnosis.able < needed:
@@ -277,7 +281,15 @@ def unschedulable_reasons(
 
 def main_unschedulable_reason(job: Job, diagnoses: DiagnosisCache) -> str:
     """Return the main reason why a job could not start even if the available nodes were idle, or "" if it could."""
-    return _describe_unschedulable(job, _diagnose(job, diagnoses, NO_RESERVED_NODES, when_idle=True), diagnoses.view)
+    return _describe_unschedulable(job, _diagnose(job, diagnoses, NO_RESERVED_NODES, when_idle=True), diagnoses)
+
+
+def _after_topology_wait(job: Job) -> Job | None:
+    """Return an unplaced copy of a job whose topology rule has expired, or None if it has no rule that expires."""
+    spec = relaxed_spec(job.spec)
+    if spec is None:
+        return None
+    return Job(JobRecord(job.id, job.record.owner, spec, job.record.submitted_unix_s), 0.0)
 
 
 def _permitted_nodes(job: Job, view: ClusterView, reserved: ReservedNodeMap) -> list[Node]:
@@ -291,7 +303,9 @@ def _describe_components(job: Job, view: ClusterView, reserved: ReservedNodeMap,
     gang = job.spec.gang
     if gang is None or not (gang.components or gang.is_flexible):
         return ""
-    required = next_task_constraints(job, requirements(job.spec), view)
+    required = requirements(job.spec)
+    if not job.exclusive_demand.exceeds_quota:
+        required = next_task_constraints(job, required, view)
     nodes = _permitted_nodes(job, view, reserved)
     if search := search_in(required):
         return describe_missing_slots(search, nodes, when_idle=when_idle)
@@ -311,15 +325,17 @@ def _describe_components(job: Job, view: ClusterView, reserved: ReservedNodeMap,
     return f"the components need {' and '.join(sizes)}, but {lack}"
 
 
-def _describe_unschedulable(job: Job, diagnosis: Diagnosis, view: ClusterView) -> str:
+def _describe_unschedulable(job: Job, diagnosis: Diagnosis, diagnoses: DiagnosisCache) -> str:
     """Return the main reason why no node is suitable for a job, or "" if waiting can be enough."""
+    if relaxed := _after_topology_wait(job):
+        return main_unschedulable_reason(relaxed, diagnoses)
     gang = job.spec.gang
     needed = gang.nodes if gang is not None else 1
     disabled = sum(group.nodes for group in diagnosis.disabled())
     excluded = sum(diagnosis.excluded.values())
     candidates = diagnosis.nodes - disabled - excluded
     if diagnosis.able >= needed:
-        return _describe_components(job, view, NO_RESERVED_NODES, when_idle=True)
+        return _describe_components(job, diagnoses.view, NO_RESERVED_NODES, when_idle=True)
     if diagnosis.nodes == disabled:
         for dimension, shortfalls in diagnosis.too_small.items():
             if len(shortfalls) == diagnosis.nodes:

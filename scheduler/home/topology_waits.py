@@ -39,7 +39,13 @@ class TopologyWaits(Component):
         job = self._jobs.get(job_id)
         if job is None or job.finished or (job.live and not job.placeable):
             return
-        gang = job.spec.gang
-        if gang is not None and gang.within_wait_s:
-            relaxed = replace(gang, within="", domains_max=1, within_wait_s=0.0, prefer_within=gang.within)
-            self._commit(fx, job, replace(job.spec, gang=relaxed))
+        if spec := relaxed_spec(job.spec):
+            self._commit(fx, job, spec)
+
+
+def relaxed_spec(spec: JobSpec) -> JobSpec | None:
+    """Return the spec that applies after `within_wait_s`, or None if the job has no such timeout."""
+    gang = spec.gang
+    if gang is None or not gang.within_wait_s:
+        return None
+    return replace(spec, gang=replace(gang, within="", domains_max=1, within_wait_s=0.0, prefer_within=gang.within))

@@ -23,7 +23,14 @@ from scheduler.placement.flexible import LayoutSearch
 from scheduler.placement.gang_nodes import suitable_nodes
 from scheduler.placement.requirements import requirements
 from scheduler.placement.topology import TopologyRule, rule_in
-from scheduler.settings.quotas import as_resources, exceeded_quotas, partition_violations, quota_demands, total_on
+from scheduler.settings.quotas import (
+    Violation,
+    as_resources,
+    exceeded_quotas,
+    partition_violations,
+    quota_demands,
+    total_on,
+)
 from scheduler.settings.store import ClusterSettings
 
 CACHED_MAX = 256
@@ -36,12 +43,16 @@ class ExclusiveDemand(NamedTuple):
     - `oversized_nodes`: the nodes on which the job alone would exceed a limit.
     - `node_range`: the permitted node counts of a flexible gang. `total` applies to the fewest.
     - `node_draws`: the most that each further node draws from the quotas.
+    - `partition_limit`: the maximum of its partition that a flexible gang exceeds on the fewest nodes that hold it.
+    - `exceeds_quota`: whether only a quota makes `node_range` too small for the gang.
     """
 
     total: Resources | None = None
     oversized_nodes: tuple[str, ...] = ()
     node_range: tuple[int, int] | None = None
     node_draws: Draws = ()
+    partition_limit: Violation | None = None
+    exceeds_quota: bool = False
 
 
 AS_REQUESTED = ExclusiveDemand()
@@ -128,7 +139,10 @@ class ExclusiveJobs:
             )
             most = too_many - 1
         total = _flexible_total(spec, sizes, fewest)
-        if most <= fewest:  # If the job needs more nodes than it may have, `total` shows which limit it exceeds.
+        if most < fewest:  # The job needs more nodes than it may have, and `total` shows which limit it exceeds.
+            limit = next(partition_violations(settings, owner, spec, total_on(spec, fewest)), None)
+            return ExclusiveDemand(total, oversized, (most, most), partition_limit=limit, exceeds_quota=limit is None)
+        if most == fewest:
             return ExclusiveDemand(total, oversized, (most, most))
         narrowest = dict(quota_demands(settings, owner, spec, total))
         node_draws = []

@@ -48,16 +48,26 @@ def subject(occasion: Occasion, job: Mapping[str, Any]) -> str:
     return f"{prefix}, Run time {format_elapsed(ran_s)}, {state}, ExitCode {max(codes, default=0)}"
 
 
+def _listed_request(job: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the request of a listed task. An array element has the CPU time, and so the cores, of all its nodes."""
+    request = dict(job["asked"])
+    layouts = [task["layout"] for task in job.get("listed", ()) if task.get("layout")]
+    if request.get("array") and layouts:
+        request["cpu_milli"] = min(sum(share["cpu_milli"] for share in layout) for layout in layouts)
+    return request
+
+
 def lines(job: Mapping[str, Any]) -> list[str]:
     """Return the lines of the body: the job's nodes, its usage, and suggestions for future requests."""
     usage = summarize_usage(job.get("listed", ()))
-    nodes = list(dict.fromkeys(task["node"] for task in job.get("listed", ()) if task.get("node")))
+    shares = [share for task in job.get("listed", ()) for share in task.get("layout") or [task]]
+    nodes = list(dict.fromkeys(share["node"] for share in shares if share.get("node")))
     texts = [f"on {abbreviate_list(nodes, 20)}"] if nodes else []
     if usage is not None:
         run_time, cpu_time = map(format_duration, (usage.longest_s, usage.cpu_s))
         memory = f" and {format_size(usage.peak_bytes)} of memory" if usage.peak_bytes else ""
         texts.append(f"ran {run_time}, used {cpu_time} of CPU{memory}")
-        texts += advice(job["asked"], usage)
+        texts += advice(_listed_request(job), usage)
     failed_task = next((task for task in job.get("listed", ()) if task["state"] in ("failed", "lost")), None)
     if failed_task is not None:
         last_lines = (failed_task.get("result") or {}).get("last_lines", "")

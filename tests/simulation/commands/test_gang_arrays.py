@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from node.agent.data_directory import DataDirectory
+from node.agent.notify import texts
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.simulation.edges.runtime import Run
@@ -60,3 +61,40 @@ def test_pause_and_node_listing_include_all_ranks(shell: Shell) -> None:
     tasks = shell.api().get_job(job, ranks=1).json()["tasks"]
     assert [task["frozen"] for task in tasks] == [False, True, True, True]
     assert f"{job}.1/1" in shell.output("fofoca node show n2")
+
+
+@with_shell
+def test_usage_of_each_attempt_includes_all_ranks(shell: Shell) -> None:
+    shell.start_cluster([HostSpec(2)] * 2)
+    ana = shell.login("ana")
+    job = int(ana.output("sbatch --parsable --array=0 -N2 -c2 --wrap true"))
+    for action in ("scontrol requeue", "scancel"):
+        shell.advance(3)
+        for run in shell.running(job):
+            run.use_cores(1 if run.host == "n2" else 0)
+            run.used_bytes = (300 if run.host == "n2" else 100) << 20
+        shell.advance(60)
+        ana.output(f"{action} {job}")
+    shell.advance(3)
+    rows = ana.output(f"sacct -DnP -o totalcpu,maxrss -j {job}").splitlines()
+    assert {row[:3] for row in rows} == {"01:"}
+    assert rows[-1].endswith("|307200K")
+    assert "CPU Utilized: 00:01:" in ana.output(f"seff {job}")
+    (summary,) = shell.api().get(f"/v1/jobs?ids={job}&tasks=all").json()
+    mail = "\n".join(texts.lines(summary))
+    assert "on n1, n2" in mail
+    assert "requested 4 cores but used 1." in mail
+
+
+@with_shell
+def test_element_that_cannot_start_preempts_nothing(shell: Shell) -> None:
+    shell.start_cluster([HostSpec(config={"resources": {"extra": {"gpu": count}}}) for count in "014"], ha=True)
+    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
+    shell.ok("settings", "set", "partition/urgent", "tier=5")
+    shell.ok("settings", "set", "preemption/default", "mode=requeue", "run_min=10s")
+    ana = shell.login("ana")
+    victims = ana.output("sbatch --parsable --array=0-4 -G1 --wrap true")
+    shell.advance(5)
+    ana.output("sbatch -p urgent --array=0-1 -N2 -G3 --wrap true")
+    shell.advance(15)
+    assert ana.output(f"sacct -DnXP -o state -j {victims}").count("PREEMPTED") == 3

@@ -166,3 +166,53 @@ def test_preemption_uses_all_nodes_of_its_first_victim(shell: Shell) -> None:
     ana.output("sbatch -p urgent -n11 --wrap true")
     shell.advance(12)
     assert sorted(ana.output("squeue -h -o '%t %C'").splitlines()) == ["R 11", "R 9"]
+
+
+@with_shell
+def test_job_that_exceeds_every_switch_starts_after_its_timeout(shell: Shell) -> None:
+    shell.start_cluster([HostSpec(config={"node": {"labels": {"switch": name}}}) for name in "ab"])
+    ana = shell.login("ana")
+    assert outcome(ana, "-N2 --switches=1") == "refused"
+    for size in ("-N2", "-n5"):
+        job = ana.output(f"sbatch --parsable {size} --switches=1@0:10 --wrap true")
+        assert "Unschedulable" not in shell.output(f"fofoca job explain {job}")
+    shell.advance(13)
+    assert ana.output("squeue -h -o %t%D").split() == ["R2", "R2"]
+
+
+@with_shell
+def test_job_above_a_limit_reports_that_limit(shell: Shell) -> None:
+    ana = start(shell, compatible=True)
+    shell.ok("settings", "set", "partition/narrow", "job_resources_max=nodes=1")
+    shell.ok("settings", "set", "user/ana", "cpu_max=12")
+    shell.advance(2)
+    too_wide = ana.output("sbatch --parsable -p narrow -n9 --wrap true")
+    too_large = ana.output("sbatch --parsable -n13 --wrap true")
+    shell.advance(2)
+    assert ana.output(f"squeue -h -o %r -j {too_wide}") == "PartitionNodeLimit"
+    assert "limit of partition narrow" in shell.output(f"fofoca job explain {too_wide}")
+    explanation = shell.output(f"fofoca job explain {too_large}")
+    assert "limit of user ana" in explanation
+    assert "on 1 node" not in explanation
+
+
+@with_shell
+def test_job_that_cannot_run_on_one_node_spreads_without_the_policy(shell: Shell) -> None:
+    ana = start(shell, compatible=False)
+    shell.ok("settings", "set", "partition/wide", "job_resources_min=nodes=2")
+    shell.ok("settings", "set", "partition/small", "constraints=node in (n2, n3)")
+    shell.advance(2)
+    assert outcome(ana, "-p wide -n4") == "2 4 2G"
+    for options, update, expected in (
+        ("-n8", "NumTasks=7", "PD 1 7"),
+        ("-n8", "NumTasks=9", "R 2 9"),
+        ("-n8", "Partition=small", "R 2 8"),
+        ("-n8 --array=0", "Partition=small", "R 2 8"),
+        ("-n8 -N1", "Partition=small", "PD 1 8"),
+    ):
+        job = ana.output(f"sbatch --parsable {options} --wrap true")
+        ana.output(f"scontrol update job={job} {update}")
+        shell.advance(2)
+        assert ana.output(f"squeue -h -o '%t %D %C' -j {job}") == expected, (options, update)
+        ana.output(f"scancel {job}")
+        shell.advance(2)
