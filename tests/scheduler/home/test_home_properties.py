@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
@@ -112,8 +113,8 @@ class NodeResponseMachine(RuleBasedStateMachine):
             if tasks[task.index].node == node:
                 continue
             # A request that was never answered may have been withdrawn instead, which only the ledger shows.
-            row = self.home.disk["tasks"][f"{self.job}.{task.index}"]
-            if task.state is State.RUNNING or b"tries_before_loss" in row:
+            row = msgspec.msgpack.decode(self.home.disk["tasks"][f"{self.job}.{task.index}"])
+            if task.state is State.RUNNING or row.get("tries_before_loss") is not None:
                 self.missing.add((node, AllocationId(self.job, task.index, task.attempt)))
         self.home.up(node)
 
