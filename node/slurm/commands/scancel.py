@@ -42,6 +42,9 @@ OPTIONS = table_of(
 USAGE = f"Usage: scancel {OPTIONS.usage_text()} [--help] [--usage] [job_id[_array_id][.step_id]]"
 INVALID_ID = "Invalid job id specified"
 ALREADY_FINISHED = "Job/step already completing or completed"
+EXIT_REPORT_S = 2
+EXIT_NO_STEP = 3
+"""The exit code of `srun --signal` if the step is not running."""
 _STEP = re.compile(r"(\d{1,19}(?:[_+]\d{1,10})?)\.(\d{1,9})", re.ASCII)
 START_TIMEOUT_S = 5.0
 POLL_S = 0.1
@@ -175,10 +178,14 @@ def _cancel_step(agent: AgentClient, parsed: ParsedOptions, step: _Step) -> int:
             step_agents(), job, index, "--signal", step.number, parse_signal(parsed.get("signal", "TERM"))
         )
     except ApiProblem as problem:
-        if problem.status == 404 and "verbose" not in parsed:  # The job has ended meanwhile.
+        has_ended = problem.status == 404
+        if problem.status == 400:  # The container may have exited, which the job's home learns a moment later.
+            agent.get_job(job, wait_s=EXIT_REPORT_S)
+            has_ended = _unfinished_row(agent, step.job) is None and not agent.missing
+        if has_ended and "verbose" not in parsed:
             return 0
         return _failed(parsed, _slurm_id(api_selector(*step.job)), problem)
-    if code == 1 and "quiet" not in parsed:  # A higher code means that the end of the job killed the command.
+    if code == EXIT_NO_STEP and "quiet" not in parsed:  # Another code means that the end of the job killed the command.
         print(f"scancel: error: Kill job error on job step id {step.word}: Invalid job id specified", file=sys.stderr)
     return 0
 

@@ -15,6 +15,7 @@ import pytest
 
 from node.containers.runtime import steps
 from node.slurm.commands.output_files import truncate_output_files
+from node.slurm.commands.scancel import EXIT_NO_STEP
 from node.slurm.commands.scontrol_steps import JobProcess, job_processes
 from node.slurm.commands.step_input import PartInput, copy_input
 from node.slurm.commands.step_output import LineJoiner, atomic_pieces
@@ -96,6 +97,7 @@ def test_ctrl_c_prints_the_status_and_aborts_when_repeated(job, start):
 def test_warning_reaches_the_task_and_spares_its_worker(job, start, flags):
     step = start(*flags, "sh", "-c", f"trap : USR1; {WITH_WORKER}; read line; kill $!; wait $!")
     step.stdout.readline()
+    assert job("--signal", "1", str(signal.SIGUSR1.value))[0] == EXIT_NO_STEP
     assert job("--signal", "0", str(signal.SIGUSR1.value))[0] == 0
     step.communicate("\n", timeout=30)
     assert step.returncode == 128 + signal.SIGTERM

@@ -13,6 +13,9 @@
 #include "srun_support.h"
 #include "step_marks.h"
 
+/* Differs from the code 1 of lxc-attach, whose command dies if the cancelled step ends the job. */
+enum { EXIT_NO_STEP = 3 };
+
 /* Resume a stopped srun if it must deliver a signal that ends its step. */
 static void resume_for(pid_t pid, int number) {
     if (pid > 1 && (number == SIGKILL || is_termination(number))) {
@@ -103,7 +106,7 @@ static struct step *lock_running_step(unsigned id) {
         }
     }
     print_message("error: step %u is not running", id);
-    exit(1);
+    exit(EXIT_NO_STEP);
 }
 
 int signal_step(unsigned id, int number) {
