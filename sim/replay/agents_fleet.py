@@ -14,7 +14,7 @@ from scheduler.placement.node import Membership
 from scheduler.placement.score import policy_of
 from sim.replay.baselines import fullest_devices
 from sim.replay.job_shapes import GPU, MIB
-from sim.replay.nodes import WHOLE_MILLI, Demand, Node, NodeSpec, Placement
+from sim.replay.nodes import WHOLE_MILLI, Demand, Node, NodeSpec, Placement, labels_of
 
 MODEL_LABEL = "model"
 
@@ -121,7 +121,7 @@ def _can_share(node: Node, demand: Demand) -> bool:
 
 
 def _labels(spec: NodeSpec) -> tuple[tuple[str, str], ...]:
-    labels = dict(spec.labels)
+    labels = labels_of(spec)
     if spec.model:
         labels[MODEL_LABEL] = spec.model
     return tuple(sorted(labels.items()))
