@@ -289,6 +289,13 @@ def resize(terminal: int, rows: int, columns: int) -> None:
     fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
 
 
+def _disable_line_editing(terminal: int) -> None:
+    """Leave early input to the container's own terminal. This one would echo it too, and turn Ctrl-D into NUL."""
+    attributes = termios.tcgetattr(terminal)
+    attributes[3] &= ~(termios.ICANON | termios.ECHO)  # the local modes
+    termios.tcsetattr(terminal, termios.TCSANOW, attributes)
+
+
 def _start(argv: list[str], size: tuple[int, int]) -> tuple[int, int, list[int]]:
     """Start the command, and return its pid, its input descriptor and its output descriptors."""
     parent_fds: tuple[int, ...]
@@ -297,6 +304,8 @@ def _start(argv: list[str], size: tuple[int, int]) -> tuple[int, int, list[int]]
     if has_terminal:
         ours, theirs = os.openpty()
         resize(ours, *size)
+        if any(word.endswith("/lxc-attach") for word in argv):
+            _disable_line_editing(theirs)
         child_fds = (theirs, theirs, theirs)
         parent_fds = (ours, ours)
     else:
