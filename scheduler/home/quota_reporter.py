@@ -58,6 +58,7 @@ def submission_refusal(settings: ClusterSettings, quota: str, dimension: str) ->
         limit=(quota, dimension),
     )
 
+
 _UsageGroup = tuple[AttemptTerms | None, Collection[int], int]
 
 

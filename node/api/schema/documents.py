@@ -287,7 +287,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
       memory per core) or `cores-only`.
     - `is_placeholder`: whether the script only reserves nodes for `salloc` or `srun`.
     - `submit_line`: the Slurm command line that submitted the job, if any.
-    - `memory_per_cpu_bytes`, `script_tasks_per_node`: the submitted values of `--mem-per-cpu` and `--ntasks-per-node`.
+    - `memory_per_cpu_bytes`, `script_tasks_per_node`: a script's memory per core and tasks per node, as submitted.
     - `tmp_bytes`: the free disk space that the job requires.
     - `switches_max`, `switches_wait_s`: the number of switches that a gang may span, and how long that rule applies.
     """

@@ -172,9 +172,9 @@ def _print_first_rows(head: list[str], rows: list[list[Any]], width: int) -> Non
 def _containers_on(node: str, request: AskedDocument, task: TaskDocument) -> list[tuple[int, AskedDocument]]:
     """Return the index and the size of each container that a listed task stands for on a node."""
     shares = [share for share in task.get("layout", ()) if share["node"] == node]
-    if "per_task" in (request.get("flexible") or {}):
+    if request and "per_task" in (request.get("flexible") or {}):
         return [(share["index"], cast("AskedDocument", {**request, **share})) for share in shares]
-    if shares and request.get("array"):
+    if shares and request and request.get("array"):
         return [(member_index(shares[0]["index"], rank), request) for rank in range(shares[0]["tasks"])]
     return [(task["index"], request)] if task["node"] == node else []
 

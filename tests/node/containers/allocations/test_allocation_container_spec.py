@@ -146,7 +146,7 @@ def test_every_task_variable_is_documented() -> None:
     documented = set(re.findall(r"^\| `([A-Z_]+|container)` \| (?:all|gangs|sites|containers) \|", manual, re.M))
     sites = set(re.findall(r"FOFOCA_SITE\w*", inspect.getsource(site_builder)))
     sites |= {HOST_VARIABLE, PORT_VARIABLE, APPLICATION_VARIABLE}
-    assert documented == dict(make_spec(gang=Gang(nodes=2)).env).keys() | sites | {"container"}
+    assert documented == dict(make_spec(gang=Gang(nodes=4)).env).keys() | sites | {"container"}
 
 
 def test_home_variable_of_plain_process_is_left_to_runtime() -> None:

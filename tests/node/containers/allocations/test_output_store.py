@@ -6,6 +6,7 @@ The store is bounded and evicts the oldest output first.
 from __future__ import annotations
 
 import os
+import struct
 from pathlib import Path
 from typing import cast
 
@@ -72,7 +73,7 @@ def test_output_is_readable_from_any_offset(tmp_path: Path, logs: Logs) -> None:
 def test_slurm_job_steps_are_stored_with_container_output(tmp_path: Path, logs: Logs) -> None:
     store = OutputStore(tmp_path / "output", 10, 1 << 20)
     logs.write("1.0.1", "stdout", (0, b""))
-    first = steps._STEP.pack(4, 0, 2, 1, 3, 1, 1_000, 2_500, 40, 8, b"fit", b"\x05")
+    first = struct.pack("<IIIIiiqqqq64s128s", 4, 0, 2, 1, 3, 1, 1_000, 2_500, 40, 8, b"fit", b"\x05")  # release 0.7
     (logs.root / "1.0.1" / "list").write_bytes(bytes(steps._HEAD.size) + first)
     assert store.has_output(cast(Runtime, logs), "1.0.1")
     adopt(store, logs, "1.0.1")
