@@ -132,7 +132,7 @@ def container_spec(
         time_limit_s=spec.time_limit_s,
         stop_grace_s=spec.stop_grace_s,
         stop_signal=stop_signal or (SYSTEMD_HALT if systemd else "TERM"),
-        warn_signal=spec.life.warn_signal,
+        warn_signal=_warn_signal(allocation),
         warn_s=spec.life.warn_s,
         warn_alone=spec.life.warn_alone,
         warn_steps=spec.is_batch_script and not spec.life.warn_alone,
@@ -141,6 +141,14 @@ def container_spec(
         labels=labels_of(allocation),
         **limits,
     )
+
+
+def _warn_signal(allocation: Allocation) -> str:
+    """Return the signal that a task receives before its time limit, or ""."""
+    life = allocation.spec.life
+    if life.warn_alone and not runs_script(allocation):
+        return ""  # The signal would terminate PLACEHOLDER_COMMAND, and the whole gang would fail.
+    return life.warn_signal
 
 
 def _tmpfs_bytes(settings: RuntimeSettings, memory_bytes: int) -> int:

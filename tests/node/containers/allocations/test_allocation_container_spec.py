@@ -238,3 +238,13 @@ def test_record_that_a_power_failure_has_torn_is_ignored(removed: int) -> None:
     ((name, text),) = labels_of(allocation)
     whole, torn = (ContainerSpec(name="c", argv=("sh",), labels=((name, value),)) for value in (text, text[removed:]))
     assert (allocation_of(whole), allocation_of(torn)) == (allocation, None)
+
+
+def test_warning_for_the_script_skips_members_that_only_reserve_resources() -> None:
+    script: dict[str, Any] = {"argv": (), "script": Script(text="#!/bin/sh")}
+    to_steps = Life(warn_signal="USR1", warn_s=30.0)
+    to_command = Life(warn_signal="USR1", warn_s=30.0, warn_alone=True)
+    assert make_spec(**script, gang=Gang(4), life=to_command).warn_signal == ""
+    assert make_spec(**script, gang=Gang(4), life=to_steps).warn_signal == "USR1"
+    assert make_spec(**script, life=to_command).warn_signal == "USR1"
+    assert make_spec(gang=Gang(4), life=to_command).warn_signal == "USR1"
