@@ -53,4 +53,4 @@ class PreemptionNotices(NodePart):
 
 
 def _runs_script(allocation: Allocation) -> bool:
-    return not allocation.spec.has_leader or allocation.id.index == 0
+    return not allocation.spec.has_leader or allocation.spec.rank_of(allocation.id.index) == 0

@@ -6,6 +6,7 @@ import pytest
 
 from scheduler.model.actions import StopContainer
 from scheduler.model.events import CancelJob, RequeueJob
+from scheduler.model.job import ArrayRange
 from scheduler.model.settings import Qos
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.life import Life
@@ -92,3 +93,12 @@ def test_site_can_send_the_jobs_own_warning_signal(warn_signal, expected):
     cluster = GuestCluster(warn_signal=warn_signal)
     cluster.preempt(**SCRIPT, time_limit_s=3600.0, life=Life(warn_signal="USR1", warn_s=30.0, warn_alone=True))
     assert cluster.signals() == [expected]
+
+
+def test_multi_node_array_element_is_warned_and_stopped_after_the_notice():
+    cluster = GuestCluster(2, warn_signal=True)
+    life = Life(warn_signal="USR1", warn_s=30.0, warn_alone=True)
+    guest, owner = cluster.preempt(**SCRIPT, gang=Gang(2), array=ArrayRange(5, 5), time_limit_s=3600.0, life=life)
+    cluster.run(NOTICE_S + 5)
+    assert states(cluster, guest, owner) == ["pending", "running"]
+    assert cluster.signals() == [(("CONT", "USR1"), "command")]
