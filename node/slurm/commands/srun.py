@@ -85,6 +85,8 @@ def _in_existing_job(parsed: ParsedOptions, job: str) -> int:
         print_warnings(
             "srun", [f"--{name} is ignored: a step uses its job's settings" for name in ignored], parsed.values
         )
+    if "immediate" in parsed and not options_applied:
+        print_warnings("srun", ["--immediate is ignored: a step waits for its job's resources"], parsed.values)
     if "test-only" in parsed:
         step_request(parsed, allocation)  # Only validate the options.
         return 0

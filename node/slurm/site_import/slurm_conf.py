@@ -395,6 +395,8 @@ def _partition(
     tier = parse_number(pairs, "prioritytier", default=priority) - 1  # Slurm's default is 1, and Fofoca's is 0.
     if tier:
         partition["tier"] = max(0, tier)
+    if tier < 0:
+        site.skip(f"partition {partition['name']}: PriorityTier=0 (it counts as 1, so add 1 to all tiers)")
     if weights := pairs.get("tresbillingweights"):
         partition["billing"] = _billing(site, weights)
     defaults = pairs if pairs.keys() & DEFAULT_MEMORY else site.rules

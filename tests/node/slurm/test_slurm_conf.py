@@ -60,6 +60,11 @@ def test_fair_share_is_worth_same_wait_time_as_in_slurm() -> None:
     assert plain == [{"kind": "ranking", "name": "default", "share_s": 0}]
 
 
+def test_tier_below_the_default_is_reported() -> None:
+    site = read_slurm_conf("NodeName=n1 CPUs=4\nPartitionName=spare Nodes=n1 PriorityTier=0\n")
+    assert any(note.startswith("partition spare: PriorityTier=0") for note in site.not_taken_live)
+
+
 def test_unsupported_scheduling_settings_are_reported() -> None:
     assert read_slurm_conf(CONF).not_taken == [
         "node gpu[1-2]: weight=10 (node ordering)",
