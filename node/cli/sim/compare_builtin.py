@@ -12,6 +12,7 @@ from node.cli.sim.description import Description
 from scheduler.model.settings import Partition
 from scheduler.placement.fit import first_unmet
 from scheduler.settings.job_policy import NODE
+from sim.replay.nodes import labels_of
 
 NO_BACKFILL = "schedulertype=sched/builtin (scheduling without backfill)"
 """The directive as the import lists it."""
@@ -40,7 +41,7 @@ def _with_fcfs(side: Description) -> Description:
 def _partitions_share_nodes(side: Description) -> bool:
     partitions = [setting for _, setting in side.settings if isinstance(setting, Partition)]
     for spec in side.nodes.specs:
-        labels = {NODE: spec.name, **dict(spec.labels)}
+        labels = {NODE: spec.name, **labels_of(spec)}
         memberships = {not first_unmet(partition.constraints, labels) for partition in partitions}
         if len(memberships) > 1:
             return False

@@ -24,6 +24,7 @@ from scheduler.settings.job_policy import NODE
 from scheduler.settings.store import ClusterSettings
 from sim.planning.cluster import parse_scheduler_table
 from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX
+from sim.replay.nodes import labels_of
 from sim.text_files import read_text
 from sim.traces.batch import NO_RULES
 from sim.traces.batch_trace import BatchTrace
@@ -124,7 +125,7 @@ def _with_inherited_rules(after: Description, before: Description) -> Descriptio
     from msgspec.structs import replace
 
     settings = dict(before.settings)
-    labels = [{NODE: spec.name, **dict(spec.labels)} for spec in before.nodes.specs]
+    labels = [{NODE: spec.name, **labels_of(spec)} for spec in before.nodes.specs]
     for name, setting in before.settings:
         if isinstance(setting, Partition) and not any(first_unmet(setting.constraints, node) for node in labels):
             settings[name] = replace(setting, constraints=())
