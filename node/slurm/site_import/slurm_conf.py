@@ -391,12 +391,7 @@ def _partition(
         partition["accounts"] = _accounts(pairs["partitionname"], accounts)
     partition["default"] = is_true(pairs, "default")
     partition["open"] = pairs.get("state", "UP").upper() == "UP"
-    priority = parse_number(pairs, "priority", default=1)
-    tier = parse_number(pairs, "prioritytier", default=priority) - 1  # Slurm's default is 1, and Fofoca's is 0.
-    if tier:
-        partition["tier"] = max(0, tier)
-    if tier < 0:
-        site.skip(f"partition {partition['name']}: PriorityTier=0 (it counts as 1, so add 1 to all tiers)")
+    _add_tier(site, pairs, partition)
     if weights := pairs.get("tresbillingweights"):
         partition["billing"] = _billing(site, weights)
     defaults = pairs if pairs.keys() & DEFAULT_MEMORY else site.rules
@@ -404,6 +399,15 @@ def _partition(
         if defaults.get(key, "").isdecimal() and (size_mib := parse_number(defaults, key, 0)):
             partition[field_name] = size_mib << 20
     return partition
+
+
+def _add_tier(site: SlurmSite, pairs: Mapping[str, str], partition: dict[str, Any]) -> None:
+    priority = parse_number(pairs, "priority", default=1)
+    tier = parse_number(pairs, "prioritytier", default=priority) - 1  # Slurm's default is 1, and Fofoca's is 0.
+    if tier:
+        partition["tier"] = max(0, tier)
+    if tier < 0:
+        site.skip(f"partition {partition['name']}: PriorityTier=0 (it counts as 1, so add 1 to all tiers)")
 
 
 def _billing(site: SlurmSite, weights: str) -> dict[str, float]:
