@@ -31,8 +31,9 @@ def with_enough_nodes(
     return dict(options)
 
 
-def _fits(size: Mapping[str, Any], node: NodeDocument) -> bool:
-    allocatable: Mapping[str, Any] = node.get("allocatable", {})
-    if any(size[name] > allocatable.get(name, 0) for name in ("cpu_milli", "memory_bytes")):
+def _fits(fields: Mapping[str, Any], node: NodeDocument) -> bool:
+    """Return whether a submission's resource fields fit on an idle node."""
+    allocatable = node.get("allocatable", {"cpu_milli": 0, "memory_bytes": 0})
+    if fields["cpu_milli"] > allocatable["cpu_milli"] or fields["memory_bytes"] > allocatable["memory_bytes"]:
         return False
-    return all(amount <= allocatable.get("extra", {}).get(name, 0) for name, amount in size["extra"].items())
+    return all(amount <= allocatable.get("extra", {}).get(name, 0) for name, amount in fields["extra"].items())
