@@ -186,7 +186,7 @@ def _cancel_step(agent: AgentClient, parsed: ParsedOptions, step: _Step) -> int:
             return 0
         return _failed(parsed, _slurm_id(api_selector(*step.job)), problem)
     if code == EXIT_NO_STEP and "quiet" not in parsed:  # Another code means that the end of the job killed the command.
-        print(f"scancel: error: Kill job error on job step id {step.word}: Invalid job id specified", file=sys.stderr)
+        print(f"scancel: error: Kill job error on job step id {step.word}: {INVALID_ID}", file=sys.stderr)
     return 0
 
 
