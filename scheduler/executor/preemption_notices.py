@@ -12,7 +12,8 @@ from scheduler.core.effects import Effects
 from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.model.actions import SignalContainer
-from scheduler.model.task import Allocation, AllocationId
+from scheduler.model.gang_members import runs_script
+from scheduler.model.task import AllocationId
 from scheduler.settings.preemption_notice import notice_s
 
 
@@ -36,12 +37,12 @@ class PreemptionNotices(NodePart):
         if self._settings.preemption.warn_signal and life.warn_signal:
             if not life.warn_alone:
                 fx.act(SignalContainer(allocation.id, ("CONT", life.warn_signal), "steps"))
-            elif _runs_script(allocation):
+            elif runs_script(allocation):
                 fx.act(SignalContainer(allocation.id, ("CONT", life.warn_signal), "command"))
         elif duration_s:
             fx.act(SignalContainer(allocation.id, ("CONT", "TERM"), "steps_only"))
         # The home node stops the other members of a gang when the script has exited.
-        if duration_s and _runs_script(allocation):
+        if duration_s and runs_script(allocation):
             self._timers.set(("preemption_notice", allocation.id), fx.now + duration_s)
         return duration_s > 0
 
@@ -50,7 +51,3 @@ class PreemptionNotices(NodePart):
 
     def _on_expired(self, fx: Effects, id_: AllocationId) -> None:
         self._stop(fx, self._allocations[id_], "the notice of its preemption has expired")
-
-
-def _runs_script(allocation: Allocation) -> bool:
-    return not allocation.spec.has_leader or allocation.spec.rank_of(allocation.id.index) == 0

@@ -23,6 +23,11 @@ def first_ranks(allocation: Allocation) -> tuple[int, ...]:
     return tuple(ranks.start for ranks in ranks_by_node(allocation))
 
 
+def runs_script(allocation: Allocation) -> bool:
+    """Return whether this task runs the script. In a gang with a leader, only the first task does."""
+    return not allocation.spec.has_leader or allocation.spec.rank_of(allocation.id.index) == 0
+
+
 def gang_element(allocation: Allocation) -> int | None:
     """Return the array index of a task's gang, or None unless the job is an array of gangs."""
     spec = allocation.spec

@@ -21,7 +21,7 @@ from node.images.config import EMPTY, ImageConfig
 from node.images.errors import ImageError
 from node.images.stack import ContainerUser, ImageStack
 from scheduler.model.allocated import exclusive_amount, whole_node
-from scheduler.model.gang_members import ranks_by_node
+from scheduler.model.gang_members import ranks_by_node, runs_script
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.label_form import in_label_form
 from scheduler.model.layout import RANK_STRIDE
@@ -223,11 +223,6 @@ def _pids_max(spec: JobSpec, settings: RuntimeSettings) -> int:
     else:
         host_user_limit = 0
     return max(settings.pids_max, host_user_limit)
-
-
-def runs_script(allocation: Allocation) -> bool:
-    """Return whether this task runs the script. In a gang with a leader, only the first task does."""
-    return not allocation.spec.has_leader or allocation.spec.rank_of(allocation.id.index) == 0
 
 
 def _argv(allocation: Allocation, image: ImageStack | None) -> tuple[str, ...]:

@@ -18,9 +18,9 @@ from node.base import logs
 from node.base.config.hooks import HooksSection
 from node.base.errors import NodeError
 from node.base.processes import start_process
-from node.containers.allocations.container_spec import runs_script
 from node.containers.allocations.slurm_variables import file_values
 from node.containers.runtime.spec import DEFAULT_PATH
+from scheduler.model.gang_members import runs_script
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.model.task import Allocation, Result

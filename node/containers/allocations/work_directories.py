@@ -29,12 +29,12 @@ from node.base.host.mounts.idmap import idmap_error
 from node.base.host.mounts.layered_directory import MERGED, UPPER, mount_layers, visible_path
 from node.base.host.mounts.mount_calls import MountError, detach
 from node.base.host.mounts.volumes import VolumeRoot
-from node.containers.allocations.container_spec import runs_script
 from node.containers.runtime.spec import ContainerSpec, VolumeMount
 from node.files.exchange import FileExchange
 from node.files.layers import LayerCache, LayerKey
 from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
+from scheduler.model.gang_members import runs_script
 from scheduler.model.spec.files import Content, Files
 from scheduler.model.spec.transfers import WORK_TARGET, Input, is_pattern
 from scheduler.model.task import Allocation, Result

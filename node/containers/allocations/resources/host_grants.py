@@ -20,13 +20,13 @@ from node.base.host.devices.cdi import Device
 from node.base.host.devices.login_devices import EVERY_DEVICE, rules_without
 from node.base.host.devices.shared_devices import shared_devices
 from node.base.host.public_programs import PROGRAMS_DIRECTORY
-from node.containers.allocations.container_spec import runs_script
 from node.containers.allocations.resources.allowances import NotAllowed
 from node.containers.allocations.slurm_variables import default_output, file_values
 from node.containers.runtime import login_profile
 from node.containers.runtime.launcher import AGENT_DIRECTORY
 from node.containers.runtime.spec import ContainerSpec, Feature, HostFolders, Login, Session
 from node.peers.method import DECIMAL, TEXT, Method
+from scheduler.model.gang_members import runs_script
 from scheduler.model.spec.networking import HOST_NETWORK, SHARED, Networking
 from scheduler.model.spec.script import Script, expand_file_pattern
 from scheduler.model.spec.user import HOST, HOST_IMAGE, PLAIN_SCRIPTS, SCRIPTS, HostUser
