@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 from typing import Any, cast
 
@@ -34,6 +34,7 @@ from node.command_support import connect
 from scheduler.core.clock import format_time
 from scheduler.placement.requirements import FAILOVER_LABEL, PLAIN_PROCESSES, RUNTIME, VERSION, operator_labels
 
+GPU = "gpu"
 WATCH_INTERVAL_S = 1.0
 CLEAR_SCREEN = "\x1b[H\x1b[2J"
 BAR_WIDTH = 5  # lets a typical row fit in 80 columns
@@ -114,13 +115,28 @@ def print_nodes(nodes: list[NodeDocument], width: int | None = None) -> None:
     head = ["NODE", "STATE", "CPU", "", "USED", "MEMORY", "", "USED", "TASKS", "NOTE"]
     if width is None:
         output.print_table(head, map(_node_row, nodes))
-    else:
-        print_compact(head, map(_current_node_row, nodes), width, NODE_REDUCTIONS)
+        return
+    rows = [_current_node_row(node) for node in nodes]
+    if any(GPU in _extra_counts(node) for node in nodes):
+        column = head.index("TASKS")
+        head.insert(column, "GPU")
+        for node, row in zip(nodes, rows, strict=True):
+            row.insert(column, _extra_counts(node).get(GPU, "-"))
+    print_compact(head, rows, width, NODE_REDUCTIONS)
+
+
+def _extra_counts(node: NodeDocument) -> dict[str, str]:
+    """Return COMMITTED/ALLOCATABLE for a reachable node's GPUs and custom resources, without their types."""
+    if node["state"] not in ("alive", "suspect"):
+        return {}
+    committed = node["committed"].get("extra", {})
+    allocatable = node["allocatable"].get("extra", {})
+    return {name: f"{committed.get(name, 0)}/{count}" for name, count in allocatable.items() if "/" not in name}
 
 
 def _current_node_row(node: NodeDocument) -> list[Any]:
     """Return a node's row without the amounts of an unreachable node, which are out of date."""
-    row = _node_row(node)
+    row = _node_row(node, omitted=(GPU,))
     if node["state"] in ("alive", "suspect"):
         return row
     name, state, *_, notes = row
@@ -139,7 +155,7 @@ def print_node(agents: Agents, node: NodeDocument, width: int) -> None:
     print(printable(f"capacity: {', '.join(amounts)}"))
     if node["state"] == "alive":
         print(node_summary(node))
-    *_, notes = _node_row(node)
+    *_, notes = _node_row(node, omitted=_extra_counts(node))
     if notes:
         print(printable(f"notes: {notes}"))
     if node["state"] != "alive":
@@ -350,7 +366,8 @@ def _lost_host_row(node: NodeDocument) -> list[Any]:
     return [node["name"], node["state"], "-", "", "-", "-", "", "-", "-", ", ".join(notes)]
 
 
-def _node_row(node: NodeDocument) -> list[Any]:
+def _node_row(node: NodeDocument, omitted: Collection[str] = ()) -> list[Any]:
+    """Return the columns that scripts expect. The notes have the GPUs and custom resources that are not `omitted`."""
     labels = node.get("labels") or {}
     if FAILOVER_LABEL in labels:
         return _lost_host_row(node)
@@ -368,6 +385,9 @@ def _node_row(node: NodeDocument) -> list[Any]:
         notes[-1] += f": {node['trouble']}"
     elif node.get("trouble"):
         notes.append(f"{'recent error' if node.get('accepting', True) else 'unhealthy'}: {node['trouble']}")
+    if node.get("closed_for"):
+        notes.append(f"reason: {node['closed_for']}")
+    notes += [f"{name} {counts}" for name, counts in _extra_counts(node).items() if name not in omitted]
     if node.get("suspect"):
         notes.append(f"suspect: {node['suspect']} (`fofoca events` has the error)")
     notes += [_format_reservation(reservation) for reservation in node.get("reservations") or ()]

@@ -7,12 +7,14 @@ import { link } from './url.js';
  * Request confirmation, send the request, and show the result. Resolve to the response, or to null if nothing changed.
  *
  * `action` has the members that `confirm` takes, `path`, and optionally `method` and `body(values of the fields)`.
+ * `path` can also be a function of those values.
  */
 export async function perform(context, action) {
   const values = await confirm(action);
   if (!values) return null;
   try {
-    const response = await sendWithConsent(context, action, action.body?.(values), ['ask']);
+    const path = typeof action.path === 'function' ? action.path(values) : action.path;
+    const response = await sendWithConsent(context, { ...action, path }, action.body?.(values), ['ask']);
     if (!response) return null;
     context.showStatus([`${action.yes}: request accepted.`, ...(response.warnings ?? [])].join(' Warning: '));
     return response;

@@ -1,10 +1,13 @@
 // Node helpers that several views share: status, utilization, grouping and short names.
 
 import { bar } from './components.js';
+import { h } from './dom.js';
+import { bytes, cores } from './format.js';
 
 export const CONDITIONS = { lost: 'unreachable', unfit: 'unhealthy', cordoned: 'cordoned', full: 'full', well: 'healthy' };
 export const MARKS = { lost: '✕', unfit: '!', cordoned: '⊘' };
 const FULL = 0.95;
+const TILE_CHARACTERS = 4; // the length of a name that fits on a small tile
 // A test compares this list with scheduler/placement/requirements.py.
 const BUILT_IN_LABELS = [
   'arch', 'capabilities', 'cgroup', 'checks', 'classes', 'cpu-binding', 'devices', 'disks', 'files', 'fofoca', 'host', 'images', 'kernel', 'limits',
@@ -31,44 +34,95 @@ export function statusText(node) {
   return node.accepting || node.state !== 'alive' ? node.state : `${node.state}, cordoned`;
 }
 
-/** Return the committed or used fraction of the permitted amount. The result can exceed 1. */
-export function utilization(node, measure) {
-  const share = (amounts, field, ratio) => amounts[field] / (node.allocatable[field] * node.permitted[ratio] || 1);
-  const shares = {
-    memory: share(node.committed, 'memory_bytes', 'memory'),
-    cpu: share(node.committed, 'cpu_milli', 'cpu'),
-    memoryUsed: share(node.used, 'memory_bytes', 'memory'),
-    cpuUsed: share(node.used, 'cpu_milli', 'cpu'),
-  };
-  return measure === 'fuller' ? Math.max(shares.memory, shares.cpu) : shares[measure];
+/** Return the amount of a GPU type or custom resource in one of a node's `allocatable`, `committed` or `capacity`. */
+export const extraCount = (amounts, name) => (Object.hasOwn(amounts.extra ?? {}, name) ? amounts.extra[name] : 0);
+
+/** Return the names of the nodes' GPUs and custom resources. Types such as gpu/a100 also count as their base name. */
+export function extraNames(nodes, { types = false } = {}) {
+  const names = new Set(nodes.flatMap((node) => Object.keys(node.allocatable.extra ?? {})));
+  return [...names].filter((name) => types || !name.includes('/')).sort();
+}
+
+const extraRatio = (node, name) => `${extraCount(node.committed, name)}/${extraCount(node.allocatable, name)}`;
+const extraShare = (node, name) => extraCount(node.committed, name) / (extraCount(node.allocatable, name) || 1);
+
+/** Describe a node's committed GPUs and custom resources, as in "4/4 gpu". */
+export const extraText = (node) => extraNames([node]).map((name) => `${extraRatio(node, name)} ${name}`).join(', ');
+
+/** Describe the total committed and allocatable amounts of all resources. */
+export function committedText(nodes) {
+  const total = (part, amountOf) => nodes.reduce((sum, node) => sum + amountOf(node[part]), 0);
+  const describe = (amountOf, format, label) => `${format(total('committed', amountOf))} of ${format(total('allocatable', amountOf))} ${label}`;
+  return [
+    describe((amounts) => amounts.cpu_milli, cores, 'CPU cores'),
+    describe((amounts) => amounts.memory_bytes, bytes, 'memory'),
+    ...extraNames(nodes).map((name) => describe((amounts) => extraCount(amounts, name), String, name)),
+  ].join(', ');
 }
 
 /**
- * Draw the used and committed amounts as a bar. Its length is the larger of the allocatable and permitted amounts. With
- * overcommit, a mark shows the allocatable amount.
+ * Return a fraction that can exceed 1. Use is relative to the allocatable amount, and commitments to the permitted amount.
+ * The measure 'fuller' selects the scarcest resource, and 'extra:NAME' a GPU or custom resource.
  */
-export function amountBar(node, field, ratio, format) {
-  const allocatable = node.allocatable[field];
-  const whole = allocatable * Math.max(1, node.permitted[ratio]) || 1;
-  const description = `used ${format(node.used[field])}, committed ${format(node.committed[field])},`
-    + ` permitted ${format(allocatable * node.permitted[ratio])}, allocatable ${format(allocatable)}`;
-  const mark = node.permitted[ratio] > 1 ? allocatable / whole : null;
-  return bar(description, node.used[field] / whole, node.committed[field] / whole, mark);
+export function utilization(node, measure) {
+  if (measure.startsWith('extra:')) return extraShare(node, measure.slice('extra:'.length));
+  const share = (amounts, field, ratio = 1) => amounts[field] / (node.allocatable[field] * ratio || 1);
+  const shares = {
+    memory: share(node.committed, 'memory_bytes', node.permitted.memory),
+    cpu: share(node.committed, 'cpu_milli', node.permitted.cpu),
+    memoryUsed: share(node.used, 'memory_bytes'),
+    cpuUsed: share(node.used, 'cpu_milli'),
+  };
+  if (measure !== 'fuller') return shares[measure];
+  return Math.max(shares.memory, shares.cpu, ...extraNames([node]).map((name) => extraShare(node, name)));
 }
 
-/** Return the names' common prefix, up to a separator: "gpu-" for gpu-a and gpu-b, but "" for n1 and n2. */
+/** Draw the used and committed amounts as a bar whose length is the allocatable amount, even if the node overcommits. */
+export function amountBar(node, field, ratio, format) {
+  const allocatable = node.allocatable[field];
+  const whole = allocatable || 1;
+  const description = `used ${format(node.used[field])}, committed ${format(node.committed[field])},`
+    + ` permitted ${format(allocatable * node.permitted[ratio])}, allocatable ${format(allocatable)}`;
+  return bar(description, node.used[field] / whole, node.committed[field] / whole, null);
+}
+
+/** Draw a labelled bar for each resource of a node. */
+export function tileRows(node) {
+  const row = (label, drawing) => h('span', { class: 'tile-row' }, h('i', {}, label), drawing);
+  const extraRow = (name) => {
+    const label = `${name} ${extraRatio(node, name)}`;
+    return row(label, bar(`${label} committed`, extraShare(node, name), 0, null));
+  };
+  return [
+    row('CPU', amountBar(node, 'cpu_milli', 'cpu', cores)),
+    row('memory', amountBar(node, 'memory_bytes', 'memory', bytes)),
+    ...extraNames([node]).map(extraRow),
+  ];
+}
+
+/** Return a name without the number after its last word, or else without its last part: "cpu" for cpu033, and "gpu-" for gpu-a. */
+function stemOf(name) {
+  const toSeparator = name.replace(/[^-._]*$/, '');
+  const isNumberedWord = /[^-._\d]{2}\d+$/.test(name);
+  return isNumberedWord ? name.replace(/\d+$/, '') : toSeparator;
+}
+
+/** Return the prefix that small tiles omit: "gpu-" for gpu-a and gpu-b, "cpu" for cpu033 and cpu034, but "" for n1 and n2. */
 export function commonPrefix(names) {
   if (names.length < 2) return '';
   let start = names[0];
   for (const name of names) while (!name.startsWith(start)) start = start.slice(0, -1);
-  return start.slice(0, start.search(/[^-._]*$/));
+  const toSeparator = start.replace(/[^-._]*$/, '');
+  if (names.every((name) => name.length - toSeparator.length <= TILE_CHARACTERS)) return toSeparator;
+  const toNumber = start.replace(/\d+$/, '');
+  return names.every((name) => /^\d/.test(name.slice(toNumber.length))) ? toNumber : toSeparator;
 }
 
 /** Group nodes by a label's value, by name prefix ('name') or not at all ('none'). Return [[group, nodes], ...]. */
 export function grouped(nodes, by) {
   const groups = new Map();
   for (const node of nodes) {
-    const stem = node.name.replace(/[-._]?[^-._]*$/, '');
+    const stem = stemOf(node.name).replace(/[-._]$/, '');
     const group = by === 'none' ? '' : by === 'name' ? stem : node.labels[by] ?? `no ${by}`;
     groups.set(group, [...(groups.get(group) ?? []), node]);
   }

@@ -2,6 +2,7 @@
 
 import { h } from './dom.js';
 import { legendEntry } from './chart.js';
+import { extraCount, extraNames } from './nodes.js';
 import { RESOURCES } from './resources.js';
 
 const SEGMENTS_MAX = 128;
@@ -24,8 +25,19 @@ export const packingLegend = () => h('p', { class: 'legend' },
 /** Draw one bar for each resource. The bar's length is the amount that the node may commit. */
 export const packing = (node, { tasks = [], error } = {}) => [
   RESOURCES.map((resource) => resourceBar(node, tasks, resource)),
+  extraNames([node]).map((name) => extraBar(node, name)),
   error && h('p', { class: 'note bad' }, `Cannot load the tasks. ${error}`),
 ];
+
+function extraBar(node, name) {
+  const committed = extraCount(node.committed, name);
+  const allocatable = extraCount(node.allocatable, name);
+  const text = `${committed} requested of ${allocatable}`;
+  return h('div', { class: 'packing' },
+    h('small', {}, h('span', {}, h('b', {}, name), ` ${text}`)),
+    h('svg:svg', { height: 12, width: '100%', role: 'img', 'aria-label': `${name}: ${text}` },
+      h('svg:rect', { class: 'outlined', width: `${(100 * Math.min(1, committed / (allocatable || 1))).toFixed(2)}%`, height: 12 })));
+}
 
 function resourceBar(node, tasks, [label, field, ratio, format]) {
   const [allocatable, committed, used] = [node.allocatable[field], node.committed[field], node.used[field]];

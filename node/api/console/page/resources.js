@@ -3,20 +3,25 @@
 import { h } from './dom.js';
 import { bytes, cores, percent, plural } from './format.js';
 import { badge, sorted, table, toNode } from './components.js';
-import { isStale } from './nodes.js';
+import { extraCount, extraNames, isStale } from './nodes.js';
 
 /** Each resource is [label, field in amounts, field in ratios, formatter]. */
 export const RESOURCES = [['CPU', 'cpu_milli', 'cpu', cores], ['memory', 'memory_bytes', 'memory', bytes]];
 export const COLUMNS = ['used', 'predicted peak', 'committed', 'permitted', 'allocatable', 'pressure'];
 
-const fractionOfAllocatable = (part) => ([node, [, field]]) => (node[part]?.[field] ?? 0) / (node.allocatable[field] || 1);
+/** Return RESOURCES, followed by the node's GPUs and custom resources. Those have no ratio, and their use is not measured. */
+export const resourcesOf = (node) => [...RESOURCES, ...extraNames([node], { types: true }).map((name) => [name, name, null, String])];
+
+export const amountOf = (amounts, [, field, ratio]) => (ratio ? amounts[field] ?? 0 : extraCount(amounts, field));
+
+const fractionOfAllocatable = (part) => ([node, resource]) => amountOf(node[part] ?? {}, resource) / (amountOf(node.allocatable, resource) || 1);
 const SORT_KEYS = { pressure: 'waiting', 'predicted peak': 'peak' };
 const BY = {
   node: ([node]) => node.name,
   used: fractionOfAllocatable('used'),
   peak: fractionOfAllocatable('peak'),
   committed: fractionOfAllocatable('committed'),
-  permitted: ([node, [, , ratio]]) => node.permitted[ratio],
+  permitted: ([node, [, , ratio]]) => node.permitted[ratio] ?? 1,
   waiting: ([node, [, , ratio]]) => node.pressure?.[ratio] ?? 0,
 };
 
@@ -24,6 +29,10 @@ const BY = {
  * Return the cell texts for COLUMNS. Some kernels report no pressure.
  */
 export function cells(node, [, field, ratio, format]) {
+  if (!ratio) {
+    const allocatable = format(extraCount(node.allocatable, field));
+    return ['', '', format(extraCount(node.committed, field)), allocatable, allocatable, ''];
+  }
   const permitted = node.permitted[ratio];
   const how = node.learns?.includes(ratio) ? ' (learned)' : permitted === 1 ? '' : ` ×${Number(permitted.toFixed(2))}`;
   return [
@@ -41,9 +50,10 @@ export function resourceTable(nodes, shown, sort, currentLink) {
   const row = (name, of, resource) => ({ key: `${resource[0]} of ${of.name}`, cells: [name, resource[0], ...cells(of, resource)] });
   const columns = COLUMNS.map((name) => `#${SORT_KEYS[name] ?? name}|${name}`);
   const all = combine(nodes.filter((node) => node.state === 'alive'));
-  const lines = sorted(nodes.flatMap((node) => RESOURCES.map((resource) => [node, resource])), sort, BY).slice(0, shown * RESOURCES.length);
+  const lineCount = nodes.slice(0, shown).flatMap(resourcesOf).length;
+  const lines = sorted(nodes.flatMap((node) => resourcesOf(node).map((resource) => [node, resource])), sort, BY).slice(0, lineCount);
   return table(plural(nodes.length, 'node'), ['node', 'resource', ...columns], [
-    ...RESOURCES.map((resource) => row(h('b', {}, 'all live nodes'), all, resource)),
+    ...resourcesOf(all).map((resource) => row(h('b', {}, 'all live nodes'), all, resource)),
     ...lines.map(([node, resource]) => row([toNode(node.name), isStale(node) && [' ', badge('stale', 'lost')]], node, resource)),
   ], { by: BY, sort, currentLink });
 }
@@ -59,6 +69,10 @@ function combine(nodes) {
   const sum = (amount) => Object.fromEntries(RESOURCES.map(([, field, ratio]) => [field, nodes.reduce((total, node) => total + amount(node, field, ratio), 0)]));
   const [allocatable, used, committed] = ['allocatable', 'used', 'committed'].map((part) => sum((node, field) => node[part][field]));
   const permitted = sum((node, field, ratio) => node.allocatable[field] * node.permitted[ratio]);
+  const sumExtra = (part) => Object.fromEntries(extraNames(nodes, { types: true })
+    .map((name) => [name, nodes.reduce((total, node) => total + extraCount(node[part], name), 0)]));
+  allocatable.extra = sumExtra('allocatable');
+  committed.extra = sumExtra('committed');
   return {
     name: '', allocatable, used, committed, learns: nodes.flatMap((node) => node.learns ?? []),
     peak: nodes.every((node) => node.peak) && sum((node, field) => node.peak[field]),

@@ -1,13 +1,13 @@
 // The node page: status, resources, running tasks and recent events.
 
 import { perform } from '../actions.js';
-import { change } from '../url.js';
+import { change, link } from '../url.js';
 import { h } from '../dom.js';
 import { bytes, cores, plural } from '../format.js';
 import { condition, isBuiltInLabel, isStale, statusText } from '../nodes.js';
 import { loadTasks, packing, packingLegend } from '../packing.js';
-import { badge, button, events, missing, table, time, toJob, whyLink } from '../components.js';
-import { COLUMNS, RESOURCES, cells } from '../resources.js';
+import { badge, button, definitions, events, missing, table, time, toJob, whyLink } from '../components.js';
+import { COLUMNS, amountOf, cells, resourcesOf } from '../resources.js';
 import { loadTrends, trends } from '../trends.js';
 
 const EVENTS_MAX = 50;
@@ -25,13 +25,24 @@ export function node(context, name) {
   function amounts() {
     const head = ['', ...COLUMNS, 'capacity'];
     const row = (resource) => {
-      const [label, field, , format] = resource;
+      const [label, , , format] = resource;
       return h('tr', {}, h('th', { scope: 'row' }, label),
-        [...cells(found, resource), format(found.capacity[field])].map((text) => h('td', {}, text)));
+        [...cells(found, resource), format(amountOf(found.capacity, resource))].map((text) => h('td', {}, text)));
     };
     return h('div', { class: 'wide', tabindex: 0, role: 'region', 'aria-label': 'Resources' }, h('table', { class: 'amounts' },
       h('thead', {}, h('tr', {}, head.map((text) => (text ? h('th', { scope: 'col' }, text) : h('td', {}))))),
-      h('tbody', {}, RESOURCES.map(row))));
+      h('tbody', {}, resourcesOf(found).map(row))));
+  }
+
+  function assignments() {
+    const toPartition = (partition, position) => [position > 0 && ', ', h('a', { href: link('queue/all', { partition }) }, partition)];
+    const period = (reservation) => h('div', {}, h('b', {}, reservation.name), ' from ', time(reservation.start_unix_s), ' until ', time(reservation.end_unix_s));
+    return definitions({
+      partitions: found.partitions?.length && found.partitions.map(toPartition),
+      reservations: found.reservations?.length && found.reservations.map(period),
+      'cordon reason': found.closed_for && [`${found.closed_for} (${found.closed_by}, `, time(found.closed_unix_s), ')'],
+      history: [h('a', { href: link('queue/all', { node: name }) }, 'Jobs that ran here'), ', ', h('a', { href: link('scheduler', { node: name }) }, 'timeline')],
+    });
   }
 
   function buttons() {
@@ -96,6 +107,7 @@ export function node(context, name) {
       found.suspect && h('p', { class: 'bad' }, found.suspect),
       isStale(found) && h('p', { class: 'card critical' }, h('b', {}, 'Stale figures. '), 'This node is unreachable. ',
         found.stand_in ? 'Only its capacity is known.' : 'The amounts below are from its last report.'),
+      assignments(),
       buttons(),
       h('section', { class: `card${isStale(found) ? ' stale' : ''}`, 'aria-label': `Node ${name}` },
         amounts(),
@@ -118,7 +130,11 @@ export function node(context, name) {
     return { tasks, unreachable: jobs.missing };
   }
 
-  const confirmAction = (question, detail, yes, verb) => perform(context, { question, detail, yes, path: at(verb), name: verb === 'drain' ? name : null });
+  const confirmAction = (question, detail, yes, verb) => perform(context, {
+    question, detail, yes, name: verb === 'drain' ? name : null,
+    fields: verb !== 'uncordon' && h('label', {}, 'Reason (optional)', h('input', { name: 'reason', autocomplete: 'off' })),
+    path: ({ reason }) => (reason ? `${at(verb)}?${new URLSearchParams({ reason })}` : at(verb)),
+  });
   return {
     title: name,
     same: `node ${name}`,
