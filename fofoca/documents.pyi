@@ -210,6 +210,17 @@ class BackupStorageBody(TypedDict):
 class BackupStorageDocument(TypedDict):
     s3_url: str
 
+class BarDocument(TypedDict):
+    node: str
+    job: int
+    name: str
+    owner: str
+    state: Literal["failed", "planned", "running", "stopped", "succeeded"]
+    tasks: int
+    start_unix_s: float
+    end_unix_s: float | None
+    share: float
+
 class BrokenLinkDocument(TypedDict):
     source: str
     target: str
@@ -1417,6 +1428,14 @@ class TermsDocument(TypedDict):
     memory_bytes: NotRequired[int]
     partition: NotRequired[str]
     qos: NotRequired[str]
+
+class TimelineDocument(TypedDict):
+    now_unix_s: float
+    window_s: int
+    total: int
+    nodes: list[str]
+    bars: list[BarDocument]
+    complete: bool
 
 class TokenDocument(TypedDict):
     id: str

@@ -443,6 +443,9 @@ class _Routes(BaseApi):
     def list_suspensions(self, /, **query):
         return self.get("/v1/suspensions", **query)
 
+    def get_timeline(self, /, **query):
+        return self.get("/v1/timeline", **query)
+
     def list_tokens(self, /, **query):
         return self.get("/v1/tokens", **query)
 

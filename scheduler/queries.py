@@ -37,6 +37,7 @@ from scheduler.model.spec.queueing import Dependency
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.model.timeline import Timeline
 from scheduler.model.validate import validate
+from scheduler.node_lanes import allocatable_where, attempted_jobs, planned_bars
 from scheduler.placement.fit import fits
 from scheduler.placement.requirements import RUNTIME, requirements
 from scheduler.queue_view import queue_view
@@ -109,6 +110,9 @@ class Queries(LedgerQueries, WorkloadQueries):
         self.partition_groups = parts.job_policy.partition_groups
         self.admitted_tier = parts.job_policy.admitted_tier
         self.check_new_work = partial(check_new_work, parts.job_policy)
+        self.allocatable_where = partial(allocatable_where, parts)
+        self.attempted_jobs = partial(attempted_jobs, parts)
+        self.planned_bars = partial(planned_bars, parts)
         self.guarded = parts.executor.memory_guard.guarded
 
     @property

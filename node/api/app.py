@@ -30,7 +30,18 @@ from node.api.framework.request import FORWARDED, EncryptedEndpoint, read_body
 from node.api.framework.routes import CALLS, ROUTES, CallRequest, CallResponse, Receiver, Resource
 from node.api.framework.rpc import MEDIA_TYPE, execute_call
 from node.api.framework.services import Services
-from node.api.jobs import advice, held_tasks, job_actions, job_list, job_routes, queue, update_job, usage, workflows
+from node.api.jobs import (
+    advice,
+    held_tasks,
+    job_actions,
+    job_list,
+    job_routes,
+    queue,
+    timeline,
+    update_job,
+    usage,
+    workflows,
+)
 from node.api.operations import containers, drains, projects, rebalances, tracking, volume_backups
 from node.api.storage import files, images, registries, secrets, volume_transfers, volumes
 from node.api.tasks import exec_sessions, log_transfer, signals, steps, task_logs, task_usage

@@ -45,6 +45,7 @@ from scheduler.queue.preemption import PreemptionPlanner
 from scheduler.queue.quota_returns import QuotaReturns
 from scheduler.queue.rank import job_of
 from scheduler.queue.releases import ReleaseEstimates
+from scheduler.queue.reservation import NodeReservation
 from scheduler.queue.rooms import RoomHolds
 from scheduler.queue.scheduling_pass import SchedulingPass
 from scheduler.queue.waitlist import Waitlist, WaitlistEntry
@@ -145,6 +146,10 @@ class QueueLeader(Component):
         """Return the expected start time of each job that has a reservation."""
         planned = ((job_id, self._start_s(job_id)) for job_id in map(job_of, self._plan.reservations))
         return {job_id: due_s for job_id, due_s in planned if due_s < inf}
+
+    def holds_on(self, node: str) -> tuple[NodeReservation, ...]:
+        """Return the capacity that is reserved for waiting jobs on a node."""
+        return tuple(self._plan.holds.get(node, ()))
 
     @property
     def is_idle(self) -> bool:

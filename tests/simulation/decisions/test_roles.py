@@ -55,6 +55,7 @@ LISTINGS = {
     "GET /v1/queue": '"owner":"{}"',
     "GET /v1/shares": '"user":"{}"',
     "GET /v1/usage": '"user":"{}"',
+    "GET /v1/timeline": '"owner":"{}"',
     "GET /v1/advice": '"owner":"{}"',
     "GET /v1/nodes/{name}/history": '"owner":"{}"',
 }
