@@ -234,6 +234,11 @@ class BuildRequestBody(TypedDict):
 class BusyBody(TypedDict):
     for_s: float
 
+class CapacityDocument(TypedDict):
+    cpu_milli: int
+    memory_bytes: int
+    gpus: int
+
 class CertificateBody(TypedDict):
     chain: str
     key: str
@@ -347,6 +352,9 @@ class ExplanationDocument(TypedDict):
     start_in_s: float | None
     leader: str
     tasks: list[ExplainedTaskDocument]
+    place: NotRequired[int]
+    competing: NotRequired[int]
+    partition: NotRequired[str]
     evictions: NotRequired[list[str]]
     last_failure: FailureDocument | None
     schedule: str
@@ -379,6 +387,49 @@ class ForecastDocument(TypedDict):
     partition: str
     needs_preemption: bool
     expected_nodes: list[str]
+    ahead: int | None
+
+class FoundJobDocument(TypedDict):
+    id: int
+    name: str
+    home: str
+    owner: str
+    state: str
+    submitted_unix_s: float
+    tasks: dict[str, int]
+    frozen: int
+    unhealthy: int
+    started_unix_s: float
+    ended_unix_s: float
+    waits_for: str
+    why: str
+    why_code: NotRequired[str]
+    why_limit: NotRequired[list[str]]
+    asked: AskedDocument
+    listed: list[TaskDocument]
+    untouched: list[int] | None
+    untried: dict[str, str]
+    schedule: str
+    unschedulable: NotRequired[str]
+    task_time_limits_s: NotRequired[dict[str, float | None]]
+    qos_priority: NotRequired[int]
+    billing_weights: NotRequired[dict[str, float]]
+    former_billing_weights: NotRequired[dict[str, dict[str, float]]]
+    dependency_states: NotRequired[list[str]]
+    cancelled_by: NotRequired[str]
+    nodes: NotRequired[list[str]]
+    operator_holds: NotRequired[str]
+    imposed_constraints: NotRequired[list[int]]
+    eligible_unix_s: NotRequired[float]
+    slurm_compatible: NotRequired[bool]
+    aliases: NotRequired[list[JobAliasDocument]]
+    steps: NotRequired[list[TaskStepsDocument]]
+    partition: str
+    used_nodes: list[str]
+    position: int | None
+    place: int | None
+    competing: int | None
+    start_in_s: float | None
 
 class FrozenDocument(TypedDict):
     id: int
@@ -558,6 +609,17 @@ class JobAliasDocument(TypedDict):
     id: int
     task: int | None
     is_inherited: bool
+
+class JobCountsDocument(TypedDict):
+    jobs: int
+    running: int
+    waiting: int
+    unschedulable: int
+    running_tasks: int
+    waiting_tasks: int
+    cpu_milli: int
+    memory_bytes: int
+    gpus: int
 
 class JobDocument(TypedDict):
     id: int
@@ -780,6 +842,12 @@ class OperationDocument(TypedDict):
     finished_unix_s: float | None
     lines: list[LineDocument]
 
+class OverviewDocument(TypedDict):
+    total: JobCountsDocument
+    waits_for: dict[str, int]
+    partitions: list[PartitionViewDocument]
+    users: list[UserLoadDocument]
+
 class PartialNodeDocument(TypedDict, total=False):
     name: ReadOnly[str]
     number: ReadOnly[int | None]
@@ -887,6 +955,17 @@ class PartitionDocument(TypedDict):
     requeue: bool
     preempt_notice_s: float
     propagate: str
+
+class PartitionViewDocument(TypedDict):
+    name: str
+    default: bool
+    open: bool
+    time_limit_s: float | None
+    nodes: int
+    available_nodes: int
+    capacity: CapacityDocument
+    free: CapacityDocument
+    jobs: JobCountsDocument
 
 class PolicyDocument(TypedDict):
     kind: Literal["policy"]
@@ -1216,6 +1295,13 @@ class ScriptComponentDocument(TypedDict):
     memory_per_cpu_bytes: NotRequired[int]
     id: NotRequired[int]
 
+class SearchDocument(TypedDict):
+    total: JobCountsDocument
+    groups: dict[str, dict[str, JobCountsDocument]]
+    jobs: list[FoundJobDocument]
+    leader: str
+    complete: bool
+
 class SecretDocument(TypedDict):
     name: str
     owner: str
@@ -1519,6 +1605,11 @@ class UserDocument(TypedDict):
     job_resources_max: dict[str, float]
     run_minutes_max: dict[str, float]
 
+class UserLoadDocument(TypedDict):
+    name: str
+    jobs: JobCountsDocument
+    shares: list[ShareViewDocument]
+
 class UserStatusDocument(TypedDict):
     name: str
     suspended: bool
@@ -1610,6 +1701,40 @@ class WaitingDocument(TypedDict):
 
 class WorkflowBody(TypedDict):
     jobs: Mapping[str, StepBody]
+
+class WorkflowDocument(TypedDict):
+    id: int
+    workflow: str
+    owner: str
+    state: str
+    submitted_unix_s: float
+    step_count: int
+    states: dict[str, int]
+    names: list[str]
+    steps: list[WorkflowStepDocument]
+    complete: bool
+
+class WorkflowListDocument(TypedDict):
+    total: int
+    complete: bool
+    workflows: list[WorkflowSummaryDocument]
+
+class WorkflowStepDocument(TypedDict):
+    id: int
+    name: str
+    state: str
+    tasks: dict[str, int]
+    needs: list[str]
+
+class WorkflowSummaryDocument(TypedDict):
+    id: int
+    workflow: str
+    owner: str
+    state: str
+    submitted_unix_s: float
+    step_count: int
+    states: dict[str, int]
+    names: list[str]
 
 class WorkloadsDocument(TypedDict):
     schedules: list[str]

@@ -281,6 +281,9 @@ class _Routes(BaseApi):
     def get_operation(self, id, /, **query):
         return self.get(f"/v1/operations/{segment(id)}", **query)
 
+    def get_overview(self, /, **query):
+        return self.get("/v1/overview", **query)
+
     def list_projects(self, /, **query):
         return self.get("/v1/projects", **query)
 
@@ -346,6 +349,9 @@ class _Routes(BaseApi):
 
     def run_schedule(self, name, /, **query):
         return self.post(f"/v1/schedules/{segment(name)}/run", {}, **query)
+
+    def search_jobs(self, /, **query):
+        return self.get("/v1/search", **query)
 
     def list_secrets(self, /, **query):
         return self.get("/v1/secrets", **query)
@@ -503,8 +509,14 @@ class _Routes(BaseApi):
     def transfer_volume(self, name, body, /, **query):
         return self.post(f"/v1/volumes/{segment(name)}/transfers", body, **query)
 
+    def list_workflows(self, /, **query):
+        return self.get("/v1/workflows", **query)
+
     def submit_workflow(self, body, /, **query):
         return self.post("/v1/workflows", body, **query)
+
+    def get_workflow(self, id, /, **query):
+        return self.get(f"/v1/workflows/{id}", **query)
 
     def control_container(self, name, action, body=None, /, **query):
         return self.post(f"/v1/containers/{segment(name)}/{action}", body or {}, **query)

@@ -123,6 +123,8 @@ class Components:
         except Exception as bug:  # noqa: BLE001 (views and controllers must continue without the explanation)
             self.on_unexplained(job_id, bug)
             return Explanation(job_id, job.state, UNEXPLAINED, job.waiting, nodes=0, fitting=0)
+        if explanation.unschedulable:  # The leader sets such a job aside only when a scheduling pass reaches it.
+            explanation = replace(explanation, position=-1, start_in_s=None)
         if self.home.batch_grace.presumed_running(job):
             return replace(explanation, state=State.RUNNING)
         return explanation

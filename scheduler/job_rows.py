@@ -16,6 +16,7 @@ from scheduler.components import UNEXPLAINED, Components
 from scheduler.home.aliases import find_aliases
 from scheduler.home.archived import FinishedJob
 from scheduler.home.jobs import Job
+from scheduler.job_index import JobIndex
 from scheduler.job_list import SCAN_BATCH_SIZE, TASKS_LISTED_MAX, JobFilter, ShownTasks, select_in_batches
 from scheduler.listed_reasons import NO_NODE_REASONS, ListedReasons, NodeReasons, Shape, Shapes
 from scheduler.settings.billing import billing_weights
@@ -58,6 +59,7 @@ class JobRows:
         self._entries: dict[ShownTasks, dict[int, _Entry]] = {tasks: {} for tasks in ShownTasks}
         self._common_inputs: tuple[object, ...] = ()
         self._size_bytes = 0
+        self.index = JobIndex(parts, self._inputs, self._new_reasons)
         parts.home.jobs.on_removed = self._forget
 
     def summaries(self, jobs: Iterable[Job], job_filter: JobFilter) -> Iterator[JobSummary]:
@@ -184,6 +186,7 @@ class JobRows:
             self._size_bytes -= len(encoded)
 
     def _forget(self, job_id: int) -> None:
+        self.index.forget(job_id)
         for entries in self._entries.values():
             self._discard(entries, job_id)
 

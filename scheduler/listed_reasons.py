@@ -59,10 +59,10 @@ class ListedReasons:
         self._has_reservations = any(policy.settings.of_kind(Reservation))
         self._unschedulable: dict[Shape, NodeReasons] = {}
         self._is_blocked: dict[object, bool] = {}
-        self._scans = 0
+        self.scans = 0
 
     def begin_batch(self) -> None:
-        self._scans = 0
+        self.scans = 0
 
     def shape_of(self, job: Job) -> Shape:
         spec = job.spec
@@ -88,9 +88,9 @@ class ListedReasons:
         return reasons
 
     def _scan(self, shape: Shape, job: Job) -> NodeReasons:
-        if self._scans >= DIAGNOSED_SHAPES_MAX or exclude_unfit_nodes(job):
+        if self.scans >= DIAGNOSED_SHAPES_MAX or exclude_unfit_nodes(job):
             return NO_NODE_REASONS
-        self._scans += 1
+        self.scans += 1
         options = in_all_partitions(self._policy, job)
         reasons = [main_unschedulable_reason(option, self._diagnoses) for option in options]
         self._unschedulable[shape] = NodeReasons(reasons[0] if all(reasons) else "")

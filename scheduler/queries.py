@@ -38,10 +38,12 @@ from scheduler.model.task import Allocation, AllocationId
 from scheduler.model.timeline import Timeline
 from scheduler.model.validate import validate
 from scheduler.node_lanes import allocatable_where, attempted_jobs, planned_bars
+from scheduler.partition_view import partition_views
 from scheduler.placement.fit import fits
 from scheduler.placement.requirements import RUNTIME, requirements
+from scheduler.queue_places import Candidate, QueuePlaces
 from scheduler.queue_view import queue_view
-from scheduler.settings.associations import has_qos
+from scheduler.settings.associations import charged_account, has_qos
 from scheduler.settings.fixed_layouts import settle_layout
 from scheduler.settings.inherited import without_inherited
 from scheduler.settings.job_policy import can_requeue
@@ -90,6 +92,9 @@ class Queries(LedgerQueries, WorkloadQueries):
         rows = JobRows(parts)
         self.summaries = rows.summaries
         self.job_rows = rows.in_batches
+        self.job_facets = rows.index.in_batches
+        self.queue_places = QueuePlaces(parts.leader)
+        self.partitions = partial(partition_views, parts.view, parts.settings.settings)
         self.archived_job_rows = rows.of_archived
         self.unfinished_reruns = partial(unfinished_reruns, parts.home.jobs)
         self.queue_view = partial(queue_view, parts.leader)
@@ -426,6 +431,17 @@ class Queries(LedgerQueries, WorkloadQueries):
         view = self._parts.view
         constraints = requirements(spec)
         return [node.name for node in view.nodes() if view.is_feasible_on(node.name, spec.request, constraints)]
+
+    def queue_candidate(self, owner: str, spec: JobSpec, now: float) -> Candidate:
+        """Return the values that would determine a new job's place in the queue. Raises InvalidSpec like `forecast`."""
+        queued = self._as_queued(owner, spec, now)
+        return Candidate(
+            owner=owner,
+            account=charged_account(self.cluster_settings, owner, queued.queueing.account),
+            priority=self._parts.job_policy.priority(queued),
+            tier=self._parts.job_policy.tier(queued),
+            nodes=self.feasible_nodes(owner, spec, now),
+        )
 
     def nodes_for_stored_work(self, spec: JobSpec) -> dict[str, bool]:
         """Map each node that could run an admitted spec to whether it has the capacity now.

@@ -212,10 +212,10 @@ class WaitingView(msgspec.Struct, frozen=True):
 
 def _facts(job: Job, home: str) -> tuple[int, str, str, State, str, float, dict[State, int]]:
     record = job.record
-    return record.id, record.spec.name, home, job.state, record.owner, record.submitted_unix_s, _counts(job)
+    return record.id, record.spec.name, home, job.state, record.owner, record.submitted_unix_s, task_counts(job)
 
 
-def _counts(job: Job) -> dict[State, int]:
+def task_counts(job: Job) -> dict[State, int]:
     if job.gangs is None or job.spec.array is not None:
         return job.counts()
     return dict.fromkeys(State, 0) | Counter(_state(job, index) for index in job.shown_indices)
@@ -226,7 +226,7 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
     record = job.record
     frozen = sum(condition.frozen for condition in job.conditions.values())
     unhealthy = sum(condition.health is HealthState.UNHEALTHY for condition in job.conditions.values())
-    reason = _waits_for(job)
+    reason = waits_for(job)
     may_retry = not job.finished and reason.kind in ("", "pause", "priority", "resources")
     start_failure = describe_failed_start(job) if may_retry else ""
     if start_failure:
@@ -381,7 +381,7 @@ def _format_indices(job: Job, positions: Ranges) -> str:
 _NOT_WAITING = PendingReason("", "")
 
 
-def _waits_for(job: Job) -> PendingReason:
+def waits_for(job: Job) -> PendingReason:
     """Return the reason why a job's tasks are waiting or have missed their deadline. It is empty otherwise."""
     if job.record.why_cancelled == MISSED_DEADLINE and not job.waiting:
         return PendingReason("", MISSED_DEADLINE, DEADLINE_CODE)

@@ -37,9 +37,11 @@ from node.api.jobs import (
     job_list,
     job_routes,
     queue,
+    search,
     timeline,
     update_job,
     usage,
+    workflow_list,
     workflows,
 )
 from node.api.operations import containers, drains, projects, rebalances, tracking, volume_backups

@@ -47,7 +47,7 @@ class JobArchive:
     async def search(self, query: Query, unavailable: list[Segment] | None = None) -> list[Match]:
         """Return the index entries that match, in order. Unreadable segments are added to `unavailable`, if given."""
         limit = query.jobs.limit
-        candidates = [segment for segment in self.catalogue.segments() if _may_match(segment, query)]
+        candidates = [segment for segment in self.catalogue.segments() if may_match(segment, query)]
         by_id: dict[int, Match] = {}
         ordered: list[Match] = []
         for segment in sorted(candidates, key=lambda segment: _first_position(segment, query)):
@@ -146,7 +146,7 @@ def _ids_within(segment: Segment, ids: Iterable[int]) -> frozenset[int]:
     return frozenset(id_ for id_ in ids if segment.first_id <= id_ <= segment.last_id and home_number(id_) == number)
 
 
-def _may_match(segment: Segment, query: Query) -> bool:
+def may_match(segment: Segment, query: Query) -> bool:
     job_filter = query.jobs
     if job_filter.after is not None:
         cursor_unix_s, _ = job_filter.after

@@ -6,7 +6,7 @@ The record of a succeeded task is rarely read. It changes only if the result of 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import chain, compress
 from typing import Any
@@ -43,6 +43,8 @@ class PackedRecords(Mapping[int, TaskRecord]):
 
     def __init__(self, indices: Sequence[int]) -> None:
         self.others: dict[int, TaskRecord] = {}
+        self.packed_nodes: set[str] = set()
+        """The nodes of all attempts in the packed records."""
         self._indices = indices
         self._is_packed = bytearray()
         """One flag per position, at least up to the end of the last block with a packed record."""
@@ -58,6 +60,7 @@ class PackedRecords(Mapping[int, TaskRecord]):
             self.others[index] = record
             return
         self._pack(self._indices.index(index), _encoded(record, record.result))
+        self.packed_nodes |= attempt_nodes([record])
         if not was_packed:
             self._count += 1
         self.others.pop(index, None)
@@ -72,6 +75,7 @@ class PackedRecords(Mapping[int, TaskRecord]):
             blocks.setdefault(position // BLOCK_TASKS, {})[position % BLOCK_TASKS] = _encoded(record, result)
         self._blocks = {number: zlib.compress(_encode(block), 1) for number, block in blocks.items()}
         self._count = len(succeeded)
+        self.packed_nodes = attempt_nodes(record for record, _ in succeeded.values())
 
     def _pack(self, position: int, values: bytes) -> None:
         number, offset = divmod(position, BLOCK_TASKS)
@@ -113,6 +117,16 @@ class PackedRecords(Mapping[int, TaskRecord]):
             return False
         position = self._indices.index(index)
         return position < len(self._is_packed) and bool(self._is_packed[position])
+
+
+def attempt_nodes(records: Iterable[TaskRecord]) -> set[str]:
+    """Return the nodes of the current and earlier attempts. The node of a waiting task is ""."""
+    nodes = set()
+    for record in records:
+        nodes.add(record.node)
+        for attempt in record.previous:
+            nodes.add(attempt.node)
+    return nodes
 
 
 def _encoded(record: TaskRecord, result: Result) -> bytes:

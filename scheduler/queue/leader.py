@@ -48,6 +48,7 @@ from scheduler.queue.releases import ReleaseEstimates
 from scheduler.queue.reservation import NodeReservation
 from scheduler.queue.rooms import RoomHolds
 from scheduler.queue.scheduling_pass import SchedulingPass
+from scheduler.queue.scopes import NodeSet
 from scheduler.queue.waitlist import Waitlist, WaitlistEntry
 from scheduler.queue.yielding import YieldPlanner
 from scheduler.settings.shared import Component, Shared
@@ -120,6 +121,9 @@ class QueueLeader(Component):
     def position(self, job_id: int) -> int:
         """Return a job's position in the queue, where 0 is the head, or -1 if the job is not queued."""
         return self.waitlist.queue.position(job_id)
+
+    def node_set(self, names: list[str]) -> NodeSet:
+        return self._plan.scopes.set_of(names)
 
     def _is_uncontested(self, entry: WaitlistEntry) -> bool:
         """Return whether a service would get the capacity that its old instance frees, despite the jobs ahead.

@@ -159,6 +159,23 @@ class PriorityQueue:
         ranks = self._ranks.get(job_id)
         return int(self._order.index(ranks[0])) if ranks else -1
 
+    def rank_and_nodes(self, job_id: int) -> tuple[Rank, NodeSet]:
+        """Return a queued job's best rank, and the nodes that it could use in any of its partitions."""
+        ranks = self._ranks[job_id]
+        nodes = 0
+        for rank in ranks:
+            _, group = self._entries[rank.job]
+            nodes |= group.lane.scope.nodes | group.lane.scope.by_preemption
+        return ranks[0], nodes
+
+    def ranks_by_nodes(self) -> dict[NodeSet, list[Rank]]:
+        """Return the best ranks of all jobs in order, grouped by the nodes that the jobs could use."""
+        groups: dict[NodeSet, list[Rank]] = {}
+        for rank in self._order:
+            _, nodes = self.rank_and_nodes(job_of(rank.job))
+            groups.setdefault(nodes, []).append(rank)
+        return groups
+
     def constraints_ahead_of(self, rank: Rank) -> Iterator[tuple[Constraint, ...]]:
         """Yield the distinct constraints of the jobs that have a better rank."""
         seen = set()

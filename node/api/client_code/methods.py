@@ -17,9 +17,11 @@ NAMES = {
     "DELETE /v1/operations/{id}": "cancel_operation",
     "GET /v1/jobs/{id}/explain": "explain_job",
     "GET /v1/jobs/{id}/logs": "get_logs",
+    "GET /v1/search": "search_jobs",
     "GET /v1/settings/{kind}": "list_settings_of_kind",
     "GET /v1/version": "get_identity",
     "GET /v1/volume-backups": "list_backup_policies",
+    "GET /v1/workflows": "list_workflows",
     "POST /v1/drains": "drain_nodes",
     "POST /v1/files/missing": "find_missing_files",
     "POST /v1/job-actions": "change_jobs",
@@ -91,7 +93,7 @@ def all_methods(types: TypedDicts) -> list[Method]:
 
 def _method(http_method: str, path: str, route: Route, types: TypedDicts) -> Method:
     arguments = dict.fromkeys(re.findall(r"{(\w+)}", path), "str")
-    if "/jobs/{id}" in path or "/tasks/{id}" in path:
+    if "/jobs/{id}" in path or "/tasks/{id}" in path or "/workflows/{id}" in path:
         arguments["id"] = "JobSelector"
     results = tuple(_results(route, types)) or ("object",)
     return Method(

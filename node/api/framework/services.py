@@ -19,6 +19,7 @@ import trio
 
 from node.api.framework.auth import Authenticator
 from node.api.framework.job_list_cache import JobListCache
+from node.api.framework.job_search_cache import JobSearchCache
 from node.base.errors import Busy
 from node.peers.events.cluster import ClusterEvents
 from scheduler.model.job import JobSpec
@@ -124,6 +125,7 @@ class Services:
     """By object, the locks of the requests that change some fields and keep the others."""
     long_polls: LongPolls = field(default_factory=LongPolls)
     job_list_cache: JobListCache = field(default_factory=JobListCache)
+    job_search: JobSearchCache = field(default_factory=JobSearchCache)
     rolling_responses: JobListCache = field(default_factory=lambda: JobListCache(queries_bytes_max=32 << 20))
     """The stored responses for requests with the `cache` parameter (rolling_cache.py)."""
     encoded_nodes: dict[str, tuple[object, bytes]] = field(default_factory=dict)

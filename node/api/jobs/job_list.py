@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from itertools import chain
 from urllib.parse import urlencode
 
 import msgspec
+from starlette.requests import Request
 from starlette.responses import Response
 
 from cluster.host_status import REACHABLE_STATES
@@ -23,7 +25,8 @@ from node.api.framework.http_caching import json_array
 from node.api.framework.parameters import CACHE, OWNER, YES, Parameter
 from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import HISTORY, ResponseType, route
+from node.api.framework.routes import HISTORY, ROUTES, ResponseType, route
+from node.api.framework.services import Services
 from node.api.jobs import listed_steps
 from node.api.jobs.history import UNPAGED_JOBS, archived_rows
 from node.api.jobs.home_lists import PAGE_BYTES, HomeLists, Pages
@@ -37,18 +40,28 @@ from node.api.jobs.list_rows import (
     select_fields,
     split_pages,
 )
+from node.api.jobs.listed_facets import listed_facets
 from node.api.schema import render
 from node.api.schema.documents import JobSummaryDocument
 from node.base.errors import HomeUnreachable, InvalidValue, PeerUnreachable
 from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.job_rows import Row
+from scheduler.job_search import JobSearch
 from scheduler.model.job import State
 from scheduler.model.spec.queueing import UNIX_MAX_S
 
 NEXT_HEADER = "x-next-after"
-UNFINISHED_STATES = ("pending", "running")
 LIMIT_MAX = 100_000
 IDS_MAX = 1_000
+NAME = Parameter("name", "string", "only jobs with this name")
+IDS = Parameter("ids", "string", "only these job IDs, such as `1001,2004`")
+PERIOD = (
+    Parameter("since", "timestamp", "only jobs submitted at or after this time", UNIX_MAX_S),
+    Parameter("until", "timestamp", "only jobs submitted at or before this time", UNIX_MAX_S),
+    Parameter(
+        "active_since", "timestamp", "only jobs that are unfinished or finished at or after this time", UNIX_MAX_S
+    ),
+)
 
 
 class _Times(msgspec.Struct, frozen=True, gc=False):
@@ -63,16 +76,12 @@ _decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
 @route(
     "GET /v1/jobs",
     OWNER,
-    Parameter("name", "string", "only jobs with this name"),
+    NAME,
     Parameter("service", "string", "only instances of services with this name"),
-    Parameter("ids", "string", "only these job IDs, such as `1001,2004`"),
+    IDS,
     Parameter("reruns", YES, "with `ids`, also list the reruns whose `asked.original_job` is one of them"),
     Parameter("state", "string", "only jobs in these states, such as `pending,running`"),
-    Parameter("since", "timestamp", "only jobs submitted at or after this time", UNIX_MAX_S),
-    Parameter("until", "timestamp", "only jobs submitted at or before this time", UNIX_MAX_S),
-    Parameter(
-        "active_since", "timestamp", "only jobs that are unfinished or finished at or after this time", UNIX_MAX_S
-    ),
+    *PERIOD,
     Parameter("order", ("oldest", "newest"), "sort order"),
     Parameter("limit", "integer", "maximum number of jobs, or 0 for all", LIMIT_MAX),
     Parameter(
@@ -171,9 +180,22 @@ async def _all_rows(context: RequestContext, job_filter: JobFilter) -> list[Row]
     return rows
 
 
-async def _other_lists(context: RequestContext, job_filter: JobFilter) -> tuple[dict[str, Pages], list[str]]:
-    """Return the lists of the other home nodes, and the home nodes whose jobs may be missing."""
-    services = context.services
+def list_request(context: RequestContext, **query: str) -> RequestContext:
+    """Return the caller's request for GET /v1/jobs with this query. It reports gaps in the headers of `context`."""
+    path = f"{PREFIX}jobs"
+    scope = {**context.request.scope, "method": "GET", "path": path, "query_string": urlencode(query).encode()}
+    return replace(context, request=Request(scope), parameters=ROUTES[path]["GET"].parameters)
+
+
+async def rows_by_id(context: RequestContext, ids: Sequence[int]) -> dict[int, bytes]:
+    """Return the encoded rows of up to `IDS_MAX` jobs, except those that the caller may not see."""
+    request = list_request(context, ids=",".join(map(str, ids)))
+    rows = await _all_rows(request, _filter(request, request.owner_filter() or None))
+    return {job_id: encoded for _, job_id, encoded in rows}
+
+
+def other_homes(services: Services, job_filter: JobFilter) -> tuple[list[str], list[str], list[str]]:
+    """Return the reachable, the unreachable and the removed home nodes that may have matching jobs."""
     states = services.homes.states()
     if job_filter.ids:
         homes = {issuing_home(services, job_id) for job_id in job_filter.ids} - {""}
@@ -183,12 +205,18 @@ async def _other_lists(context: RequestContext, job_filter: JobFilter) -> tuple[
     if not job_filter.ids and services.jobs.activity is not None:
         homes = services.jobs.activity.homes_for(job_filter, homes, alive)
     archived_homes = node_documents.archived_homes(services, homes if job_filter.ids else None)
-    other_homes = homes - {services.node, *archived_homes}
-    lists = await HomeLists(context, job_filter).fetch(sorted(other_homes & alive))
-    records = await from_records(context, [*sorted(other_homes - alive), *archived_homes])
+    others = homes - {services.node, *archived_homes}
+    return sorted(others & alive), sorted(others - alive), archived_homes
+
+
+async def _other_lists(context: RequestContext, job_filter: JobFilter) -> tuple[dict[str, Pages], list[str]]:
+    """Return the lists of the other home nodes, and the home nodes whose jobs may be missing."""
+    reachable, unreachable, archived_homes = other_homes(context.services, job_filter)
+    lists = await HomeLists(context, job_filter).fetch(reachable)
+    records = await from_records(context, [*unreachable, *archived_homes])
     lists |= {name: [response.body] for name, response in records.items()}
     note_unread_ledgers(context, set(archived_homes) - lists.keys())
-    unresponsive = sorted(other_homes - lists.keys())
+    unresponsive = sorted({*reachable, *unreachable} - lists.keys())
     if not context.flag("whole"):
         return lists, unresponsive
     lists |= await _fallback_lists(context, job_filter, lists, unresponsive)
@@ -317,21 +345,19 @@ async def fetch_summaries(context: RequestContext, homes: Mapping[int, str]) -> 
 
 def _matches(job: JobSummaryDocument, job_filter: JobFilter) -> bool:
     """Return whether a job that was reconstructed from its executing nodes matches the filter."""
-    if job_filter.name not in (None, job.name):
-        return False
-    if job_filter.states and job.state not in job_filter.states:
-        return False
     if job_filter.ids and job.id not in job_filter.ids:
         is_selected_rerun = job_filter.reruns and job.asked.original_job in job_filter.ids
         # Only its home node can resolve element IDs.
         if not is_selected_rerun and not job.asked.elements_have_ids:
             return False
-    if job.submitted_unix_s < job_filter.since_unix_s:
-        return False
-    if job_filter.until_unix_s and job.submitted_unix_s > job_filter.until_unix_s:
-        return False
-    finished_earlier = 0.0 < job.ended_unix_s < job_filter.active_since_unix_s
-    return job.state in UNFINISHED_STATES or not finished_earlier
+    search = JobSearch(
+        name=job_filter.name or "",
+        states=job_filter.states,
+        since_unix_s=job_filter.since_unix_s,
+        until_unix_s=job_filter.until_unix_s,
+        active_since_unix_s=job_filter.active_since_unix_s,
+    )
+    return bool(search.select([listed_facets(job)]))
 
 
 def _filter(context: RequestContext, owner: str | None) -> JobFilter:
@@ -341,7 +367,7 @@ def _filter(context: RequestContext, owner: str | None) -> JobFilter:
         states=frozenset(read_states(context.text("state"))),
         name=context.text("name") or None,
         service=context.text("service") or None,
-        ids=frozenset(_ids(context.text("ids"))),
+        ids=frozenset(read_ids(context.text("ids"))),
         reruns=context.flag("reruns"),
         since_unix_s=context.seconds("since") or 0.0,
         until_unix_s=context.seconds("until") or 0.0,
@@ -362,7 +388,7 @@ def read_states(text: str) -> Sequence[State]:
     return [State(name) for name in names]
 
 
-def _ids(text: str) -> Sequence[int]:
+def read_ids(text: str) -> Sequence[int]:
     words = [word for word in text.split(",") if word]
     if len(words) > IDS_MAX or not all(word.isascii() and word.isdigit() and len(word) < 20 for word in words):
         raise InvalidValue("ids", text[:80], f"Use a comma-separated list of at most {IDS_MAX:,} job IDs.")

@@ -24,6 +24,7 @@ from node.api.jobs.blocking_services import with_blocking_services
 from node.api.jobs.held_tasks import at_home_with_task_details
 from node.api.jobs.job_actions import job_change
 from node.api.jobs.job_list import read_states
+from node.api.jobs.places import with_place
 from node.api.jobs.plain_processes import ignored_image
 from node.api.jobs.submission_home import HOME, KEY, at_requested_home
 from node.api.schema import render
@@ -177,7 +178,7 @@ async def explain(context: RequestContext) -> ExplanationDocument:
         if len(view.tasks) == TASKS_EXPLAINED_MAX:
             states = jobs.machine.task_states(job_id, context.tasks)
         document = render.explained_tasks(document, view, context.tasks, states)
-    return redact_for_caller(context, document)
+    return redact_for_caller(context, await with_place(context, document))
 
 
 @route("GET /v1/jobs/{id}/script", at=at_home, responses=(ResponseType("text/plain"),))

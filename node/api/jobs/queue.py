@@ -15,6 +15,7 @@ from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.jobs.job_list import fetch_summaries
+from node.api.jobs.places import jobs_ahead
 from node.api.schema import render
 from node.api.schema.documents import ForecastDocument, JobSummaryDocument, QueueDocument, WaitingDocument
 from node.api.schema.render import to_document
@@ -107,5 +108,6 @@ async def forecast(context: RequestContext, owner: str, spec: JobSpec) -> Respon
         summary=estimate.why.summary,
         reasons=render.reasons(estimate.why),
         unschedulable=estimate.why.unschedulable,
+        ahead=await jobs_ahead(context, owner, spec) if estimate.waiting else 0,
     )
     return Response(msgspec.json.encode(document), media_type="application/json")

@@ -521,11 +521,12 @@ class ForecastDocument(msgspec.Struct, frozen=True, kw_only=True):
     """The predicted outcome of a submission.
 
     `places` is the number of tasks that would start now on each node. `start_in_s` is the estimated time until there is
-    enough capacity, if known. `waiting` is the number of jobs ahead in the queue. `summary` and `reasons` explain the
+    enough capacity, if known. `waiting` is the length of the whole queue. `summary` and `reasons` explain the
     prediction. `never` is true if the job alone exceeds a quota, so that waiting would not help. `partition` is
     the partition that the job would join, or empty if none applies. `needs_preemption` is true if the job can start as
     early as `start_in_s` only by preempting lower-tier tasks. `expected_nodes` lists the nodes that are expected to
-    have capacity for one task, or for the whole gang, at that time.
+    have capacity for one task, or for the whole gang, at that time. `ahead` is the number of queued jobs that would
+    precede the job and could use one of its nodes, or null if the queue leader does not report it.
     """
 
     places: dict[str, int]
@@ -538,6 +539,7 @@ class ForecastDocument(msgspec.Struct, frozen=True, kw_only=True):
     partition: str = ""
     needs_preemption: bool = False
     expected_nodes: tuple[str, ...] = ()
+    ahead: int | None = None
 
 
 class JobStateDocument(msgspec.Struct, frozen=True):
@@ -639,6 +641,8 @@ class ExplanationDocument(msgspec.Struct, frozen=True, kw_only=True):
     start even if the available nodes were idle, and is empty if it could.
 
     `evictions` describes recent attempts that a node stopped for lack of a resource, if there are any.
+
+    A queued job has its `partition`, and its `place` among the `competing` jobs, which could use one of its nodes.
     """
 
     id: int
@@ -653,6 +657,9 @@ class ExplanationDocument(msgspec.Struct, frozen=True, kw_only=True):
     start_in_s: float | None
     leader: str
     tasks: list[ExplainedTaskDocument]
+    place: int | msgspec.UnsetType = msgspec.UNSET
+    competing: int | msgspec.UnsetType = msgspec.UNSET
+    partition: str | msgspec.UnsetType = msgspec.UNSET
     evictions: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     last_failure: FailureDocument | None = None
     schedule: str = ""

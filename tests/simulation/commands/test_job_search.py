@@ -1,0 +1,131 @@
+"""The API filters, sorts and counts the jobs of all home nodes and of the archive."""
+
+import pytest
+
+from node.api.framework.routes import CALLS
+from node.api.jobs.cluster_search import SEARCH
+from node.api.jobs.places import AHEAD, ORDER, PLACES
+from tests.simulation.cluster import HostSpec
+from tests.simulation.commands.api_requests import HELD, SMALL, request, submit
+from tests.simulation.commands.shell import with_shell
+from tests.simulation.support.archives import HOST, QUICK, run_jobs, segment_files
+
+
+def start_site(shell, *, ha, host=None):
+    """Start three nodes with the partitions `short` on n1 and `long` on n2. Return an operator's client."""
+    shell.start_cluster([host or HostSpec()] * 3, ha=ha)
+    shell.ok("settings", "set", "partition/short", "constraints=node=n1")
+    shell.ok("settings", "set", "partition/long", "constraints=node=n2")
+    shell.advance(2)
+    return shell.at("n2").api()
+
+
+def large(partition, **fields):
+    return {**SMALL, "cpu_milli": 3000, "queueing": {"partition": partition}, **fields}
+
+
+def found(api, **query):
+    return [job["id"] for job in api.search_jobs(**query).json()["jobs"]]
+
+
+def fill_queue(shell):
+    """Submit three jobs of ben to `long`, and then three of ana to `short`. The first job of each runs."""
+    of_ben = submit(shell, *[large("long")] * 3, user="ben", node="n3")
+    shell.advance(2)
+    of_ana = submit(shell, *[large("short", name="Solver")] * 3)
+    shell.advance(3)
+    return of_ben, of_ana
+
+
+@pytest.mark.parametrize("has_old_peers", [False, pytest.param(True, marks=pytest.mark.slow)])
+@with_shell
+def test_search_filters_sorts_and_counts_all_homes(shell, monkeypatch, has_old_peers):
+    if has_old_peers:
+        for method in (SEARCH, ORDER, PLACES, AHEAD):
+            monkeypatch.delitem(CALLS, method)
+    api = start_site(shell, ha=True)
+    held, oversized = submit(shell, HELD, large("short", cpu_milli=900_000))
+    of_ben, of_ana = fill_queue(shell)
+
+    order = [*of_ben[1:], *of_ana[1:], held, oversized]
+    assert found(api, state="waiting", sort="queue") == order
+    assert found(api, state="waiting", sort="queue", first=3, count=2) == order[3:5]
+    assert found(api, state="waiting", sort="queue", reverse=1) == order[::-1]
+    assert found(api, sort="owner", reverse=1, count=2) == [of_ben[2], of_ben[1]]
+    assert found(api, text="solv ANA") == of_ana
+    assert found(api, partition="long") == of_ben
+    assert found(api, node="n1") == of_ana[:1]
+    assert found(api, state="unschedulable") == [oversized]
+    assert found(api, waits_for="hold") == [held]
+    overview = api.get_overview().json()
+    assert (overview["total"]["waiting"], overview["total"]["unschedulable"]) == (6, 1)
+    assert {row["name"]: row["jobs"]["waiting"] for row in overview["partitions"]} == {"all": 1, "long": 2, "short": 3}
+    used_milli = [row["capacity"]["cpu_milli"] - row["free"]["cpu_milli"] for row in overview["partitions"]]
+    assert used_milli == [6000, 3000, 3000]
+    assert {row["name"]: row["jobs"]["cpu_milli"] for row in overview["users"]} == {"ana": 3000, "ben": 3000}
+
+    for query in ("owner=ben", "partition=long", "text=ben", "node=n2", f"ids={of_ben[0]}"):
+        hidden = request(shell, "GET", f"search?{query}&group_by=owner&cache=use", node="n2")
+        assert (hidden["total"]["jobs"], hidden["groups"], hidden["jobs"]) == (0, {"owner": {}}, [])
+    own = request(shell, "GET", "overview?cache=use", node="n2")
+    assert ([row["name"] for row in own["users"]], own["total"]["jobs"]) == (["ana"], 5)
+
+    request(shell, "DELETE", f"jobs/{held}")
+    assert found(api, state="cancelled") == [held]
+    shell.cluster.hosts["n3"].power_cut()
+    assert found(api, partition="long") == of_ben
+
+
+@with_shell
+def test_place_counts_only_the_jobs_that_could_use_the_same_nodes(shell):
+    start_site(shell, ha=False)
+    _, of_ana = fill_queue(shell)
+    (oversized,) = submit(shell, large("short", cpu_milli=900_000))
+    assert request(shell, "GET", f"jobs/{oversized}/explain")["position"] is None
+    (row,) = request(shell, "GET", f"search?ids={of_ana[1]}", node="n3")["jobs"]
+    for job in (row, request(shell, "GET", f"jobs/{of_ana[1]}/explain", node="n3")):
+        assert (job["position"], job["place"], job["competing"], job["partition"]) == (3, 1, 2, "short")
+    assert request(shell, "POST", "jobs?test_only=1", large("short"), node="n2")["ahead"] == 2
+
+
+@pytest.mark.slow
+@with_shell
+def test_running_jobs_of_a_failed_home_are_found_on_their_nodes(shell):
+    api = start_site(shell, ha=False)
+    of_ben, _ = fill_queue(shell)
+    shell.cluster.hosts["n3"].power_cut()
+    shell.advance(25)
+    assert found(api, partition="long") == of_ben[:1]
+    assert api.search_jobs(count=0).missing == "n3"
+    assert request(shell, "GET", "search?partition=long")["total"]["jobs"] == 0
+
+
+@with_shell
+def test_search_and_workflows_reach_the_archive(shell, monkeypatch):
+    monkeypatch.setattr("scheduler.home.jobs.PACKED_TASKS_MIN", 2)
+    monkeypatch.setattr("node.history.facets.BATCH_JOBS", 2)
+    api = start_site(shell, ha=False, host=HOST)
+    shell.ok("settings", "set", "account/optics", "users=ana")
+    (array,) = submit(shell, {**QUICK, "array": "0-3", "queueing": {"partition": "long", "account": "optics"}})
+    steps = {"prepare": {"job": QUICK}, "solve": {"job": SMALL, "needs": ["prepare"]}}
+    jobs = request(shell, "POST", "workflows", {"jobs": steps})["jobs"]
+    shell.advance(5)
+    assert found(api, node="n2", account="optics", state="succeeded") == [array]
+    shell.call(run_jobs, shell.cluster, "n1")
+    assert segment_files(shell.cluster, "n1")
+
+    with monkeypatch.context() as patch:
+        patch.setattr("node.api.jobs.cluster_search.INDEXING_S", 0)
+        unindexed = api.search_jobs(account="optics").json()
+        assert (unindexed["complete"], unindexed["jobs"]) == (False, [])
+    assert found(api, node="n2", account="optics") == [array]
+    assert found(api, node="n1", account="optics") == []
+    assert api.search_jobs(count=0).json()["total"]["jobs"] == 15
+    assert request(shell, "GET", "search?count=0", node="n2")["total"]["jobs"] == 3
+    (workflow,) = request(shell, "GET", "workflows?text=solve&state=running", node="n2")["workflows"]
+    assert (workflow["id"], workflow["states"]) == (jobs["prepare"], {"succeeded": 1, "running": 1})
+    shown = request(shell, "GET", f"workflows/{jobs['solve']}", node="n2")["steps"]
+    assert [(step["name"], step["needs"]) for step in shown] == [("prepare", []), ("solve", ["prepare"])]
+    assert request(shell, "GET", "workflows", user="bob")["total"] == 0
+    refused = shell.call(shell.cluster.request, "n2", "GET", f"/v1/workflows/{jobs['solve']}", user="bob")
+    assert refused.status_code == 404
