@@ -51,6 +51,11 @@ class AgentProcess:
                 stderr=log, env={**os.environ, **self.environment},
             )  # fmt: skip
 
+    @property
+    def pid(self) -> int:
+        assert self._process is not None
+        return self._process.pid
+
     def children(self) -> list[str]:
         """Return the PIDs of the agent's child processes, including zombies."""
         assert self._process is not None
@@ -138,31 +143,43 @@ class Agents:
     """A cluster of agents named n1, n2 and so on, with their files in one directory.
 
     `labels` maps a node's name to the value of its `part` label. If `encrypted` is true, each agent has a key file.
+    `resources` maps a node's name to the lines of its [resources] section. `fails_fast` shortens failure detection.
     """
 
     def __init__(
-        self, directory: Path, count: int, labels: Mapping[str, str] | None = None, *, encrypted: bool = False
+        self,
+        directory: Path,
+        count: int,
+        labels: Mapping[str, str] | None = None,
+        *,
+        encrypted: bool = False,
+        resources: Mapping[str, str] | None = None,
+        fails_fast: bool = True,
     ) -> None:
         self.directory = directory
         node_endpoints = endpoints(count, isolated=False)
         self.nodes: dict[str, AgentProcess] = {}
         key = ClusterKeys(0, (secrets.token_bytes(32),))
+        self.tokens = Tokens(key.primary)
         token = ""
         if encrypted:
-            token = Tokens(key.primary).create("tests", "admin", time.time())
+            token = self.tokens.create("tests", "admin", time.time())
         for number, endpoint in enumerate(node_endpoints, start=1):
             name = f"n{number}"
             seeds = [f"{other.host}:{other.gossip_port}" for other in node_endpoints if other != endpoint]
             config = directory / f"{name}.toml"
+            size = (resources or {}).get(name, f'cpu_milli = {CPU_MILLI}\nmemory_bytes = "1G"')
             config.write_text(
                 f'[node]\nname = "{name}"\ndata_dir = "{directory / name}"\n'
                 + (f'labels = {{ part = "{labels[name]}" }}\n' if labels and name in labels else "")
                 + f"[cluster]\nseeds = {json.dumps(seeds)}\n"
                 + (f'key_file = "{directory / name}.key"\n' if encrypted else "")
-                + f"[gossip]\nport = {endpoint.gossip_port}\nprobe_interval_s = 0.5\nprobe_timeout_s = 0.25\n"
-                f"[api]\nport = {endpoint.api_port}\n"
-                f'[resources]\ncpu_milli = {CPU_MILLI}\nmemory_bytes = "1G"\nreserve_memory_bytes = 0\n'
-                '[runtime]\nkind = "process"\n[scheduler]\nlost_grace_s = 1.0\n'
+                + f"[gossip]\nport = {endpoint.gossip_port}\n"
+                + ("probe_interval_s = 0.5\nprobe_timeout_s = 0.25\n" if fails_fast else "")
+                + ("[scheduler]\nlost_grace_s = 1.0\n" if fails_fast else "")
+                + f"[api]\nport = {endpoint.api_port}\n"
+                f"[resources]\n{size}\nreserve_memory_bytes = 0\n"
+                '[runtime]\nkind = "process"\n'
             )
             if encrypted:
                 write_keys(directory / f"{name}.key", key)

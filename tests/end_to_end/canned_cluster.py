@@ -17,6 +17,7 @@ from urllib.parse import parse_qs, urlsplit
 
 from node.api.console.serving import HEADERS, INDEX, PAGE, PREFIX, TYPES
 from node.driver.trends import SPANS
+from tests.end_to_end.canned_overviews import STEPS, WORKFLOW, overview, search, timeline, workflow
 from tests.end_to_end.canned_workloads import workloads
 
 GIB = 1 << 30
@@ -25,17 +26,11 @@ MEMORY_GIB = 256
 PER_RACK = 20
 LARGE, FAILED_TASKS = 12001, (237, 40_404, 99_999)
 """The ID of an array job with 100,000 tasks, and the indices of its failed tasks."""
-WORKFLOW = 19001
-STEPS = (
-    ("download", "succeeded", ()), ("align", "succeeded", (0,)), ("quality-control", "succeeded", (0,)),
-    ("call-variants", "failed", (1,)), ("report", "cancelled", (2, 3)),
-)  # fmt: skip
-"""The name, state and needed steps of each step of the workflow."""
 VIEWS = (
     "cluster", "cluster?as=table", "cluster?as=promises", "cluster/n1", "cluster/n3", "queue/waiting", "queue/ended",
-    f"jobs/{LARGE}", "jobs/13001", "submit", "scheduler", "workflows", f"workflows/{WORKFLOW}", "services",
+    f"jobs/{LARGE}", "jobs/13001", "submit", "timeline", "workflows", f"workflows/{WORKFLOW}", "services",
     "services/ana/crash-loop", "containers", "sites", "schedules", "volumes", "images", "usage",
-    "projects", "operations", "ingress", "backups",
+    "projects", "operations", "ingress", "backups", "capacity",
 )  # fmt: skip
 """Every page of the console, for a cluster of four nodes."""
 
@@ -112,10 +107,10 @@ class _CannedResponses:
         ended = self.now - 600 if state in ("failed", "succeeded") else 0.0
         spec = {"command": ["./run", "--all"], "image": "debian:13", "cpu_milli": 2000, "memory_bytes": 4 * GIB}
         return {
-            "id": number, "name": name, "home": self.names[0], "owner": "ana" if number % 2000 else "carla",
+            "id": number, "name": name, "home": self.names[0], "owner": ("ben", "ana", "carla")[number % 3],
             "state": state, "submitted_unix_s": self.now - 4000 + number / 100, "tasks": tasks, "frozen": 0,
             "unhealthy": 0, "started_unix_s": 0.0, "ended_unix_s": ended, "waits_for": waits_for, "why": "",
-            "asked": spec, "listed": [],
+            "asked": spec, "listed": [], "partition": "batch" if number % 7 else "long",
         }  # fmt: skip
 
     def _task(self, index: int, state: str) -> dict[str, Any]:
@@ -137,6 +132,12 @@ class _CannedResponses:
         self.queries.append((path, query))
         if words[0] == "services" and len(words) > 1:
             return next(service for service in self.workloads["services"] if service["name"] == words[1])
+        if words[0] == "search":
+            return search(self.jobs, query)
+        if words[0] == "timeline":
+            return timeline(self.nodes, self.now, query)
+        if words[0] == "workflows":
+            return workflow(self.now) if words[1:] else {"total": 1, "workflows": [workflow(self.now)]}
         if words[0] == "trends":
             return self._trends(query)
         if words[0] == "nodes" and len(words) > 1:
@@ -148,7 +149,9 @@ class _CannedResponses:
             "nodes": self.nodes,
             "cluster": {"protected": True, "hosts_that_may_be_lost": 1, "members": []},
             "jobs": self._filter_jobs(query),
-            "queue": {"leader": self.names[0], "waiting": 4, "jobs": self._queue()},
+            "queue": {"jobs": [{"job": 14001, "start_in_s": 5400, "earliest_in_s": 1800, "latest_in_s": 9000}]},
+            "overview": overview(self.jobs, self.nodes),
+            "settings": [{"kind": "partition", "name": name} for name in ("batch", "long")],
             **self.workloads,
             **self._applications(),
             "events": [*self._events(query)],
@@ -197,13 +200,6 @@ class _CannedResponses:
             if (states == [""] or job["state"] in states) and (ids == [""] or str(job["id"]) in ids)
         ]  # fmt: skip
         return jobs[: int(query.get("limit", 10_000))]
-
-    def _queue(self) -> list[dict[str, Any]]:
-        return [{
-            "job": job, "home": self.names[0], "wanted": 1, "priority": 0, "position": position, "owner": "ana",
-            "account": "", "waiting_s": 3900.0, "quota": "", "start_in_s": 900.0 * position, "making_room": 0,
-            "name": name, "asked": {"time_limit_s": 1200},
-        } for position, (job, name) in enumerate(((13001, "crash-loop"), (14001, "train-gpu")), 1)]  # fmt: skip
 
     def _events(self, query: dict[str, str]) -> list[dict[str, Any]]:
         kinds = ["node.joined", "node.lost", "node.back", "task.started"]

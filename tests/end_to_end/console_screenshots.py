@@ -13,8 +13,12 @@ from tests.end_to_end.canned_cluster import LARGE, VIEWS, CannedCluster
 WIDTHS = {1440: 900, 390: 844}
 COLOR_SCHEMES = ("light", "dark")
 DOCS = Path(__file__).parents[2] / "docs"
-MANUAL = {"console-cluster.png": "cluster", "console-job.png": f"jobs/{LARGE}", "console-scheduler.png": "scheduler"}
-MANUAL_SIZE = (1280, 1100)
+MANUAL = {
+    "console-cluster.png": ("cluster", 200, 1280),
+    "console-job.png": (f"jobs/{LARGE}", 200, 1100),
+    "console-timeline.png": ("timeline", 12, 780),
+}
+"""The view, the number of nodes and the height of each screenshot in the manual."""
 
 
 def capture_cluster(directory: Path, nodes: int) -> None:
@@ -27,9 +31,9 @@ def capture_cluster(directory: Path, nodes: int) -> None:
 
 def capture_for_manual() -> None:
     """Take the screenshots that docs/operations/monitoring.md shows."""
-    with CannedCluster(200) as cluster, Browser() as browser:
-        browser.resize(*MANUAL_SIZE)
-        for name, view in MANUAL.items():
+    for name, (view, nodes, height) in MANUAL.items():
+        with CannedCluster(nodes) as cluster, Browser() as browser:
+            browser.resize(1280, height)
             _open(browser, f"{cluster.url}#/{view}")
             browser.screenshot(DOCS / name)
 

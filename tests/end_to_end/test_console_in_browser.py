@@ -23,6 +23,14 @@ HEADER_AFTER_REFUSAL = """import('./freshness.js').then(({ Freshness }) => {
   fresh.onRefusal();
   return fresh.element.textContent;
 })"""
+HEADER_DURING_LONG_LOAD = """import('./freshness.js').then(async ({ Freshness }) => {
+  const { Api } = await import('./api.js');
+  const fresh = new Freshness(document.createElement('span'), () => {});
+  fresh.requestedMs = Date.now() - 60000;
+  await new Api().get('/v1/version');
+  fresh.show();
+  return fresh.element.textContent;
+})"""
 SCREENSHOT_DIR = os.environ.get("FOFOCA_TEST_PICTURES", "")
 """An optional directory in which the tests save screenshots for manual review."""
 
@@ -87,7 +95,7 @@ def test_console_shows_cluster_and_controls_jobs(agents: Agents) -> None:
         save_screenshot(browser, "cluster")
 
         browser.run("location.hash = '#/queue'")
-        browser.until_text("cpu", ".why")
+        browser.until_text("resources", ".why-link")
         assert "waits" in browser.text("main")
         save_screenshot(browser, "queue")
         browser.press("/")
@@ -133,7 +141,7 @@ def test_console_shows_cluster_and_controls_jobs(agents: Agents) -> None:
         assert [task["index"] for task in cancelled] == [5, 7]
         assert n1.get(f"/v1/jobs/{large}?state=pending&first=5&count=1")["tasks"][0]["index"] == 6
 
-        for view in ("images", "usage"):
+        for view in ("volumes", "images", "cluster", "usage"):
             browser.click(f"nav a[href='#/{view}']")
             browser.until(f"document.querySelector('h1')?.innerText.toLowerCase() === '{view}'")
         browser.until_text("total")
@@ -183,10 +191,11 @@ def test_user_input_is_escaped_and_injected_script_does_not_run(agents: Agents) 
     explanation = {"summary": MARKUP, "reasons": [{"kind": "short", "text": MARKUP}], "tasks": [], "position": None}
     responses = {
         "/v1/version": {"user": MARKUP, "role": "admin", "node": MARKUP, "cluster": MARKUP},
-        "/v1/jobs?order=newest&limit=200&state=running&cache=renew": [
-            {**malicious_job, "tasks": {"running": 1, "pending": 1}}
-        ],
-        "/v1/queue": {"leader": MARKUP, "jobs": []},
+        "/v1/search?state=running&sort=submitted&reverse=1&count=100&cache=renew": {
+            "total": {"jobs": 1},
+            "jobs": [{**malicious_job, "tasks": {"running": 1}, "partition": MARKUP, "used_nodes": [MARKUP]}],
+        },
+        "/v1/settings": [{"kind": "partition", "name": MARKUP}],
         "/v1/jobs/1001?first=0&count=100": job,
         "/v1/jobs/1001/explain": explanation,
     }
@@ -232,13 +241,13 @@ HEAT_MAP_CONTRASTS = """(() => {
 def test_overview_of_200_nodes_shows_and_links_to_problems() -> None:
     with CannedCluster(200) as cluster, Browser(width=1440) as browser:
         browser.open(cluster.url)
-        browser.until_text("7 problems found")
+        browser.until_text("The cluster has 2 problems")
         findings = browser.run("Object.fromEntries([...document.querySelectorAll('.finding')].map("
                             "each => [each.dataset.key, each.querySelector('b').innerText]))")  # fmt: skip
         assert findings == {
             "nodes unreachable": "3", "node unhealthy": "1", "unhealthy service": "1", "unhealthy schedule": "1",
             "jobs failed": "3", "job restarting": "1", "job unschedulable": "1",
-            "nodes cordoned": "3", "jobs waiting": "4", "nodes full": "35",
+            "nodes cordoned": "3", "jobs waiting": "5", "nodes full": "35",
         }  # fmt: skip
         assert "1 for a dependency" in browser.text(".finding[data-key='jobs waiting']")
         assert "7 times" in browser.text(".finding[data-key='job restarting']")  # one of them is a node failure
@@ -294,7 +303,7 @@ def test_committed_and_used_resources_are_shown_in_total_and_per_node() -> None:
 def test_user_sees_not_found_errors_and_no_release_button_for_operator_hold() -> None:
     with CannedCluster(4) as cluster, Browser() as browser:
         cluster.responses.role = "user"
-        cluster.responses.not_found.add("/v1/jobs/14001")
+        cluster.responses.not_found.update(("/v1/jobs/14001", "/v1/workflows/14001"))
         cluster.responses.reason = {"kind": "hold", "text": "held by its owner"}
         browser.open(f"{cluster.url}#/jobs/13001")
         browser.until("!!document.querySelector('[data-act=release]')")
@@ -375,10 +384,28 @@ def test_node_page_marks_stale_figures_and_offers_actions_only_to_operators() ->
         assert not browser.run("!!document.querySelector('[data-act=drain], [data-act=cordon]')")
 
 
-def test_scheduler_page_of_1000_nodes_needs_no_request_per_node() -> None:
-    with CannedCluster(1000) as cluster, Browser() as browser:
+def test_timeline_of_200_nodes_has_a_named_lane_for_each() -> None:
+    with CannedCluster(200) as cluster, Browser() as browser:
         browser.open(f"{cluster.url}#/scheduler")
-        browser.until_text("nodes left")
+        browser.until("document.querySelectorAll('.lane:has(g)').length === 200")
+        assert browser.run("[...document.querySelectorAll('.lane a')].every(a => a.scrollWidth <= a.clientWidth)")
+        assert browser.run("scrollTo(0, 2000); document.querySelector('.axis').getBoundingClientRect().top") == 0
+        browser.click(".lane[data-key=gpu-rack02-033] a")
+        browser.until("document.querySelectorAll('.lane:has(g)').length === 1")
+        assert browser.console_errors == []
+
+
+def test_slow_load_raises_no_alarm_while_the_node_responds() -> None:
+    with CannedCluster(4) as cluster, Browser() as browser:
+        browser.open(cluster.url)
+        assert browser.run(HEADER_DURING_LONG_LOAD) == ""
+
+
+def test_pages_of_1000_nodes_need_no_request_per_node() -> None:
+    with CannedCluster(1000) as cluster, Browser() as browser:
+        browser.open(f"{cluster.url}#/timeline")
+        browser.until_text("1 to 250 of 1,000", ".pager")
+        browser.run("location.hash = '#/capacity'")
         browser.until("!!document.querySelector('.segment .filled')")
         assert len(set(cluster.responses.requests)) < 20
         browser.run("location.hash = '#/queue/all'")
@@ -386,7 +413,7 @@ def test_scheduler_page_of_1000_nodes_needs_no_request_per_node() -> None:
             "a refresh uses the stored responses",
             lambda: any(query.get("cache") == "use" for _, query in cluster.responses.queries),
         )
-        assert all("cache" in query for path, query in cluster.responses.queries if path in ("/v1/jobs", "/v1/events"))
+        assert all("cache" in query for path, query in cluster.responses.queries if path == "/v1/search")
 
 
 def test_pending_job_is_shown_as_card_with_reason_on_phone() -> None:
@@ -397,6 +424,6 @@ def test_pending_job_is_shown_as_card_with_reason_on_phone() -> None:
             browser.until("!!document.querySelector('h1')")
             assert browser.run("document.documentElement.scrollWidth <= innerWidth"), f"{view} scrolls sideways"
         browser.run("location.hash = '#/queue/waiting?why=hold'")
-        browser.until_text("cpu is short", "tbody tr")
+        browser.until_text("release", "tbody tr")
         assert browser.run("document.querySelectorAll('tbody tr').length") == 1
         assert browser.run("document.querySelector('tbody tr').getBoundingClientRect().bottom < innerHeight")

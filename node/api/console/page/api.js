@@ -2,6 +2,9 @@
 
 const TIMEOUT_MS = 20_000;
 
+/** The time of the node's latest response to any request. */
+export let lastResponseMs = 0;
+
 /** An error response from the API. The status is 0 if no response arrived. `problem` is the response's JSON. */
 export class ApiError extends Error {
   constructor(status, detail, problem = {}) {
@@ -23,7 +26,8 @@ export class Api {
     const response = await this.request('GET', path, { signal });
     const missing = (response.headers.get('x-fofoca-missing') ?? '').split(',').filter(Boolean);
     const historyNote = response.headers.get('x-fofoca-history') ?? '';
-    return { data: await response.json(), missing, historyNote, ageS: Number(response.headers.get('x-fofoca-age')) };
+    const isTruncated = response.headers.has('x-fofoca-truncated');
+    return { data: await response.json(), missing, historyNote, isTruncated, ageS: Number(response.headers.get('x-fofoca-age')) };
   }
 
   /** Get a list that merges the data of all nodes. In a large cluster, the node calls only some of them each time. */
@@ -53,6 +57,7 @@ export class Api {
       if (signal?.aborted) throw error;
       throw new ApiError(0, error.name === 'TimeoutError' ? 'The request to the node timed out' : 'The node is unreachable');
     }
+    lastResponseMs = Date.now();
     if (response.ok) return response;
     const problem = await problemOf(response);
     throw new ApiError(response.status, problem.detail, problem);

@@ -103,6 +103,18 @@ export function missing(names, what) {
   return h('p', { class: 'note bad' }, `No response from ${names.join(', ')}: ${what}.`);
 }
 
+/** State what a response about jobs omits. `incomplete` explains a response whose field `complete` is false. */
+export function gaps(response, incomplete = 'The archive is still being indexed, so older jobs may be missing.') {
+  return [
+    missing(response.missing, 'jobs submitted through these nodes may be missing'),
+    response.historyNote && h('p', { class: 'note' }, response.historyNote),
+    response.data.complete === false && h('p', { class: 'notice' }, incomplete),
+  ];
+}
+
+/** Show a text on one line, shortened if necessary, with a tooltip. */
+export const oneLine = (text, title = text) => text && h('span', { class: 'one-line', title }, text);
+
 /** Build the filter field. The / key focuses it. */
 export function filterField(value, label) {
   return h('label', {}, `${label} `,

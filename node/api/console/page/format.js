@@ -50,6 +50,8 @@ export const WAIT_LABELS = {
   throttle: 'the array throttle', turn: 'earlier tasks',
 };
 
+export const counted = (value) => Math.round(value).toLocaleString('en');
+
 export const plural = (count, one, many = `${one}s`) => `${count.toLocaleString('en')} ${count === 1 ? one : many}`;
 
 function trimmed(value, digits) {

@@ -1,5 +1,6 @@
 // Shows the time of the last update in the page header, and warns when the node stops responding.
 
+import { lastResponseMs } from './api.js';
 import { duration, timestamp } from './format.js';
 
 const LATE_MS = 7000;
@@ -35,7 +36,8 @@ export class Freshness {
   }
 
   show() {
-    const silentMs = this.requestedMs ? Date.now() - this.requestedMs : 0;
+    // One load can consist of several requests, and each response shows that the node is alive.
+    const silentMs = this.requestedMs ? Date.now() - Math.max(this.requestedMs, lastResponseMs) : 0;
     const late = silentMs > LATE_MS && !document.hidden;
     const at = this.atMs ? timestamp(this.atMs / 1000) : '';
     const stored = this.storedAgeS ? `, some nodes' data up to ${duration(this.storedAgeS)} older` : '';

@@ -23,7 +23,7 @@ import { Freshness } from './freshness.js';
 import { Refresh } from './refresh.js';
 import { Tabs } from './tabs.js';
 import { OtherNodes } from './other_nodes.js';
-import { PAGES } from './routes.js';
+import { PAGES, SECTIONS } from './routes.js';
 import { login } from './views/login.js';
 
 const TOKEN = 'fofoca.token';
@@ -159,9 +159,10 @@ function show(next, name = '') {
 }
 
 function drawFrame(current) {
-  const entry = (name) =>
-    h('a', { href: `#/${name}`, 'aria-current': name === current ? 'page' : null, 'data-key': name }, PAGES[name].label);
-  render(document.getElementById('nav'), me && Object.keys(PAGES).filter((name) => PAGES[name].label).map(entry));
+  const entry = (name, label, currentKind) => h('a', { href: `#/${name}`, 'aria-current': currentKind, 'data-key': name }, label);
+  const siblings = Object.values(SECTIONS).find((pages) => pages.includes(current)) ?? [];
+  render(document.getElementById('nav'), me && Object.entries(SECTIONS).map(([label, pages]) => entry(pages[0], label, pages === siblings && 'true')));
+  render(document.getElementById('pages'), siblings.length > 1 && siblings.map((name) => entry(name, PAGES[name].label, name === current && 'page')));
   render(
     document.getElementById('who'),
     me && h('span', {}, `${me.user} (${me.role}) on ${me.node}, cluster ${me.cluster}`),

@@ -2,14 +2,13 @@
 
 import { param } from './url.js';
 import { h } from './dom.js';
-import { bytes, cores, duration } from './format.js';
+import { bytes, cores, counted, duration } from './format.js';
 import { HEIGHT, axisMaximum, chart, legendEntry } from './chart.js';
 import { choice } from './components.js';
 
 const REFRESH_MS = 60_000;
 const SPANS = { hours: '3 hours', day: 'day', week: 'week' };
 const STEPS = { hours: 180, day: 96, week: 168 };
-const counted = (value) => Math.round(value).toLocaleString('en');
 
 // A graph consists of areas and an optional line, largest first. Each has a colour, a label and a value function.
 const amounts = (field, format, more) => ({

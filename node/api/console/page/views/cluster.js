@@ -1,13 +1,14 @@
-// The cluster overview: the health summary, and all nodes as a heat map or a table.
+// The cluster overview: the health summary, the partitions and users, and all nodes as a heat map or a table.
 
 import { param, change, currentLink, link } from '../url.js';
 import { h } from '../dom.js';
-import { bytes, cores, percent, plural } from '../format.js';
-import { CONDITIONS, MARKS, amountBar, commonPrefix, condition, utilization, grouped, groupings, isStale, statusText } from '../nodes.js';
+import { percent, plural } from '../format.js';
+import { CONDITIONS, MARKS, committedText, commonPrefix, condition, extraNames, extraText, utilization, grouped, groupings, isStale, statusText, tileRows } from '../nodes.js';
 import { badge, choice, filterField, more, sorted, table, toNode } from '../components.js';
 import { resourceTable } from '../resources.js';
 import { loadTrends, trends } from '../trends.js';
 import { healthSummary, loadHealth } from '../health.js';
+import { overviewTables } from '../overview.js';
 
 const HEAT_STEPS = 10;
 const DETAILED_MAX = 24; // with more nodes, tiles are small
@@ -32,22 +33,24 @@ const BY = {
 
 export function cluster(context) {
   let shown = SHOWN_STEP;
+  let showsAllUsers = false;
+  const isAboutNodes = param('is') !== ''; // the nodes that a finding links to must be visible without scrolling
   const state = context.cached('cluster', { nodes: null, health: {}, past: {} });
-  const measure = () => (Object.hasOwn(MEASURES, param('measure')) ? param('measure') : 'fuller');
+  let measures = MEASURES;
+  const measure = () => (Object.hasOwn(measures, param('measure')) ? param('measure') : 'fuller');
 
   function tile(node, small, start) {
     const share = utilization(node, measure());
     const heat = Math.max(0, Math.min(HEAT_STEPS, Math.round(share * HEAT_STEPS)));
-    const description = `${node.name}: ${statusText(node)}, ${MEASURES[measure()]} ${percent(share)}${isStale(node) ? ' (stale)' : ''}${node.leader ? ', queue leader' : ''}`;
+    const description = `${node.name}: ${statusText(node)}, ${measures[measure()]} ${percent(share)}${isStale(node) ? ' (stale)' : ''}${node.leader ? ', queue leader' : ''}`;
     const is = condition(node);
     return h('a', {
       href: link(`cluster/${encodeURIComponent(node.name)}`), class: `tile heat-${heat} is-${is}${small ? ' small' : ''}`,
-      title: description, 'data-key': node.name,
+      title: [description, extraText(node)].filter(Boolean).join(', '), 'data-key': node.name,
     },
     h('b', {}, [MARKS[is], node.name.slice(start.length), node.leader && '★'].filter(Boolean).join(small ? '' : ' ')),
     !small && h('span', { class: 'tile-state' }, statusText(node)),
-    !small && [['CPU', 'cpu_milli', 'cpu', cores], ['memory', 'memory_bytes', 'memory', bytes]].map(([label, field, ratio, format]) =>
-      h('span', { class: 'tile-row' }, h('i', {}, label), amountBar(node, field, ratio, format))));
+    !small && tileRows(node));
   }
 
   function map(found, by, small) {
@@ -59,10 +62,10 @@ export function cluster(context) {
     });
   }
 
-  function rows(found) {
+  function rows(found, hasExtras) {
     return sorted(found, param('sort'), BY).map((node) => ({ key: node.name, cells: [
       toNode(node.name), badge(`${statusText(node)}${isStale(node) ? ', figures are stale' : ''}`, condition(node)),
-      ...['cpu', 'memory', 'cpuUsed', 'memoryUsed'].map((each) => percent(utilization(node, each))), node.containers,
+      ...['cpu', 'memory', 'cpuUsed', 'memoryUsed'].map((each) => percent(utilization(node, each))), ...(hasExtras ? [extraText(node)] : []), node.containers,
       h('span', { class: 'why' }, node.trouble || node.suspect),
     ] }));
   }
@@ -70,6 +73,8 @@ export function cluster(context) {
   function draw() {
     const { nodes, health } = state;
     if (!nodes) return h('p', { class: 'note' }, 'Loading ...');
+    const extras = extraNames(nodes);
+    measures = { ...MEASURES, ...Object.fromEntries(extras.map((name) => [`extra:${name}`, `${name} committed`])) };
     const word = param('filter').toLowerCase();
     const found = nodes.filter((node) => textOf(node).includes(word) && ['', condition(node)].includes(param('is')));
     const small = found.length > DETAILED_MAX;
@@ -80,21 +85,23 @@ export function cluster(context) {
       h('h1', {}, 'Cluster'),
       h('p', { class: 'note' }, summary(nodes), faultTolerance(health.cluster)),
       healthSummary(nodes, health),
-      trends(state.past, ['CPU', 'Memory', 'Queue', 'Finished tasks']),
+      !isAboutNodes && overviewTables(health.overview, { operator: context.operator, showsAllUsers }),
+      h('h2', {}, 'Nodes'),
       h('div', { class: 'controls' },
         filterField(param('filter'), 'Filter'),
-        choice('Nodes', 'is', { '': 'all', ...CONDITIONS }, param('is')),
+        choice('State', 'is', { '': 'all', ...CONDITIONS }, param('is')),
         choice('View', 'as', FORMS, as),
         !as && choice('Group by', 'group', { none: 'nothing', name: 'name', ...Object.fromEntries(labels.map((name) => [name, name])) }, by),
-        !as && choice('Shade by', 'measure', MEASURES, measure()),
+        !as && choice('Shade by', 'measure', measures, measure()),
         !as && h('span', { class: 'scale', 'aria-hidden': 'true' }, 'empty ',
           Array.from({ length: HEAT_STEPS + 1 }, (_, step) => h('i', { class: `heat-${step}` })), ' full')),
       found.length === 0 && h('p', { class: 'note' }, 'No matching nodes.'),
       as === 'promises' && resourceTable(found, shown, param('sort'), currentLink),
-      as === 'table' && table(plural(found.length, 'node'), ['node', 'state', '#CPU', '#memory', '#CPU used', '#memory used', '#containers', 'problem'],
-        rows(found).slice(0, shown), { by: BY, sort: param('sort'), currentLink }),
+      as === 'table' && table(plural(found.length, 'node'), ['node', 'state', '#CPU', '#memory', '#CPU used', '#memory used', ...(extras.length ? ['other resources'] : []), '#containers', 'problem'],
+        rows(found, extras.length > 0).slice(0, shown), { by: BY, sort: param('sort'), currentLink }),
       as === '' && map(found.slice(0, shown), by, small),
       more(Math.min(shown, found.length), found.length, 'node'),
+      trends(state.past, ['CPU', 'Memory', 'Queue', 'Longest wait', 'Finished tasks']),
     ];
   }
 
@@ -113,6 +120,7 @@ export function cluster(context) {
     acts: {
       ...Object.fromEntries(['filter', 'is', 'as', 'group', 'measure'].map((name) => [name, set(name)])),
       span(field) { change({ span: field.value }); context.reload(); },
+      allUsers() { showsAllUsers = true; context.redraw(); },
       more() { shown += SHOWN_STEP; context.redraw(); },
     },
   };
@@ -120,7 +128,7 @@ export function cluster(context) {
 
 function textOf(node) {
   const labels = Object.entries(node.labels).map(([name, value]) => `${name}=${value}`);
-  return [node.name, statusText(node), node.trouble ?? '', node.leader ? 'leader' : '', ...labels].join(' ').toLowerCase();
+  return [node.name, statusText(node), node.trouble ?? '', node.leader ? 'leader' : '', ...(node.partitions ?? []), ...labels].join(' ').toLowerCase();
 }
 
 function faultTolerance(cluster) {
@@ -129,9 +137,7 @@ function faultTolerance(cluster) {
 
 function summary(nodes) {
   const alive = nodes.filter((node) => node.state === 'alive');
-  const sum = (part, field) => alive.reduce((total, node) => total + node[part][field], 0);
   const leader = nodes.find((node) => node.leader);
   return `${plural(nodes.length, 'node')}, ${alive.length} alive. Queue leader: ${leader ? leader.name : 'none'}.`
-    + ` Committed: ${cores(sum('committed', 'cpu_milli'))} of ${cores(sum('allocatable', 'cpu_milli'))} CPU cores,`
-    + ` ${bytes(sum('committed', 'memory_bytes'))} of ${bytes(sum('allocatable', 'memory_bytes'))} memory.`;
+    + ` Committed: ${committedText(alive)}.`;
 }

@@ -14,6 +14,7 @@ export function usage(context) {
   let rows = [];
   let unreachable = [];
   let shares = { quotas: [] };
+  let isTruncated = false;
   let loaded = false;
   let filter = '';
   let by = 'day';
@@ -62,7 +63,7 @@ export function usage(context) {
     async load(signal) {
       const first = new Date(Date.now() - (Number(days) - 1) * DAY_MS).toISOString().slice(0, 10);
       const query = by === 'job' ? 'by=job' : `first=${first}`;
-      ({ data: rows, missing: unreachable } = await context.api.list(`/v1/usage?${query}`, { signal }));
+      ({ data: rows, missing: unreachable, isTruncated } = await context.api.list(`/v1/usage?${query}`, { signal }));
       shares = await context.api.get('/v1/shares', { signal }).then(({ data }) => data, (error) => ({ error: error.message }));
       loaded = true;
     },
@@ -79,12 +80,13 @@ export function usage(context) {
         h('section', { 'aria-label': 'Limits' }, h('h2', {}, 'Limits'), limits()),
         h('h2', {}, 'Finished attempts'),
         missing(unreachable, 'jobs submitted through these nodes are not counted'),
+        isTruncated && h('p', { class: 'notice' }, 'Only the newest jobs are listed and filtered. Group by day to see totals.'),
         h('div', { class: 'controls' },
           choice('Group by', 'by', { day: 'day, account and user', job: 'job' }, by),
           !jobs && choice('Period', 'days', RANGES, days),
           filterField(filter, 'Filter')),
         !jobs && found.length > 0 && dailyChart(found),
-        found.length > 0 ? table(plural(found.length, 'row'), [...lead, ...names], [sums, ...body]) : h('p', { class: 'note' }, 'No usage recorded.'),
+        found.length > 0 ? table(plural(found.length, 'row'), [...lead, ...names], isTruncated ? body : [sums, ...body]) : h('p', { class: 'note' }, 'No usage recorded.'),
         more(Math.min(shown, found.length), found.length, 'row'),
       ];
     },

@@ -1,56 +1,59 @@
 // The list of workflows, and a workflow's steps as a graph. A workflow is the set of jobs with the same identifier.
 
 import { rerun } from '../actions.js';
-import { link } from '../url.js';
+import { link, param } from '../url.js';
 import { h } from '../dom.js';
 import { plural } from '../format.js';
-import { badge, button, isFinal, missing, taskCounts, time } from '../components.js';
-import { listView } from '../list_view.js';
+import { badge, button, gaps, isFinal, table, taskCounts, time } from '../components.js';
+import { Filters, firstRow, menuFilter, pager, queryOf, search, textFilter } from '../filters.js';
 
-const JOBS_MAX = 2000;
+const PAGE = 100;
+const STATES = [['', 'any'], ...['pending', 'running', 'succeeded', 'failed', 'lost', 'cancelled'].map((state) => [state, state])];
 const [BOX_WIDTH, BOX_HEIGHT, COLUMN, ROW, MARGIN] = [190, 52, 250, 68, 4];
 const NAME_LENGTH_MAX = 22;
 
-/** Group jobs into workflows. A step that was rerun is represented by its newest job. */
-function groupWorkflows(jobs) {
-  const found = new Map();
-  for (const job of jobs.filter((each) => each.asked?.workflow).sort((a, b) => a.id - b.id)) {
-    const key = `${job.owner} ${job.asked.workflow}`;
-    if (!found.has(key)) found.set(key, { id: job.id, owner: job.owner, submitted: job.submitted_unix_s, names: new Map(), byName: new Map() });
-    const { names, byName } = found.get(key);
-    const needs = (job.asked.after ?? []).map((text) => names.get(parseInt(text.split(':')[1], 10))).filter((name) => name && name !== job.name);
-    names.set(job.id, job.name);
-    // A rerun omits the dependencies that were already satisfied.
-    byName.set(job.name, { ...job, needs: byName.get(job.name)?.needs ?? needs });
-  }
-  return [...found.values()].map((each) => {
-    const steps = [...each.byName.values()];
-    const state = ['running', 'pending', 'failed', 'lost', 'cancelled', 'succeeded'].find((name) => steps.some((step) => step.state === name));
-    return { ...each, steps, state, stepNames: [...each.byName.keys()].join(', ') };
-  }).sort((a, b) => b.submitted - a.submitted);
-}
+const progress = (flow) => `${flow.states.succeeded ?? 0} of ${plural(flow.step_count, 'step')} succeeded`;
 
-async function fetchWorkflows(context, query, signal) {
-  const response = await context.api.list(`/v1/jobs?${new URLSearchParams({ ...query, order: 'newest', limit: JOBS_MAX })}`, { signal });
-  return { data: groupWorkflows(response.data), missing: response.missing };
+function row(flow) {
+  const names = flow.names.join(', ');
+  return { key: String(flow.id), cells: [
+    h('a', { href: link(`workflows/${flow.id}`) }, String(flow.id)), badge(flow.state), progress(flow),
+    h('span', { class: 'runs', title: names }, names), flow.owner, time(flow.submitted_unix_s),
+  ] };
 }
-
-const progress = ({ steps }) => `${steps.filter((step) => step.state === 'succeeded').length} of ${plural(steps.length, 'step')} succeeded`;
 
 export function workflows(context) {
-  return listView(context, {
+  const filters = new Filters(context);
+  let response = null;
+
+  function results() {
+    const { data } = response;
+    return [
+      gaps(response),
+      data.total > 0
+        ? table(`${plural(data.total, 'workflow')}, newest first`, ['workflow', 'state', 'progress', 'steps', 'owner', 'submitted'], data.workflows.map(row))
+        : h('p', { class: 'card note' }, 'No matching workflows. Submit one with ', h('code', {}, 'fofoca submit --file'), '.'),
+      pager(data.total, PAGE),
+    ];
+  }
+
+  return {
     title: 'Workflows',
-    noun: 'workflow',
-    about: `The workflows among the newest ${plural(JOBS_MAX, 'job')}, each under the job ID of its first step.`,
-    empty: ['Submit one with ', h('code', {}, 'fofoca submit --file'), '.'],
-    fetch: (signal) => fetchWorkflows(context, {}, signal),
-    key: (each) => String(each.id),
-    columns: ['workflow', 'state', 'progress', 'steps', 'owner', 'submitted'],
-    cells: (each) => [
-      h('a', { href: link(`workflows/${each.id}`) }, String(each.id)), badge(each.state), progress(each),
-      h('span', { class: 'runs', title: each.stepNames }, each.stepNames), each.owner, time(each.submitted),
-    ],
-  });
+    everyMs: 10_000,
+    async load(signal) {
+      const query = queryOf({ text: param('filter'), owner: param('owner'), state: param('state'), first: firstRow(), count: PAGE });
+      response = await search(context.api, `/v1/workflows?${query}`, signal);
+    },
+    draw() {
+      if (!response) return h('p', { class: 'note' }, 'Loading ...');
+      return [
+        h('h1', {}, 'Workflows'),
+        filters.draw(textFilter('Search', 'filter'), context.operator && textFilter('Owner', 'owner'), menuFilter('State', 'state', STATES)),
+        response.refusal ?? results(),
+      ];
+    },
+    acts: filters.acts,
+  };
 }
 
 /** Draw each step to the right of the steps that it needs. `steps` are in dependency order. */
@@ -83,31 +86,34 @@ function graph(steps) {
 
 /** The workflow that contains the job `id`. */
 export function workflow(context, id) {
-  let owner = null;
   let response = null;
-  const current = () => response.data.find((each) => each.names.has(Number(id)));
+
+  async function rerunSteps(onlyFailed) {
+    const [firstStep] = response.data.steps;
+    await rerun(context, { ...firstStep, asked: { workflow: response.data.workflow } }, onlyFailed);
+  }
+
   return {
     title: `Workflow ${id}`,
-    events: 'kind=job,task',
+    everyMs: 5000,
     async load(signal) {
-      owner ??= (await context.api.get(`/v1/jobs/${encodeURIComponent(id)}?count=1`, { signal })).data.owner;
-      response = await fetchWorkflows(context, { owner }, signal);
+      response = await context.api.get(`/v1/workflows/${encodeURIComponent(id)}`, { signal });
     },
     draw() {
       const back = h('p', {}, h('a', { href: '#/workflows' }, '← Workflows'));
       if (!response) return [back, h('p', { class: 'note' }, 'Loading ...')];
-      const found = current();
-      if (!found) return [back, h('h1', {}, `Workflow ${id}`), h('p', {}, `Job ${id} is not a workflow step among its owner's newest ${plural(JOBS_MAX, 'job')}.`)];
+      const found = response.data;
       const hasFailed = found.steps.some((step) => isFinal(step.state) && step.state !== 'succeeded');
       return [
         back,
         h('h1', {}, `Workflow ${found.id} `, badge(found.state)),
-        h('p', { class: 'note' }, `${progress(found)}, owner ${found.owner}, submitted `, time(found.submitted)),
-        missing(response.missing, 'jobs submitted through these nodes are not shown'),
+        h('p', { class: 'note' }, `${progress(found)}, owner ${found.owner}, submitted `, time(found.submitted_unix_s), '. ',
+          h('a', { href: link('queue/all', { workflow: found.workflow, owner: found.owner }) }, 'List its jobs')),
+        gaps(response),
         h('p', { class: 'buttons' }, hasFailed && button('rerunFailed', 'Rerun failed steps'), isFinal(found.state) && button('rerun', 'Rerun all steps')),
         graph(found.steps),
       ];
     },
-    acts: { rerunFailed: () => rerun(context, current().steps[0], true), rerun: () => rerun(context, current().steps[0], false) },
+    acts: { rerunFailed: () => rerunSteps(true), rerun: () => rerunSteps(false) },
   };
 }
