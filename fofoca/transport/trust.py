@@ -5,8 +5,8 @@ from __future__ import annotations
 import ssl
 
 
-def client_tls_context(ca_file: str | None = None) -> ssl.SSLContext:
-    """Return a TLS context that trusts the CA certificates in `ca_file`, or by default the host's.
+def client_tls_context(ca_file: str | None = None, *, ca_text: str | None = None) -> ssl.SSLContext:
+    """Return a TLS context that trusts the CA certificates in `ca_file` or `ca_text`, or by default the host's.
 
     This call blocks while it reads the certificates, and raises OSError if it cannot.
 
@@ -14,6 +14,6 @@ def client_tls_context(ca_file: str | None = None) -> ssl.SSLContext:
     but other clients ignore, such as the authority key identifier. Many companies' private CAs omit them, and so does
     the CA of Fofoca's etcd.
     """
-    context = ssl.create_default_context(cafile=ca_file)
+    context = ssl.create_default_context(cafile=ca_file, cadata=ca_text)  # noqa: TID251
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context

@@ -7,7 +7,6 @@ running Caddy manages itself, which `acme_requests.py` avoids.
 from __future__ import annotations
 
 import base64
-import ssl
 import time
 from collections.abc import Mapping
 from datetime import datetime
@@ -19,6 +18,7 @@ import trio
 
 from cluster.certificates import DAY_S, HOUR_S
 from cluster.ingress import IngressSettings
+from fofoca.transport.trust import client_tls_context
 from node.base import logs
 from node.gateway.ingress.caddy_config import Certificate
 
@@ -100,7 +100,7 @@ def _open_client(root: str) -> httpx.AsyncClient:
     """Return a client that trusts `root` or else the system's authorities, and uses the agent's proxy. This blocks."""
     import httpx
 
-    return httpx.AsyncClient(verify=ssl.create_default_context(cadata=root or None), timeout=TIMEOUT_S)
+    return httpx.AsyncClient(verify=client_tls_context(ca_text=root or None), timeout=TIMEOUT_S)
 
 
 def certificate_id(certificate: Certificate) -> str:
