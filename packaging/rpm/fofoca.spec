@@ -10,7 +10,7 @@ Summary: Cluster scheduler without a master
 License: Apache-2.0 and others, see /usr/share/licenses/fofoca
 # The bundled libraries are private. The first script checks glibc, so that it can explain a refusal.
 AutoReqProv: no
-Requires: iproute iproute-tc libcap libgcc libseccomp libselinux nftables util-linux
+Requires: coreutils findutils iproute iproute-tc libcap libgcc libseccomp libselinux nftables util-linux
 Requires(pre): glibc-common
 Requires(post): coreutils grep sed shadow-utils systemd
 Recommends: ca-certificates e2fsprogs

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import re
 from pathlib import Path
 
 from tools.packages import debian, pins
-from tools.packages.common import CHECKOUT, PACKAGING, PREFIX, copy, link_tree, run, write
+from tools.packages.common import CHECKOUT, DOCUMENTATION, PACKAGING, PREFIX, copy, link_tree, run, write
 from tools.packages.tree import Tree
 
 LIFECYCLE = PACKAGING / "lifecycle.sh"
@@ -21,6 +22,7 @@ def deb(tree: Tree, scratch: Path, is_fast: bool) -> Path:
     python = root / PREFIX / "bin/python3"
     multiarch = run(python, "-I", "-c", "import sys; print(sys.implementation._multiarch)").strip()
     copy(tree.pam_module, root / "usr/lib" / multiarch / "security/pam_fofoca.so")
+    copy(PACKAGING / "deb/copyright", root / DOCUMENTATION / "copyright")
     architecture = run("dpkg", "--print-architecture").strip()
     control = render(
         "deb/control",
@@ -30,6 +32,7 @@ def deb(tree: Tree, scratch: Path, is_fast: bool) -> Path:
         DEPENDS="libcap2, libseccomp2, libselinux1" if tree.is_bundled else f"{tree.python}, lxc, etcd-server",
         RECOMMENDS="apparmor" if tree.is_bundled else "busybox-static, restic",
     )
+    write(root / "DEBIAN/md5sums", _checksums(root))
     write(root / "DEBIAN/control", control)
     for name in ("preinst", "postinst", "prerm", "postrm"):
         write(root / "DEBIAN" / name, render(f"deb/{name}", IS_BUNDLED=str(tree.is_bundled).lower()), 0o755)
@@ -37,6 +40,16 @@ def deb(tree: Tree, scratch: Path, is_fast: bool) -> Path:
     # gzip lets even an old dpkg run preinst, which explains why the host is not supported.
     run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z1" if is_fast else "-z6", "--build", root, package)
     return package
+
+
+def _checksums(root: Path) -> str:
+    """Return the list with which `dpkg --verify` checks the installed files."""
+    lines = []
+    for path in sorted(root.rglob("*")):
+        if path.is_file() and not path.is_symlink():
+            digest = hashlib.md5(path.read_bytes(), usedforsecurity=False)
+            lines.append(f"{digest.hexdigest()}  {path.relative_to(root)}\n")
+    return "".join(lines)
 
 
 def rpm(tree: Tree, scratch: Path, is_fast: bool) -> Path:
