@@ -16,6 +16,7 @@ from tests.end_to_end.booted_copy import SYSTEMD
 from tests.upgrade.released import PREVIOUS, REPOSITORY
 
 NEEDED = ("dpkg-deb", "etcd", "lxc-start", "micromamba", "mmdebstrap", "rpmbuild")
+WITHOUT_MICROMAMBA = "PATH=/usr/bin:/bin"
 MARKS = [
     pytest.mark.slow,
     pytest.mark.root,
@@ -59,12 +60,12 @@ def unbundled_deb(factory: pytest.TempPathFactory) -> Path:
     """Return the package that `make deb` builds on a host without micromamba."""
 
     def build(directory: Path) -> None:
-        run("env", "PATH=/usr/bin:/bin", "tools/make-deb", directory)
+        run("env", WITHOUT_MICROMAMBA, "tools/make-deb", directory)
 
     return next(built_once(factory, "unbundled", build).glob("*.deb"))
 
 
-def released_deb(factory: pytest.TempPathFactory) -> Path:
+def released_deb(factory: pytest.TempPathFactory, *, is_bundled: bool = True) -> Path:
     """Return the previous release's package, built by that release's own script."""
 
     def build(directory: Path) -> None:
@@ -72,9 +73,11 @@ def released_deb(factory: pytest.TempPathFactory) -> Path:
         run("git", "clone", "--shared", "--no-checkout", REPOSITORY, clone)
         run("git", "-C", clone, "checkout", PREVIOUS)
         (clone / ".venv").symlink_to(sys.prefix)
-        run("env", "--unset=PYTHONPATH", clone / "tools/make-deb", directory)
+        variables = [] if is_bundled else [WITHOUT_MICROMAMBA]
+        run("env", "--unset=PYTHONPATH", *variables, clone / "tools/make-deb", directory)
 
-    return next(built_once(factory, "released", build).glob("*.deb"))
+    name = "released" if is_bundled else "released-unbundled"
+    return next(built_once(factory, name, build).glob("*.deb"))
 
 
 def _build(directory: Path) -> None:

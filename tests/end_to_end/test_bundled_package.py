@@ -99,6 +99,11 @@ def test_package_lists_versions_and_has_licences_and_sources(
         assert name in versions
         assert any(path.is_file() and path.name != "VERSION" for path in (licences / name).rglob("*")), name
     assert "gRPC authors" in (licences / "etcd-server/libraries/golang-google-grpc-dev").read_text()
+    assert "MPL" in (licences / "caddy/libraries/golang-github-go-sql-driver-mysql-dev").read_text()
+    for name in ("caddy", "etcd-server", "restic"):
+        linked = (licences / name / "libraries/SOURCES").read_text().splitlines()
+        notices = [path for path in (licences / name / "libraries").glob("[a-z]*") if "NOTICE" not in path.name]
+        assert len(notices) == len(linked), name
     assert versions["etcd-server"].startswith("3.5."), "only 3.5 opens the data of Debian 12's etcd"
     sources = run("tar", "--list", "--file", *built_packages(tmp_path_factory).glob("*-sources.tar"))
     assert set(re.findall(r"/(\w+)_.*\.orig\.tar", sources)) == {"busybox", "glibc", "lxc"}
@@ -116,6 +121,17 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
             assert machine("which python3 lxc-execute etcd restic caddy busybox cc").text == ""
         fresh_systems.form_cluster(machines)
         yield dict(zip(SYSTEMS, machines, strict=True))
+
+
+@on_each_node
+def test_only_root_can_change_the_installed_files(cluster: Cluster, node: str) -> None:
+    assert cluster[node].ok("find /usr -path '*fofoca*' ! -type l -perm /022") == ""
+
+
+def test_dpkg_reports_exactly_the_changed_file(cluster: Cluster) -> None:
+    changed = "/usr/share/doc/fofoca/copyright"
+    cluster["n1"].ok(f"test -s {changed} && echo >>{changed}")
+    assert cluster["n1"]("dpkg --verify fofoca").text.split()[1:] == [changed]
 
 
 def start_sleeper(machine: BootedCopy, node: str) -> str:
@@ -180,6 +196,11 @@ def test_bundled_caddy_serves_https_and_python_trusts_the_hosts_authorities(clus
         machine.ok("pgrep --uid fofoca-ingress --exact caddy")
         assert "CERTIFICATE_VERIFY_FAILED" in machine(f"{PYTHON} -c '{HANDSHAKE}'").text
         machine.ok(f"{SYSTEMS[node].trust} && {PYTHON} -c '{HANDSHAKE}'")
+
+
+def test_bundled_caddy_offers_post_quantum_key_exchange(cluster: Cluster) -> None:
+    client = "openssl s_client -brief -groups X25519MLKEM768 -servername web.example 127.0.0.1:443 </dev/null 2>&1"
+    assert "X25519MLKEM768" in cluster["n2"].ok(client)
 
 
 def test_formats_do_not_overwrite_each_other(cluster: Cluster) -> None:

@@ -1,7 +1,7 @@
 """Upgrade a running HA cluster from the previous release's package, as docs/operations/upgrade.md describes.
 
-The machines are copies of this one, so the old package uses its Python, LXC, etcd, restic and Caddy. On Debian 12, etcd
-goes from 3.4 to 3.5. The tests run in order.
+The machines are copies of this one, so the unbundled old package uses its Python, LXC, etcd, restic and Caddy. On
+Debian 12, etcd then goes from 3.4 to 3.5. The tests run in order.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from tests.end_to_end.booted_copy import BootedCopy
 from tests.end_to_end.built_packages import MARKS, built_deb, released_deb
 from tests.end_to_end.fresh_systems import (
     SMALL_CONTAINER,
-    executable_of,
     in_volume,
     wait_for_output,
     wait_for_redundancy,
@@ -26,6 +25,8 @@ from tests.end_to_end.fresh_systems import (
 
 pytestmark = MARKS
 SURVIVORS = "pgrep --exact 'etcd|httpd|tail'; pgrep --full '^caddy run'"
+BUNDLED_ETCD = "/usr/lib/fofoca/libexec/etcd"
+RUNNING_ETCD_VERSION = "/proc/$(pgrep --exact etcd)/exe --version"
 PASSPHRASE = "--passphrase-file /root/passphrase"
 BATCH_SCRIPT = "echo started; cat gate; srun echo step; squeue --noheader --format=%j"
 CLIENT = """
@@ -40,6 +41,7 @@ class OldCluster(NamedTuple):
     running_jobs: list[str]
     held_job: str
     spare: BootedCopy
+    python: str
 
 
 def install(machine: BootedCopy, name: str) -> None:
@@ -50,16 +52,21 @@ def submit(machine: BootedCopy, arguments: str) -> str:
     return machine.ok(f"fofoca submit {SMALL_CONTAINER} {arguments} 2>/dev/null").strip()
 
 
-def restart_etcd(machine: BootedCopy, expected_program: str) -> None:
-    machine.ok("kill $(pgrep --full '[e]tcd --data-dir=/var/lib/fofoca/')")
-    wait_for_output(machine, "pgrep --list-full --exact etcd", expected_program)
+def replace_process(machine: BootedCopy, pattern: str, program: str) -> None:
+    """End a process as the upgrade guide describes, and wait until the installed program has replaced it."""
+    machine.ok(f"pkill --full '{pattern}'")
+    wait_for_output(machine, f"test /proc/$(pgrep --full '{pattern}')/exe -ef {program} && echo replaced", "replaced")
+
+
+def restart_etcd(machine: BootedCopy) -> None:
+    replace_process(machine, "^[^ ]*etcd --data-dir=/var/lib/fofoca/", BUNDLED_ETCD)
     wait_for_redundancy(machine)
 
 
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OldCluster]:
+@pytest.fixture(scope="module", params=["bundled", "unbundled"])
+def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[OldCluster]:
     shared = tmp_path_factory.mktemp("packages")
-    shutil.copy(released_deb(tmp_path_factory), shared / "old.deb")
+    shutil.copy(released_deb(tmp_path_factory, is_bundled=request.param == "bundled"), shared / "old.deb")
     shutil.copy(built_deb(tmp_path_factory), shared / "new.deb")
     with fresh_systems.connected_machines(tmp_path_factory.mktemp("cluster"), shared, [Path("/")] * 4) as booted:
         *machines, spare = booted
@@ -80,18 +87,20 @@ def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[OldCluster]:
         first.ok("fofoca slurm install /usr/local/bin && cp -r /usr/lib/fofoca/lib/*/site-packages /opt/client")
         first.ok(f"""su - ana -c 'mkfifo gate; sbatch -J batch --mem=128M -w n1 -o out --wrap="{BATCH_SCRIPT}"'""")
         wait_for_output(first, "cat /home/ana/out", "started")
-        yield OldCluster(machines, jobs, held_job, spare)
+        python = first.ok("realpath /usr/lib/fofoca/bin/python3").strip()
+        yield OldCluster(machines, jobs, held_job, spare, python)
 
 
 def test_node_rolls_back_after_it_has_run_the_bundled_etcd(cluster: OldCluster) -> None:
     machine = cluster.machines[2]
+    old_version = machine.ok(RUNNING_ETCD_VERSION)
     install(machine, "new")
-    restart_etcd(machine, "/usr/lib/fofoca/libexec/etcd")
+    restart_etcd(machine)
     machine.ok("systemctl stop fofoca && kill $(pgrep --exact etcd)")
     install(machine, "old")
     machine.ok("systemctl start fofoca")
     wait_for_redundancy(machine)
-    assert executable_of(machine, "etcd") == "/usr/bin/etcd"
+    assert machine.ok(RUNNING_ETCD_VERSION) == old_version
 
 
 def test_tasks_etcd_and_caddy_survive_the_upgrade_and_the_removal_of_old_dependencies(cluster: OldCluster) -> None:
@@ -116,15 +125,14 @@ def test_old_slurm_launchers_and_running_batch_job_keep_working(cluster: OldClus
 def test_function_runs_with_the_python_of_its_client(cluster: OldCluster) -> None:
     first = cluster.machines[0]
     first.ok(f"echo '{CLIENT}' >/home/ana/client.py")
-    assert first.ok("su - ana -c 'PYTHONPATH=/opt/client /usr/bin/python3 client.py'") == "True\n"
+    assert first.ok(f"su - ana -c 'PYTHONPATH=/opt/client {cluster.python} client.py'") == "True\n"
 
 
 def test_bundled_caddy_reloads_and_then_replaces_the_old_one(cluster: OldCluster) -> None:
     first = cluster.machines[0]
     fresh_systems.deploy_web_server(first, "second")
     fresh_systems.wait_for_https(first, "second")
-    first.ok("kill $(pgrep --full '^caddy run')")
-    wait_for_output(first, "readlink /proc/$(pgrep --full '^caddy run')/exe", "/usr/lib/fofoca/libexec/caddy")
+    replace_process(first, "^caddy run --config /var/lib/fofoca/", "/usr/lib/fofoca/libexec/caddy")
     fresh_systems.wait_for_https(first, "web")
 
 
@@ -132,7 +140,7 @@ def test_bundled_etcd_takes_over_the_data_of_each_member(cluster: OldCluster) ->
     for machine in cluster.machines:
         identity = "find /var/lib/fofoca/etcd -name wal -printf '%i %p'"
         before = machine.ok(identity)
-        restart_etcd(machine, "/usr/lib/fofoca/libexec/etcd")
+        restart_etcd(machine)
         assert machine.ok(identity) == before != "", "the member must not be rebuilt"
     first = cluster.machines[0]
     first.ok("systemctl restart fofoca")

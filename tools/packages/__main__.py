@@ -10,7 +10,7 @@ import shutil
 import sys
 from pathlib import Path
 
-from tools.packages import conda, debian, pins, tree
+from tools.packages import conda, debian, debian_index, pins, tree
 from tools.packages.common import CACHE, CHECKOUT, BuildError, prune_cache, remove
 from tools.packages.formats import FORMATS
 
@@ -36,7 +36,7 @@ def main() -> None:
     with (CACHE / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if options.update_pins:
-            pins.save(conda.resolve() | debian.resolve())
+            pins.save(conda.resolve() | debian_index.resolve())
         else:
             _build(options.format or list(FORMATS), options.output, _should_bundle(options.bundle), options.fast)
 

@@ -16,7 +16,6 @@ PYTHON_VERSION = "3.13"
 CHANNEL = "conda-forge"
 ENVIRONMENTS = {
     "python": (f"python={PYTHON_VERSION}",),
-    "programs": ("caddy", "restic"),
     # Later sysroots require x86-64-v2, which the default CPUs of many hypervisors lack.
     "toolchain": (
         "gcc_impl_linux-64=14",

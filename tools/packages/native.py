@@ -9,7 +9,7 @@ from node.containers.runtime.programs import EXECUTABLES, PAM_MODULE
 from tools.packages import conda, debian, interpreter, pins
 from tools.packages.common import PREFIX, cached, copy, run
 
-DEBIAN_PROGRAMS = {"busybox": "busybox-static", "etcd": "etcd-server"}
+DEBIAN_PROGRAMS = {"busybox": "busybox-static", **debian.GO_PROGRAMS}
 HELPERS = f"{PREFIX}/{interpreter.STANDARD_LIBRARY}/site-packages/node/containers/runtime"
 SYS_PIDFD_OPEN = 434
 """The toolchain's kernel headers are older than this system call."""
@@ -17,7 +17,7 @@ SYS_PIDFD_OPEN = 434
 
 def programs_layer() -> Path:
     """Return the part of the package's tree with busybox, Caddy, etcd and restic."""
-    return cached("programs", [Path(__file__), pins.FILE], _copy_programs)
+    return cached("programs", [Path(__file__), Path(debian.__file__), pins.FILE], _copy_programs)
 
 
 def helpers_layer() -> Path:
@@ -28,14 +28,11 @@ def helpers_layer() -> Path:
 
 def _copy_programs(root: Path) -> None:
     directory = root / PREFIX / "libexec"
-    source = conda.environment("programs")
-    for name in conda.ENVIRONMENTS["programs"]:
-        copy(source / "bin" / name, directory / name, 0o755)
-        conda.copy_licences(source, {f"bin/{name}"}, root)
     for name, package in DEBIAN_PROGRAMS.items():
         copy(debian.unpacked(package) / "usr/bin" / name, directory / name, 0o755)
         _copy_debian_licence(package, root)
-    debian.copy_etcd_library_licences(root)
+    for package in debian.GO_PROGRAMS.values():
+        debian.copy_library_notices(package, root)
 
 
 def _compile_helpers(root: Path) -> None:

@@ -29,6 +29,8 @@ from node.network.listening_ports import listening_ports
 PORTS = (80, 443)
 ACCOUNTS = ("caddy", "fofoca-ingress")
 """The accounts that Caddy's own package and Fofoca's package create."""
+GO_SETTINGS = "tlsmlkem=1,tlssha1=0,httplaxcontentlength=0,httpcookiemaxnum=3000,urlmaxqueryparams=10000"
+"""The security defaults of upstream's Caddy. Debian builds the bundled one with the defaults of Go 1.20."""
 TIMEOUT_S = 20.0
 POLL_S = 0.05
 FILE_BYTES_MAX = 64 << 10
@@ -140,7 +142,10 @@ class CaddyProcess:
         self._directory.chmod(0o710)
 
     def _environment(self) -> dict[str, str]:
-        return {"PATH": bundled_programs.search_path(), "HOME": str(self._directory / "state")}
+        variables = {"PATH": bundled_programs.search_path(), "HOME": str(self._directory / "state")}
+        if bundled_programs.DIRECTORIES:
+            variables["GODEBUG"] = GO_SETTINGS
+        return variables
 
     def _run(self, command: list[str], content: bytes, pass_fds: Sequence[int] = ()) -> None:
         try:
