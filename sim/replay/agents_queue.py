@@ -103,7 +103,7 @@ class AgentsQueue(JobResolver):
             plan: BackfillPlan = PoolPlan(self._view, releases, is_conservative=is_conservative)
             self._orders: InstantOrders = orders
         else:
-            self._orders = InstantOrders(shared)
+            self._orders = self._create_orders(shared)
             plan = BackfillPlan(self._view, CachedReleases(self._view), is_conservative=is_conservative)
         self._waitlist = Waitlist(shared, plan.is_feasible, plan.scopes.scope)
         self._quotas = QuotaMeter(self.policy, self._waitlist.quotas)
@@ -124,6 +124,9 @@ class AgentsQueue(JobResolver):
             rooms=rooms,
             send_status=lambda _fx, _entry: None,
         )
+
+    def _create_orders(self, shared: Shared) -> InstantOrders:
+        return InstantOrders(shared)
 
     @property
     def name(self) -> str:
@@ -204,6 +207,9 @@ class AgentsQueue(JobResolver):
     def _pending(self, now_s: float, job: int, order_seen: int = 0) -> PendingJob:
         """Return a job as its home node would report it to the queue leader."""
         resolved, since_s = self._jobs[job]
+        return self._pending_as(now_s, job, resolved, since_s, order_seen)
+
+    def _pending_as(self, now_s: float, job: int, resolved: ResolvedJob, since_s: float, order_seen: int) -> PendingJob:
         self._versions += 1
         spec = resolved.spec
         not_before_unix_s = self._deferred_until_unix_s(now_s, resolved)

@@ -69,6 +69,10 @@ class QuotaMeter:
         self._refresh_s = 0.0
         self._recount_s = 0.0
 
+    def seed(self, spent: Draws) -> None:
+        """Add the parts of budgets that were spent before the replay. They do not decay."""
+        self._draw(spent, sign=1)
+
     def admit(self, job: ResolvedJob) -> str:
         """Count a new job as unfinished, or return the limit that rejects it."""
         if self._limits_users:
@@ -81,11 +85,16 @@ class QuotaMeter:
             units, quota, dimension = units_within(self._settings, self._used, demands)
             if not units:
                 return describe_exhausted(self._settings, quota, dimension)
+        self.add(job)
+        return ""
+
+    def add(self, job: ResolvedJob) -> None:
+        """Count an accepted job as unfinished."""
+        if self._limits_submissions:
             self._draw(self._unfinished_usage(job), sign=1)
         if self._has_minutes:
             self._note_demands(job.draws)
         self._unfinished[job.owner] += 1
-        return ""
 
     def finish(self, job: ResolvedJob) -> None:
         self._unfinished[job.owner] -= 1

@@ -7,6 +7,7 @@ noon on the current day. The usage of an idle owner then stays constant, and nee
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass
 
 from scheduler.home.usage import DAY_S, UsageKey, charges_s, interval_usage
@@ -54,6 +55,11 @@ class ShareMeter:
         self._midnight_s = DAY_S - begin_unix_s % DAY_S
         self._owners: dict[Owner, _Usage] = {}
         self._changing: dict[Owner, _Usage] = {}
+
+    def seed(self, charges: Iterable[Charge]) -> None:
+        """Add the usage from before the replay."""
+        for account, user, charge_s in charges:
+            self._current(0.0, (account, user)).earlier_s += charge_s
 
     def start(self, now_s: float, owner: Owner, rate: float) -> None:
         usage = self._current(now_s, owner)

@@ -1,0 +1,56 @@
+"""Describe when a waiting job is expected to start."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from fofoca.errors import AgentUnreachable, ApiProblem
+from scheduler.model.formatting import format_duration
+
+if TYPE_CHECKING:
+    from fofoca.documents import ExpectedStartDocument, ExpectedStartsDocument
+    from fofoca.transport.agents import Agents
+
+TIMEOUT_S = 1.0
+"""A command does without the forecast if the queue leader does not respond in this time."""
+
+
+def describe_expected_start(agents: Agents, job_id: int) -> str:
+    """Return a phrase such as `in about 1h30m (likely 30m to 3h)`, or "" if the job has no forecast."""
+    try:
+        forecast = agents.get_expected_starts(ids=str(job_id), read_timeout_s=TIMEOUT_S).json()
+    except (ApiProblem, AgentUnreachable):  # The forecast is optional, and release 0.7 has none.
+        return ""
+    if forecast["jobs"]:
+        return _describe(forecast["jobs"][0])
+    return describe_progress(forecast)
+
+
+def describe_progress(forecast: ExpectedStartsDocument) -> str:
+    """Return when to try again, or "" if no forecast is being calculated."""
+    refresh_in_s = forecast["refresh_in_s"]
+    if refresh_in_s is None:
+        return ""
+    delay = "a few seconds" if refresh_in_s < 10 else f"about {format_duration(round(refresh_in_s, -1))}"
+    return f"being calculated (repeat this command in {delay})"
+
+
+def _describe(row: ExpectedStartDocument) -> str:
+    start_in_s = row["start_in_s"]
+    if start_in_s is None:
+        return f"unknown ({row['note']})"
+    start = "within a minute" if start_in_s < 60 else f"in about {_rounded(start_in_s)}"
+    earliest = _rounded(row["earliest_in_s"] or 0.0)
+    latest_in_s = row["latest_in_s"]
+    if row["note"]:
+        return f"{start} ({row['note']})"
+    if latest_in_s is None:
+        return f"{start} (possibly much later)"
+    return f"{start} (likely {earliest} to {_rounded(max(60.0, latest_in_s))})"
+
+
+def _rounded(seconds: float) -> str:
+    """Format a duration no more precisely than a forecast justifies."""
+    step_s = 60 if seconds < 3600 else 600
+    steps = round(seconds / step_s)
+    return format_duration(steps * step_s) if steps else "now"

@@ -1,0 +1,1 @@
+"""Forecast when the waiting jobs of a live cluster will start. Begin reading at `forecast.py`."""
