@@ -332,6 +332,19 @@ class ExecBody(TypedDict):
     idle_s: NotRequired[int]
     user: NotRequired[str]
 
+class ExpectedStartDocument(TypedDict):
+    job: int
+    start_in_s: float | None
+    earliest_in_s: float | None
+    latest_in_s: float | None
+    note: str
+
+class ExpectedStartsDocument(TypedDict):
+    status: Literal["computing", "off", "ready"]
+    age_s: float | None
+    refresh_in_s: float | None
+    jobs: list[ExpectedStartDocument]
+
 class ExplainedTaskDocument(TypedDict):
     doing: NotRequired[str]
     index: int

@@ -311,6 +311,9 @@ class _Routes(BaseApi):
     def get_queue(self, /, **query):
         return self.get("/v1/queue", **query)
 
+    def get_queue_starts(self, /, **query):
+        return self.get("/v1/queue/starts", **query)
+
     def rebalance(self, body, /, **query):
         return self.post("/v1/rebalances", body, **query)
 

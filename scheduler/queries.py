@@ -60,6 +60,7 @@ from scheduler.settings.store import ClusterSettings
 from scheduler.settings.user_bounds import check_new_work
 from scheduler.shares_view import SharesView, shares_view
 from scheduler.snapshot import NodeSnapshot, copy_jobs, copy_node
+from scheduler.start_inputs import StartInputs
 from scheduler.stored_usage import StoredUsage
 from scheduler.views import (
     HeldTask,
@@ -98,6 +99,7 @@ class Queries(LedgerQueries, WorkloadQueries):
         self.archived_job_rows = rows.of_archived
         self.unfinished_reruns = partial(unfinished_reruns, parts.home.jobs)
         self.queue_view = partial(queue_view, parts.leader)
+        self.start_inputs = StartInputs(parts)
         self.config = parts.config
         self.object_tables = tuple(parts.object_tables)
         self.usage = parts.home.usage.rows

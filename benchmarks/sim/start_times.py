@@ -96,7 +96,9 @@ def sample_cases(work: Workload, processors: int, ranking: Ranking, count: int) 
         elif event == END:
             del unfinished[job]
             meter.stop(now_s, ("", user), work.needs[job])
-            history[user].append(PastRun(user, "", work.needs[job] * 1000, work.estimate_s[job], work.run_s[job], now_s))
+            history[user].append(
+                PastRun(user, "", work.needs[job] * 1000, work.estimate_s[job], work.run_s[job], now_s)
+            )
         else:
             charges.update({owner: (account, owner, used_s) for account, owner, used_s in meter.changed(now_s)})
             active = [_active_job(work, other, now_s, start_s) for other, start_s in unfinished.items()]

@@ -433,6 +433,7 @@ class Agent:
     def _start_features(self, wiring: Wiring, base: BaseParts, parts: SchedulerParts, send: Send) -> None:
         hosts.start(wiring, self._config, base, parts, self._location)
         jobs.start(wiring, self._config, base, parts, self._location)
+        jobs.start_forecasts(wiring, self._config, base, parts, self._edges.compute_forecast)
         access.start(wiring, self._config, base)
         images.start(wiring, base, parts, self._managed_etcd)
         volumes.start(wiring, base, parts, self._directory.backups, self._edges.restic, send)

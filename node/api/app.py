@@ -32,6 +32,7 @@ from node.api.framework.rpc import MEDIA_TYPE, execute_call
 from node.api.framework.services import Services
 from node.api.jobs import (
     advice,
+    expected_starts,
     held_tasks,
     job_actions,
     job_list,

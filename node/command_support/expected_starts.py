@@ -18,7 +18,7 @@ TIMEOUT_S = 1.0
 def describe_expected_start(agents: Agents, job_id: int) -> str:
     """Return a phrase such as `in about 1h30m (likely 30m to 3h)`, or "" if the job has no forecast."""
     try:
-        forecast = agents.get_expected_starts(ids=str(job_id), read_timeout_s=TIMEOUT_S).json()
+        forecast = agents.get_queue_starts(ids=str(job_id), read_timeout_s=TIMEOUT_S).json()
     except (ApiProblem, AgentUnreachable):  # The forecast is optional, and release 0.7 has none.
         return ""
     if forecast["jobs"]:

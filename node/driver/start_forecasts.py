@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterable
+from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import partial
 from math import inf
 from pathlib import Path
@@ -51,11 +51,13 @@ ARCHIVED_TASKS_MAX = 10_000
 _MAIN = str(Path(__file__).parents[2] / "_fofoca_main.py")
 PROGRAM = ("setpriv", "--pdeathsig", "KILL", "nice", "-n", "19", sys.executable, _MAIN, "sim.planning.starts")
 
+ComputeForecast = Callable[[ClusterState], Awaitable[StartForecast]]
+
 log = logs.get("scheduler")
 
 
 class HomeJobs(msgspec.Struct, frozen=True):
-    """A home's compressed `JobBatch` objects, the owners of its unfinished jobs, and each user's number of past runs."""
+    """A home's compressed batches, the owners of its unfinished jobs, and each user's number of past runs."""
 
     batches: list[bytes]
     owners: set[str]
@@ -83,10 +85,19 @@ class CurrentStarts(NamedTuple):
 class StartForecasts:
     """The queue leader's latest forecast, and every home's responses to the leader."""
 
-    def __init__(self, machine: Scheduler, peers: Peers, archive: JobArchive | None, *, is_enabled: bool) -> None:
+    def __init__(
+        self,
+        machine: Scheduler,
+        peers: Peers,
+        archive: JobArchive | None,
+        compute: ComputeForecast,
+        *,
+        is_enabled: bool,
+    ) -> None:
         self._machine = machine
         self._peers = peers
         self._archive = archive
+        self._compute = compute
         self._is_enabled = is_enabled
         self._requested = trio.Event()
         self._starts: dict[int, ExpectedStart] = {}
@@ -146,7 +157,7 @@ class StartForecasts:
         with trio.fail_after(COMPUTE_TIMEOUT_S):
             state = await self._collect()
             collect_s = min(trio.current_time() - began_s, COLLECT_COST_MAX_S)
-            forecast = await compute_in_child(state)
+            forecast = await self._compute(state)
         self._starts = {row.job: row for row in forecast.starts}
         self._computed_s = began_s
         self._cost_s = collect_s + forecast.cpu_s

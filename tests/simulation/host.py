@@ -24,6 +24,7 @@ from tests.simulation.edges.firewall import Firewall
 from tests.simulation.edges.process import Process, acting_as
 from tests.simulation.edges.programs import SimulatedCaddy, SimulatedRestic
 from tests.simulation.edges.runtime import Workloads, open_runtime
+from tests.simulation.edges.start_forecast import compute_forecast
 from tests.simulation.edges.tripwire import Tripwire
 
 if TYPE_CHECKING:
@@ -33,7 +34,7 @@ API_PORT = 8642
 GOSSIP_PORT = 7946
 RESTART_S = 2.0
 POLL_S = 0.25
-EDGES = Edges(open_runtime, SimulatedEtcdProcess, SimulatedRestic, SimulatedCaddy)
+EDGES = Edges(open_runtime, SimulatedEtcdProcess, SimulatedRestic, SimulatedCaddy, compute_forecast)
 
 
 @dataclass(frozen=True)

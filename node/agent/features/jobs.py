@@ -18,6 +18,7 @@ from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.driver.archiver import Archiver
 from node.driver.dependency_service import DependencyService
+from node.driver.start_forecasts import ComputeForecast, StartForecasts
 from node.history.archive import JobArchive
 from node.history.catalogue import Catalogue
 from node.history.segments import Segments
@@ -50,6 +51,16 @@ def start(wiring: Wiring, config: AgentConfig, base: BaseParts, parts: Scheduler
     _start_archiving(config, base, parts, locator, nursery)
     wiring.api.add(ExecSessions, parts.exec_sessions)
     wiring.api.add(LogReader, parts.runner.logs)
+
+
+def start_forecasts(
+    wiring: Wiring, config: AgentConfig, base: BaseParts, parts: SchedulerParts, compute: ComputeForecast
+) -> None:
+    forecasts = StartForecasts(
+        parts.driver.machine, base.peers, parts.home.archive, compute, is_enabled=config.api.expected_starts
+    )
+    start_supervised(wiring.nursery, forecasts.run)
+    wiring.api.add(StartForecasts, forecasts)
 
 
 def _start_archiving(

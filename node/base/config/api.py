@@ -55,6 +55,11 @@ class ApiSection(Section, name="api", about="The HTTP API, which serves users an
         low=1,
         high=3_600,
     )
+    expected_starts: bool = setting(
+        True,
+        "Whether to forecast the start times of waiting jobs on request. Use the same value on all nodes.",
+        trade_off="While clients request forecasts, the queue leader's host spends up to 4% of a core on them.",
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()

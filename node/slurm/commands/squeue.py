@@ -98,6 +98,10 @@ def _show(parsed: ParsedOptions) -> int:
         print(f"squeue: error: Invalid user: {name}\n", file=sys.stderr)
     if as_json or "S" in parsed.get("sort") or any(field.column.header in ESTIMATE_COLUMNS for field in fields):
         agent.add_expected_starts(jobs)
+    if "start" in parsed:
+        from node.slurm.commands.squeue_starts import add_forecast
+
+        add_forecast(agent, jobs)
     selectors = ResolvedIds(jobs).current_runs(*wanted) if wanted else []
     rows = sorted(
         _select_rows(parsed, selectors, (line for job in jobs for line in lines(job))),

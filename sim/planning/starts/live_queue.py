@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import Any
 
@@ -154,6 +154,11 @@ class LiveQueue(AgentsQueue):
         return self._view.is_feasible(job.spec.node_request, job.constraints)
 
     # --- Events. None of them starts a task before the next `schedule`.
+
+    def set_earlier_starts(self, runs: Iterable[CurrentRun]) -> None:
+        """Record when the running tasks become preemptible. Call this before `add_running`."""
+        for start_s in sorted(-run.elapsed_s for run in runs):
+            self._preemption.started(start_s)
 
     def add_running(self, task: int, job: ResolvedJob, since_s: float, run: CurrentRun, tags: tuple[str, ...]) -> None:
         """Add a task that runs at time 0. The time limit in `job` is its remaining time."""

@@ -95,6 +95,7 @@ class Replay:
         self._now_s = 0.0
         self._queue = LiveQueue(backlog.state, has_exclusive_jobs=backlog.has_exclusive_jobs)
         self._queue.on_interrupted = self._on_interrupted
+        self._queue.set_earlier_starts(run for job in backlog.jobs.values() for run in job.active.runs)
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._numbers = count()
         self._tasks: list[_Progress] = []

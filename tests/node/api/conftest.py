@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import httpx
 import pytest
@@ -36,6 +37,7 @@ from node.driver.host_list import HostList
 from node.driver.host_removal import HostRemoval
 from node.driver.host_views import Homes, Hosts
 from node.driver.load_history import LoadHistory
+from node.driver.start_forecasts import StartForecasts, compute_in_child
 from node.driver.task_history import TaskHistory
 from node.driver.timings import Measures, MeasureSource
 from node.driver.trends import Trend
@@ -515,6 +517,7 @@ def _idle_components() -> dict[type, Any]:
         LoadHistory: FakeLoad(),
         MeasureSource: MeasureSource(Measures),
         SiteDirectory: SimpleNamespace(list_sites=_no_sites),
+        StartForecasts: StartForecasts(Mock(), Mock(), archive=None, compute=compute_in_child, is_enabled=False),
         VolumeBackups: SimpleNamespace(catalogue=catalogue),
     }
 

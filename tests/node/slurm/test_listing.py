@@ -336,7 +336,8 @@ def test_pending_jobs_show_start_time_expected_by_queue(
     ]
     queue = {"jobs": [{"job": 1001, "start_in_s": 1000.0}, {"job": 2001, "start_in_s": None}]}
     monkeypatch.setattr(AgentClient, "jobs", lambda self, **_: [dict(document) for document in waiting])
-    monkeypatch.setattr(AgentClient, "get_once", lambda self, path: queue)
+    responses = {"/v1/queue": queue, "/v1/queue/starts?ids=2001": {"status": "off", "jobs": []}}
+    monkeypatch.setattr(AgentClient, "get_once", lambda self, request: responses[request.target])
     monkeypatch.setenv("SLURM_TIME_FORMAT", "%s")
     assert squeue_main(["--start", "-h", "-o", "%i %S %e"]) == 0
     times_by_job = dict(line.split(" ", 1) for line in capsys.readouterr().out.splitlines())

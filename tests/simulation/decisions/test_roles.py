@@ -41,7 +41,9 @@ JOB = {"argv": ["sleep", "600"], "image": "busybox", "cpu_milli": 10, "memory_by
 SECRET = {"content": "c2VjcmV0"}
 OTHER = "eve"
 NAMED_RESOURCE = re.compile("/v1/(service|schedule|volume|secret)s/")
-ROLE_ONLY = re.compile("/v1/(containers|projects|operations|host-names|job-actions|volume-[br]|volumes/{name}/backups)")
+ROLE_ONLY = re.compile(
+    "/v1/(containers|projects|operations|host-names|job-actions|queue/starts|volume-[br]|volumes/{name}/backups)"
+)
 """The requests whose resources `create_callers` does not create. Ownership is not checked for them."""
 LISTINGS = {
     "GET /v1/jobs": '"owner":"{}"',
