@@ -201,6 +201,7 @@ class DrainBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     nodes: list[str]
     deadline_s: float | None = None
+    reason: str = ""
 
 
 class Drain(Step, frozen=True):
@@ -208,13 +209,15 @@ class Drain(Step, frozen=True):
 
     node: str
     deadline_s: float | None = None
+    reason: str = ""
+    """Release 0.7 ignores this field if it resumes the operation."""
 
     @property
     def title(self) -> str:
         return f"drain {self.node}"
 
     def perform(self, memo: Memo) -> Program[None]:
-        response = yield from call(API.drain_node(self.node, deadline_s=self.deadline_s))
+        response = yield from call(API.drain_node(self.node, deadline_s=self.deadline_s, reason=self.reason or None))
         for text, code in zip_longest(response.get("warnings", ()), response.get("warning_codes", ())):
             if code != "local-volumes":  # The next steps move those volumes.
                 yield progress(f"{self.node}: {text}")
@@ -366,7 +369,7 @@ def plan_drain(body: DrainBody) -> Program[Plan]:
             raise problem(f"Cannot move the volumes of {name}: the node's state is {node['state']}. Start it first.")
         if node.get("accepting", True):
             undo.append(Uncordon(name, when=When.FAILURE))
-    drains = [Drain(name, body.deadline_s) for name in names]
+    drains = [Drain(name, body.deadline_s, body.reason) for name in names]
     return Plan(
         [*drains, Evacuate(names), AwaitRepositories(names), Regroup(names, when=When.FAILURE), *undo], nodes=names
     )

@@ -6,10 +6,11 @@ from __future__ import annotations
 
 import sys
 import time
+from typing import Any
 
 import click
 
-from fofoca.documents import JobAction, JobSummaryDocument, NodeAction, NodeDocument
+from fofoca.documents import DrainBody, JobAction, JobSummaryDocument, NodeAction, NodeDocument
 from fofoca.routes import API
 from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem
@@ -25,6 +26,9 @@ from node.command_support.job_actions import JobResult
 IDS = click.argument("ids", nargs=-1, required=True, type=JOB_TASKS, metavar="ID[.TASKS]...")
 TASKS = click.argument("tasks", nargs=-1, required=True, type=TASK, metavar="ID[.INDEX]...")
 NODES = click.argument("names", nargs=-1, required=True, type=NODE, metavar="NODE...")
+REASON = click.option(
+    "--reason", metavar="TEXT", help="Reason to show in `fofoca node ls`, the console and `sinfo -R`."
+)
 POLL_INTERVAL_S = 1.0
 IDS_PER_LIST = 300
 """The number of job IDs that fits in a request line."""
@@ -140,13 +144,14 @@ def _running_tasks(agents: Agents, job: int) -> list[int]:
 
 @click.command()
 @NODES
+@REASON
 @connect.connection_options
-def cordon(names: tuple[str, ...]) -> None:
+def cordon(names: tuple[str, ...], reason: str | None) -> None:
     """Mark nodes as unschedulable. Running tasks continue.
 
     A node stays cordoned, even across restarts, until you run `fofoca node uncordon`.
     """
-    _send_node_action(connect.agents(), names, "cordon")
+    _send_node_action(connect.agents(), names, "cordon", reason=reason)
 
 
 @click.command()
@@ -166,8 +171,9 @@ def uncordon(names: tuple[str, ...]) -> None:
 )
 @click.option("--wait", is_flag=True, help="Wait until no tasks are running on the nodes.")
 @click.option("--move-volumes", is_flag=True, help="Move the nodes' volumes and system containers to other nodes.")
+@REASON
 @connect.connection_options
-def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes: bool) -> None:
+def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes: bool, reason: str | None) -> None:
     """Cordon nodes and move their work elsewhere.
 
     Services move immediately. If another node has capacity, an instance starts there before it is stopped here, unless
@@ -183,12 +189,20 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes
     agents = connect.agents()
     deadline_s = None if deadline is None else parse_duration(deadline, "deadline")
     if move_volumes:
-        operate(API.drain_nodes({"nodes": names, "deadline_s": deadline_s}))
+        body: DrainBody = {"nodes": names, "deadline_s": deadline_s}
+        if reason:  # Agents before release 0.8 reject this field.
+            body["reason"] = reason
+        operate(API.drain_nodes(body))
     else:
         evaluate(volumes.warn_about_volumes(names))
-        _send_node_action(agents, names, "drain", deadline_s=deadline_s)
+        _send_node_action(agents, names, "drain", deadline_s=deadline_s, reason=reason)
+    if wait:
+        _wait_until_drained(agents, names)
+
+
+def _wait_until_drained(agents: Agents, names: tuple[str, ...]) -> None:
     last_reasons: dict[str, str] = {}
-    while wait:
+    while True:
         busy_nodes = [node for node in agents.list_nodes().json() if _is_still_busy(node, names)]
         if not busy_nodes:
             break
@@ -203,7 +217,7 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes
         time.sleep(POLL_INTERVAL_S)
 
 
-def _send_node_action(agents: Agents, names: tuple[str, ...], action: NodeAction, **query: float | None) -> None:
+def _send_node_action(agents: Agents, names: tuple[str, ...], action: NodeAction, **query: Any) -> None:
     """Send an action to each node, and print the warnings."""
 
     def send(name: str) -> None:
