@@ -260,10 +260,21 @@ def kill(name: str, host: bool) -> None:
 def start(name: str) -> None:
     """Restart a killed agent or node. Its disk is preserved."""
     from node.lab import control
+    from node.lab import status as lab_status
 
-    is_responding = control.start(name)
-    if not is_responding:
+    if control.start(name):
+        return
+    node = lab_status.node_of(lab_status.running(), name)
+    if lab_status.agent_pid(node):
         print(f"{name} is not responding yet. Run `fofoca lab logs {name}` to see its log.", file=sys.stderr)
+        return
+    # The host is on. Scripts that provoke a refused start rely on exit status 0.
+    print(
+        f"The agent of {name} exited. Its log ends with:", *lab_status.last_log_lines(node), sep="\n  ", file=sys.stderr
+    )
+    print(
+        f"Fix the cause, and run `fofoca lab start {name}` again. Its configuration is {node.config}.", file=sys.stderr
+    )
 
 
 @lab.command(short_help="Cut the network links between nodes.")
