@@ -281,13 +281,29 @@ class AsyncJob:
         """See `Job.download`."""
         return await self._run(self._operations.download(self.id, directory))
 
-    async def rerun(self, *, failed: bool = False, new_ids: bool | None = None) -> AsyncJob:
+    async def rerun(
+        self,
+        *,
+        failed: bool = False,
+        new_ids: bool | None = None,
+        memory: int | str | None = None,
+        time: float | str | None = None,
+    ) -> AsyncJob:
         """See `Job.rerun`."""
-        return self._client.job(await self._run(self._operations.rerun_job(self.id, failed, new_ids)))
+        return self._client.job(
+            await self._run(self._operations.rerun_job(self.id, failed, new_ids, memory=memory, time=time))
+        )
 
-    async def rerun_workflow(self, *, failed: bool = False, new_ids: bool | None = None) -> dict[str, AsyncJob]:
+    async def rerun_workflow(
+        self,
+        *,
+        failed: bool = False,
+        new_ids: bool | None = None,
+        memory: int | str | None = None,
+        time: float | str | None = None,
+    ) -> dict[str, AsyncJob]:
         """See `Job.rerun_workflow`."""
-        ids = await self._run(self._operations.rerun(self.id, failed, new_ids))
+        ids = await self._run(self._operations.rerun(self.id, failed, new_ids, memory=memory, time=time))
         return {name: self._client.job(job_id) for name, job_id in ids.items()}
 
     async def explain(self) -> str:

@@ -319,22 +319,39 @@ class Job:
         """Download the artifacts and return their paths. Each task of an array or gang gets a subdirectory."""
         return self._run(self._operations.download(self.id, directory))
 
-    def rerun(self, *, failed: bool = False, new_ids: bool | None = None) -> Job:
+    def rerun(
+        self,
+        *,
+        failed: bool = False,
+        new_ids: bool | None = None,
+        memory: int | str | None = None,
+        time: float | str | None = None,
+    ) -> Job:
         """Submit this finished job again, and return the new job. With `failed`, succeeded tasks are not repeated.
 
         For a step of a workflow, this reruns the workflow like `rerun_workflow`. The result is the new job of this
         step, or the first new job if this step is not repeated.
 
         `new_ids` selects whether a script gets its own Slurm IDs, like `fofoca job rerun --new-ids`.
+        `memory` and `time` replace this job's request and time limit. Other steps keep theirs.
         """
-        return self._client.job(self._run(self._operations.rerun_job(self.id, failed, new_ids)))
+        return self._client.job(
+            self._run(self._operations.rerun_job(self.id, failed, new_ids, memory=memory, time=time))
+        )
 
-    def rerun_workflow(self, *, failed: bool = False, new_ids: bool | None = None) -> dict[str, Job]:
+    def rerun_workflow(
+        self,
+        *,
+        failed: bool = False,
+        new_ids: bool | None = None,
+        memory: int | str | None = None,
+        time: float | str | None = None,
+    ) -> dict[str, Job]:
         """Submit this finished job's workflow again, and return a dictionary from step names to the new jobs.
 
         With `failed`, only the tasks and steps that did not succeed are repeated, with the steps that depend on them.
         """
-        ids = self._run(self._operations.rerun(self.id, failed, new_ids))
+        ids = self._run(self._operations.rerun(self.id, failed, new_ids, memory=memory, time=time))
         return {name: self._client.job(job_id) for name, job_id in ids.items()}
 
     def explain(self) -> str:

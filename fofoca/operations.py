@@ -175,15 +175,17 @@ class Operations:
             warn_caller(text)
         return dict(submitted["jobs"])
 
-    def rerun(self, job_id: int, failed: bool, new_ids: bool | None = None) -> Operation[dict[str, int]]:
-        request = API.rerun_job(job_id, rerun_body(failed, new_ids))
+    def rerun(
+        self, job_id: int, failed: bool, new_ids: bool | None = None, **options: Any
+    ) -> Operation[dict[str, int]]:
+        request = API.rerun_job(job_id, rerun_body(failed, new_ids, job_body((), options)))
         response = yield from naming_keywords(self._change(request))
         return dict(response.json()["jobs"])
 
-    def rerun_job(self, job_id: int, failed: bool, new_ids: bool | None = None) -> Operation[int]:
+    def rerun_job(self, job_id: int, failed: bool, new_ids: bool | None = None, **options: Any) -> Operation[int]:
         """Rerun a job, and return the ID of the new job with the same name, or else of the first new job."""
         name = (yield from self.status(job_id)).name
-        ids = yield from self.rerun(job_id, failed, new_ids)
+        ids = yield from self.rerun(job_id, failed, new_ids, **options)
         return ids.get(name, next(iter(ids.values())))
 
     def status(self, job_id: int) -> Operation[JobStatus]:

@@ -17,6 +17,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler, route
 from node.api.jobs.admission import Work, admit
 from node.api.jobs.job_routes import KEY_LENGTH_MAX, idempotency_key
+from node.api.jobs.rerun_changes import with_changes
 from node.api.jobs.submission_home import HOME, KEY, at_requested_home
 from node.api.jobs.warnings import WARNINGS_MAX
 from node.api.schema.job_schema import JobBody, job_spec
@@ -27,6 +28,7 @@ from scheduler.home.job_table import JobTable
 from scheduler.home.origins import keeping_output
 from scheduler.home.reruns import arrays_with_cancelled_tasks, completing_rerun, continuation
 from scheduler.home.workflows import Step, plan_rerun
+from scheduler.model.errors import InvalidSpec
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.job_warning import warning_fields
@@ -58,6 +60,7 @@ class RerunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `new_ids` selects whether a script gets its own Slurm IDs. With `failed`, the policy's `rerun_new_ids` is the
     default.
     `hold` holds the first of the new jobs.
+    `memory_bytes` and `time_limit_s` replace the values of the job in the path, but not those of other steps.
     """
 
     failed: bool = False
@@ -66,6 +69,8 @@ class RerunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     requeue: bool = False
     hold: bool = False
     new_ids: bool | None = None
+    memory_bytes: int | None = None
+    time_limit_s: float | None = None
 
 
 class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -174,9 +179,11 @@ def _has_same_ids(context: RequestContext, body: RerunBody) -> bool:
     return not body.new_ids
 
 
-def _requested_specs(home: HomeService, body: RerunBody, steps: list[Step]) -> tuple[list[JobSpec], list[str]]:
+def _requested_specs(context: RequestContext, body: RerunBody, steps: list[Step]) -> tuple[list[JobSpec], list[str]]:
     """Return the specs to admit for the steps of a rerun, and the warnings about them."""
+    home = context.services.jobs
     specs = [as_submitted(home.machine.cluster_settings, step.spec) for step in steps]
+    specs = with_changes(specs, context.job.spec, memory_bytes=body.memory_bytes, time_limit_s=body.time_limit_s)
     if body.hold:
         specs[0] = replace(specs[0], queueing=replace(specs[0].queueing, hold=True))
     if body.requeue:
@@ -184,6 +191,15 @@ def _requested_specs(home: HomeService, body: RerunBody, steps: list[Step]) -> t
     output_keeping_specs = [keeping_output(spec, can_rename=home.machine.version.allows(8)) for spec in specs]
     must_append = [spec.script for spec in output_keeping_specs] != [spec.script for spec in specs]
     return output_keeping_specs, [APPEND_WARNING] if must_append else []
+
+
+async def _resubmit(home: HomeService, owner: str, steps: list[Step], key: str) -> list[int]:
+    try:
+        return await home.resubmit(owner, steps, key)
+    except InvalidSpec as error:
+        # The home identifies a job by its position, as in `[0].time_limit_s`, but the request has no list.
+        field = re.sub(r"^\[\d+]\.", "", error.field)
+        raise InvalidSpec(field, error.value, error.expected, code=error.error_code) from None
 
 
 @route("POST /v1/jobs/{id}/rerun", at=_at_real_home, status=201)
@@ -229,10 +245,10 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
             if not services.jobs.has_rerun(owner, body.key) and plan() != steps:
                 raise Conflict(f"Cannot rerun job {context.job.id}: its workflow has just changed. Try again.")
             admitted = [step._replace(spec=spec) for spec, step in zip(specs, steps, strict=True)]
-            return await services.jobs.resubmit(owner, admitted, body.key)
+            return await _resubmit(services.jobs, owner, admitted, body.key)
 
         steps = plan()
-        requested, notes = _requested_specs(services.jobs, body, steps)
+        requested, notes = _requested_specs(context, body, steps)
         work = requested[0] if len(requested) == 1 else requested
         ids, warnings = await admit(context, Work.RERUN, work, commit, owner=owner)
         warnings = [*warnings, *notes]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from contextlib import nullcontext
 
 import click
 
@@ -10,11 +11,12 @@ from fofoca import files as transfers
 from fofoca.documents import FileDocument
 from fofoca.workflows import rerun_body
 from node.base.plain_text import printable
-from node.cli import output
+from node.cli import job_body, output
 from node.cli.arguments import JOB_ID, READ_JOB_TASKS, JobTasks
 from node.cli.progress import transfer_progress
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from scheduler.model.options import OPTIONS
 
 SHORT_DIGEST = slice(len("sha256:"), len("sha256:") + 12)
 OWNER = click.option("--owner", metavar="USER", help="Act on this user's files (operators only).")
@@ -57,15 +59,24 @@ def download(job: JobTasks, directory: str, as_json: bool) -> None:
     help="Give a script its own Slurm IDs, or those of its first job. The default is --same-ids with --failed, unless "
     "the cluster's policy has rerun_new_ids, and otherwise --new-ids.",
 )
+@click.option("--memory", metavar="SIZE", help="Request this memory for each task, or for each node of a script.")
+@click.option("--time", "time_limit", metavar="TIME", help="Use this time limit, such as 90m or 2h.")
 @click.option("--json", "as_json", is_flag=True, help="Print the new job IDs by name.")
 @connect.connection_options
-def rerun(job: int, failed: bool, new_ids: bool | None, as_json: bool) -> None:
+def rerun(
+    job: int, failed: bool, new_ids: bool | None, memory: str | None, time_limit: str | None, as_json: bool
+) -> None:
     """Submit a finished job again, and print the ID of each new job.
 
     The ID of any step of a workflow selects the whole workflow. With --failed, only its failed steps and the steps that
     depend on them run again. An existing output file is renamed to FILE.before-ID, with the ID of the new job.
+
+    --memory and --time change only the job or step with this ID. The limits for new jobs apply.
     """
-    accepted = connect.agents().rerun_job(job, rerun_body(failed, new_ids)).json()
+    options = {"memory": memory, "time": time_limit}
+    changes = job_body.fields_of(options, (row for row in OPTIONS if row.name in options))
+    with job_body.errors_with_option_names() if changes else nullcontext():
+        accepted = connect.agents().rerun_job(job, rerun_body(failed, new_ids, changes)).json()
     output.print_warnings(accepted)
     for dependent in accepted.get("dependents", ()):
         click.echo(f"A cancelled job that depends on job {job} was submitted again as job {dependent}.", err=True)

@@ -1,7 +1,11 @@
 // Actions that several views share: confirmed API requests, reruns, downloads and copying text.
 
 import { confirm } from './dialog.js';
+import { h } from './dom.js';
+import { bytes, duration } from './format.js';
 import { link } from './url.js';
+
+const MIB = 1 << 20;
 
 /**
  * Request confirmation, send the request, and show the result. Resolve to the response, or to null if nothing changed.
@@ -42,17 +46,29 @@ async function sendWithConsent(context, action, body, consent) {
 export const ownedPath = (kind, { name, owner }, verb = '') =>
   `/v1/${kind}/${encodeURIComponent(name)}${verb && `/${verb}`}?owner=${encodeURIComponent(owner)}`;
 
-/** Submit a finished job or its workflow again, and open the new job. */
-export async function rerun(context, job, failed) {
+function rerunFields({ name, asked }) {
+  const field = (label, key, previous) => h('label', {}, label, h('input', { name: key, type: 'number', min: 1 }), h('small', { class: 'note' }, `Previously ${previous}`));
+  const unit = asked.directory || asked.flexible?.per_task ? 'node' : 'task';
+  return [
+    h('div', { class: 'pair' },
+      field(`Memory per ${unit} (MiB)`, 'memory', bytes(asked.memory_bytes ?? 0)),
+      field('Time limit (minutes)', 'minutes', asked.time_limit_s ? duration(asked.time_limit_s) : 'none')),
+    h('p', { class: 'note' }, 'An empty field changes nothing.', asked.workflow && ` New values apply only to the step ${name}.`),
+  ];
+}
+
+/** Submit a finished job or its workflow again, and open the new job. `editable` offers to change its memory and time. */
+export async function rerun(context, job, failed, { editable = false } = {}) {
   const inWorkflow = Boolean(job.asked?.workflow);
   const what = inWorkflow ? `${failed ? 'the failed steps of ' : ''}this workflow` : `${failed ? 'the failed tasks of ' : ''}job ${job.id}`;
   const response = await perform(context, {
     question: `Rerun ${what}?`, detail: failed ? 'Tasks that succeeded are not repeated.' : 'All tasks run again under new job IDs.',
-    yes: 'Rerun', path: `/v1/jobs/${job.id}/rerun`, body: () => ({ failed }),
+    yes: 'Rerun', path: `/v1/jobs/${job.id}/rerun`, fields: editable && rerunFields(job),
+    body: ({ memory, minutes }) => ({ failed, ...(memory && { memory_bytes: memory * MIB }), ...(minutes && { time_limit_s: minutes * 60 }) }),
   });
   if (!response) return;
   const ids = Object.values(response.jobs);
-  context.go(link(`${inWorkflow ? 'workflows' : 'jobs'}/${ids[0]}`), `Submitted as job ${ids.join(', ')}.`);
+  context.go(link(`${inWorkflow ? 'workflows' : 'jobs'}/${ids[0]}`), [`Submitted as job ${ids.join(', ')}.`, ...(response.warnings ?? [])].join(' Warning: '));
 }
 
 /** Let the browser save a Blob as a file. */
