@@ -26,6 +26,7 @@ from scheduler.placement import addresses
 from scheduler.placement.affinity import RUNNING_TAGS, affinity_constraints
 from scheduler.placement.fit import first_unmet, has_headroom, shortage
 from scheduler.placement.requirements import describe_missing, requirements
+from scheduler.settings.imposed_constraints import named_exclusions
 
 FENCE_ENTRIES_MAX = 100_000
 """Number of finished or refused tasks that a node remembers, so that late duplicate requests start nothing."""
@@ -96,7 +97,8 @@ class Admission(NodePart):
         constraints = (*requirements(request.spec), *affinity)
         constraint = first_unmet(constraints, self._labels(running_tags=bool(affinity)))
         if constraint is not None:
-            return describe_missing(constraint), 0, 0
+            cause = describe_missing(constraint)
+            return named_exclusions(request.spec).get(cause, cause), 0, 0
         reservation_refusal = self._job_policy.refusal(request.spec, self._me, fx.now)
         if reservation_refusal is not None:
             return JobWarning(reservation_refusal, WarningCode.RESERVED), 0, 0

@@ -6,6 +6,7 @@ constraints that exclude nodes, the nodes that accept no tasks, and the job's po
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable
 from itertools import islice
 from math import inf
@@ -48,7 +49,8 @@ from scheduler.placement.node import Node
 from scheduler.placement.requirements import describe_missing, failover_host, requirements
 from scheduler.placement.topology import rule_in, topology_constraints
 from scheduler.settings.fixed_layouts import with_unused_shape
-from scheduler.settings.inherited import has_earlier_constraints, positions_of
+from scheduler.settings.imposed_constraints import named_exclusions
+from scheduler.settings.inherited import has_earlier_constraints
 from scheduler.settings.quotas import HELD, UNKNOWN_USAGE, describe_exceeded_quotas, describe_limit
 from scheduler.settings.store import ClusterSettings
 
@@ -346,6 +348,10 @@ def _describe_unschedulable(job: Job, diagnosis: Diagnosis, diagnoses: Diagnosis
         suffix = " now" if disabled else ""
         return f"the job needs {_describe_needed_nodes(job)}, and only {diagnosis.able} can run it{suffix}"
     noun = "available node" if disabled else "node"
+    queueing = job.spec.queueing
+    in_partition = (
+        f" in partition {queueing.partition}" if queueing.inherited and queueing.inherited.constraints else ""
+    )
     if not candidates:
         # Constraints on the location of other tasks can become true without a change to the nodes.
         affinity = affinity_constraints(job.spec)
@@ -353,15 +359,15 @@ def _describe_unschedulable(job: Job, diagnosis: Diagnosis, diagnoses: Diagnosis
             describe_missing(constraint) for constraint in requirements(job.spec) if constraint not in affinity
         }
         if diagnosis.excluded.keys() <= permanent_causes:
-            return f"no {noun} meets the job's requirements"
+            return f"no {noun}{in_partition} meets the job's requirements"
         return ""
     if diagnosis.large_enough:  # Only the topology rule excludes these nodes.
         return f"the job needs {_describe_needed_nodes(job)}, and no such set of nodes can run it"
     exhausted = diagnosis.exhausted()[0]
     if exhausted.never < candidates:
-        return f"no {noun} has enough of all the requested resources"
+        return f"no {noun}{in_partition} has enough of all the requested resources"
     if excluded:
-        noun = "eligible node"
+        noun = f"eligible node{in_partition}"
     return _describe_oversized(job, exhausted.dimension, exhausted.need, diagnosis.largest[exhausted.dimension], noun)
 
 
@@ -380,13 +386,11 @@ def _excluded(job: Job, diagnosis: Diagnosis) -> tuple[tuple[str, int], ...]:
     The exclusion of nodes that recently failed to run the job is omitted, because those are listed by name.
     """
     unfit = {describe_missing(constraint) for constraint in exclude_unfit_nodes(job)}
-    counts = {text: count for text, count in diagnosis.excluded.items() if text not in unfit}
-    spec = job.spec
-    if spec.queueing.inherited is not None:
-        positions = positions_of(spec.queueing.inherited.constraints, spec)
-        outside = sum(counts.pop(describe_missing(spec.constraints[position]), 0) for position in positions)
-        if outside:
-            counts[f"not in partition {spec.queueing.partition}"] = outside
+    names = named_exclusions(job.spec)
+    counts = Counter[str]()
+    for text, count in diagnosis.excluded.items():
+        if text not in unfit:
+            counts[names.get(text, text)] += count
     return tuple(sorted(counts.items()))
 
 
@@ -451,7 +455,9 @@ def _describe_first_failure(job: Job) -> str:
     total = f"{further_count + 1} tasks failed, including " if further_count else ""
     if record is None:
         return ""
-    return f"; {total}task {index} on {record.node}: {record.reason}"
+    is_later_member = job.spec.array is not None and job.spec.gang is not None and job.spec.rank_of(index)
+    label = f"{job.spec.element_of(index)}/{job.spec.rank_of(index)}" if is_later_member else str(index)
+    return f"; {total}task {label} on {record.node}: {record.reason}"
 
 
 def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:

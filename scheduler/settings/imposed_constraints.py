@@ -4,9 +4,34 @@ from __future__ import annotations
 
 from scheduler.model.job import Constraint, JobSpec, Operator, format_constraint
 from scheduler.model.settings import Reservation
+from scheduler.placement.requirements import describe_missing
 from scheduler.settings.inherited import inherited_from, positions_of
 from scheduler.settings.job_policy import NODE
 from scheduler.settings.store import ClusterSettings
+
+
+def constraint_sources(spec: JobSpec) -> dict[int, str]:
+    """Map the position of each imposed constraint to its source, such as "partition batch".
+
+    This reads only the spec, so it also holds after the setting has changed.
+    """
+    queueing = spec.queueing
+    inherited = positions_of(queueing.inherited.constraints, spec) if queueing.inherited is not None else []
+    sources = dict.fromkeys(inherited, f"partition {queueing.partition}")
+    node_lists = [
+        position
+        for position, constraint in enumerate(spec.constraints)
+        if (constraint.label, constraint.operator) == (NODE, Operator.IN) and position not in sources
+    ]
+    if queueing.reservation and node_lists:  # The owner's constraints come first.
+        sources[node_lists[-1]] = f"reservation {queueing.reservation}"
+    return sources
+
+
+def named_exclusions(spec: JobSpec) -> dict[str, str]:
+    """Map the result of `describe_missing` for each imposed constraint to a text that names its source."""
+    sources = constraint_sources(spec)
+    return {describe_missing(spec.constraints[position]): f"not in {source}" for position, source in sources.items()}
 
 
 def imposed_constraints(settings: ClusterSettings, spec: JobSpec) -> tuple[int, ...]:

@@ -22,7 +22,8 @@ from node.peers.dependents import Dependents
 from node.peers.gossip import GossipService
 from scheduler.model.report import Outlook, Report
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
-from scheduler.model.settings import Reservation
+from scheduler.model.settings import Partition, Reservation
+from scheduler.placement.fit import first_unmet
 from scheduler.placement.requirements import FAILOVER_LABEL, failover_host
 from scheduler.views import NodeStatus
 
@@ -41,6 +42,8 @@ class NodeFacts(NamedTuple):
     address: str
     report: Report
     reservations: tuple[NodeReservationDocument, ...]
+    partitions: Mapping[str, Partition]
+    """All partitions of the cluster."""
     home: HomeStatus
     failed_host: HostProfile | None
     """The node's own host, if the other facts describe a failover agent."""
@@ -77,7 +80,8 @@ def document(services: Services, name: str) -> NodeDocument | None:
     node = services.jobs.machine.node_status(name)
     if node is None:
         return None
-    return _document(_facts(services, node, services.jobs.machine.leader, _reservations(services)))
+    leader = services.jobs.machine.leader
+    return _document(_facts(services, node, leader, _reservations(services), _partitions(services)))
 
 
 async def encode_all(services: Services) -> bytes:
@@ -86,9 +90,10 @@ async def encode_all(services: Services) -> bytes:
     cache = services.encoded_nodes
     encoded_count = 0
     reservations = _reservations(services)
+    partitions = _partitions(services)
     new_cache: dict[str, tuple[object, bytes]] = {}
     for node in services.jobs.machine.nodes():
-        facts = _facts(services, node, leader, reservations)
+        facts = _facts(services, node, leader, reservations, partitions)
         cached_facts, text = cache.get(node.name, (None, b""))
         if cached_facts != facts:
             cached_facts = facts
@@ -118,7 +123,14 @@ def _reservations(services: Services) -> Reservations:
     return by_node
 
 
-def _facts(services: Services, node: NodeStatus, leader: str, reservations: Reservations) -> NodeFacts:
+def _partitions(services: Services) -> dict[str, Partition]:
+    settings = services.jobs.machine.settings()
+    return {key.partition("/")[2]: setting for key, setting in settings if isinstance(setting, Partition)}
+
+
+def _facts(
+    services: Services, node: NodeStatus, leader: str, reservations: Reservations, partitions: Mapping[str, Partition]
+) -> NodeFacts:
     name = node.name
     own_address = services.address if name == services.node else ""
     announced = services.peers.address_of(name) or own_address
@@ -133,6 +145,7 @@ def _facts(services: Services, node: NodeStatus, leader: str, reservations: Rese
         address=services.hosts.records.api_address(name) or announced,
         report=node.report or _UNKNOWN,
         reservations=reservations.get(name, ()),
+        partitions=partitions,
         home=services.homes.status(name),
         failed_host=_profile(services, name) if describes_failover_agent else None,
     )
@@ -168,6 +181,10 @@ def _document(facts: NodeFacts) -> NodeDocument:
     failed_host = facts.failed_host
     report = _failed_host_report(failed_host, failover_node) if failed_host else facts.report
     closed_for, closed_by, closed_unix_s = report.closed_for
+    labels = {**dict(report.labels), "node": facts.name}
+    partitions = [
+        name for name, partition in facts.partitions.items() if not first_unmet(partition.constraints, labels)
+    ]
     return to_document(
         NodeDocument,
         report,
@@ -194,6 +211,7 @@ def _document(facts: NodeFacts) -> NodeDocument:
         closed_unix_s=closed_unix_s,
         orphans=dict(report.orphans),
         reservations=facts.reservations,
+        partitions=sorted(partitions) or msgspec.UNSET,
         **_outlook(report.outlook),
     )
 

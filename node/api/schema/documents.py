@@ -55,6 +55,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `pressure`: the fraction of the last ten seconds in which a process waited for cpu, memory or io.
     - `reservations`: the current and future reservations, earliest first.
     - `stand_in`: the failover node that has taken over the jobs of this failed node.
+    - `partitions`: the partitions that include the node. It is absent if there are none.
     """
 
     name: str
@@ -85,6 +86,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     pressure: dict[str, float] = {}
     reservations: tuple[NodeReservationDocument, ...] = ()
     stand_in: str = ""
+    partitions: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class NodeOrderDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -388,7 +390,8 @@ class JobDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A job as recorded by its home node, with task counts by state and up to 10,000 of the requested tasks.
 
     `warnings` lists the parts of the specification that the nodes of these tasks do not honour. `full_command` is
-    present if the command in `asked` is truncated.
+    present if the command in `asked` is truncated. `own_constraints` is present if the job's partition or reservation
+    has added some of the constraints in `asked`, and has the others.
     """
 
     id: int
@@ -404,6 +407,7 @@ class JobDocument(msgspec.Struct, frozen=True, kw_only=True):
     last_failure: FailureDocument | None = None
     schedule: str = ""
     full_command: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    own_constraints: list[str] | msgspec.UnsetType = msgspec.UNSET
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 

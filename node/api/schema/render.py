@@ -10,6 +10,7 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
+from fofoca.ranks import task_label
 from node.api.schema.documents import (
     AskedDocument,
     ExplanationDocument,
@@ -38,6 +39,7 @@ from scheduler.model.spec.gang import SWITCH
 from scheduler.model.spec.script import Script
 from scheduler.model.task import Failure, Result
 from scheduler.placement.diagnosis import STARTING, UNREACHABLE
+from scheduler.settings.imposed_constraints import constraint_sources
 from scheduler.views import JobSummary, JobView, TaskView
 
 WORDS_MAX = 20
@@ -177,6 +179,8 @@ def _count_in(variables: dict[str, str], name: str) -> int:
 def job(view: JobView, warnings: list[str]) -> JobDocument:
     requested = request_summary(view.spec)
     words = tuple(view.spec.words)
+    imposed = constraint_sources(view.spec)
+    own_constraints = [text for position, text in enumerate(requested.constraints) if position not in imposed]
     return to_document(
         JobDocument,
         view,
@@ -184,6 +188,7 @@ def job(view: JobView, warnings: list[str]) -> JobDocument:
         tasks=[_task(task, view.id, view.spec) for task in view.tasks],
         priority=view.spec.priority,
         asked=requested,
+        own_constraints=own_constraints if imposed else msgspec.UNSET,
         full_command=msgspec.UNSET if requested.command == words else words,
         last_failure=_failure(view.last_failure),
         warnings=warnings or msgspec.UNSET,
@@ -325,11 +330,13 @@ def explained_tasks(
     description = ", ".join(f"{count} {state.value}" for state, count in states.items())
     single_task = view.tasks[0] if len(view.tasks) == 1 else None
     failure = document.last_failure
-    evictions = tuple(f"task {task.index}: {eviction.describe()}" for task in view.tasks for eviction in task.evictions)
+    evictions = tuple(
+        f"task {task_label(task.index)}: {eviction.describe()}" for task in view.tasks for eviction in task.evictions
+    )
     selection_state = document.state
     if single_task is not None:
         selection_state = single_task.state
-        description = f"task {single_task.index}: {single_task.reason or single_task.state.value}"
+        description = f"task {task_label(single_task.index)}: {single_task.reason or single_task.state.value}"
     return msgspec.structs.replace(
         document,
         state=selection_state,

@@ -153,6 +153,8 @@ def print_node(agents: Agents, node: NodeDocument, width: int) -> None:
     for resource, count in node["allocatable"].get("extra", {}).items():
         amounts.append(f"{count} {resource} ({in_use.get(resource, 0)} allocated)")
     print(printable(f"capacity: {', '.join(amounts)}"))
+    if partitions := node.get("partitions"):
+        print(f"partitions: {', '.join(partitions)}")
     if node["state"] == "alive":
         print(node_summary(node))
     *_, notes = _node_row(node, omitted=_extra_counts(node))

@@ -7,16 +7,19 @@ const MIB = 1 << 20;
 
 const field = (label, name, attributes, hint) => h('label', {}, label, h('input', { name, autocomplete: 'off', ...attributes }), hint && h('small', { class: 'note' }, hint));
 
-function jobBody({ name, image, command, cpu, memory, minutes, array }) {
+function jobBody({ name, image, command, cpu, memory, minutes, array, gpus, partition, account }) {
+  const queueing = { ...(partition.trim() && { partition: partition.trim() }), ...(account.trim() && { account: account.trim() }) };
   return {
     name: name.trim(), cpu_milli: Math.round(cpu * 1000), memory_bytes: memory * MIB,
     ...(command.trim() && { argv: ['sh', '-c', command] }), ...(image.trim() && { image: image.trim() }),
     ...(minutes && { time_limit_s: minutes * 60 }), ...(array.trim() && { array: array.trim() }),
+    ...(gpus > 0 && { extra: { gpu: Number(gpus) } }), ...(Object.keys(queueing).length > 0 && { queueing }),
   };
 }
 
 export function submit(context) {
   let images = [];
+  let partitions = [];
   let error = '';
   let sending = false;
   return {
@@ -24,11 +27,12 @@ export function submit(context) {
     everyMs: 60_000,
     async load(signal) {
       images = (await context.api.list('/v1/images', { signal })).data.filter((each) => each.name).map((each) => `${each.name}:${each.tag}`);
+      partitions = [...new Set((await context.nodes(signal)).flatMap((node) => node.partitions ?? []))].sort();
     },
     draw: () => [
       h('p', {}, h('a', { href: '#/queue' }, '← Jobs')),
       h('h1', {}, 'Submit a job'),
-      h('p', { class: 'note' }, 'For uploads, GPUs, volumes and other options, use ', h('code', {}, 'fofoca submit'), '.'),
+      h('p', { class: 'note' }, 'For uploads, volumes and other options, use ', h('code', {}, 'fofoca submit'), '.'),
       h('form', { class: 'form', 'data-act': 'submit', 'data-on': 'submit' },
         field('Name', 'name', { value: 'job', required: true }),
         field('Image', 'image', { list: 'images' }),
@@ -38,8 +42,12 @@ export function submit(context) {
         h('div', { class: 'pair' },
           field('CPU cores per task', 'cpu', { type: 'number', min: 0.001, step: 0.001, value: 1, required: true }),
           field('Memory per task (MiB)', 'memory', { type: 'number', min: 1, value: 256, required: true }),
+          field('GPUs per task', 'gpus', { type: 'number', min: 0 }, 'Optional'),
           field('Time limit (minutes)', 'minutes', { type: 'number', min: 1 }, 'Optional'),
+          field('Partition', 'partition', { list: 'partitions' }, 'Optional'),
+          field('Account', 'account', {}, 'Optional'),
           field('Array indices', 'array', {}, 'Optional, such as 0-99')),
+        h('datalist', { id: 'partitions' }, partitions.map((value) => h('option', { value }))),
         h('p', { class: 'bad', role: 'alert' }, error),
         h('p', {}, h('button', { class: 'primary', disabled: sending }, 'Submit'))),
     ],
