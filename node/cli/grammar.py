@@ -53,6 +53,7 @@ SECTIONS: dict[str, dict[str, Entry]] = {
         "agent": Entry("agent:agent", "Run this host's agent"),
     },
     "Tools": {
+        "console": Entry("console:console", "Log in to the web console"),
         "login": Entry("login:login", "Store a cluster's token"),
         "logout": Entry("login:logout", "Remove a stored login"),
         "whoami": Entry("login:whoami", "Show your user and role"),

@@ -35,6 +35,8 @@ FROM_TASK = "task"
 """The connection state key that marks the socket for tasks, which accepts only their tokens."""
 FROM_SANDBOX = "sandbox"
 """The connection state key for whether a local caller runs in a sandboxed job."""
+FROM_CONTAINER = "container"
+"""The connection state key for whether a local caller runs in a container, as every job of a host account does."""
 LOCAL_ADMIN = Principal("admin", Role.ADMIN)
 CACHE_ENTRIES_MAX = 1_024
 CACHE_S = 10.0

@@ -183,7 +183,7 @@ class RequestContext:
 
 
 class EncryptedEndpoint:
-    """An ASGI application for a POST that needs no token, because its encrypted body authenticates the sender."""
+    """An ASGI application for a POST that needs no token, because its body is encrypted or has a login code."""
 
     def __init__(self, handle: Callable[[Request], Awaitable[Response]]) -> None:
         self._handle = handle

@@ -19,12 +19,12 @@ import msgspec
 import trio
 
 from node.api.framework import tls
-from node.api.framework.auth import ACCOUNT, FROM_SANDBOX, FROM_TASK, LOCAL_UID
+from node.api.framework.auth import ACCOUNT, FROM_CONTAINER, FROM_SANDBOX, FROM_TASK, LOCAL_UID
 from node.api.framework.http_server import HttpServer, Load
 from node.api.framework.rpc import FIRST_LINE
 from node.base import logs
 from node.base.host.accounts import Accounts, with_primary_group
-from node.base.host.confinement import is_sandboxed
+from node.base.host.confinement import confinement_of
 from node.base.host.durable_file import closing_fd
 from node.base.http.connections import ServerConnections
 from node.base.http.streams import BufferedStream
@@ -166,10 +166,12 @@ class _Server:
             return {}
         pid, uid, gid = PEER.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER.size))
         account = await trio.to_thread.run_sync(self._accounts.find, uid)
+        confinement = confinement_of(pid, uid)
         return {
             LOCAL_UID: uid,
             ACCOUNT: None if account is None else with_primary_group(account, gid),
-            FROM_SANDBOX: is_sandboxed(pid, uid),
+            FROM_CONTAINER: confinement.is_in_container,
+            FROM_SANDBOX: confinement.is_sandboxed,
         }
 
     async def _serve(self, socket_stream: trio.SocketStream) -> None:

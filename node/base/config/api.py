@@ -60,6 +60,13 @@ class ApiSection(Section, name="api", about="The HTTP API, which serves users an
         "Whether to forecast the start times of waiting jobs on request. Use the same value on all nodes.",
         trade_off="While clients request forecasts, the queue leader's host spends up to 4% of a core on them.",
     )
+    console_session_s: int = setting(
+        8 * 3600,
+        "How long a login through `fofoca console` lasts. 0 turns these logins off.",
+        trade_off="A session continues after its local account is locked, unless you revoke it or suspend the user.",
+        low=0,
+        high=30 * 86_400,
+    )
 
     def __post_init__(self) -> None:
         super().__post_init__()

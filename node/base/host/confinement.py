@@ -1,29 +1,34 @@
-"""Detect whether a local caller runs in a sandboxed job."""
+"""Detect whether a local caller runs in a container or a sandboxed job."""
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import NamedTuple
 
 
-def is_sandboxed(pid: int, uid: int) -> bool:
-    """Return whether the peer of a Unix socket runs in a container in which it cannot gain privileges.
+class Confinement(NamedTuple):
+    """Whether a process runs in a container, and whether it also cannot gain privileges. It can undo neither."""
 
-    A process can undo neither property. One that has exited counts as sandboxed, because a child can hold its socket.
-    """
+    is_in_container: bool
+    is_sandboxed: bool
+
+
+_SANDBOXED = Confinement(is_in_container=True, is_sandboxed=True)
+
+
+def confinement_of(pid: int, uid: int) -> Confinement:
+    """Inspect the peer of a Unix socket. One that has exited counts as sandboxed, as a child can hold its socket."""
     if not pid:  # The peer is outside this PID namespace, and thus outside this agent's containers.
-        return False
+        return Confinement(is_in_container=False, is_sandboxed=False)
     try:
         peer = _status(str(pid))
     except OSError:
-        return True
+        return _SANDBOXED
     if str(uid) not in peer["Uid"]:  # Another process has its PID now.
-        return True
-    if peer.get("NoNewPrivs") != ["1"]:
-        return False
+        return _SANDBOXED
     # NSpid has one PID for each nested PID namespace.
-    peer_depth = len(peer.get("NSpid", ()))
-    own_depth = len(_status("self").get("NSpid", ()))
-    return peer_depth > own_depth
+    is_in_container = len(peer.get("NSpid", ())) > len(_status("self").get("NSpid", ()))
+    return Confinement(is_in_container, is_sandboxed=is_in_container and peer.get("NoNewPrivs") == ["1"])
 
 
 def _status(pid: str) -> dict[str, list[str]]:

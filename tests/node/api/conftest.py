@@ -23,6 +23,7 @@ from cluster.volume_backups import BackupState
 from node.api.app import build
 from node.api.framework.auth import Authenticator
 from node.api.framework.http_server import Load
+from node.api.framework.login_codes import LoginCodes
 from node.api.framework.providers import Providers
 from node.api.framework.services import AdmissionRules, RequestLimits, Services
 from node.backup.collector import BackupCollector
@@ -651,6 +652,7 @@ def _make_node(
             LogReader: logs,
             Store: store,
             Suspensions: suspensions,
+            LoginCodes: LoginCodes(None if key is None else KeyRing(key), session_s=3600, uses_tls=False),
             TaskHistory: TaskHistory(lambda: usage),
             TokenRegistry: tokens if key is not None else None,
         }

@@ -22,11 +22,11 @@ import { duration } from './format.js';
 import { Freshness } from './freshness.js';
 import { Refresh } from './refresh.js';
 import { Tabs } from './tabs.js';
+import { TOKEN, hasLoginCode, redeemLoginCode, takeLoginToken } from './login_link.js';
 import { OtherNodes } from './other_nodes.js';
 import { PAGES, SECTIONS } from './routes.js';
 import { login } from './views/login.js';
 
-const TOKEN = 'fofoca.token';
 const REFUSED = [400, 403, 404, 422];
 const main = document.getElementById('main');
 
@@ -47,6 +47,19 @@ function startWith(token) {
   sessionStorage.setItem(TOKEN, token);
   api = new Api(token);
   start();
+}
+
+/** Log in with a link from `fofoca console`. If that fails, an existing session continues. */
+async function startWithCode() {
+  try {
+    const token = await redeemLoginCode();
+    if (!token) return start();
+    clearSession();
+    return startWith(token);
+  } catch (error) {
+    await start();
+    return showStatus(error.message, true);
+  }
 }
 
 /** Identify the user, then show the view that the URL selects. */
@@ -71,18 +84,6 @@ async function start() {
     return;
   }
   route();
-}
-
-/**
- * Store the token from a `fofoca lab console` link, and remove it from the URL. Return true if there was a token. This
- * works only on a loopback address, because elsewhere a crafted link could log a user in to another account.
- */
-function takeLoginToken() {
-  const [name, token] = location.hash.split('=');
-  if (name !== '#login' || !token || !location.hostname.startsWith('127.')) return false;
-  sessionStorage.setItem(TOKEN, token);
-  history.replaceState(null, '', '#/cluster');
-  return true;
 }
 
 function clearSession() {
@@ -237,8 +238,10 @@ document.addEventListener('keydown', (event) => {
 });
 window.addEventListener('hashchange', () => {
   dismissDialog(); // its action belongs to the previous view
+  if (hasLoginCode()) return startWithCode();
   if (!takeLoginToken()) return route();
   api = new Api(sessionStorage.getItem(TOKEN));
   return start();
 });
-start();
+if (hasLoginCode()) startWithCode();
+else start();

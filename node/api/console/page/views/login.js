@@ -11,6 +11,7 @@ export function login(context, refused) {
         h('h1', {}, 'Log in'),
         h('label', { for: 'token' }, 'Token'),
         h('input', { id: 'token', type: 'password', autocomplete: 'off', required: true, autofocus: true, spellcheck: 'false' }),
+        h('p', { class: 'note' }, 'If you have an account on a node, run ', h('code', {}, 'fofoca console'), ' there for a login link.'),
         h('p', { class: 'note' }, 'An administrator can create a token with ',
           h('code', {}, 'fofoca token create NAME --role user'),
           '. The browser stores the token until you close this tab.'),
