@@ -12,6 +12,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from node.api import console, openapi
 from node.api.cluster import (
     backup,
+    console_logins,
     events,
     high_availability,
     joining,
@@ -47,7 +48,7 @@ from node.api.jobs import (
 )
 from node.api.operations import containers, drains, projects, rebalances, tracking, volume_backups
 from node.api.storage import files, images, registries, secrets, volume_transfers, volumes
-from node.api.tasks import exec_sessions, log_transfer, signals, steps, task_logs, task_usage
+from node.api.tasks import exec_sessions, failures, log_transfer, signals, steps, task_logs, task_usage
 from node.api.workloads import ingress, schedules, service_routes, sites
 from node.base.errors import NotFound
 from node.peers.connections import RPC_PATH
@@ -60,6 +61,8 @@ def build(services: Services, providers: Providers) -> ASGIApp:
     """Build the ASGI application and register its RPC handlers with `services.peers`."""
     routes = [Route(RPC_PATH, EncryptedEndpoint(partial(_serve_call, services)))]
     routes += [Route(path, Resource(services, providers, methods)) for path, methods in ROUTES.items()]
+    open_session = partial(providers.bind(console_logins.open_session), services)
+    routes.append(Route(console_logins.SESSION_PATH, EncryptedEndpoint(open_session)))
     routes += console.routes()
     monitoring = Monitoring(services, providers.bind(NodeCollector)(services))
     routes += [

@@ -90,10 +90,16 @@ class JobTasks(NamedTuple):
 
 
 class JobTasksType(JobReference[JobTasks]):
-    """A click parameter type that accepts `12001`, `12001.3`, `12001.0-24,30` and Slurm's `12001_[0-24,30]`."""
+    """A click parameter type that accepts `12001`, `12001.3`, `12001.0-24,30` and Slurm's `12001_[0-24,30]`.
+
+    A command that only reads also accepts one member of an element, as in `12001.3/1`.
+    """
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> JobTasks:
         text = self.text_of(value, ctx)
+        if self._only_reads and "/" in text and text[:1].isdigit():
+            job_id, member = parse_task(text)
+            return JobTasks(job_id, ((member, member),))
         try:
             job, tasks = parse_job(text)
         except InvalidValue:

@@ -15,6 +15,14 @@ def conclusion_lines(response: ExplanationDocument | ForecastDocument) -> list[s
     return [f"Unschedulable: {printable(reason)}."] if reason else []
 
 
+def place_lines(response: ExplanationDocument) -> list[str]:
+    """Return one line with a queued job's place among the jobs that can use its nodes, and otherwise no lines."""
+    if not response.get("place"):
+        return []
+    nodes = f"its nodes in partition {response['partition']}" if response.get("partition") else "its nodes"
+    return [f"number {response['place']:,} of {response['competing']:,} in line for {nodes}"]
+
+
 def cause_lines(response: ExplanationDocument | ForecastDocument) -> list[str]:
     """Return one line for each cause in the summary, and for each reason that the summary omits."""
     reasons = [reason_text(reason) for reason in response.get("reasons") or ()]

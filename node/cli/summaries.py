@@ -8,17 +8,28 @@ from fofoca.documents import HeldTaskDocument, JobDocument, MeasuredTasksDocumen
 from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem
 from node.cli import output
+from node.cli.explanation import place_lines
 
 ROWS_MAX = 20
 """The number of rows that follow a summary on a terminal."""
 
 
 def job_summary(agents: Agents, job: JobDocument) -> Iterator[str]:
-    """Yield a line with the states of a job's tasks, and lines with their real usage."""
+    """Yield lines with the states of a job's tasks, its partition and place in the queue, and its real usage."""
     counts = job["counts"]
     total = sum(counts.values())
     if total > 1:
         yield f"{total:,} tasks: " + ", ".join(f"{count:,} {state}" for state, count in counts.items() if count)
+    request = job.get("asked", {})
+    if partitions := ", ".join(request.get("partitions", ())) or request.get("partition"):
+        yield f"partition: {partitions}"
+    if total == 1 and job["state"] == "running" and job["tasks"][0].get("started_unix_s"):
+        task = job["tasks"][0]
+        limit_s = task.get("time_limit_s", request.get("time_limit_s"))
+        limit = f"time limit {output.duration(limit_s)}" if limit_s else "no time limit"
+        yield f"started {output.age(task['started_unix_s'])} ago, {limit}"
+    if counts.get("pending"):
+        yield from _queue_lines(agents, job["id"])
     if total == counts.get("pending"):
         return
     try:
@@ -31,9 +42,17 @@ def job_summary(agents: Agents, job: JobDocument) -> Iterator[str]:
         yield f"running on {nodes}, {_usage(running)}"
     if finished := summary["finished"]:
         yield f"finished, {_usage(finished)}"
-    request = job.get("asked")
     if request and (running or finished):
         yield f"requested per task: {_amounts(request.get('cpu_milli', 0), request.get('memory_bytes', 0))}"
+
+
+def _queue_lines(agents: Agents, job_id: int) -> Iterator[str]:
+    try:
+        explanation = agents.explain_job(job_id).json()
+    except ApiProblem as problem:
+        yield f"the place in the queue is not available (status {problem.status})"
+        return
+    yield from place_lines(explanation)
 
 
 def _usage(usage: MeasuredTasksDocument) -> str:

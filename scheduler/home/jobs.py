@@ -46,7 +46,7 @@ from scheduler.settings.inherited import with_terms
 
 UNATTEMPTED = TaskRecord()
 QUOTED_TASKS_MAX = 100
-"""The number of failed tasks per job that retain the last lines of their output."""
+"""The number of failed tasks per job that retain several lines of their output. The others retain only the last."""
 
 
 TASK_RANGES_MAX = 5_000

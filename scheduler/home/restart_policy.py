@@ -158,7 +158,7 @@ class RestartPolicy(HomeComponent):
         if not is_rescheduled and (not result.success or job.spec.kind is JobKind.SERVICE):
             job.note_failure(index, result.describe(), result.ended_unix_s or self._wall.unix_s(fx.now), result)
             if not job.quotes_failures:
-                result = msgspec.structs.replace(result, last_lines="")
+                result = msgspec.structs.replace(result, last_lines=result.last_line)
         match RESTART_RULES[outcome, workload_kind(job.spec, result)]:
             case NextStep.ON_LOST:
                 self.attempt_lost(fx, job, index, record.leaving or result.describe(), result)

@@ -169,6 +169,11 @@ class Result(msgspec.Struct, frozen=True, gc=False):
             return self.run_s
         return max(0.0, self.run_s - self.stood.sum_s)
 
+    @property
+    def last_line(self) -> str:
+        """The last line of a failed attempt's stderr, or else of its stdout."""
+        return self.last_lines.rpartition("\n")[2]
+
     def describe_cause(self) -> str:
         """Describe the result, with the launcher's message instead of its exit code if the command never started."""
         if self.not_started and self.error is None and self.last_lines:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, islice
 from typing import TYPE_CHECKING, Any
@@ -21,7 +21,8 @@ from node.cli import output
 from node.cli.arguments import JOB_TASKS, READ_JOB_TASKS, JobTasks
 from node.cli.bulk import change_each
 from node.cli.compact_table import table_width, wide_option
-from node.cli.explanation import cause_lines, conclusion_lines
+from node.cli.explanation import cause_lines, conclusion_lines, place_lines
+from node.cli.job_failures import FAILED_STATES, failure_group_lines, fetch_failures
 from node.cli.job_list import print_jobs
 from node.cli.job_size import describe_layouts, describe_size
 from node.cli.summaries import ROWS_MAX, job_summary
@@ -38,7 +39,6 @@ WITHOUT_HOME = (404, 409)
 TASKS_SHOWN_MAX = 1000
 TEXT_SHOWN_MAX = 400
 TASKS_EXPLAINED_MAX = 20
-FAILED_STATES = ("failed", "lost")
 ESTIMATE_BASIS = (
     "based on the time limits of running tasks (tasks without a limit count as `scheduler.estimate_s`, one hour by "
     "default)"
@@ -53,7 +53,7 @@ ESTIMATE_BASIS = (
 def job(job: JobTasks, wide: bool, as_json: bool) -> None:
     """Show a job, its last failure, and the node and result of each task.
 
-    Failed tasks are listed first. Their indexes are also printed in the form that `--array` accepts.
+    Failed tasks are grouped by cause and listed first. Their indexes are printed in the form that `--array` accepts.
     A terminal gets a summary with the tasks' real usage, and 20 tasks unless you select some or add --wide.
     """
     agents = connect.agents()
@@ -72,13 +72,16 @@ def job(job: JobTasks, wide: bool, as_json: bool) -> None:
     is_whole_job = not job.tasks and job.id == response["id"]
     is_short = on_terminal and is_whole_job and not wide
     if is_whole_job and (on_terminal or count > ROWS_MAX):
-        sys.stdout.flush()
-        for line in job_summary(agents, response):
-            print(line, file=sys.stdout if on_terminal else sys.stderr)  # Scripts rely on the lines of stdout.
+        _print_summary(job_summary(agents, response))
     failure = response.get("last_failure")
     if failure and (not job.tasks or ranges_contain(job.tasks, failure["task"])):
         print(*failure_lines(failure), sep="\n  ")
-    failed = list(_tasks_in(FAILED_STATES, agents, job, response))
+    failures = fetch_failures(agents, response) if is_whole_job else None
+    if failures is None:
+        failed = list(_tasks_in(FAILED_STATES, agents, job, response))
+    else:
+        _print_summary(failure_group_lines(job.id, failures))
+        failed = agents.get_job(job.id, state=",".join(FAILED_STATES), count=TASKS_SHOWN_MAX).json()["tasks"]
     not_failed = [task for task in response["tasks"] if task["state"] not in FAILED_STATES]
     tasks = [*failed, *not_failed][:TASKS_SHOWN_MAX]
     shown = tasks
@@ -91,15 +94,29 @@ def job(job: JobTasks, wide: bool, as_json: bool) -> None:
         print(f"... and {count - len(shown)} more (--json shows all)")
     _print_evictions(shown)
     if failed and count > 1:
-        indexes = format_ranges(tuple(index_ranges(sorted(task["index"] for task in failed))))
-        print(f"Failed tasks: {_shortened(indexes, is_short)} ({len(failed)} of {count})")
+        listed = format_ranges(tuple(index_ranges(sorted(task["index"] for task in failed))))
+        indexes = failures["indices"] if failures else listed
+        failed_count = failures["count"] if failures else len(failed)
+        print(f"Failed tasks: {_shortened(indexes, is_short)} ({failed_count} of {count})")
     if response.get("asked"):
         print(_describe_request(response["asked"], response.get("full_command", ()), is_short))
         _print_layouts(shown, response["asked"], is_short)
-        if response["state"] not in ("pending", "running") and (usage := summarize_usage(tasks)):
-            for line in advice(response["asked"], usage):
-                print(f"The job {line}")
+        _print_advice(response, tasks)
     output.print_warnings(response)
+
+
+def _print_advice(job: JobDocument, tasks: list[TaskDocument]) -> None:
+    if job["state"] not in ("pending", "running") and (usage := summarize_usage(tasks)):
+        for line in advice(job["asked"], usage):
+            print(f"The job {line}")
+
+
+def _print_summary(lines: Iterable[str]) -> None:
+    """Print lines for people. Without a terminal they go to stderr, because scripts rely on the lines of stdout."""
+    stream = sys.stderr if table_width(wide=False) is None else sys.stdout
+    sys.stdout.flush()
+    for line in lines:
+        print(line, file=stream)
 
 
 def _shortened(text: str, is_short: bool) -> str:
@@ -116,7 +133,7 @@ def _print_layouts(tasks: Sequence[TaskDocument], request: AskedDocument, is_sho
 def _print_evictions(tasks: Sequence[TaskDocument]) -> None:
     for task in tasks:
         for eviction in task.get("evictions", ()):
-            print(f"Task {task['index']}: {printable(eviction)}")
+            print(f"Task {task_label(task['index'])}: {printable(eviction)}")
 
 
 def _tasks_in(states: Collection[str], agents: Agents, job: JobTasks, response: JobDocument) -> Iterator[TaskDocument]:
@@ -185,7 +202,7 @@ def _print_explanation(response: ExplanationDocument) -> None:
     causes = cause_lines(response) if response.get("pending_tasks", 1) else [printable(summary)]
     first, *others = [*failure, *causes] or [""]
     status = f"{response['id']} {output.coloured(response['state'])}: {first}"
-    print(*conclusion_lines(response), status, *others, sep="\n  ")
+    print(*conclusion_lines(response), status, *others, *place_lines(response), sep="\n  ")
     if response.get("schedule"):
         print(f"  started by schedule {response['schedule']}")
     for eviction in response.get("evictions", ()):
@@ -241,7 +258,7 @@ def _stop_orphans(agents: Agents, job: int) -> bool:
 
 def failure_lines(failure: FailureDocument) -> list[str]:
     """Return a line that describes a failed attempt, followed by the attempt's last output lines."""
-    task = f" of task {failure['task']}" if failure["task"] else ""
+    task = f" of task {task_label(failure['task'])}" if failure["task"] else ""
     when = f" {output.age(failure['unix_s'])} ago" if failure["unix_s"] else ""
     summary = f"attempt {failure['attempt']}{task} on {failure['node']} ended{when}: {failure['reason']}"
     return [printable(summary), *(f"  {printable(line)}" for line in failure["last_lines"].splitlines())]
@@ -250,7 +267,7 @@ def failure_lines(failure: FailureDocument) -> list[str]:
 def _task_table(tasks: list[TaskDocument]) -> tuple[list[str], list[list[Any]]]:
     """Return the header and rows of the task table. The HEALTH and PEAK columns are omitted if they are empty."""
     columns: dict[str, list[object]] = {
-        "TASK": [task["index"] for task in tasks],
+        "TASK": [task_label(task["index"]) for task in tasks],
         "STATE": ["frozen" if task.get("frozen") else task["state"] for task in tasks],
         "HEALTH": [task.get("health") or "" for task in tasks],
         "NODE": [task["node"] for task in tasks],

@@ -21,7 +21,7 @@ from node.base.errors import AgentUnreachable, ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges
 from node.base.notation.timestamps import parse_since
 from node.base.plain_text import printable
-from node.cli.arguments import JOB_TASKS, JobTasks, job_unless_service
+from node.cli.arguments import READ_JOB_TASKS, JobTasks, job_unless_service
 from node.cli.names import TASK_OR_SERVICE
 from node.cli.task_output import Stream, follow_with_retries
 from node.cli.timed_output import Printer, TimedStream, follow, print_existing
@@ -43,7 +43,7 @@ class LogSource(click.ParamType[JobTasks | str]):
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> JobTasks | str:
         text = str(value)
-        return text if text[:1].isalpha() else JOB_TASKS.convert(value, param, ctx)
+        return text if text[:1].isalpha() else READ_JOB_TASKS.convert(value, param, ctx)
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
         return TASK_OR_SERVICE.shell_complete(ctx, param, incomplete)
@@ -93,7 +93,7 @@ def logs(
     if isinstance(source, str) and ":" not in source:
         target = job_unless_service(agents, source, owner, only_reads=True)
         if isinstance(target, str):
-            source = JOB_TASKS.convert(target, param=None, ctx=None)
+            source = READ_JOB_TASKS.convert(target, param=None, ctx=None)
         else:
             status = target
     selected_attempt: int | str = "previous" if previous else attempt or 0

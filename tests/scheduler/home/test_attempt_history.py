@@ -105,11 +105,12 @@ def test_output_is_stored_for_limited_number_of_failed_tasks():
     home = Dispatcher()
     job = home.submit(array=ArrayRange(0, 299), request=Resources(1, 1 << 20))
     for node, id_ in list(home.requested_attempts()):
-        home.receive(node, Ended(id_, failed(float(id_.index))))
+        home.receive(node, Ended(id_, failed(float(id_.index), last_lines="start\nFATAL")))
     view = home.machine.job(job)
-    quoted = [task for task in view.tasks if task.result and task.result.last_lines]
+    quoted = [task for task in view.tasks if task.result and "start" in task.result.last_lines]
     assert len(quoted) == 100
-    assert view.last_failure.result.last_lines == "FATAL"
+    assert {task.result.last_line for task in view.tasks if task.result} == {"FATAL"}
+    assert view.last_failure.result.last_lines == "start\nFATAL"
 
 
 def test_task_record_without_previous_attempts_decodes():

@@ -66,6 +66,7 @@ EXCLUDED_ROUTES = {
     "PUT /v1/backup-storage": "needs an S3 server",
     "POST /v1/cluster/recovery": "gives up acknowledged changes",
     "DELETE /v1/nodes/{name}": "is part of the fault `host replacement`",
+    "POST /v1/console-link": "needs a local account instead of a token",
     "POST /v1/keys": "is part of the fault `key rotation`",
 }
 EXCLUDED_OPTIONS = ("notify",)

@@ -3,6 +3,7 @@
 import { h } from './dom.js';
 import { legendEntry } from './chart.js';
 import { extraCount, extraNames } from './nodes.js';
+import { taskLabel } from './ranks.js';
 import { RESOURCES } from './resources.js';
 
 const SEGMENTS_MAX = 128;
@@ -50,7 +51,7 @@ function resourceBar(node, tasks, [label, field, ratio, format]) {
     offset += amount;
     // A nested SVG element clips the name to its segment.
     return h('svg:svg', { x: share(offset - amount), width: share(amount), height: 31, class: 'segment', 'data-act': 'openJob', 'data-job': task.job },
-      h('svg:title', {}, `Task ${task.job}.${task.index} (${task.name}), ${label}: ${format(amount)} requested, ${use === null ? 'not measured' : `${format(use)} used`}`),
+      h('svg:title', {}, `Task ${task.job}.${taskLabel(task.index)} (${task.name}), ${label}: ${format(amount)} requested, ${use === null ? 'not measured' : `${format(use)} used`}`),
       h('svg:rect', { class: 'request', width: '100%', height: 22 }), amount / whole > 0.02 + 0.013 * Math.min(16, task.name.length) && h('svg:text', { x: 4, y: 15 }, task.name),
       use > 0 && h('svg:rect', { class: use > 1.05 * amount ? 'excess' : 'filled', x: 1, y: 23, width: `${(100 * Math.min(1, use / amount)).toFixed(1)}%`, height: 7 }));
   });

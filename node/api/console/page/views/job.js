@@ -4,11 +4,14 @@ import { ownedPath, perform, rerun, saveFile } from '../actions.js';
 import { param, change, link } from '../url.js';
 import { h } from '../dom.js';
 import { bytes, cores, duration, plural } from '../format.js';
-import { badge, button, choice, command, definitions, failureCard, isFinal, table, taskCounts, time, toNode } from '../components.js';
+import { badge, button, choice, command, definitions, failureCard, isFinal, table, taskCounts, time } from '../components.js';
+import { RANK_STRIDE, taskLabel } from '../ranks.js';
+import { explanationCard } from './job_explanation.js';
+import { failureGroups } from './job_failures.js';
 import { LogTail } from './log_tail.js';
+import { runTime, taskRow } from './task_row.js';
 import { jobUsage, loadUsage, taskUsage } from './task_usage.js';
 
-const RANK_STRIDE = 1e10;
 const TASKS_STEP = 100;
 const SUMMARY_REFRESH_MS = 10_000;
 const TEXT_MAX = 400;
@@ -30,6 +33,10 @@ export function job(context, id) {
   let usage = {};
   let summary = null;
   let summaryMs = 0;
+  let failures = null;
+  let forecast = null;
+  let members = []; // the listed tasks, and the other members of their gangs
+  const linkedTask = /^\d+$/.test(param('task')) ? Number(param('task')) : null;
   const tail = new LogTail(context, id);
   const path = `/v1/jobs/${encodeURIComponent(id)}`;
   const first = () => Math.max(0, Math.trunc(Number(param('first'))) || 0);
@@ -45,11 +52,12 @@ export function job(context, id) {
     return [
       h('p', {}, h('a', { href: '#/queue' }, '← Jobs')),
       h('h1', {}, `Job ${data.id} `, badge(data.state)),
-      h('p', { class: 'note' }, h('b', {}, data.name), `, owner ${data.owner}, home node ${data.home}, submitted `, time(data.submitted_unix_s),
+      h('p', { class: 'note' }, h('b', {}, data.name), `, owner ${data.owner}${partitionText(data.asked)}, home node ${data.home}, submitted `, time(data.submitted_unix_s),
         `; ${taskCounts(data.counts)}`),
+      progress(),
       jobUsage(summary, data.asked),
-      failureCard(data.last_failure),
-      explained(),
+      failures?.count > 1 ? failureGroups(id, failures) : failureCard(data.last_failure && { ...data.last_failure, task: taskLabel(data.last_failure.task) }),
+      explanationCard(data, why, forecast),
       buttons(),
       output(),
       taskUsage(usage, read, data.asked),
@@ -59,20 +67,10 @@ export function job(context, id) {
     ];
   }
 
-  function explained() {
-    if (!why || (isFinal(data.state) && data.last_failure)) return null;
-    const place = why.position && !why.summary.includes('in the queue') ? ` Position ${why.position} of ${why.waiting} in the queue (leader: ${why.leader}).` : '';
-    const start = typeof why.start_in_s === 'number' ? ` It is expected to start in about ${duration(why.start_in_s)}.` : '';
-    const placed = why.tasks.filter((task) => task.reason).slice(0, 20);
-    return h('section', { class: `card${why.unschedulable ? ' critical' : ''}`, 'aria-label': 'Explanation' },
-      why.pending_tasks > 0 && h('h2', {}, 'Why is this pending?'),
-      why.unschedulable && h('p', {}, h('b', { class: 'bad' }, `Unschedulable: ${why.unschedulable}.`)),
-      h('p', {}, why.summary.replace(/^./, (first) => first.toUpperCase()) + (why.summary.endsWith('.') ? '' : '.') + place + start),
-      why.pending_tasks > 0 && why.reasons.length > 1 && h('ul', {}, why.reasons.map((reason) => h('li', {}, reason.text))),
-      why.pending_tasks > 0 && !why.unschedulable && !why.reasons.some((reason) => reason.kind === 'hold')
-        && h('p', {}, h('a', { href: '#/scheduler' }, 'Show the jobs that occupy the nodes')),
-      placed.length > 0 && h('details', { open: Boolean(param('why')) }, h('summary', {}, 'Why this node?'),
-        h('ul', {}, placed.map((task) => h('li', {}, `task ${task.index} on ${task.node || 'no node yet'}: ${task.reason}`)))));
+  function progress() {
+    const task = data.tasks.find(({ state }) => state === 'running');
+    if (!task?.started_unix_s || data.asked.array) return null;
+    return h('p', { 'data-key': 'progress' }, 'Started ', time(task.started_unix_s), `, running for ${runTime(task, data.asked)}.`);
   }
 
   function buttons() {
@@ -92,7 +90,7 @@ export function job(context, id) {
 
   function output() {
     const attempts = [...new Set([...(read?.previous ?? []).map((each) => each.attempt), read?.attempt, tail.attempt])].filter(Boolean).sort((a, b) => b - a);
-    return h('section', { 'aria-label': 'Task output', 'data-key': 'output' },
+    return h('section', { id: 'task-output', 'aria-label': 'Task output', 'data-key': 'output' },
       h('h2', {}, 'Output'),
       tail.elements(
         count('all') > 1 && h('label', {}, 'Task ', h('input', { type: 'number', min: 0, value: (tail.task ?? 0) % RANK_STRIDE, 'data-act': 'task', 'data-on': 'change' })),
@@ -104,6 +102,7 @@ export function job(context, id) {
 
   function definition() {
     const { elements_have_ids: _, ...asked } = { ...data.asked, ...(data.full_command && { command: data.full_command }) };
+    asked.constraints = data.own_constraints ?? asked.constraints;
     const fields = Object.entries(asked).filter(([, value]) => value && (typeof value !== 'object' || Object.keys(value).length));
     if (!fields.length) return null;
     const label = (name) => name.replace(/_(milli|bytes|unix_s|s)$/, '').replaceAll('_', ' ').replace('cpu', 'CPU cores');
@@ -117,17 +116,17 @@ export function job(context, id) {
   }
 
   function artifacts() {
-    const found = data.tasks.filter((task) => task.result?.artifacts);
+    const found = members.filter((task) => task.result?.artifacts);
     return found.length > 0 && h('section', { 'aria-label': 'Artifacts', 'data-key': 'artifacts' }, h('h2', {}, 'Artifacts'),
       h('p', { class: 'note' }, 'Each button saves a tar archive. ', h('code', {}, `fofoca job download ${data.id}`), ' extracts the artifacts of all tasks.'),
-      h('p', { class: 'buttons' }, found.map((task) => h('button', { 'data-act': 'artifacts', value: task.index }, `Download from task ${task.index}`))));
+      h('p', { class: 'buttons' }, found.map((task) => h('button', { 'data-act': 'artifacts', value: task.index }, `Download from task ${taskLabel(task.index)}`))));
   }
 
   async function downloadArtifacts({ value }) {
-    const digest = data.tasks.find((task) => task.index === Number(value)).result.artifacts;
+    const digest = members.find((task) => task.index === Number(value)).result.artifacts;
     try {
       const response = await context.api.request('GET', ownedPath('files', { name: digest, owner: data.owner }), { timeoutMs: DOWNLOAD_TIMEOUT_MS });
-      saveFile(`job-${id}-task-${value}.tar`, await response.blob());
+      saveFile(`job-${id}-task-${taskLabel(Number(value)).replace('/', '-')}.tar`, await response.blob());
     } catch (error) {
       context.showStatus(`Cannot download the artifacts: ${error.message}`, true);
     }
@@ -147,11 +146,20 @@ export function job(context, id) {
         first() > 0 && page('← previous', Math.max(0, first() - TASKS_STEP)),
         last < total && page('next →', last)),
       table(last < total || first() ? `${(first() + 1).toLocaleString('en')} to ${last.toLocaleString('en')} of ${plural(total, 'task')}` : plural(total, 'task'),
-        ['#task', 'state', 'node', '#attempt', '#exit', 'run time', '#peak memory', '#CPU time', 'addresses', 'reason'], data.tasks.map(taskRow)));
+        ['#task', 'state', 'node', '#attempt', '#exit', 'started', 'run time', '#peak memory', '#CPU time', 'addresses', 'reason'], data.tasks.map((task) => taskRow(task, data.asked))));
   }
 
   const confirmAction = (question, detail, yes, method, verb = '') =>
     perform(context, { question, detail, yes, method, path: verb ? `${path}/${verb}` : path, name: ['', 'requeue'].includes(verb) ? data.name : null });
+
+  /** Fetch a part without which the page is complete. Resolve to null on an error, as from a node of an earlier release. */
+  const optional = (url, signal) => context.api.get(url, { signal }).then((response) => response.data, () => null);
+
+  async function loadMembers(signal) {
+    const finished = data.tasks.filter((task) => isFinal(task.state)).map((task) => task.index);
+    if (!data.asked?.array || !data.asked.nodes || !finished.length) return data.tasks;
+    return (await optional(`${path}?tasks=${finished.join(',')}&ranks=1`, signal))?.tasks ?? data.tasks;
+  }
 
   async function load(signal) {
     const chosen = only();
@@ -164,19 +172,26 @@ export function job(context, id) {
     data = shown.data;
     why = explanation?.data ?? null;
     if (!before && only() !== chosen) return load(signal);
+    members = await loadMembers(signal);
     const failure = data.last_failure;
-    const index = tail.task ?? failure?.task ?? data.tasks[0]?.index;
+    const index = tail.task ?? linkedTask ?? failure?.task ?? data.tasks[0]?.index;
     if (index === undefined) return undefined;
     read = data.tasks.find((task) => task.index === index) ?? (await context.api.get(`${path}?tasks=${index}`, { signal })
       .then((response) => response.data.tasks[0], () => null));
+    const isFirstLoad = tail.task === null;
     // Start with the output of the failed attempt, unless the task is running again.
     tail.start(index, failure?.task === index && read?.state !== 'running' ? failure.attempt : 0);
     context.redraw();
+    forecast = data.counts.pending > 0 ? await optional(`/v1/queue/starts?ids=${data.id}`, signal) : null;
     usage = await loadUsage(context.api, id, read, signal);
     if (count('all') > 1 && (data.state !== before?.state || Date.now() - summaryMs > SUMMARY_REFRESH_MS)) {
-      // The page is complete without a summary, which needs the job's home node.
-      summary = await context.api.get(`${path}/summary`, { signal }).then((response) => response.data, () => null);
+      if (data.asked.array && count(FAILED_STATES) !== (failures?.count ?? 0)) failures = await optional(`${path}/failures`, signal);
+      summary = await optional(`${path}/summary`, signal);
       summaryMs = signal.aborted ? 0 : Date.now();
+    }
+    if (isFirstLoad && linkedTask !== null && !signal.aborted) {
+      context.redraw();
+      document.getElementById('task-output').scrollIntoView();
     }
     return undefined;
   }
@@ -206,8 +221,8 @@ export function job(context, id) {
       task(field) { tail.change({ task: Math.max(0, Math.trunc(field.value)), attempt: 0 }); context.reload(); },
       attempt: (field) => tail.change({ attempt: Number(field.value) }),
       ...LogTail.acts(() => tail),
-      rerun: () => rerun(context, data, false),
-      rerunFailed: () => rerun(context, data, true),
+      rerun: () => rerun(context, data, false, { editable: true }),
+      rerunFailed: () => rerun(context, data, true, { editable: true }),
       artifacts: downloadArtifacts,
       async script() {
         script = await context.api.request('GET', `${path}/script`).then((response) => response.text(), (error) => error.message);
@@ -217,18 +232,7 @@ export function job(context, id) {
   };
 }
 
-function taskRow(task) {
-  const result = task.result;
-  const ran = result?.ended_unix_s && result.started_unix_s ? duration(result.ended_unix_s - result.started_unix_s) : '';
-  return { key: String(task.index), cells: [
-    task.index, [badge(task.state), task.frozen && badge('frozen'), task.health && badge(task.health)], toNode(task.node), task.attempt || '', exitStatus(task), ran,
-    result?.memory_peak_bytes ? bytes(result.memory_peak_bytes) : '', result ? duration(result.cpu_ns / 1e9) : '',
-    [...task.addresses, ...task.ports.map((port) => `${port.protocol} ${port.host_port}→${port.port}`)].join(', '),
-    h('span', { class: 'why' }, [result?.error, task.reason].filter(Boolean).join('; ')),
-  ] };
-}
-
-function exitStatus(task) {
-  const words = [task.result?.oom_killed && 'out of memory', task.result?.timed_out && 'time limit', task.result?.signal && `signal ${task.result.signal}`];
-  return [task.exit_code ?? '', ...words.filter(Boolean)].join(' ');
+function partitionText({ partition, partitions } = {}) {
+  const names = partitions?.join(' or ') || partition;
+  return names ? `, partition ${names}` : '';
 }

@@ -4,6 +4,7 @@ import { coloured } from '../ansi.js';
 import { saveFile } from '../actions.js';
 import { choice } from '../components.js';
 import { h, render } from '../dom.js';
+import { taskLabel } from '../ranks.js';
 
 const BUFFER_CHARACTERS = 256 * 1024;
 const CHUNK_BYTES = 256 * 1024;
@@ -41,7 +42,7 @@ export class LogTail {
       stream: (field) => current().change({ stream: field.value }),
       follow: (field) => current().change({ follow: field.checked }),
       wanted(field) { current().wanted = field.value; current().paint(); },
-      save: () => current().save(`job-${current().id}-task-${current().task}.log`),
+      save: () => current().save(`job-${current().id}-task-${taskLabel(current().task).replace('/', '-')}.log`),
     };
   }
 

@@ -7,6 +7,7 @@ import { bytes, cores, plural } from '../format.js';
 import { condition, isBuiltInLabel, isStale, statusText } from '../nodes.js';
 import { loadTasks, packing, packingLegend } from '../packing.js';
 import { badge, button, definitions, events, missing, table, time, toJob, whyLink } from '../components.js';
+import { taskLabel } from '../ranks.js';
 import { COLUMNS, amountOf, cells, resourcesOf } from '../resources.js';
 import { loadTrends, trends } from '../trends.js';
 
@@ -56,7 +57,7 @@ export function node(context, name) {
 
   const measured = (amount, format) => (typeof amount === 'number' ? format(amount) : '');
   const taskRow = (task) => ({ key: `${task.job}.${task.index}.${task.attempt}`, cells: [
-    toJob(task.job), task.index, task.name, task.owner, cores(task.cpu_milli), measured(task.used_cpu_milli, cores),
+    toJob(task.job), taskLabel(task.index), task.name, task.owner, cores(task.cpu_milli), measured(task.used_cpu_milli, cores),
     bytes(task.memory_bytes), measured(task.used_memory_bytes, bytes), time(task.started_unix_s), whyLink(task.job, false),
   ] });
 

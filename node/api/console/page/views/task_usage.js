@@ -4,6 +4,7 @@ import { h } from '../dom.js';
 import { bytes, cores, duration, percent, plural, timestamp } from '../format.js';
 import { HEIGHT, axisMaximum, chart, legendEntry } from '../chart.js';
 import { bar } from '../components.js';
+import { taskLabel } from '../ranks.js';
 
 const WIDTH = 1000;
 
@@ -58,7 +59,7 @@ export function taskUsage({ steps = [], error }, task, asked) {
   const running = task?.state === 'running';
   if (!asked?.cpu_milli || !(running || task?.result?.started_unix_s)) return null;
   return h('section', { 'aria-label': 'Resource use', 'data-key': 'usage' },
-    h('h2', {}, `Resource use of task ${task.index}`),
+    h('h2', {}, `Resource use of task ${taskLabel(task.index)}`),
     error && h('p', { class: 'note' }, `Cannot load the history. ${error}`),
     running && !error && !steps.length && h('p', { class: 'note' }, 'The graphs appear after the first two samples.'),
     steps.length > 0 && h('div', { class: 'graphs' },

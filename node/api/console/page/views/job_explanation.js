@@ -1,0 +1,39 @@
+// Explains why a job is pending and when it may start, or how it was placed.
+
+import { param } from '../url.js';
+import { h } from '../dom.js';
+import { duration } from '../format.js';
+import { isFinal } from '../components.js';
+import { taskLabel } from '../ranks.js';
+
+export function explanationCard(job, why, forecast) {
+  if (!why || (isFinal(job.state) && job.last_failure)) return null;
+  const start = typeof why.start_in_s === 'number' ? ` By the time limits of other jobs, it is expected to start in about ${duration(why.start_in_s)}.` : '';
+  const placed = why.tasks.filter((task) => task.reason).slice(0, 20);
+  return h('section', { class: `card${why.unschedulable ? ' critical' : ''}`, 'aria-label': 'Explanation' },
+    why.pending_tasks > 0 && h('h2', {}, 'Why is this pending?'),
+    why.unschedulable && h('p', {}, h('b', { class: 'bad' }, `Unschedulable: ${why.unschedulable}.`)),
+    placeText(why) && h('p', {}, h('b', {}, placeText(why))),
+    why.pending_tasks > 0 && expectedStart(forecast),
+    h('p', {}, why.summary.replace(/^./, (first) => first.toUpperCase()) + (why.summary.endsWith('.') ? '' : '.') + start),
+    why.pending_tasks > 0 && why.reasons.length > 1 && h('ul', {}, why.reasons.map((reason) => h('li', {}, reason.text))),
+    why.pending_tasks > 0 && !why.unschedulable && !why.reasons.some((reason) => reason.kind === 'hold')
+      && h('p', {}, h('a', { href: '#/scheduler' }, 'Show the jobs that occupy the nodes')),
+    placed.length > 0 && h('details', { open: Boolean(param('why')) }, h('summary', {}, 'Why this node?'),
+      h('ul', {}, placed.map((task) => h('li', {}, `task ${taskLabel(task.index)} on ${task.node || 'no node yet'}: ${task.reason}`)))));
+}
+
+function placeText(why) {
+  if (!why.place) return why.position && !why.summary.includes('in the queue') ? `Position ${why.position} of ${why.waiting} in the queue (leader: ${why.leader}).` : '';
+  const nodes = why.partition ? `its nodes in partition ${why.partition}` : 'its nodes';
+  return `Number ${why.place.toLocaleString('en')} of ${why.competing.toLocaleString('en')} in line for ${nodes}.`;
+}
+
+function expectedStart(forecast) {
+  const line = (text) => h('p', {}, h('b', {}, 'Expected start: '), `${text}.`);
+  const [start] = forecast?.jobs ?? [];
+  if (!start) return forecast?.status === 'computing' && line('being calculated');
+  if (start.start_in_s === null) return line(`unknown (${start.note})`);
+  const end = start.latest_in_s === null ? 'or later' : `to ${duration(start.latest_in_s)}`;
+  return line([`in about ${duration(start.start_in_s)} (${duration(start.earliest_in_s)} ${end})`, start.note].filter(Boolean).join(', '));
+}
