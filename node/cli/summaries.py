@@ -9,6 +9,7 @@ from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem
 from node.cli import output
 from node.cli.explanation import place_lines
+from node.command_support.expected_starts import describe_expected_start
 
 ROWS_MAX = 20
 """The number of rows that follow a summary on a terminal."""
@@ -53,6 +54,8 @@ def _queue_lines(agents: Agents, job_id: int) -> Iterator[str]:
         yield f"the place in the queue is not available (status {problem.status})"
         return
     yield from place_lines(explanation)
+    if start := describe_expected_start(agents, job_id):
+        yield f"expected start: {start}"
 
 
 def _usage(usage: MeasuredTasksDocument) -> str:

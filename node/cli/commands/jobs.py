@@ -27,6 +27,7 @@ from node.cli.job_list import print_jobs
 from node.cli.job_size import describe_layouts, describe_size
 from node.cli.summaries import ROWS_MAX, job_summary
 from node.command_support import connect
+from node.command_support.expected_starts import describe_expected_start
 from node.command_support.job_actions import JobResult
 from node.command_support.task_pages import fetch_full_job, tasks_from
 from scheduler.model.ranges import index_ranges, ranges_contain
@@ -215,6 +216,8 @@ def _print_explanation(response: ExplanationDocument) -> None:
     start_in_s = response.get("start_in_s")
     if start_in_s is not None:
         print(f"  expected to start in about {output.duration(start_in_s)}, {ESTIMATE_BASIS}")
+    if response.get("pending_tasks") and (start := describe_expected_start(connect.agents(), response["id"])):
+        print(f"  expected start, based on recent run times: {start}")
 
 
 @click.command(short_help="Cancel jobs and stop their running tasks.")
