@@ -261,6 +261,12 @@ class ClusterDocument(TypedDict):
     overlapping_pools: NotRequired[list[list[str]]]
     broken_links: NotRequired[list[BrokenLinkDocument]]
 
+class ConsoleLinkDocument(TypedDict):
+    url: str
+    user: str
+    valid_s: float
+    session_s: float
+
 ContainerAction: TypeAlias = Literal["copy", "move", "restart", "restore", "snapshot", "start", "stop"]
 
 class ContainerDocument(TypedDict):
@@ -297,6 +303,7 @@ class DoneDocument(TypedDict): ...
 class DrainBody(TypedDict):
     nodes: Sequence[str]
     deadline_s: NotRequired[float | None]
+    reason: NotRequired[str]
 
 class DrainedDocument(TypedDict):
     node: str
@@ -382,6 +389,23 @@ class FailureDocument(TypedDict):
     exit_code: int | None
     signal: int | None
     last_lines: str
+
+class FailureGroupDocument(TypedDict):
+    count: int
+    kind: str
+    exit_code: int | None
+    reason: str
+    last_line: str
+    lines_differ: bool
+    examples: list[int]
+    nodes: list[str]
+    node_count: int
+
+class FailuresDocument(TypedDict):
+    count: int
+    groups: list[FailureGroupDocument]
+    ungrouped: int
+    indices: str
 
 class FileDocument(TypedDict):
     digest: str
@@ -648,6 +672,7 @@ class JobDocument(TypedDict):
     last_failure: FailureDocument | None
     schedule: str
     full_command: NotRequired[list[str]]
+    own_constraints: NotRequired[list[str]]
     warnings: NotRequired[list[str]]
 
 class JobResultDocument(TypedDict):
@@ -814,6 +839,7 @@ class NodeDocument(TypedDict):
     pressure: dict[str, float]
     reservations: list[NodeReservationDocument]
     stand_in: str
+    partitions: NotRequired[list[str]]
 
 class NodeKeysDocument(TypedDict):
     name: str
@@ -890,6 +916,7 @@ class PartialNodeDocument(TypedDict, total=False):
     pressure: ReadOnly[dict[str, float]]
     reservations: ReadOnly[list[NodeReservationDocument]]
     stand_in: ReadOnly[str]
+    partitions: ReadOnly[list[str]]
 
 class PartialResultDocument(TypedDict, total=False):
     exit_code: ReadOnly[int | None]
@@ -1202,6 +1229,8 @@ class RerunBody(TypedDict):
     requeue: NotRequired[bool]
     hold: NotRequired[bool]
     new_ids: NotRequired[bool | None]
+    memory_bytes: NotRequired[int | None]
+    time_limit_s: NotRequired[float | None]
 
 class ReservationDocument(TypedDict):
     kind: Literal["reservation"]

@@ -53,6 +53,9 @@ class _Routes(BaseApi):
     def post_cluster_version(self, body, /, **query):
         return self.post("/v1/cluster/version", body, **query)
 
+    def post_console_link(self, /, **query):
+        return self.post("/v1/console-link", {}, **query)
+
     def list_containers(self, /, **query):
         return self.get("/v1/containers", **query)
 
@@ -175,6 +178,9 @@ class _Routes(BaseApi):
 
     def explain_job(self, id, /, **query):
         return self.get(f"/v1/jobs/{id}/explain", **query)
+
+    def get_job_failures(self, id, /, **query):
+        return self.get(f"/v1/jobs/{id}/failures", **query)
 
     def freeze_job(self, id, /, **query):
         return self.post(f"/v1/jobs/{id}/freeze", {}, **query)
