@@ -59,7 +59,7 @@ class JobReference(click.ParamType[T]):
         return with_job_id(str(value), only_reads=self._only_reads)
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-        return names.complete(names.jobs, incomplete)
+        return names.jobs(incomplete)
 
 
 class JobId(JobReference[int]):

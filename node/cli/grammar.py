@@ -69,11 +69,12 @@ ENTRIES = {name: entry for section in SECTIONS.values() for name, entry in secti
 STANDARD_VERBS = "ls", "show", "create", "rm", "logs"
 VERBS: dict[str, dict[str, str]] = {
     "job": {
-        "ls": "jobs:jobs", "show": "jobs:job", "create": "submit:submit", "rm": "jobs:cancel", "logs": "logs:logs",
+        "ls": "job_lists:jobs", "show": "jobs:job", "create": "submit:submit", "rm": "jobs:cancel", "logs": "logs:logs",
         "cancel": "jobs:cancel", "wait": "wait:wait", "explain": "jobs:explain", "update": "update:update",
         "hold": "control:hold", "release": "control:release", "pause": "control:freeze", "unpause": "control:thaw",
         "requeue": "control:requeue", "rerun": "files:rerun", "download": "files:download", "exec": "exec:exec",
         "cp": "cp:cp", "queue": "queue:queue", "history": "history:history", "advise": "advise:advise",
+        "workflows": "job_lists:workflows",
     },
     "schedule": {"create": "schedule_creation:create"},
     "service": {

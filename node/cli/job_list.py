@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import shlex
 import sys
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -58,7 +59,7 @@ def print_jobs(agents: Agents, *, as_json: bool = False, wide: bool = False, **f
     if as_json:
         output.print_json(response.json())
     elif (width := table_width(wide)) is None:
-        output.print_table(HEAD, map(_job_row, response.json()))
+        output.print_table(HEAD, map(job_row, response.json()))
     else:
         jobs = response.json() if filters.get("order") else active_first(response.json())
         count = sum(job["state"] in ACTIVE_STATES for job in jobs) + FINISHED_SHOWN_MAX
@@ -85,9 +86,9 @@ def active_first(jobs: list[JobSummaryDocument]) -> list[JobSummaryDocument]:
     return sorted(jobs, key=key)
 
 
-def print_compact_jobs(jobs: list[JobSummaryDocument], width: int) -> None:
+def print_compact_jobs(jobs: Sequence[JobSummaryDocument], width: int) -> None:
     head = list(HEAD)
-    rows = [_job_row(job, whole=width == UNLIMITED) for job in jobs]
+    rows = [job_row(job, whole=width == UNLIMITED) for job in jobs]
     if table_width(wide=False) is not None:  # Scripts rely on the columns that a pipe gets, also with --wide.
         head.insert(NODES_COLUMN, "NODES")
         for row, job in zip(rows, jobs, strict=True):
@@ -95,7 +96,7 @@ def print_compact_jobs(jobs: list[JobSummaryDocument], width: int) -> None:
     print_compact(head, rows, width, REDUCTIONS)
 
 
-def _job_row(entry: JobSummaryDocument, *, whole: bool = False) -> list[Any]:
+def job_row(entry: JobSummaryDocument, *, whole: bool = False) -> list[Any]:
     counts = {**entry["tasks"], **{name: entry.get(name, 0) for name in ("frozen", "unhealthy")}}
     tasks = ", ".join(f"{count} {state}" for state, count in counts.items() if count)
     age = output.age(entry["submitted_unix_s"])

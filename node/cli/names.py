@@ -5,7 +5,7 @@ If no agent responds in time, there are no completions. An error is never printe
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +16,7 @@ from node.base.errors import ClientError
 
 if TYPE_CHECKING:
     from fofoca.api import Decoded
+    from fofoca.documents import JobSummaryDocument
     from fofoca.transport.agents import Agents, ApiResponse
 
 SHOWN_MAX = 200
@@ -31,10 +32,26 @@ def _fetch(request: Callable[[Agents], ApiResponse[Decoded]]) -> Decoded | None:
     return None
 
 
-def jobs() -> Iterable[tuple[str, str]]:
-    """Return (ID, name and state) for the newest jobs."""
+def jobs(prefix: str) -> list[CompletionItem]:
+    """Return the newest jobs whose ID starts with `prefix`, with their names and states."""
+    if prefix and not prefix.isdigit():
+        return []
+    found = None
+    if prefix:
+        query: dict[str, Any] = {"id_prefix": prefix, "reverse": 1, "count": SHOWN_MAX, "cache": "renew"}
+        found = _fetch(lambda agents: agents.search_jobs(**query, read_timeout_s=REQUEST_TIMEOUT_S))
+    listed = found["jobs"] if found else _newest_jobs()  # An agent of release 0.7 cannot search.
+    return complete(lambda: [(str(job["id"]), f"{job['name']}, {job['state']}") for job in listed], prefix)
+
+
+def _newest_jobs() -> Sequence[JobSummaryDocument]:
     newest = _fetch(lambda agents: agents.list_jobs(order="newest", limit=SHOWN_MAX, read_timeout_s=REQUEST_TIMEOUT_S))
-    return [(str(job["id"]), f"{job['name']}, {job['state']}") for job in newest or ()]
+    return newest or ()
+
+
+def partitions() -> Iterable[tuple[str, str]]:
+    listed = _fetch(lambda agents: agents.list_settings(read_timeout_s=REQUEST_TIMEOUT_S))
+    return [(setting["name"], "") for setting in listed or () if setting["kind"] == "partition"]
 
 
 def nodes() -> Iterable[tuple[str, str]]:
@@ -101,11 +118,19 @@ class Name(click.ParamType[str]):
         return complete(self._candidates, incomplete)
 
 
-TASK = Name(jobs)
-TASK_OR_SERVICE = Name(lambda: [*jobs(), *services()])
-EVENT_SUBJECT = Name(lambda: [*jobs(), *nodes(), *services()])
+class JobOrName(Name):
+    """Like `Name`, but also completes job IDs."""
+
+    def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
+        return [*jobs(incomplete), *super().shell_complete(ctx, param, incomplete)]
+
+
+TASK = JobOrName(list)
+TASK_OR_SERVICE = JobOrName(services)
+EVENT_SUBJECT = JobOrName(lambda: [*nodes(), *services()])
 """Any subject of an event: a job, a node or a service."""
 NODE = Name(nodes)
+PARTITION = Name(partitions)
 IMAGE = Name(images)
 SERVICE = Name(services)
 SCHEDULE = Name(schedules)

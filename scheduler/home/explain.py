@@ -27,6 +27,7 @@ from scheduler.model.evictions import describe_evictions
 from scheduler.model.formatting import pluralize
 from scheduler.model.job import JobRecord, PendingReason, State
 from scheduler.model.job_warning import WarningCode
+from scheduler.model.layout import task_label
 from scheduler.model.reasons import for_job
 from scheduler.model.resources import format_amount
 from scheduler.model.schedule import parse_run_key
@@ -455,9 +456,7 @@ def _describe_first_failure(job: Job) -> str:
     total = f"{further_count + 1} tasks failed, including " if further_count else ""
     if record is None:
         return ""
-    is_later_member = job.spec.array is not None and job.spec.gang is not None and job.spec.rank_of(index)
-    label = f"{job.spec.element_of(index)}/{job.spec.rank_of(index)}" if is_later_member else str(index)
-    return f"; {total}task {label} on {record.node}: {record.reason}"
+    return f"; {total}task {task_label(index)} on {record.node}: {record.reason}"
 
 
 def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:

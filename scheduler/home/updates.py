@@ -32,6 +32,7 @@ from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.errors import JobBusy, LimitExceeded, OperationNotAllowed, OperatorRequired
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
+from scheduler.model.layout import task_label
 from scheduler.model.messages import TasksUpdated, UpdateTasks
 from scheduler.model.ranges import Ranges, ranges_contain
 from scheduler.model.spec.gang import GangAmount
@@ -211,7 +212,7 @@ class JobUpdates(Component):
             )
         for index in indices:
             if phase_of(job.tasks[index]) is not Phase.RUNNING:
-                raise JobBusy(f"Task {index} of job {job.id} is starting. Try again in a moment.")
+                raise JobBusy(f"Task {task_label(index)} of job {job.id} is starting. Try again in a moment.")
         return {AllocationId(job.id, index, job.tasks[index].attempt): job.tasks[index].node for index in indices}
 
     def status(self, job_id: int) -> UpdateStatus:
@@ -238,7 +239,7 @@ class JobUpdates(Component):
                 else:
                     amounts = ""
                 note = " keeps the new limits" if update.rolling_back else ""
-                update.refusals.append(f"task {index} on {node}{note}: {response.cause}{amounts}")
+                update.refusals.append(f"task {task_label(index)} on {node}{note}: {response.cause}{amounts}")
                 update.refused_by = update.refused_by or node
         self._settle(fx, response.job, update)
 
@@ -255,7 +256,7 @@ class JobUpdates(Component):
                 del update.waiting[id_]
                 update.applied[id_] = node  # It may have applied it, so roll it back.
                 note = " may keep the new limits" if update.rolling_back else ""
-                update.refusals.append(f"task {id_.index} on {node}{note}: no response")
+                update.refusals.append(f"task {task_label(id_.index)} on {node}{note}: no response")
                 update.refused_by = update.refused_by or node
         self._send_pending(fx, job_id, update)
         self._settle(fx, job_id, update)

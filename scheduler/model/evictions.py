@@ -7,6 +7,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.layout import task_label
 from scheduler.model.resources import format_amount
 from scheduler.model.task import Result, TaskRecord
 
@@ -58,7 +59,11 @@ def _survived_kill(result: Result) -> bool:
 def describe_evictions(tasks: Iterable[tuple[int, TaskRecord]]) -> tuple[str, ...]:
     """Describe the first few evictions of the given (index, record) pairs."""
     searched = islice(tasks, SEARCHED_TASKS_MAX)
-    lines = (f"task {index}: {eviction.describe()}" for index, record in searched for eviction in evictions(record))
+    lines = (
+        f"task {task_label(index)}: {eviction.describe()}"
+        for index, record in searched
+        for eviction in evictions(record)
+    )
     return tuple(islice(lines, DESCRIBED_MAX))
 
 

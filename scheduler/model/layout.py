@@ -15,6 +15,12 @@ RANK_STRIDE = 10**10
 """In an array of gangs, a task's index is its array index plus its rank times this number."""
 
 
+def task_label(index: int) -> str:
+    """Return a task's index as users write it, which is ELEMENT/RANK for the further members of an array's gang."""
+    rank, element = divmod(index, RANK_STRIDE)
+    return f"{element}/{rank}" if rank else str(element)
+
+
 class Slots(NamedTuple):
     """A number of tasks, and a part of the job's total of GPUs, on one node."""
 

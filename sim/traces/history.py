@@ -15,6 +15,7 @@ from typing import IO
 from msgspec.structs import replace
 
 from scheduler.home.history import EndedTask
+from scheduler.model.layout import task_label
 from sim.errors import BadTrace
 from sim.replay.tasks import Visit
 from sim.replay.workload import Job, Workload
@@ -137,7 +138,8 @@ def read_tasks(path: str | Path, mapping: str | None = None, strict: bool = Fals
 
 def _row(task: EndedTask) -> Iterator[object]:
     run_s = _run_s(task)
-    yield from (task.job, task.index, task.name, task.owner, task.account, task.kind, int(_is_batch(task)))
+    yield from (task.job, task_label(task.index))
+    yield from (task.name, task.owner, task.account, task.kind, int(_is_batch(task)))
     exit_code = "" if task.exit_code is None else task.exit_code
     yield from (task.state, task.node, task.attempt, exit_code)
     yield from (_time(task.submitted_unix_s), _time(task.started_unix_s), _time(task.ended_unix_s))

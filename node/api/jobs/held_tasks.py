@@ -20,6 +20,7 @@ from node.driver.task_history import TaskHistory
 from node.peers.rpc import call_all
 from scheduler.core.clock import format_time
 from scheduler.model.events import StopOrphans
+from scheduler.model.layout import task_label
 from scheduler.model.task import AllocationId
 from scheduler.views import HeldTask
 
@@ -105,6 +106,6 @@ def _truncate(descriptions: Iterable[str]) -> list[str]:
 
 def _describe_task(node: str, task: HeldTask) -> str:
     if task.ended:
-        return f"task {task.index} finished on {node}: {task.ended}"
+        return f"task {task_label(task.index)} finished on {node}: {task.ended}"
     since = f" since {format_time(task.started_unix_s)}" if task.started_unix_s else ""
-    return f"task {task.index} {'has been running' if task.running else 'is'} on {node}{since}"
+    return f"task {task_label(task.index)} {'has been running' if task.running else 'is'} on {node}{since}"

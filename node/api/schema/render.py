@@ -31,6 +31,7 @@ from scheduler.home.dependencies import format_dependency
 from scheduler.home.explain import Explanation, describe_excluded, describe_preemption, describe_quota
 from scheduler.model.allocated import whole_node
 from scheduler.model.job import FormerTerms, JobSpec, OnLost, State, format_constraint, terms_at
+from scheduler.model.layout import task_label
 from scheduler.model.placeholders import HOLD, SLEEP_SCRIPT
 from scheduler.model.ranges import Ranges, ranges_contain
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources

@@ -120,7 +120,7 @@ def _headers(piece: LogPiece, newest: int) -> dict[str, str]:
 def find_task(services: Services, job_id: int, index: int) -> TaskView:
     """Return the task with this index of one of this home's jobs. Raises NotFound."""
     if not services.jobs.machine.has_task(job_id, index):
-        raise NotFound(f"Job {job_id} has no task {index}.")
+        raise NotFound(f"Job {job_id} has no task {task_label(index)}.")
     return services.jobs.machine.job(job_id, count=1, tasks=((index, index),)).tasks[0]
 
 

@@ -11,6 +11,7 @@ from node.api.tasks.job_summary import JobUsageSummaryDocument, summarize
 from node.base.errors import NotFound
 from node.driver.task_history import TaskHistory, UsageStep
 from node.peers.method import Method, msgpack
+from scheduler.model.layout import task_label
 from scheduler.model.task import AllocationId
 
 METHOD = Method("usage.read", msgpack(AllocationId), msgpack(list[UsageStep]))
@@ -24,7 +25,7 @@ async def show(context: RequestContext) -> list[UsageStep]:
     tasks = context.services.jobs.machine.job(job, tasks=((index, index),)).tasks
     task = next((task for task in tasks if task.index == index), None)
     if task is None:
-        raise NotFound(f"Job {job} has no task {index}.")
+        raise NotFound(f"Job {job} has no task {task_label(index)}.")
     if not task.node:
         return []
     allocation = AllocationId(job, index, task.attempt)

@@ -1,4 +1,4 @@
-"""`fofoca job`, `jobs`, `explain` and `cancel`: show, explain and cancel jobs."""
+"""`fofoca job`, `explain` and `cancel`: show, explain and cancel jobs."""
 
 from __future__ import annotations
 
@@ -23,7 +23,6 @@ from node.cli.bulk import change_each
 from node.cli.compact_table import table_width, wide_option
 from node.cli.explanation import cause_lines, conclusion_lines, place_lines
 from node.cli.job_failures import FAILED_STATES, failure_group_lines, fetch_failures
-from node.cli.job_list import print_jobs
 from node.cli.job_size import describe_layouts, describe_size
 from node.cli.summaries import ROWS_MAX, job_summary
 from node.command_support import connect
@@ -163,25 +162,6 @@ def _describe_request(request: AskedDocument, full_command: Sequence[str], is_sh
     else:
         where = f". Image: {printable(image)}" if image else ""
     return f"Command: {_shortened(runs, is_short)}{where}. {describe_size(request)}"
-
-
-@click.command(short_help="List jobs.")
-@click.option("--owner", "--user", "-u", "owner", metavar="NAME", help="List only this user's jobs.")
-@click.option("--state", metavar="STATE,...", help="List only jobs in these states, such as pending,running.")
-@click.option("--name", metavar="NAME", help="List only jobs with this name.")
-@click.option("--last", "-n", type=click.IntRange(1), metavar="N", help="List only the newest N jobs, newest first.")
-@wide_option
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-@connect.connection_options
-def jobs(owner: str | None, state: str | None, name: str | None, last: int | None, wide: bool, as_json: bool) -> None:
-    """List your jobs. Operators see the jobs of all users. Home nodes whose jobs are missing are named on stderr.
-
-    On a terminal, running and pending jobs come first, followed by the 15 jobs that finished most recently.
-    Only a terminal gets the NODES column. In a script, read `nodes` from --json.
-    """
-    order = "newest" if last else None
-    agents = connect.agents()
-    print_jobs(agents, as_json=as_json, wide=wide, owner=owner, state=state, name=name, order=order, limit=last)
 
 
 @click.command(short_help="Explain why a job is pending or how it was placed.")

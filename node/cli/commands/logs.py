@@ -323,7 +323,9 @@ def _explain_missing_output(agents: Agents, job: JobTasks) -> None:
     """Print the state reason of tasks without output, because they may never have run."""
     for task in fetch_full_job(agents, job.selector)["tasks"][:EXPLAINED_MAX]:
         if task["state"] in ("pending", "failed", "lost", "cancelled") and task.get("reason"):
-            print(f"fofoca: Task {task['index']} has no output: {printable(task['reason'])}", file=sys.stderr)
+            print(
+                f"fofoca: Task {task_label(task['index'])} has no output: {printable(task['reason'])}", file=sys.stderr
+            )
 
 
 def print_timed(options: LogOptions, timestamps: bool, tasks: Iterable[TimedStream]) -> bool:

@@ -5,16 +5,18 @@ from __future__ import annotations
 import csv
 import sys
 from collections import defaultdict
-from typing import Any, Final, Literal
+from collections.abc import Sequence
+from typing import Any, Final, Literal, NamedTuple
 
 import click
 
-from fofoca.documents import QueueDocument, UsageDocument, WaitingDocument
+from fofoca.documents import JobSummaryDocument, QueueDocument, UsageDocument, WaitingDocument
 from fofoca.transport.agents import Agents
 from node.cli import output
 from node.cli.commands.nodes import print_nodes
 from node.cli.compact_table import OMIT, UNLIMITED, print_compact, table_width, truncate, wide_option
 from node.cli.job_list import ACTIVE_STATES, REQUEST_COLUMNS, active_first, print_compact_jobs, request_cells
+from node.cli.job_search import SearchUnsupported, search
 from node.command_support import connect
 
 MS_PER_HOUR = 3_600_000
@@ -26,7 +28,6 @@ QUEUE_REDUCTIONS = (
     ("TASKS", OMIT), ("REASON", 22), ("STARTS", OMIT), ("OWNER", OMIT), ("NAME", 8),
 )  # fmt: skip
 UNQUEUED_REASONS = {"hold": "held", "dependency": "dependency", "begin": "start time"}
-UNQUEUED_SEARCHED = 1000
 UNQUEUED_SHOWN = 4
 UsageKey = Literal["day", "user", "account", "job"]
 KEYS: dict[str, UsageKey] = {"day": "day", "user": "user", "account": "account", "job": "job"}
@@ -57,15 +58,37 @@ def queue(wide: bool, as_json: bool) -> None:
         _print_unqueued(agents, {row["job"] for row in response["jobs"]})
 
 
+class _ActiveJobs(NamedTuple):
+    shown: Sequence[JobSummaryDocument]
+    total: int
+    missing: str
+
+
+def _active_jobs(agents: Agents, count: int, *, running_first: bool = False, **query: Any) -> _ActiveJobs:
+    """Return the newest `count` unfinished jobs, and the number of all of them."""
+    states = ",".join(ACTIVE_STATES)
+    order = {"sort": "activity"} if running_first else {"reverse": 1}
+    try:
+        found = search(agents, state=states, count=count, **order, **query)
+    except SearchUnsupported:
+        listed = agents.list_jobs(state=states)
+        jobs = [job for job in reversed(listed.json()) if job["state"] in ACTIVE_STATES]
+        if "waits_for" in query:
+            jobs = [job for job in jobs if job.get("waits_for") == query["waits_for"]]
+        if running_first:
+            jobs = active_first(jobs)
+        return _ActiveJobs(jobs[:count], len(jobs), listed.missing)
+    document = found.json()
+    return _ActiveJobs(document["jobs"], document["total"]["jobs"], found.missing)
+
+
 def _print_unqueued(agents: Agents, queued: set[int]) -> None:
     """Name the newest waiting jobs that are not in the queue, so that an empty table does not hide them."""
-    jobs = agents.list_jobs(state="pending,running", order="newest", limit=UNQUEUED_SEARCHED).json()
     for code, reason in UNQUEUED_REASONS.items():
-        if ids := [str(job["id"]) for job in jobs if job.get("waits_for") == code and job["id"] not in queued]:
-            more = " and others" if len(ids) > UNQUEUED_SHOWN else ""
-            print(f"Not in the queue ({reason}): {', '.join(ids[:UNQUEUED_SHOWN])}{more}", file=sys.stderr)
-    if len(jobs) == UNQUEUED_SEARCHED:
-        print("Older jobs may be waiting outside the queue. `fofoca job ls` lists them.", file=sys.stderr)
+        jobs = _active_jobs(agents, UNQUEUED_SHOWN, waits_for=code, cache="use")
+        if ids := [str(job["id"]) for job in jobs.shown if job["id"] not in queued]:
+            more = " and others" if jobs.total > UNQUEUED_SHOWN else ""
+            print(f"Not in the queue ({reason}): {', '.join(ids)}{more}", file=sys.stderr)
 
 
 def print_queue(response: QueueDocument, count: int, width: int | None) -> None:
@@ -93,7 +116,7 @@ def _compact_queue_row(row: WaitingDocument, *, whole: bool) -> list[Any]:
         reason = note
     elif row["position"] is None:
         reason = "no suitable node yet"
-    elif row["position"] == 1:
+    elif (row.get("place") or row["position"]) == 1:
         reason = "waiting for resources"
     else:
         reason = "behind other jobs"
@@ -156,16 +179,15 @@ def top(once: bool, wide: bool) -> None:
 def _print_top(agents: Agents, width: int, lines: int | None) -> None:
     """Print the three tables of `top`. If `lines` is given, they share that many lines."""
     nodes = agents.list_nodes().json()
-    response = agents.list_jobs(state=",".join(ACTIVE_STATES))
-    jobs = active_first([job for job in response.json() if job["state"] in ACTIVE_STATES])
+    jobs = _active_jobs(agents, lines or SHOWN_IN_TOP, running_first=True, cache="use" if lines else None)
     waiting = agents.get_queue(asked=1, count=SHOWN_IN_TOP).json()
     node_count = len(nodes)
     queue_count = SHOWN_IN_TOP
     job_count = SHOWN_IN_TOP
     if lines is not None:
-        warning_lines = 1 if response.missing else 0
+        warning_lines = 1 if jobs.missing else 0
         rows = max(3, lines - TOP_FRAME_LINES - warning_lines)
-        node_count = min(len(nodes), max(rows // 3, rows - len(jobs) - len(waiting["jobs"])))
+        node_count = min(len(nodes), max(rows // 3, rows - jobs.total - len(waiting["jobs"])))
         queue_count = min(len(waiting["jobs"]), (rows - node_count) // 2)
         job_count = rows - node_count - queue_count
     if node_count < len(nodes):  # Not all nodes fit, so those with problems come first.
@@ -176,10 +198,10 @@ def _print_top(agents: Agents, width: int, lines: int | None) -> None:
     print()
     print_queue(waiting, queue_count, width)
     print()
-    print_compact_jobs(jobs[:job_count], width)
-    if len(jobs) > job_count:
-        print(f"... and {len(jobs) - job_count} more jobs")
-    if missing := response.missing:
+    print_compact_jobs(jobs.shown[:job_count], width)
+    if jobs.total > job_count:
+        print(f"... and {jobs.total - job_count} more jobs")
+    if missing := jobs.missing:
         print(truncate(f"No response from {missing}. Jobs submitted there are not listed.", width))
 
 
@@ -188,8 +210,7 @@ def _print_top_for_pipe(agents: Agents) -> None:
     print()
     print_queue(agents.get_queue(asked=1, count=SHOWN_IN_TOP).json(), SHOWN_IN_TOP, None)
     print()
-    response = agents.list_jobs(state=",".join(ACTIVE_STATES))
-    jobs = response.json()
+    jobs = _active_jobs(agents, SHOWN_IN_TOP)
     rows = [
         [
             job["id"],
@@ -199,12 +220,12 @@ def _print_top_for_pipe(agents: Agents) -> None:
             _counts(job["tasks"]),
             *request_cells(job.get("asked")),
         ]
-        for job in jobs[-SHOWN_IN_TOP:][::-1]
+        for job in jobs.shown
     ]
     output.print_table(["JOB", "NAME", "OWNER", "STATE", "TASKS", *REQUEST_COLUMNS], rows)
-    if len(jobs) > len(rows):
-        print(f"... and {len(jobs) - len(rows)} older jobs")
-    if missing := response.missing:
+    if jobs.total > len(rows):
+        print(f"... and {jobs.total - len(rows)} older jobs")
+    if missing := jobs.missing:
         print(f"No response from {missing}. Jobs submitted there are not listed.")
 
 

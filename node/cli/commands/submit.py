@@ -125,7 +125,9 @@ def forecast_text(forecast: ForecastDocument) -> str:
     if forecast.get("needs_preemption"):
         start = f"in {output.duration(in_s)}" if in_s else "now"
         when = f"could start {start} if it can preempt enough lower-tier tasks, and otherwise would wait"
-    waiting = forecast["waiting"]
+    waiting = forecast.get("ahead")
+    if waiting is None:
+        waiting = forecast["waiting"]
     if waiting:
         ahead = [f"{waiting} {'job is' if waiting == 1 else 'jobs are'} ahead in the queue"]
     else:

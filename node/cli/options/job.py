@@ -14,7 +14,7 @@ from typing import Any
 import click
 
 from node.cli import output
-from node.cli.names import IMAGE
+from node.cli.names import IMAGE, PARTITION
 from scheduler.model.option_row import SAME_OPTION, Option, Value
 from scheduler.model.options import GROUPS, OPTIONS, SERVICE_OPTIONS
 
@@ -113,7 +113,7 @@ def _click_option(row: Option, show_default: bool = True) -> Callable[..., Any]:
         *flags,
         parameter(row.name),
         metavar=value.shown or None,
-        type=_type(value),
+        type=PARTITION if row.name == "partition" else _type(value),
         is_flag=value.form in ("flag", "cancel"),
         default=() if value.many else None,
         multiple=value.many,

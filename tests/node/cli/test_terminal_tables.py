@@ -83,7 +83,7 @@ def test_queue_names_waiting_jobs_that_are_not_queued(fofoca, agent, terminal):
     reasons = {2: "hold", 5: "dependency", 6: "resources", **dict.fromkeys(range(7, 12), "hold")}
     agent.prepare("GET", "/v1/jobs", [{**job(n, "pending"), "waits_for": code} for n, code in reasons.items()])
     assert fofoca("queue").err.splitlines() == [
-        "Not in the queue (held): 7, 8, 9, 10 and others",
+        "Not in the queue (held): 11, 10, 9, 8 and others",
         "Not in the queue (dependency): 5",
     ]
 

@@ -5,7 +5,8 @@ import pytest
 from node.api.framework.routes import CALLS
 from node.api.jobs.cluster_search import SEARCH
 from node.api.jobs.places import AHEAD, ORDER, PLACES
-from tests.simulation.cluster import HostSpec
+from node.cli import names
+from tests.simulation.cluster import IMAGE, HostSpec
 from tests.simulation.commands.api_requests import HELD, SMALL, request, submit
 from tests.simulation.commands.shell import with_shell
 from tests.simulation.support.archives import HOST, QUICK, run_jobs, segment_files
@@ -86,6 +87,39 @@ def test_place_counts_only_the_jobs_that_could_use_the_same_nodes(shell):
     for job in (row, request(shell, "GET", f"jobs/{of_ana[1]}/explain", node="n3")):
         assert (job["position"], job["place"], job["competing"], job["partition"]) == (3, 1, 2, "short")
     assert request(shell, "POST", "jobs?test_only=1", large("short"), node="n2")["ahead"] == 2
+
+
+@with_shell
+def test_commands_use_the_search(shell, monkeypatch):
+    start_site(shell, ha=False)
+    of_ben, of_ana = fill_queue(shell)
+    step = request(shell, "POST", "workflows", {"jobs": {"prepare": {"job": HELD}}})["jobs"]["prepare"]
+
+    def rows(command):
+        return [line.split() for line in shell.output(f"fofoca {command}").splitlines()[1:]]
+
+    def ids(options):
+        return [int(row[0]) for row in rows(f"job ls {options}")]
+
+    assert ids("--state waiting --sort queue -n 3") == [*of_ben[1:], of_ana[1]]
+    assert ids("--node n2 --since 1h") == of_ben[:1]
+    assert ids("--search solver --last 1") == of_ana[2:]
+    assert ids("--partition long --until 1h") == []
+    assert ids(f"--workflow {step}") == [step]
+    assert rows("job ls --count-by owner") == [["ana", "4", "1", "3", "0"], ["ben", "3", "1", "2", "0"]]
+    assert [row[:4] for row in rows("job workflows")] == [[str(step), "prepare", "ana", "pending"]]
+    assert "--since" in shell.run("fofoca job ls --since soon").err
+    dry_run = shell.output(f"fofoca submit --test-only --image {IMAGE} --partition short --cpu 3 -- true")
+    assert "2 jobs are ahead" in dry_run
+    monkeypatch.setattr("node.cli.commands.queue.SHOWN_IN_TOP", 2)
+    assert shell.output("fofoca top").endswith("... and 5 older jobs")
+    monkeypatch.setattr("node.cli.output.terminal_columns", lambda: 100)
+    assert "2 of 2" in shell.output("fofoca job ls --partition short")
+    assert shell.output("fofoca job queue").count("waiting for resources") == 2
+    monkeypatch.setattr("node.command_support.connect.agents", shell.api)
+    monkeypatch.setattr(names, "SHOWN_MAX", 1)
+    assert [completion.value for completion in names.jobs(str(of_ben[0]))] == [str(of_ben[0])]
+    assert [name for name, _ in names.partitions()] == ["long", "short"]
 
 
 @pytest.mark.slow

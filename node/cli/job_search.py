@@ -1,0 +1,98 @@
+"""Request and print the results of a job search."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from fofoca.documents import FoundJobDocument, SearchDocument, WorkflowListDocument
+from node.base.errors import ApiProblem
+from node.cli import output
+from node.cli.compact_table import UNLIMITED, print_compact, table_width
+from node.cli.job_list import HEAD, NODES_COLUMN, REDUCTIONS, job_row
+from node.command_support.exit_codes import CommandError
+
+if TYPE_CHECKING:
+    from fofoca.transport.agents import Agents, ApiResponse
+
+COUNT_MAX = 100_000
+
+Result = TypeVar("Result", SearchDocument, WorkflowListDocument)
+
+
+class SearchUnsupported(CommandError):
+    """The agent runs release 0.7 or older."""
+
+
+def complete_result(request: Callable[[], ApiResponse[Result]]) -> ApiResponse[Result]:
+    """Repeat a request until the agent has indexed the whole archive. Raises SearchUnsupported."""
+    while True:
+        try:
+            response = request()
+        except ApiProblem as problem:
+            if problem.status not in (404, 405):
+                raise
+            raise SearchUnsupported(
+                "Cannot search the jobs, because the agent is older than release 0.8. Upgrade it, or use "
+                "`fofoca job ls` with only --owner, --state, --name and --last."
+            ) from None
+        if response.json()["complete"]:
+            return response
+        print("fofoca: The agent is still indexing the job archive.", file=sys.stderr)
+
+
+def search(agents: Agents, **query: Any) -> ApiResponse[SearchDocument]:
+    return complete_result(lambda: agents.search_jobs(**query))
+
+
+def print_gaps(response: ApiResponse[Any]) -> None:
+    output.print_history_notes(response.headers)
+    if response.missing:
+        print(f"fofoca: No response from {response.missing}. Jobs submitted there may be missing.", file=sys.stderr)
+
+
+def print_matches(agents: Agents, query: dict[str, Any], count: int | None, *, as_json: bool, wide: bool) -> None:
+    response = search(agents, **query, count=min(count or COUNT_MAX, COUNT_MAX))
+    found = response.json()
+    width = table_width(wide)
+    if as_json:
+        output.print_json(found["jobs"])
+    elif width is None or table_width(wide=False) is None:
+        output.print_table(HEAD, (job_row(job, whole=wide) for job in found["jobs"]))
+    else:
+        _print_for_terminal(found["jobs"], width)
+    if found["total"]["jobs"] > len(found["jobs"]):
+        print(f"fofoca: Listed {len(found['jobs']):,} of {found['total']['jobs']:,} matching jobs.", file=sys.stderr)
+    if query["sort"] == "queue" and found["total"]["waiting"] and not found["leader"]:
+        print("fofoca: The queue leader did not respond, so the jobs are in submission order.", file=sys.stderr)
+    print_gaps(response)
+
+
+def _print_for_terminal(jobs: list[FoundJobDocument], width: int) -> None:
+    columns = {
+        "PARTITION": [job["partition"] for job in jobs],
+        "PLACE": [f"{job['place']} of {job['competing']}" if job["place"] else "" for job in jobs],
+        "NODES": [",".join(job["used_nodes"]) for job in jobs],
+    }
+    head = list(HEAD)
+    head[NODES_COLUMN:NODES_COLUMN] = columns
+    rows = [job_row(job, whole=width == UNLIMITED) for job in jobs]
+    for row, *cells in zip(rows, *columns.values(), strict=True):
+        row[NODES_COLUMN:NODES_COLUMN] = cells
+    print_compact(head, rows, width, REDUCTIONS)
+
+
+def print_counts(agents: Agents, query: dict[str, Any], key: str, *, as_json: bool) -> None:
+    group = "waits_for" if key == "reason" else key
+    response = search(agents, **query, count=0, group_by=group)
+    by_value = response.json()["groups"][group]
+    if as_json:
+        output.print_json(by_value)
+    else:
+        rows = []
+        for value, counts in by_value.items():
+            job_counts = [counts["jobs"], counts["running"], counts["waiting"], counts["unschedulable"]]
+            rows.append([value or "-", *job_counts])
+        output.print_table([key.upper(), "JOBS", "RUNNING", "WAITING", "UNSCHEDULABLE"], rows)
+    print_gaps(response)
