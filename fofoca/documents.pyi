@@ -1738,6 +1738,7 @@ class WaitingDocument(TypedDict):
     priority_s: float
     share_s: float
     asked: AskedDocument | None
+    place: NotRequired[int]
     name: NotRequired[str]
     unschedulable: NotRequired[str]
 

@@ -13,7 +13,7 @@ from scheduler.components import Components
 from scheduler.home.jobs import Job
 from scheduler.home.task_records import PackedRecords, attempt_nodes
 from scheduler.job_search import ONE_JOB, JobCounts, JobFacets, JobSearch
-from scheduler.listed_reasons import DIAGNOSED_SHAPES_MAX, NO_NODE_REASONS, ListedReasons, NodeReasons, Shape
+from scheduler.listed_reasons import DIAGNOSED_SHAPES_MAX, NO_NODE_REASONS, ListedReasons, Shape
 from scheduler.model.job import State
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.placement.stages import count_gpus
@@ -103,11 +103,12 @@ class JobIndex:
         if entry.shape is None:
             return entry.facets
         try:
-            found: NodeReasons = reasons.find(entry.shape, job)
+            found = reasons.find(entry.shape, job)
         except Exception as bug:  # noqa: BLE001 (one job must not fail the search)
             self._parts.on_unexplained(job.id, bug)
             return entry.facets
-        if found == NO_NODE_REASONS:
+        has_reserved_start = job.queue_status.start_s < inf  # Such a job waits for its nodes, whatever its position.
+        if found == NO_NODE_REASONS and not has_reserved_start:
             return entry.facets
         counts = replace(entry.facets.counts, unschedulable=int(bool(found.unschedulable)))
         return replace(entry.facets, counts=counts, waits_for="reservation" if found.reservations else "resources")

@@ -238,9 +238,11 @@ class SearchResult(msgspec.Struct):
 
     def ordered(self, search: JobSearch, queue: Sequence[int]) -> list[Hit]:
         """Return the first matches. `Sort.QUEUE` has the jobs of `queue`, then other waiting jobs, then the rest."""
-        unqueued = {hit.id: hit for hit in self.waiting}
+        unqueued = {hit.id: hit for hit in self.waiting if not hit.key}
         waiting = [unqueued.pop(job_id) for job_id in queue if job_id in unqueued]
         waiting += sorted(unqueued.values())
+        # An unschedulable job stays in the leader's queue until a scheduling pass reaches it.
+        waiting += sorted(hit for hit in self.waiting if hit.key)
         hits = self.hits + waiting[::-1] if search.reverse else waiting + self.hits
         return hits[: search.hits_max]
 
@@ -256,7 +258,6 @@ class SearchResult(msgspec.Struct):
 
 _SORT_FIELDS = {
     Sort.SUBMITTED: "submitted_unix_s",
-    Sort.QUEUE: "submitted_unix_s",
     Sort.STARTED: "started_unix_s",
     Sort.ENDED: "ended_unix_s",
 }
@@ -269,6 +270,8 @@ def _hits(sort: Sort, jobs: Sequence[JobFacets]) -> list[Hit]:
             Hit(_ACTIVITY_RANKS.get(job.state, 0), -(job.ended_unix_s or job.submitted_unix_s), job.id, job.nodes)
             for job in jobs
         ]
+    if sort is Sort.QUEUE:
+        return [Hit(job.counts.unschedulable, job.submitted_unix_s, job.id, job.nodes) for job in jobs]
     if sort is Sort.PARTITION:
         return [Hit(job.partitions[0], job.submitted_unix_s, job.id, job.nodes) for job in jobs]
     key_of = attrgetter(_SORT_FIELDS.get(sort, sort.value))

@@ -94,7 +94,10 @@ class Queries(LedgerQueries, WorkloadQueries):
         self.summaries = rows.summaries
         self.job_rows = rows.in_batches
         self.job_facets = rows.index.in_batches
-        self.queue_places = QueuePlaces(parts.leader)
+        places = QueuePlaces(parts.leader)
+        self.queue_order = places.order
+        self.queue_places = places.of_jobs
+        self.queued_ahead_of = places.ahead_of
         self.partitions = partial(partition_views, parts.view, parts.settings.settings)
         self.archived_job_rows = rows.of_archived
         self.unfinished_reruns = partial(unfinished_reruns, parts.home.jobs)

@@ -153,12 +153,14 @@ def explain(
     placed = tuple(_placed(job, index) for index in unfinished)
     pending = job.waiting
     quota_reasons = _quota_reasons(job, settings) if pending else []
+    unschedulable = _describe_unschedulable(job, diagnosis, diagnoses) if pending and not unfit else ""
     causes: list[str] = []
     if pending:
         causes = [reason.text for reason in job.pending_reasons or own_reasons]
         if not causes:
             # The leader sets aside jobs that fit on no node, so an earlier queue position is no longer valid.
-            queue_text = _position(position if diagnosis.able else -1, waiting, _describe_leader(view))
+            valid_position = position if diagnosis.able and not unschedulable else -1
+            queue_text = _position(valid_position, waiting, _describe_leader(view))
             if not names_leader:
                 queue_text = []
             components = _describe_components(job, view, reserved, when_idle=False)
@@ -200,7 +202,7 @@ def explain(
         unfit=tuple(unfit),
         last_failure=last_failure(job),
         evictions=describe_evictions(job.tasks.items()),
-        unschedulable=_describe_unschedulable(job, diagnosis, diagnoses) if pending and not unfit else "",
+        unschedulable=unschedulable,
         quota_reason=quota_reasons[0] if quota_reasons else "",
     )
 

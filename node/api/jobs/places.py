@@ -5,7 +5,6 @@ These only add to a response, so an unreachable leader is not an error.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 
 import msgspec
@@ -28,25 +27,24 @@ PLACES = Method("queue.places", msgpack(list[int]), msgpack(dict[int, Place]))
 AHEAD = Method("queue.ahead", msgpack(Candidate), msgpack(int))
 PLACES_PER_CALL = 1_000
 LISTED_PER_PAGE = 5_000
-_POSITION = re.compile(r"position \d+ of \d+ in the queue")
 
 
 @call(ORDER)
 async def _on_order(services: Services, _request: None) -> list[int]:
     async with services.job_list_cache.building:
-        return services.jobs.machine.queue_places.order()
+        return services.jobs.machine.queue_order()
 
 
 @call(PLACES)
 async def _on_places(services: Services, ids: list[int]) -> dict[int, Place]:
     async with services.job_list_cache.building:
-        return services.jobs.machine.queue_places.of_jobs(ids, trio.current_time())
+        return services.jobs.machine.queue_places(ids, trio.current_time())
 
 
 @call(AHEAD)
 async def _on_ahead(services: Services, job: Candidate) -> int:
     async with services.job_list_cache.building:
-        return services.jobs.machine.queue_places.ahead_of(job, trio.current_time())
+        return services.jobs.machine.queued_ahead_of(job, trio.current_time())
 
 
 class LeaderQueue:
@@ -112,12 +110,7 @@ async def with_place(context: RequestContext, document: ExplanationDocument) -> 
     if found is None:
         return document
     partition = context.job.spec.queueing.partition or ALL_NODES
-    summary = document.summary
-    if found.place != found.position:
-        summary = _POSITION.sub(rf"place {found.place} of {found.competing} for its nodes, and \g<0>", summary)
-    return msgspec.structs.replace(
-        document, summary=summary, place=found.place, competing=found.competing, partition=partition
-    )
+    return msgspec.structs.replace(document, place=found.place, competing=found.competing, partition=partition)
 
 
 async def jobs_ahead(context: RequestContext, owner: str, spec: JobSpec) -> int | None:

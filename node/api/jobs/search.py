@@ -127,13 +127,15 @@ async def _encoded_rows(cluster: ClusterSearch, queue: LeaderQueue, hits: Sequen
     places = await queue.places(sorted(schedulable))
     rows = []
     for hit, job in jobs.items():
-        place = places.get(job.id) if job.id in schedulable else None
+        place = places.get(job.id, Place()) if job.id in schedulable else Place()
         row = FoundJobDocument(
             **msgspec.structs.asdict(job),
-            **msgspec.structs.asdict(place or Place()),
+            **msgspec.structs.asdict(place),
             partition=job.asked.partition or ALL_NODES,
             used_nodes=hit.nodes,
         )
+        if row.waits_for == "priority" and (place.place == 1 or place.start_in_s is not None):
+            row = msgspec.structs.replace(row, waits_for="resources")
         rows.append(msgspec.Raw(msgspec.json.encode(row)))
     return rows
 
@@ -148,10 +150,10 @@ def _read_search(context: RequestContext) -> JobSearch:
         node=context.text("node"),
         workflow=context.text("workflow"),
         waits_for=context.text("waits_for"),
-        words=read_words(context),
+        words=read_words(context.text("text")),
         ids=frozenset(read_ids(context.text("ids"))),
         id_prefix=context.text("id_prefix"),
-        states=frozenset(read_names(context, "state", STATES)),
+        states=frozenset(read_names("state", context.text("state"), STATES)),
         unschedulable={"yes": True, "no": False}.get(context.text("unschedulable")),
         since_unix_s=context.seconds("since") or 0.0,
         until_unix_s=context.seconds("until") or 0.0,
@@ -159,7 +161,7 @@ def _read_search(context: RequestContext) -> JobSearch:
         sort=Sort(context.text("sort")),
         reverse=context.flag("reverse"),
         hits_max=context.integer("first") + count if count else 0,
-        group_by=read_names(context, "group_by", GROUPS),
+        group_by=read_names("group_by", context.text("group_by"), GROUPS),
     )
 
 
@@ -168,16 +170,16 @@ def read_owner(context: RequestContext) -> str:
     return context.owner_filter(sees_all=True) or ""
 
 
-def read_words(context: RequestContext) -> tuple[str, ...]:
-    words = tuple(context.text("text").casefold().split())
+def read_words(text: str) -> tuple[str, ...]:
+    words = tuple(text.casefold().split())
     if len(words) > WORDS_MAX:
-        raise InvalidValue("text", context.text("text")[:80], f"Use at most {WORDS_MAX} words.")
+        raise InvalidValue("text", text[:80], f"Use at most {WORDS_MAX} words.")
     return words
 
 
-def read_names(context: RequestContext, parameter: str, valid: Collection[str]) -> tuple[str, ...]:
+def read_names(parameter: str, text: str, valid: Collection[str]) -> tuple[str, ...]:
     """Return the distinct names in a comma-separated parameter. Raises InvalidValue."""
-    names = tuple(dict.fromkeys(filter(None, context.text(parameter).split(","))))
+    names = tuple(dict.fromkeys(filter(None, text.split(","))))
     for name in names:
         if name not in valid:
             raise InvalidValue(parameter, name[:80], f"Use a comma-separated list of these values: {', '.join(valid)}.")

@@ -83,8 +83,8 @@ _decode_summary = msgspec.json.Decoder(JobSummaryDocument).decode
 )
 async def list_workflows(context: RequestContext) -> WorkflowListDocument:
     """List workflows, newest first. Users see only their own."""
-    words = read_words(context)
-    states = read_names(context, "state", PRECEDENCE) or PRECEDENCE
+    words = read_words(context.text("text"))
+    states = read_names("state", context.text("state"), PRECEDENCE) or PRECEDENCE
     cluster = ClusterSearch(context, JobSearch(owner=read_owner(context), lists_steps=True))
     found = await cluster.run()
     workflows: dict[tuple[str, str], list[WorkflowStep]] = {}

@@ -14,12 +14,13 @@ from tests.node.api.conftest import FakeCluster
 
 TABLE = {f"{method} {path}": route for path, methods in ROUTES.items() for method, route in methods.items()}
 JOB = {"argv": ["true"]}
+LIST_FIELDS = {"GET /v1/nodes/{name}/history": "tasks", "GET /v1/search": "jobs", "GET /v1/workflows": "workflows"}
 SHARED_READERS = {
-    "owner": r"owner_filter\(|owner_named\(|owner_and_name\(context",
+    "owner": r"owner_filter\(|owner_named\(|read_owner\(|owner_and_name\(context",
     "wait_s": r"\.wait_s\(\)",
     "tasks": r"context\.tasks",
     "task": r"chosen_task\(",
-    "cache": r"RollingCalls\(|collect_from_all\(",
+    "cache": r"RollingCalls\(|ClusterSearch\(|fan_out\(|collect_from_all\(",
     "fields": r"read_fields\(|for_caller\(",
     "strict": r"admit\(",
     "home": r"at=at_requested_home",
@@ -65,7 +66,7 @@ async def test_user_who_names_another_owner_is_refused_or_gets_an_empty_list(clu
                 assert response.status_code == 403, request
             else:
                 listed = response.json()
-                assert (listed["tasks"] if "history" in request else listed) == [], request
+                assert (listed[LIST_FIELDS[request]] if request in LIST_FIELDS else listed) == [], request
 
 
 async def test_every_route_refuses_invalid_and_conflicting_values(cluster: FakeCluster) -> None:

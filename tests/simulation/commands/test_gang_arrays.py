@@ -26,6 +26,8 @@ def test_output_includes_all_ranks(shell: Shell) -> None:
     expected = ["[0/1] hi", "[0] hi", "[1/1] hi", "[1] hi"]
     assert sorted(shell.run(f"fofoca logs -f {job}", timeout_s=20).out.splitlines()) == expected
     assert shell.output(f"fofoca logs {job}.1") == "[1] hi\n[1/1] hi"
+    history = shell.output("fofoca job history").splitlines()[1:]
+    assert sorted(line.split(",")[1] for line in history) == ["0", "0/1", "1", "1/1"]
     with shell.client() as client:
         assert client.job(job).logs(1, rank=1) == "hi\n"
 

@@ -79,11 +79,13 @@ def test_search_filters_sorts_and_counts_all_homes(shell, monkeypatch, has_old_p
 
 @with_shell
 def test_place_counts_only_the_jobs_that_could_use_the_same_nodes(shell):
-    start_site(shell, ha=False)
-    _, of_ana = fill_queue(shell)
+    api = start_site(shell, ha=False)
+    of_ben, of_ana = fill_queue(shell)
     (oversized,) = submit(shell, large("short", cpu_milli=900_000))
     assert request(shell, "GET", f"jobs/{oversized}/explain")["position"] is None
+    assert found(api, waits_for="resources", sort="queue") == [of_ben[1], of_ana[1], oversized]
     (row,) = request(shell, "GET", f"search?ids={of_ana[1]}", node="n3")["jobs"]
+    assert row["waits_for"] == "resources"
     for job in (row, request(shell, "GET", f"jobs/{of_ana[1]}/explain", node="n3")):
         assert (job["position"], job["place"], job["competing"], job["partition"]) == (3, 1, 2, "short")
     assert request(shell, "POST", "jobs?test_only=1", large("short"), node="n2")["ahead"] == 2
@@ -132,6 +134,30 @@ def test_running_jobs_of_a_failed_home_are_found_on_their_nodes(shell):
     assert found(api, partition="long") == of_ben[:1]
     assert api.search_jobs(count=0).missing == "n3"
     assert request(shell, "GET", "search?partition=long")["total"]["jobs"] == 0
+
+
+@with_shell
+def test_node_filter_includes_earlier_attempts(shell):
+    shell.start_cluster([HostSpec()] * 2)
+    (job,) = submit(shell, SMALL)
+    first_node = shell.wait_for_task(job, "running")["node"]
+    shell.ok("node", "cordon", first_node)
+    shell.ok("job", "requeue", job)
+    shell.wait_for_task(job, "running", attempt=2)
+    (row,) = request(shell, "GET", f"search?node={first_node}")["jobs"]
+    assert (first_node in row["nodes"], row["used_nodes"]) == (False, ["n1", "n2"])
+
+
+@with_shell
+def test_job_in_both_the_ledger_and_the_archive_counts_once(shell, monkeypatch):
+    monkeypatch.setattr("scheduler.job_index.SHARED_S_PER_JOB", 3600)
+    shell.start_cluster([HOST])
+    jobs = submit(shell, QUICK)
+    shell.advance(3)
+    api = shell.api()
+    assert found(api, cache="use") == jobs  # The shared scan still has the job after it is archived.
+    shell.call(run_jobs, shell.cluster, "n1")
+    assert api.search_jobs(owner="ana", cache="use").json()["total"]["jobs"] == 1
 
 
 @with_shell

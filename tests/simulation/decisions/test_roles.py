@@ -47,6 +47,9 @@ ROLE_ONLY = re.compile(
 """The requests whose resources `create_callers` does not create. Ownership is not checked for them."""
 LISTINGS = {
     "GET /v1/jobs": '"owner":"{}"',
+    "GET /v1/search": '"owner":"{}"',
+    "GET /v1/overview": '"name":"{}"',
+    "GET /v1/workflows": '"owner":"{}"',
     "GET /v1/schedules": '"owner":"{}"',
     "GET /v1/services": '"owner":"{}"',
     "GET /v1/secrets": '"owner":"{}"',
@@ -161,6 +164,7 @@ def create_callers(shell: Shell) -> dict[str, Caller]:
         )
     eve = agents(OTHER, "user")[0]
     eve.post("/v1/jobs", {**JOB, "memory_bytes": 1 << 50})  # stays pending
+    eve.post("/v1/workflows", {"jobs": {"step": {"job": JOB}}})
     ends = eve.post("/v1/jobs", {**JOB, "argv": ["exit", "0"]}).json()["id"]
     eventually("it has ended", lambda: eve.get(f"/v1/jobs/{ends}").json()["state"] == "succeeded")
     return made
