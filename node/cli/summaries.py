@@ -29,7 +29,7 @@ def job_summary(agents: Agents, job: JobDocument) -> Iterator[str]:
         limit_s = task.get("time_limit_s", request.get("time_limit_s"))
         limit = f"time limit {output.duration(limit_s)}" if limit_s else "no time limit"
         yield f"started {output.age(task['started_unix_s'])} ago, {limit}"
-    if counts.get("pending"):
+    if counts.get("pending") and not counts.get("running"):
         yield from _queue_lines(agents, job["id"])
     if total == counts.get("pending"):
         return

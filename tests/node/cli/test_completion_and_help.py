@@ -120,7 +120,7 @@ volume.backup.verify
 cluster.remove site.restart volume.rm volume.export volume.import volume.move
 container.create container.start container.stop container.attach container.move container.snapshot
 container.restore container.rm container.copy compose.build compose.rollback operation.cancel operation.logs
-login logout
+console login logout
 image.restore compose.restart container.restart schedule.logs service.start service.stop volume.create
 lab.up lab.down lab.start lab.kill lab.cut lab.heal sim.world sim.snapshot sim.model.lublin sim.model.services
 """

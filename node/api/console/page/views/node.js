@@ -27,8 +27,10 @@ export function node(context, name) {
     const head = ['', ...COLUMNS, 'capacity'];
     const row = (resource) => {
       const [label, , , format] = resource;
+      // A live node reports its GPUs and custom resources only as allocatable.
+      const capacity = amountOf(found.capacity, resource) || amountOf(found.allocatable, resource);
       return h('tr', {}, h('th', { scope: 'row' }, label),
-        [...cells(found, resource), format(amountOf(found.capacity, resource))].map((text) => h('td', {}, text)));
+        [...cells(found, resource), format(capacity)].map((text) => h('td', {}, text)));
     };
     return h('div', { class: 'wide', tabindex: 0, role: 'region', 'aria-label': 'Resources' }, h('table', { class: 'amounts' },
       h('thead', {}, h('tr', {}, head.map((text) => (text ? h('th', { scope: 'col' }, text) : h('td', {}))))),
