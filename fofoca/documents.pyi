@@ -1386,6 +1386,7 @@ class ServiceDocument(TypedDict):
     starts: int
     changes: list[str]
     stopped_replicas: NotRequired[int]
+    unconfirmed: NotRequired[int]
     final_failure: NotRequired[str]
     definition: NotRequired[dict[str, Any]]
     would_fail: NotRequired[str]

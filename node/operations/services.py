@@ -276,7 +276,7 @@ def _deployment_error(status: ServiceDocument, version: int) -> str:
     return f"{status['name']} is running version {status['version']}, because another deployment superseded yours."
 
 
-def display_state(status: ServiceDocument) -> str:
+def display_state(status: ServiceDocument, *, on_terminal: bool = False) -> str:
     """Return the state to display.
 
     The API reports `degraded` even if no instance is ready, which is shown as `down`. It reports `healthy` for a
@@ -289,7 +289,8 @@ def display_state(status: ServiceDocument) -> str:
     if status["instances"] and all(instance.get("paused") for instance in status["instances"]):
         return "paused"
     if status["state"] == "degraded" and not status["ready"]:
-        return "down"
+        # A frozen agent's instances still serve, but it looks like a failed host, for which scripts expect `down`.
+        return "unconfirmed" if on_terminal and status.get("unconfirmed") else "down"
     return str(status["state"])
 
 

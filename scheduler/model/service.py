@@ -230,6 +230,8 @@ class ServiceView(msgspec.Struct, frozen=True, gc=False):
     """Warnings about possibly unintended parts of the deployed spec."""
     would_fail: str = ""
     """In a dry run, the reason why the deployment would fail, or "" if none is known."""
+    unconfirmed: int = 0
+    """The number of instances on failed nodes that still get the requests, because no other instance has started."""
 
 
 Instances = Annotated[tuple[Instance, ...], msgspec.Meta(max_length=INSTANCES_MAX)]

@@ -186,7 +186,12 @@ class ServiceRequests(Component):
         if service.owner in self._job_policy.suspended:
             activity = OWNER_SUSPENDED
         warnings = shared_node_warnings(service, [instance.node for instance in instances if instance.node], self._view)
-        return ServiceView(service, state, instances, leaving, activity, progress.revision, warnings=warnings)
+        routed = controller.table.with_last_resort(service, controller.table.serving(key, service.version))
+        confirmed_ids = {instance.id for _, instance in controller.table.of_service(key)}
+        unconfirmed = sum(instance.id not in confirmed_ids for _, instance in routed)
+        return ServiceView(
+            service, state, instances, leaving, activity, progress.revision, warnings=warnings, unconfirmed=unconfirmed
+        )
 
     def views(self, owner: str, now: float) -> list[ServiceView]:
         """Return the status of `owner`'s services, or of all services if `owner` is empty, sorted by key."""

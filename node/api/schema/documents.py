@@ -760,6 +760,7 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `volumes`: the user volumes that the service mounts.
     - `project`: the Compose project that the service belongs to, or an empty string.
     - `stopped_replicas`: the number of instances that a stopped service had. It is absent while the service runs.
+    - `unconfirmed`: the number of instances on unreachable nodes that still get the requests, if there are any.
     - `final_failure`: the failure of an instance that `no_restart` left stopped, if there is one.
     - `definition`: the body that deploys the current version. It is present when one service is read without `wait_s`.
     - `starts`, `changes`: in a deployment plan, the number of additional instances and the fields that differ.
@@ -792,6 +793,7 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     starts: int = 0
     changes: list[str] = []
     stopped_replicas: int | msgspec.UnsetType = msgspec.UNSET
+    unconfirmed: int | msgspec.UnsetType = msgspec.UNSET
     final_failure: str | msgspec.UnsetType = msgspec.UNSET
     definition: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
     would_fail: str | msgspec.UnsetType = msgspec.UNSET

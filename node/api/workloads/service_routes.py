@@ -398,6 +398,7 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
         failed_version=service.failed or None,
         failed_reason=service.why,
         stopped_replicas=service.stopped_replicas or msgspec.UNSET,
+        unconfirmed=view.unconfirmed or msgspec.UNSET,
         final_failure=service.final_failure or msgspec.UNSET,
         instances=[_instance(context, instance) for instance in view.instances],
         warnings=warnings or msgspec.UNSET,

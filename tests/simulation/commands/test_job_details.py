@@ -1,7 +1,7 @@
 """Nodes show their GPUs, partitions appear by name, failures are grouped, and a rerun can request more."""
 
 from node.containers.runtime.protocol import Exit
-from tests.simulation.cluster import HostSpec
+from tests.simulation.cluster import IMAGE, HostSpec
 from tests.simulation.commands.shell import with_shell
 from tests.waiting import eventually
 
@@ -52,6 +52,17 @@ def test_failure_groups_name_the_member_that_failed(shell):
     assert "1000000000" not in shown.out + shell.output(f"fofoca job explain {job}")
     shell.ok("logs", f"{job}.1/1")
     assert "\n1/1 " in shell.output(f"fofoca job show {job}.1/1")
+
+
+@with_shell
+def test_service_of_a_frozen_agent_is_unconfirmed(shell, monkeypatch):
+    shell.start_cluster([HostSpec()] * 3)
+    shell.ok("service", "deploy", "web", "--image", IMAGE, "--constraint", "node=n3", "--", "serve")
+    assert "unconfirmed" not in shell.api().get_service("web").json()
+    shell.cluster.hosts["n3"].freeze()
+    eventually("n3 has failed", lambda: " down " in shell.output("fofoca service ls"))
+    monkeypatch.setattr("node.cli.output.terminal_columns", lambda *_: 200)
+    assert " unconfirmed " in shell.output("fofoca service ls")
 
 
 @with_shell

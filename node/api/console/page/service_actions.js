@@ -19,6 +19,7 @@ export function serviceState(service) {
   if (!service.replicas && service.final_failure) return 'failed';
   if (!service.replicas) return service.leaving || service.instances.length ? 'stopping' : 'stopped';
   if (isContainer(service)) return service.ready ? 'running' : service.version ? 'starting' : 'failed';
+  if (service.state === 'degraded' && !service.ready && service.unconfirmed) return 'unconfirmed';
   return service.state === 'degraded' && !service.ready ? 'down' : service.state;
 }
 
