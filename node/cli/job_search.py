@@ -52,8 +52,10 @@ def print_gaps(response: ApiResponse[Any]) -> None:
         print(f"fofoca: No response from {response.missing}. Jobs submitted there may be missing.", file=sys.stderr)
 
 
-def print_matches(agents: Agents, query: dict[str, Any], count: int | None, *, as_json: bool, wide: bool) -> None:
-    response = search(agents, **query, count=min(count or COUNT_MAX, COUNT_MAX))
+def print_matches(
+    agents: Agents, query: dict[str, Any], count: int | None, *, sort: str | None, as_json: bool, wide: bool
+) -> None:
+    response = search(agents, **query, sort=sort, count=min(count or COUNT_MAX, COUNT_MAX))
     found = response.json()
     width = table_width(wide)
     if as_json:
@@ -64,7 +66,7 @@ def print_matches(agents: Agents, query: dict[str, Any], count: int | None, *, a
         _print_for_terminal(found["jobs"], width)
     if found["total"]["jobs"] > len(found["jobs"]):
         print(f"fofoca: Listed {len(found['jobs']):,} of {found['total']['jobs']:,} matching jobs.", file=sys.stderr)
-    if query["sort"] == "queue" and found["total"]["waiting"] and not found["leader"]:
+    if sort == "queue" and found["total"]["waiting"] and not found["leader"]:
         print("fofoca: The queue leader did not respond, so the jobs are in submission order.", file=sys.stderr)
     print_gaps(response)
 

@@ -160,9 +160,7 @@ def explain(
         if not causes:
             # The leader sets aside jobs that fit on no node, so an earlier queue position is no longer valid.
             valid_position = position if diagnosis.able and not unschedulable else -1
-            queue_text = _position(valid_position, waiting, _describe_leader(view))
-            if not names_leader:
-                queue_text = []
+            queue_text = _position(valid_position, waiting, _describe_leader(view)) if names_leader else []
             components = _describe_components(job, view, reserved, when_idle=False)
             node_causes = [components] if components and diagnosis.able else describe_causes(job, diagnosis)
             flexible = None if job.tasks else with_unused_shape(job.spec)

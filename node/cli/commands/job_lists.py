@@ -84,14 +84,15 @@ def jobs(last: int | None, count_by: str | None, wide: bool, as_json: bool, **op
     elif given.keys() <= LIST_FILTERS and SEARCH_STATES.isdisjoint(given.get("state", "").split(",")):
         print_jobs(agents, as_json=as_json, wide=wide, **given, order="newest" if last else None, limit=last)
     else:
-        if last and "sort" not in given:
+        sort = given.pop("sort", None)
+        if last and not sort:
             given["reverse"] = True
-        print_matches(agents, _query(given), last, as_json=as_json, wide=wide)
+        print_matches(agents, _query(given), last, sort=sort, as_json=as_json, wide=wide)
 
 
 def _query(given: dict[str, Any]) -> dict[str, Any]:
     """Convert the options of `job ls` to the parameters of a search."""
-    query = {"sort": "submitted", **given, "reverse": int("reverse" in given)}
+    query = {**given, "reverse": int("reverse" in given)}
     for option, parameter in (("since", "active_since"), ("until", "until")):
         if option in given:
             unix_s = parse_since(query.pop(option), time.time(), f"--{option}")

@@ -64,17 +64,19 @@ class _ActiveJobs(NamedTuple):
     missing: str
 
 
-def _active_jobs(agents: Agents, count: int, *, running_first: bool = False, **query: Any) -> _ActiveJobs:
+def _active_jobs(
+    agents: Agents, count: int, *, running_first: bool = False, waits_for: str | None = None, cache: str | None = None
+) -> _ActiveJobs:
     """Return the newest `count` unfinished jobs, and the number of all of them."""
     states = ",".join(ACTIVE_STATES)
     order = {"sort": "activity"} if running_first else {"reverse": 1}
     try:
-        found = search(agents, state=states, count=count, **order, **query)
+        found = search(agents, state=states, count=count, waits_for=waits_for, cache=cache, **order)
     except SearchUnsupported:
         listed = agents.list_jobs(state=states)
         jobs = [job for job in reversed(listed.json()) if job["state"] in ACTIVE_STATES]
-        if "waits_for" in query:
-            jobs = [job for job in jobs if job.get("waits_for") == query["waits_for"]]
+        if waits_for:
+            jobs = [job for job in jobs if job.get("waits_for") == waits_for]
         if running_first:
             jobs = active_first(jobs)
         return _ActiveJobs(jobs[:count], len(jobs), listed.missing)
