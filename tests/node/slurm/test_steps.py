@@ -373,3 +373,11 @@ def test_bound_task_gets_its_masks_and_a_nested_step_does_not_reuse_them(job: Jo
 def test_options_of_a_step_are_exported(job: Job) -> None:
     output = job("-J", "fit", "-l", "-O", "sh", "-c", "echo $SLURM_JOB_NAME $SLURM_LABELIO $SLURM_OVERCOMMIT")[1]
     assert output == ["0: fit 1 1"]
+
+
+@pytest.mark.parametrize(
+    ("export", "expected"),
+    [("ALL,A=1,B=x=y", "1 x=y ana"), ("ALL,A=1,A=2,USER=ben", "2 ben"), ("ALL,A='1,2'", "1,2 ana")],
+)
+def test_export_adds_variables_to_the_environment(job: Job, export: str, expected: str) -> None:
+    assert job(f"--export={export}", "sh", "-c", "echo $A $B $USER")[1] == [expected]

@@ -94,11 +94,11 @@ static const struct option options[] = {{"ntasks", 1, 0, 'n'},
 
 #define ELF_NAMES_WITHIN (4 << 20)
 
-static int cpus, cpus_given, exact, nodes_requested, mpi_given, overcommit, exports_all, is_memory_per_cpu;
+static int cpus, cpus_given, exact, nodes_requested, mpi_given, overcommit, is_memory_per_cpu;
 
 static int64_t memory_mb;
 
-static const char *step_name, *distribution;
+static const char *step_name, *distribution, *export_list;
 
 /* Whether each option was given although it has no effect. */
 static char ignored[sizeof options / sizeof *options];
@@ -148,6 +148,35 @@ static int64_t parse_megabytes(const char *text) {
         return atoi(text) * 1024;
     }
     return !*unit || !strcasecmp(unit, "M") || !strcasecmp(unit, "MB") ? atoi(text) : -1;
+}
+
+/* Return whether --export is ALL, followed only by unquoted NAME=VALUE for variables that srun does not use. */
+static int is_simple_export(const char *text) {
+    static const char *const reserved[] = {"SLURM", "SRUN_", "FOFOCA_", "PATH=", NULL};
+    if (strcspn(text, ",") != 3 || strncmp(text, "ALL", 3) || strpbrk(text, "'\"")) {
+        return 0;
+    }
+    for (const char *comma = strchr(text, ','); comma; comma = strchr(comma + 1, ',')) {
+        const char *name = comma + 1;
+        if (*name == '=' || name[strcspn(name, ",=")] != '=') {
+            return 0;
+        }
+        for (const char *const *prefix = reserved; *prefix; prefix++) {
+            if (!strncmp(name, *prefix, strlen(*prefix))) {
+                return 0;
+            }
+        }
+    }
+    return !strstr(text, "_DEVICE"); /* such as CUDA_VISIBLE_DEVICES */
+}
+
+static void set_exported_variables(void) {
+    for (const char *comma = strchr(export_list, ','); comma; comma = strchr(comma + 1, ',')) {
+        char *variable = strndup(comma + 1, strcspn(comma + 1, ","));
+        if (!variable || putenv(variable)) {
+            fail("cannot set the variables of --export");
+        }
+    }
 }
 
 /* Parse the options, and return whether this program can run the step without fofoca-slurm. */
@@ -248,10 +277,11 @@ static int is_simple(int count, char **arguments) {
                 overcommit = passed = 1;
                 break;
             case EXPORT:
-                if (strcmp(optarg, "ALL")) {
+                if (!is_simple_export(optarg)) {
                     return 0;
                 }
-                exports_all = passed = 1;
+                export_list = optarg;
+                passed = 1;
                 break;
             case MEMORY:
             case MEMORY_PER_CPU:
@@ -297,7 +327,7 @@ static int is_simple(int count, char **arguments) {
                                "SLURM_GPU_BIND",  "SLURM_TRES_PER_TASK", "FOFOCA_COMPONENTS"};
     for (int each = 0; each < 7; each++) {
         const char *value = getenv(variables[each]);
-        int is_overridden = exports_all && strstr(variables[each], "_EXPORT_ENV");
+        int is_overridden = export_list && strstr(variables[each], "_EXPORT_ENV");
         if (value && !is_overridden && strcmp(value, "ALL") && strcmp(value, "none")) {
             return 0;
         }
@@ -419,6 +449,9 @@ static int run_here(int count, char **arguments) {
     }
     self.record = step;
     self.step = step ? step->id : 0;
+    if (export_list) {
+        set_exported_variables();
+    }
     adapt_to_node();
     set_step_environment();
     for (size_t each = 0; each < sizeof ignored; each++) {
