@@ -43,6 +43,7 @@ LONG = (
     "node/cli/test_file_limits.py",
     "node/cli/test_hints.py",
     "node/cli/test_sim_",
+    "node/command_support/test_command_server.py",
     "node/images/test_canonical_tar.py",
     "node/ledger/test_damaged_ledger.py",
     "node/slurm/test_steps.py",
@@ -84,6 +85,11 @@ REAL_PATHS = (
     "end_to_end/test_files_and_workflows.py",
     "end_to_end/test_task_ranges.py",
     # Slurm
+    "node/command_support/test_command_server.py::test_command_is_not_repeated",
+    "node/command_support/test_command_server.py::test_launcher_sends_nothing",
+    "node/command_support/test_command_server.py::test_server_refuses",
+    "node/command_support/test_command_server.py::test_signal_kills",
+    "node/command_support/test_command_server.py::test_worker_has_the_state",
     "end_to_end/slurm/test_failed_launch.py",
     "end_to_end/slurm/test_host_users.py",
     "end_to_end/slurm/test_login_profile.py",
@@ -123,7 +129,12 @@ PARTS = {
         *REAL_PATHS,
     ),
     # `make test-release` runs the others.
-    "end-to-end": ("end_to_end/", "end_to_end/test_lxc_systemd.py", "node/gateway/test_caddy.py"),
+    "end-to-end": (
+        "end_to_end/",
+        "end_to_end/test_lxc_systemd.py",
+        "node/command_support/test_command_server.py",
+        "node/gateway/test_caddy.py",
+    ),
     "browsers": ("end_to_end/test_console_", "end_to_end/test_report_in_browser.py"),
     "alerts": ("end_to_end/test_alerts.py",),
     "packages": (

@@ -20,6 +20,7 @@ CI_PARTS := test-simulations test-real-paths
 LAB_PARTS := test-end-to-end test-browsers test-alerts test-packages test-older-releases test-benchmarks
 HOST_PARTS := test-one-host test-two-hosts test-three-hosts test-ansible test-checkout
 RELEASE_PARTS := $(LAB_PARTS) test-models test-overload test-planted-faults test-fresh-seeds test-released $(HOST_PARTS)
+RELEASE_PARTS += test-command-server
 RUN_PART = $(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --part=$(@:test-%=%)
 
 .PHONY: simulate requirements package-pins packaging-tools deb check-debian-upgrade
@@ -59,6 +60,9 @@ $(LAB_PARTS): host-for-tests
 
 $(HOST_PARTS):
 	@$(MAKE) --no-print-directory test-hosts SUITE=$(subst -,_,$(@:test-%=%))
+
+test-command-server: host-for-tests
+	@FOFOCA_COMMAND_SERVER=always $(BIN)/python -m pytest -n0 tests/end_to_end/test_main_uses.py tests/end_to_end/slurm
 
 test-planted-faults: setup
 	@$(BIN)/python -m tests.simulation --planted

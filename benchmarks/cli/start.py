@@ -1,76 +1,55 @@
-"""Measure the start-up time of common commands and Slurm's `squeue`, compared with Python's own start-up.
+"""Measure the CPU time of common commands, as multiples of `python -I -S -c pass`.
 
-    python benchmarks/cli/start.py [--runs 20] [--json]
+    python benchmarks/cli/start.py [--runs 60] [--json]
 
-The commands run in rotation. The report shows the minimum wall-clock time and the median CPU time. The commands query a
-one-node lab, which the script starts and removes.
+A temporary account runs the agent's commands in a one-node lab, so the script requires root. The columns are:
+
+- repeated: a loop of the command, including the CPU time of the command server and its workers
+- single: a command that finds no server
+- plain: the same script without the launcher
 """
 
 from __future__ import annotations
 
 import argparse
 import json
-import os
-import resource
-import subprocess
 import sys
 import time
 from pathlib import Path
-from statistics import median
+
+from node.base.host.public_programs import PROGRAMS_DIRECTORY, public_python
+from node.lab import layout
 
 sys.path.append(str(Path(__file__).parents[1] / "queue"))
-from lab import lab
+from steps import fofoca_lab
 
-FOFOCA = str(Path(sys.executable).with_name("fofoca"))
-SQUEUE_CODE = "import sys; from node.slurm.commands.program import run; sys.exit(run('squeue', []))"
-COMMANDS = {
-    "python": [sys.executable, "-c", "pass"],
-    "fofoca version": [FOFOCA, "version"],
-    "fofoca jobs": [FOFOCA, "jobs"],
-    "fofoca jobs --owner x": [FOFOCA, "jobs", "--owner", "x"],
-    "fofoca --help": [FOFOCA, "--help"],
-    "fofoca nodes": [FOFOCA, "nodes"],
-    "fofoca submit": [FOFOCA, "submit", "--test-only", "true"],
-    "squeue": [sys.executable, "-c", SQUEUE_CODE],
-}
-TARGET_S = 0.08
-
-
-def run(command: list[str]) -> tuple[float, float]:
-    """Run a command once, and return its wall-clock and CPU time in milliseconds."""
-    environment = {name: value for name, value in os.environ.items() if name != "PYTHONDONTWRITEBYTECODE"}
-    before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    began_s = time.perf_counter()
-    subprocess.run(command, env=environment, stdout=subprocess.DEVNULL, check=True)
-    took_s = time.perf_counter() - began_s
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    cpu_s = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-    return took_s * 1000, cpu_s * 1000
+INSTALL_TIMEOUT_S = 120
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--runs", type=int, default=20)
+    parser.add_argument(
+        "--runs", type=int, default=60, help="Length of each loop. Single commands run a fifth as often."
+    )
     parser.add_argument("--json", action="store_true", help="Print the results as one line of JSON.")
     options = parser.parse_args()
-    with lab(1, 2, "process"):
-        for command in COMMANDS.values():
-            run(command)  # Warm the bytecode cache.
-        samples: dict[str, list[tuple[float, float]]] = {name: [] for name in COMMANDS}
-        for _ in range(options.runs):
-            for name, command in COMMANDS.items():
-                samples[name].append(run(command))
-    rows = {
-        name: {"wall_ms": min(wall for wall, _ in times), "cpu_ms": median(cpu for _, cpu in times)}
-        for name, times in samples.items()
-    }
+    program = Path(__file__).with_name("command_costs.py").read_text()
+    with fofoca_lab(nodes=1) as (run, _):
+        commands = layout.users_socket("n1").parent / PROGRAMS_DIRECTORY
+        deadline_s = time.monotonic() + INSTALL_TIMEOUT_S
+        while not (commands / "srun").exists() and time.monotonic() < deadline_s:
+            time.sleep(0.1)
+        rows = json.loads(run([public_python(), "-IS", "-c", program, str(commands), str(options.runs)]))
     if options.json:
         print(json.dumps(rows))
         return
+    columns = ("repeated", "single", "plain")
+    print(" " * 20 + "".join(f"{column:>19}" for column in columns) + f"{'Python':>11}")
     for name, row in rows.items():
-        ratio = row["cpu_ms"] / rows["python"]["cpu_ms"]
-        print(f"{name:24}{row['wall_ms']:7.0f} ms{row['cpu_ms']:7.1f} ms CPU, {ratio:.1f} x Python's start-up")
-    print(f"target: {TARGET_S * 1000:.0f} ms per command on an idle machine")
+        python_ms = row["python_ms"]
+        costs_ms = [row[f"{column}_ms"] for column in columns]
+        cells = "".join(f"{cost_ms:8.1f} ms{cost_ms / python_ms:6.2f} x" for cost_ms in costs_ms)
+        print(f"{name:20}{cells}{python_ms:8.1f} ms")
 
 
 if __name__ == "__main__":

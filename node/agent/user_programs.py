@@ -6,7 +6,8 @@ import shutil
 from pathlib import Path
 
 from node.base.host import public_programs
-from node.containers.runtime import steps
+from node.base.host.slurm_commands import LONG_COMMANDS
+from node.containers.runtime import command_launcher, steps
 
 
 def install(directory: Path, library: Path) -> None:
@@ -21,9 +22,20 @@ def install(directory: Path, library: Path) -> None:
     programs = {**public_programs.PROGRAMS, steps.FALLBACK_PROGRAM: public_programs.SLURM}
     if program is not None:
         del programs[steps.PROGRAM]
-    public_programs.write(directory, library, programs)
+    short_commands = public_programs.PROGRAMS.keys() - LONG_COMMANDS
+    public_programs.write(directory, library, programs, dict.fromkeys(short_commands, _launcher(library)))
     if program is not None:
         temporary = directory / f".{steps.PROGRAM}"
         shutil.copyfile(program, temporary)
         temporary.chmod(0o755)
         temporary.replace(directory / steps.PROGRAM)
+
+
+def _launcher(library: Path) -> Path | None:
+    """Return the client of the command server, at a path that is the same on the host and in jobs."""
+    if command_launcher.PACKAGED.exists():
+        return command_launcher.PACKAGED
+    public_programs.make_public_directory(library)
+    if not public_programs.is_usable_in_jobs(library):
+        return None
+    return command_launcher.install(library.resolve() / command_launcher.FILE_NAME, library.parent / "bin")

@@ -16,14 +16,43 @@ import sys
 from typing import NoReturn
 
 from node.base.host.running_release import retain_modules
+from node.command_support import repeated_commands
+
+SHORT_COMMANDS = (
+    "cancel", "create", "explain", "history", "hold", "jobs", "ls", "ps", "queue", "release", "rm", "show", "status",
+    "submit", "update", "whoami",
+)  # fmt: skip
+"""The commands that may run in the command server, with or without `job` before them."""
 
 
 def main() -> NoReturn:
+    repeated_commands.start_server_if_requested()
+    try:
+        run_command()
+    finally:
+        repeated_commands.count_command()
+
+
+def _is_short(args: list[str]) -> bool:
+    match args:
+        case ["job", word, *_]:
+            return word in SHORT_COMMANDS or word[:1].isdecimal()
+        case ["nodes", *options] | ["node", "ls", *options]:
+            return options in ([], ["--json"])
+        case [word, *_]:
+            return word in SHORT_COMMANDS
+    return False
+
+
+def run_command() -> NoReturn:
+    """Run the command in `sys.argv`. This is the entry point of the command server's workers."""
+    args = sys.argv[1:]
+    if not _is_short(args):
+        repeated_commands.require_own_process()
     retain_modules()
     atexit.register(gc.freeze)  # The collections at exit would take a tenth of a short command's time.
     from node.cli.quick import find_quick_command
 
-    args = sys.argv[1:]
     quick = None if "_FOFOCA_COMPLETE" in os.environ else find_quick_command(args)
     if quick is not None:
         from node.cli import error_handling

@@ -15,15 +15,17 @@ from fofoca.job_syntax import apply_implied_options
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import resolve_shorthands, with_gpus
 from node.cli.arguments import with_option_names
-from node.cli.options import environment, script
+from node.cli.options import environment
 from node.cli.options.forms import read
 from node.cli.options.job import DASHES, command_line_rows, parameter
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.command_support.repeated_commands import require_own_process
 from node.command_support.umask import current_umask
 from scheduler.model.job_name import job_name
 from scheduler.model.option_row import SAME_OPTION, Option
 from scheduler.model.options import OPTIONS
+from scheduler.text_encoding import SAMPLE_BYTES
 
 ENVIRONMENT = "environment"
 """The value form shared by the options that together set the environment variables."""
@@ -41,11 +43,15 @@ def submit_job(
     command: tuple[str, ...], options: dict[str, Any], *, pip: tuple[str, ...] = (), **query: int
 ) -> SubmittedDocument | ForecastDocument:
     """Submit a job and return the response. Errors about an API field refer to the corresponding option."""
+    if pip or options.get("upload"):
+        require_own_process()
     body = build_submission(command, options)
     if options.get("upload"):
         upload_files(body, Path(), {})
     if body.get("image") == "host" and not options["image"] and (runtime := connect.lab_runtime()):
-        script.adapt_to_lab(body, runtime, strict=options["strict"])
+        from node.cli.options.script import adapt_to_lab
+
+        adapt_to_lab(body, runtime, strict=options["strict"])
     with errors_with_option_names():
         if pip:
             body = _with_packages(body, pip, has_image=bool(options["image"]))
@@ -94,7 +100,7 @@ def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[
     if context.meta.get(DASHES, True) or options["args"]:
         file = None
     else:
-        file = script.find_script(command)
+        file = _find_script(command)
     if not command and not options["image"]:
         raise click.UsageError(
             "No command to run. Add the command after --, or use an --image that has a default command.", context
@@ -120,10 +126,28 @@ def errors_with_option_names() -> Iterator[None]:
         raise with_option_names(problem, option_names) from None
 
 
+def _find_script(words: tuple[str, ...]) -> Path | None:
+    """Return the path of the script that the first argument names, or None if the arguments are a plain command."""
+    if not words:
+        return None
+    path = Path(words[0])
+    try:
+        if not path.is_file():
+            return None
+        from node.slurm.options.directives import is_script
+
+        with path.open("rb") as file:
+            return path if is_script(file.read(SAMPLE_BYTES)) else None
+    except OSError:
+        return None
+
+
 def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
     """Return the request body built from a script's directives. Command-line options override the directives."""
+    from node.cli.options.script import script_body  # imported lazily: it needs most modules of sbatch
+
     typed = body_of((), options)
-    body = script.script_body(
+    body = script_body(
         file,
         arguments,
         options["export"],

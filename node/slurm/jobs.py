@@ -22,12 +22,10 @@ from node.base.notation.host_lists import compress_hosts
 from node.base.notation.task_ranges import ELEMENTS_FROM, element_number, parse_ranges
 from node.slurm.job_totals import Totals, allocated_totals, smallest_totals
 from node.slurm.limit_reasons import limit_reason
+from node.slurm.site_settings import DEFAULT_PARTITION
 from scheduler.model import released_reasons
 from scheduler.model.job_id import element_id
 from scheduler.model.ranges import Ranges, intersect_ranges, sequence_of
-
-DEFAULT_PARTITION = "all"
-"""The partition name that is shown when no partition is configured."""
 
 QOS = "normal"
 """The default QOS."""

@@ -9,6 +9,8 @@ from typing import Any, cast
 from fofoca.documents import PartitionDocument, PolicyDocument
 from fofoca.routes import DocumentApi
 
+DEFAULT_PARTITION = "all"
+"""The partition name that is shown when no partition is configured."""
 COMPATIBLE_VARIABLE = "SLURM_FOFOCA_COMPATIBLE"
 """Set in a job that was submitted under the policy's `slurm_compatible`, so that its steps need no request."""
 COMPATIBLE_OPTION = "slurm-compatible"

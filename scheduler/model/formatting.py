@@ -55,3 +55,11 @@ def format_duration(seconds: float) -> str:
             large, small = divmod(int(seconds) // small_length, length // small_length)
             return f"{large}{unit}" + (f"{small}{small_unit}" if small else "")
     raise AssertionError(seconds)
+
+
+def format_elapsed(seconds: float) -> str:
+    """Format a duration as Slurm does, such as `00:05:03` or `2-03:04:05`."""
+    minutes, rest = divmod(max(0, int(seconds)), 60)
+    hours, minutes = divmod(minutes, 60)
+    days, hours = divmod(hours, 24)
+    return (f"{days}-" if days else "") + f"{hours:02}:{minutes:02}:{rest:02}"

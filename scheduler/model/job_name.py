@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 import re
-import unicodedata
 
 NAME_LENGTH_MAX = 63
 
 
 def job_name(text: str) -> str:
     """Convert any text to the most similar valid job name."""
-    letters = unicodedata.normalize("NFKD", text)
-    plain = re.sub(r"[^A-Za-z0-9._-]+", "-", "".join(char for char in letters if not unicodedata.combining(char)))
+    if not text.isascii():
+        import unicodedata  # imported lazily: every submission calls this function
+
+        text = "".join(char for char in unicodedata.normalize("NFKD", text) if not unicodedata.combining(char))
+    plain = re.sub(r"[^A-Za-z0-9._-]+", "-", text)
     return plain.lstrip("._-")[:NAME_LENGTH_MAX] or "job"

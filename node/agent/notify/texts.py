@@ -11,10 +11,9 @@ from html import escape
 from typing import Any
 
 from node.agent.notify.advice import advice, summarize_usage
-from node.base.notation.quantities import format_elapsed
 from node.base.plain_text import printable
 from scheduler.model import released_reasons
-from scheduler.model.formatting import abbreviate_list, format_duration, format_size
+from scheduler.model.formatting import abbreviate_list, format_duration, format_elapsed, format_size
 from scheduler.model.spec.notify import Occasion
 
 OCCASION_NAMES = {Occasion.BEGIN: "Began", Occasion.END: "Ended", Occasion.FAIL: "Failed", Occasion.REQUEUE: "Requeued"}

@@ -1,4 +1,4 @@
-"""Install launchers for Fofoca's programs that every account on the host can run.
+"""Install scripts for Fofoca's programs that every account on the host can run.
 
 This works even if only root can read the installation. The module selects an interpreter and a module search path, and
 copies the modules only if other accounts cannot read them in place.
@@ -23,7 +23,7 @@ PRIVATE_IN_JOBS = ("/tmp", "/run", "/dev/shm")  # noqa: S108
 DISK_RESERVE_BYTES = 1 << 30
 """The disk space that must remain free for jobs. The modules are not copied if less would remain."""
 PROGRAMS_DIRECTORY = "bin"
-"""The name of the launchers' directory, next to the users' socket."""
+"""The name of the scripts' directory, next to the users' socket."""
 MODULES_DIRECTORY = "programs"
 """The name of the directory for the copied modules, in the agent's data directory."""
 SLURM = "node.slurm.commands.program:main"
@@ -34,10 +34,14 @@ The Slurm commands use node/slurm/commands/program.py, which imports very little
 """
 PRECOMPILED = {
     "fofoca": ("", "transport"),
-    "node": ("", "base", "base/notation", "base/terminal", "command_support", "slurm", "slurm/commands", "cli"),
+    "node": (
+        *("", "base", "base/host", "base/notation", "base/terminal", "command_support", "command_support/server"),
+        *("slurm", "slurm/commands", "slurm/options", "slurm/output", "cli", "cli/commands", "cli/options"),
+    ),
     "scheduler": ("", "model"),
 }
 """The subpackages to precompile, because scripts call the commands that import them in loops."""
+INTERPRETER_LINE_MAX = 255
 VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
@@ -45,9 +49,12 @@ class PublicProgramsError(NodeError):
     """The programs cannot be made available to accounts other than root."""
 
 
-def write(directory: Path, library: Path, programs: Mapping[str, str] = PROGRAMS) -> None:
-    """Write the launchers to `directory`. Modules are copied to `library` if necessary.
+def write(
+    directory: Path, library: Path, programs: Mapping[str, str] = PROGRAMS, launchers: Mapping[str, Path | None] = {}
+) -> None:
+    """Write the scripts to `directory`. Modules are copied to `library` if necessary.
 
+    `launchers` has the path of the command server's client for each program that should start through it.
     Raises PublicProgramsError or OSError.
     """
     for package, directories in PRECOMPILED.items():
@@ -55,13 +62,13 @@ def write(directory: Path, library: Path, programs: Mapping[str, str] = PROGRAMS
             _compile(_package_directory(package) / subdirectory)
     python = public_python()
     search_path = [str(path) for path in _module_directories()]
-    if not all(is_public(path) and not _hidden_in_jobs(path) for path in _module_directories()):
+    if not all(map(is_usable_in_jobs, _module_directories())):
         search_path = [str(_ensure_copy(library))]
-    _make_public_directory(directory)
+    make_public_directory(directory)
     for name, entry in programs.items():
         module, _, function = entry.partition(":")
         lines = (
-            f"#!{python} -IS",
+            _interpreter_line(python, launchers.get(name)),
             "import gc, sys",
             "gc.set_threshold(500_000)",  # most commands exit before a collection pays off
             f"sys.path += {search_path!r}",
@@ -71,6 +78,13 @@ def write(directory: Path, library: Path, programs: Mapping[str, str] = PROGRAMS
         temporary.write_text("\n".join((*lines, f"sys.exit({function}())", "")))
         temporary.chmod(0o755)
         temporary.replace(directory / name)
+
+
+def _interpreter_line(python: str, launcher: Path | None) -> str:
+    line = f"#!{launcher} {python}"
+    if launcher is not None and line.isascii() and len(line.split()) == 2 and len(line) <= INTERPRETER_LINE_MAX:
+        return line
+    return f"#!{python} -IS"
 
 
 def _compile(directory: Path) -> None:
@@ -114,6 +128,11 @@ def is_public(path: str | Path) -> bool:
         )
     except OSError:
         return False
+
+
+def is_usable_in_jobs(path: Path) -> bool:
+    """Return whether every account can read a path, both on the host and in jobs on its file system."""
+    return is_public(path) and not _hidden_in_jobs(path)
 
 
 def _hidden_in_jobs(path: Path) -> bool:
@@ -160,8 +179,8 @@ def _ensure_copy(library: Path) -> Path:
     copy = library / hashlib.sha256(state.encode()).hexdigest()[:16]
     if copy.is_dir():
         return copy
-    _make_public_directory(library)
-    for outdated in sorted(library.iterdir(), key=lambda path: path.stat().st_mtime_ns)[:-1]:
+    make_public_directory(library)
+    for outdated in sorted(filter(Path.is_dir, library.iterdir()), key=lambda path: path.stat().st_mtime_ns)[:-1]:
         shutil.rmtree(outdated)
     if shutil.disk_usage(library).free < sum(source.stat().st_size for source in files.values()) + DISK_RESERVE_BYTES:
         raise PublicProgramsError(f"Cannot copy Fofoca's modules to {library}: there is not enough free disk space.")
@@ -223,6 +242,6 @@ def _with_dependencies(name: str, visited: frozenset[str] = frozenset()) -> Iter
         yield from _with_dependencies(match[0], visited | {name})
 
 
-def _make_public_directory(directory: Path) -> None:
+def make_public_directory(directory: Path) -> None:
     directory.mkdir(parents=True, exist_ok=True)
     directory.chmod(0o755)

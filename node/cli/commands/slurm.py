@@ -13,6 +13,7 @@ from node.base.host.slurm_commands import SLURM_COMMANDS
 from node.base.plain_text import printable
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.command_support.repeated_commands import MODE_VARIABLE
 
 PROGRAM = "fofoca-slurm"
 MODULES = ".fofoca-slurm"
@@ -33,7 +34,8 @@ def install(directory: Path) -> None:
     """
     try:
         directory.mkdir(parents=True, exist_ok=True)
-        public_programs.write(directory, directory.resolve() / MODULES, {PROGRAM: public_programs.SLURM})
+        launchers = {PROGRAM: _install_launcher(directory.absolute())}
+        public_programs.write(directory, directory.resolve() / MODULES, {PROGRAM: public_programs.SLURM}, launchers)
         foreign = [name for name in SLURM_COMMANDS if not _link(directory / name)]
     except OSError as error:
         raise CommandError(f"{error.filename or directory}: {error.strerror}") from None
@@ -43,6 +45,19 @@ def install(directory: Path) -> None:
             f"Cannot install {', '.join(foreign)} in {directory}: other files with these names exist. "
             "Remove them first, or use another directory."
         )
+
+
+def _install_launcher(directory: Path) -> Path | None:
+    import tempfile
+
+    from node.containers.runtime import command_launcher
+
+    if os.environ.get(MODE_VARIABLE) == "off":
+        return None
+    if command_launcher.PACKAGED.exists():
+        return command_launcher.PACKAGED
+    with tempfile.TemporaryDirectory(dir=directory) as cache:  # /tmp may forbid programs.
+        return command_launcher.install(directory / f".{command_launcher.FILE_NAME}", Path(cache))
 
 
 @slurm.command("import", short_help="Apply a Slurm site's partitions, accounts and limits.")

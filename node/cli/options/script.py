@@ -1,4 +1,4 @@
-"""Detect batch scripts passed to `fofoca submit`, and build a job from their #SBATCH directives."""
+"""Build a job from the #SBATCH directives of a batch script that is passed to `fofoca submit`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from node.command_support.exit_codes import CommandError
 from node.command_support.lab_scripts import adapt_script
 from node.command_support.umask import current_umask
 from node.slurm.commands.submission import with_compatibility, with_default_memory
-from node.slurm.options.directives import check_script, is_script, script_components
+from node.slurm.options.directives import check_script, script_components
 from node.slurm.options.flexible import FLEXIBLE_OPTION
 from node.slurm.options.foreign_directives import foreign_options
 from node.slurm.options.host_files import expand_host_files
@@ -27,21 +27,6 @@ from node.slurm.options.request import Submission, job_body, submission_warnings
 from node.slurm.options.sbatch_options import SBATCH
 from node.slurm.options.ulimits import current_limits
 from node.slurm.site_settings import Site
-from scheduler.text_encoding import SAMPLE_BYTES
-
-
-def find_script(words: tuple[str, ...]) -> Path | None:
-    """Return the path of the script that the first argument names, or None if the arguments are a plain command."""
-    if not words:
-        return None
-    path = Path(words[0])
-    try:
-        if not path.is_file():
-            return None
-        with path.open("rb") as file:
-            return path if is_script(file.read(SAMPLE_BYTES)) else None
-    except OSError:
-        return None
 
 
 def script_body(

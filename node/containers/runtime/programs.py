@@ -14,10 +14,10 @@ import sys
 import tempfile
 from pathlib import Path
 
-from node.containers.runtime import compiler, launcher, steps, supervisor
+from node.containers.runtime import command_launcher, compiler, launcher, steps, supervisor
 from node.containers.runtime.lxc import cgroup_joiner
 
-EXECUTABLES = (supervisor.SUPERVISOR, launcher.LAUNCHER, steps.SRUN)
+EXECUTABLES = (supervisor.SUPERVISOR, launcher.LAUNCHER, steps.SRUN, command_launcher.COMMAND_LAUNCHER)
 PAM_MODULE = compiler.Program(
     "pam_fofoca",
     shared=("sockets.c",),

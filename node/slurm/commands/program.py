@@ -12,9 +12,11 @@ from typing import NoReturn
 
 from node.base.errors import ClientError, InvalidValue, NodeError, is_outcome_unknown
 from node.base.host.running_release import retain_modules
+from node.base.host.slurm_commands import LONG_COMMANDS
 from node.base.host.slurm_commands import SLURM_COMMANDS as COMMANDS
 from node.base.terminal.encoding import configure_stdout_encoding
 from node.base.terminal.streams import EscapedOutput
+from node.command_support import repeated_commands
 from node.command_support.exit_codes import OUTCOME_UNKNOWN
 from node.slurm.agent_client import ClusterUnreachable
 from node.slurm.options.option_parser import HelpRequested, OptionError, OptionSyntaxError
@@ -41,16 +43,26 @@ def main() -> NoReturn:
 
     The process exits without interpreter shutdown, which would take as long as the command itself.
     """
+    repeated_commands.start_server_if_requested()
+    code = run_command()
+    repeated_commands.count_command()
+    os._exit(code)
+
+
+def run_command() -> int:
+    """Run the command in `sys.argv`. This is the entry point of the command server's workers."""
     retain_modules()
     name = os.path.basename(sys.argv[0])
     arguments = sys.argv[1:]
     if name not in COMMANDS and arguments:
         name, *arguments = arguments
+    if name in LONG_COMMANDS:
+        repeated_commands.require_own_process()
     _restore_locale()
     code = run(name, arguments)
     sys.stdout.flush()
     sys.stderr.flush()
-    os._exit(code)
+    return code
 
 
 def _restore_locale() -> None:

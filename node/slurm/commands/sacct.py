@@ -13,7 +13,6 @@ from math import inf
 
 from fofoca.api import QueryValue
 from node.base.errors import InvalidValue
-from node.base.notation.timestamps import parse_timestamp
 from node.base.terminal.streams import print_file
 from node.slurm.agent_client import AgentClient, current_user
 from node.slurm.brief_lists import fields_for
@@ -246,6 +245,8 @@ def _overlaps(first_unix_s: float, last_unix_s: float, since_s: float, until_s: 
 def _timestamp_option(parsed: ParsedOptions, option: str, default: float) -> float:
     if option not in parsed:
         return default
+    from node.base.notation.timestamps import parse_timestamp  # imported lazily: it loads `decimal`
+
     return parse_timestamp(parsed.get(option), option, time.time(), past=True)
 
 

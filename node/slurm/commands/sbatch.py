@@ -10,6 +10,7 @@ from typing import Any
 from node.base.errors import NodeError
 from node.base.host.login_environment import login_environment
 from node.base.notation.output_paths import missing_directory_warnings
+from node.command_support.repeated_commands import require_own_process
 from node.command_support.task_pages import with_all_tasks
 from node.command_support.umask import current_umask
 from node.slurm.agent_client import AgentClient
@@ -41,8 +42,12 @@ def main(arguments: Sequence[str]) -> int:
     try:
         command_components = parse_components(SBATCH, arguments)
         parsed = command_components[0]
+        if "wait" in parsed or "SBATCH_WAIT" in os.environ:
+            require_own_process()
         text = _text(parsed)
         directive_components = script_components(text)
+        if "wait" in directive_components[0] and _can_read_again(parsed.words):
+            require_own_process()
     except HelpRequested:
         raise
     except OptionError as error:
@@ -108,8 +113,14 @@ def _text(parsed: ParsedOptions) -> str:
     return f"#!/bin/sh\n# This script was created by sbatch --wrap.\n\n{parsed.get('wrap')}\n"
 
 
+def _can_read_again(words: Sequence[str]) -> bool:
+    return bool(words) and words[0] != "-" and os.path.isfile(words[0])
+
+
 def _read(words: Sequence[str]) -> str:
     """Read the named script, or standard input if there is none."""
+    if (not words or words[0] in ("-", "/dev/stdin")) and os.isatty(0):
+        require_own_process()
     try:
         if words and words[0] != "-":
             with open(words[0], "rb") as file:

@@ -13,6 +13,7 @@ from fofoca.documents import SignalBody
 from fofoca.job_syntax import normalize_signal
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import ELEMENTS_FROM
+from node.command_support.repeated_commands import require_own_process
 from node.slurm.agent_client import AgentClient, current_user, unknown_users
 from node.slurm.brief_lists import BRIEF_FIELDS
 from node.slurm.job_listing import lines
@@ -57,9 +58,16 @@ class _Step(NamedTuple):
     number: str
 
 
+def _parse(arguments: Sequence[str]) -> ParsedOptions:
+    parsed = OPTIONS.parse(arguments, anywhere=True)
+    if "interactive" in parsed:
+        require_own_process()
+    return parsed
+
+
 def main(arguments: Sequence[str]) -> int:
     """Cancel the named jobs, or the jobs that match the filters. As in Slurm, an unknown ID is not an error."""
-    parsed = OPTIONS.parse(arguments, anywhere=True)
+    parsed = _parse(arguments)
     if not _is_signal(parsed.get("signal") or "TERM"):
         print(f"Unknown job signal: {parsed.get('signal')}", file=sys.stderr)
         return 1

@@ -13,6 +13,7 @@ from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges
 from node.base.terminal.streams import print_file
+from node.command_support.repeated_commands import require_own_process
 from node.slurm.agent_client import AgentClient, ClusterUnreachable
 from node.slurm.commands import scontrol_reservations, scontrol_steps
 from node.slurm.commands.scontrol_prompt import REQUEUE_SIGNALS, run_prompt
@@ -88,6 +89,7 @@ CANNOT_SUSPEND = ("not-permitted", "unknown-route", "not-found", "version-too-lo
 def main(arguments: Sequence[str]) -> int:
     parsed = OPTIONS.parse(arguments, anywhere=True)
     if not parsed.words:
+        require_own_process()
         return run_prompt(arguments)
     verb, *words = parsed.words
     verb = ABBREVIATIONS.get(verb.lower(), verb)
@@ -293,6 +295,7 @@ def _selector(word: str) -> str:
 
 
 def _wait(words: Sequence[str]) -> int:
+    require_own_process()
     if not words:
         raise OptionError("error: too few arguments for keyword:wait_job")
     agent = AgentClient()

@@ -9,7 +9,6 @@ from typing import Any
 from fofoca.documents import TaskDocument
 from node.agent.notify.advice import JobUsage, advice, summarize_usage
 from node.base.errors import InvalidValue
-from node.base.notation.quantities import format_elapsed
 from node.base.notation.task_ranges import format_ranges
 from node.command_support.task_pages import tasks_from
 from node.slurm.agent_client import AgentClient
@@ -19,6 +18,7 @@ from node.slurm.jobs import UNFINISHED, JobRow, ListedJob
 from node.slurm.options.job_selection import ResolvedIds, matches_selector
 from node.slurm.options.option_parser import OptionError, table_of
 from node.slurm.own_job import parse_current_job
+from scheduler.model.formatting import format_elapsed
 from scheduler.model.ranges import Ranges, ranges_contain
 
 OPTIONS = table_of(

@@ -9,8 +9,8 @@ from collections.abc import Iterable, Sequence
 
 from fofoca.documents import NodeDocument, SettingDocument
 from node.base.notation.host_lists import compress_hosts, expand_hosts
-from node.base.notation.quantities import format_elapsed
 from node.base.terminal.streams import verbatim
+from node.command_support.repeated_commands import require_own_process
 from node.slurm.agent_client import AgentClient
 from node.slurm.commands.heading import print_date, print_options
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
@@ -28,6 +28,7 @@ from node.slurm.output.nodes import (
     sinfo_rank,
     state_of,
 )
+from scheduler.model.formatting import format_elapsed
 
 DEFAULT = "%#P %.5a %.10l %.6D %.6t %N"
 SUMMARY = "%#P %.5a %.10l %.16F %N"
@@ -48,6 +49,8 @@ OPTIONS = table_of(
 def main(arguments: Sequence[str]) -> int:
     """Print each partition's nodes grouped by state, or one row per node."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    if "iterate" in parsed:
+        require_own_process()
     if parsed.words:
         raise OptionError(f"error: Unrecognized option: {parsed.words[0]}")
     print_options(parsed, OPTIONS)

@@ -11,6 +11,7 @@ from typing import Any
 from fofoca.api import QueryValue
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import expand_hosts
+from node.command_support.repeated_commands import require_own_process
 from node.slurm.agent_client import AgentClient, current_user, missing_jobs_warning, unknown_users
 from node.slurm.brief_lists import fields_for
 from node.slurm.commands.heading import print_date, print_options
@@ -32,7 +33,6 @@ from node.slurm.output.columns import by_letters, by_names, print_lines, sort_it
 from node.slurm.output.job_columns import BY_LETTER, BY_NAME, SORT_KEYS
 from node.slurm.own_job import parse_current_job
 from node.slurm.site_settings import Site
-from node.slurm.step_fetcher import StepFetcher
 
 MIN_JOB_AGE_S = 300.0
 """Slurm's MinJobAge: how long finished jobs are still listed when their states are requested."""
@@ -61,6 +61,8 @@ VARIABLES = {
 def main(arguments: Sequence[str]) -> int:
     """Print the queue once, or repeatedly with --iterate."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    if "iterate" in parsed:
+        require_own_process()
     if parsed.words and "steps" in parsed:
         parsed.put("steps", parsed.words.pop(0))
     if parsed.words:
@@ -133,6 +135,7 @@ def _job(word: str) -> tuple[int, Any]:
 def _steps(agent: AgentClient, parsed: ParsedOptions, shown: Iterable[JobRow]) -> Iterator[JobRow]:
     """Yield the running steps, optionally only those selected by step ID or job ID."""
     from node.slurm.output.accounting import running_steps
+    from node.slurm.step_fetcher import StepFetcher
 
     wanted_ids = parsed.each("steps")
     steps_of = StepFetcher(agent)

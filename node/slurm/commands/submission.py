@@ -9,7 +9,6 @@ from typing import Any
 
 from fofoca.documents import PartitionDocument, SubmittedDocument
 from node.base.errors import ApiProblem
-from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.options.flexible import FLEXIBLE_OPTION
 from node.slurm.options.option_warnings import NEED_NODE_SUPPORT, compatibility_warnings, node_warnings
 from node.slurm.options.request import check_in_order
@@ -21,7 +20,7 @@ from node.slurm.options.submission_messages import (
     rejection_for,
     unschedulable_rejection,
 )
-from node.slurm.site_settings import COMPATIBLE_OPTION, Site
+from node.slurm.site_settings import COMPATIBLE_OPTION, DEFAULT_PARTITION, Site
 from node.slurm.syntax import parse_memory
 
 BEYOND_LIMIT = "warning: {}. The job will stay pending until you reduce the request or an operator raises the limit."

@@ -9,12 +9,12 @@ from typing import Any
 from fofoca.documents import AskedDocument, GangAmountDocument
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import parse_dependencies
-from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.limit_reasons import refusal_reason
 from node.slurm.options.option_parser import OptionError
 from node.slurm.options.sizes import LIMIT_BYTES_MIN
 from node.slurm.options.submission_messages import MESSAGES_BY_FIELD, NEVER_MET, VIOLATES_POLICY
 from node.slurm.own_job import current_dependencies
+from node.slurm.site_settings import DEFAULT_PARTITION
 from node.slurm.syntax import parse_memory, parse_time
 
 FIELDS = (

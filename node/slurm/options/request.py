@@ -24,7 +24,6 @@ from node.base.notation.job_syntax import (
     parse_warning,
 )
 from node.base.notation.output_paths import PRIVATE_DIRECTORIES
-from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.options import ulimits
 from node.slurm.options.components import combine_components, listed_components, with_shared_time
 from node.slurm.options.deadline import deadline_fields
@@ -33,7 +32,7 @@ from node.slurm.options.grammar import array_expression, feature_expression, mai
 from node.slurm.options.option_warnings import NETWORKS
 from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, node_range, number, sizes
 from node.slurm.own_job import current_dependencies
-from node.slurm.site_settings import COMPATIBLE_OPTION, COMPATIBLE_VARIABLE
+from node.slurm.site_settings import COMPATIBLE_OPTION, COMPATIBLE_VARIABLE, DEFAULT_PARTITION
 from node.slurm.syntax import parse_memory, parse_time
 from scheduler.model.job_name import job_name
 

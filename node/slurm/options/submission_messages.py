@@ -15,9 +15,9 @@ from typing import Any
 from fofoca.documents import ForecastDocument, NodeDocument
 from node.base.errors import ApiProblem, InvalidValue, NodeError
 from node.base.notation.host_lists import compress_hosts
-from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.limit_reasons import refusal_reason
 from node.slurm.options.sizes import NUMBERS
+from node.slurm.site_settings import DEFAULT_PARTITION
 from node.slurm.syntax import format_time
 from scheduler.model import released_reasons
 

@@ -10,12 +10,12 @@ from functools import partial
 from typing import Literal, NamedTuple
 
 from fofoca.documents import StepDocument, TaskStepsDocument
-from node.base.notation.quantities import format_elapsed
 from node.slurm.cluster_name import cluster_name
 from node.slurm.job_listing import earlier_attempts, lines
 from node.slurm.jobs import CRASHES, JobRow, ListedJob
 from node.slurm.output.columns import Column, Field, by_widths, normalize_name
 from node.slurm.output.job_columns import allocated, format_timestamp, group_name, requested, sort_tres
+from scheduler.model.formatting import format_elapsed
 
 DEFAULT = "jobid,jobname,partition,account,alloccpus,state,exitcode"
 BRIEF = "jobid,state,exitcode"

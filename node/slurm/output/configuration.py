@@ -6,12 +6,12 @@ import socket
 from collections.abc import Sequence
 
 from fofoca.documents import NodeDocument, PolicyDocument, PreemptionDocument, SettingDocument
-from node.base.notation.quantities import format_elapsed
 from node.slurm.cluster_name import cluster_name
 from node.slurm.options.request import KILL_WAIT_S
 from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES
 from node.slurm.output.nodes import Partition, partitions
 from node.slurm.output.show import DEFAULT_MEMORY, MEMORY_MAX, NONE, VERSION, memory_parameters
+from scheduler.model.formatting import format_elapsed
 from scheduler.model.settings import DEFAULT_RANKING
 
 FIXED = {

@@ -9,9 +9,9 @@ from typing import Any, Literal, NamedTuple
 from fofoca.documents import NodeDocument, PartialNodeDocument, SettingDocument
 from node.base.notation.host_lists import compress_hosts
 from node.slurm.cluster_name import cluster_name
-from node.slurm.jobs import DEFAULT_PARTITION
 from node.slurm.output.columns import Column, normalize_name
 from node.slurm.output.job_columns import format_timestamp, memory
+from node.slurm.site_settings import DEFAULT_PARTITION
 from node.slurm.syntax import format_extras, format_time
 from scheduler.model.released_reasons import is_set_down, without_down_tag
 

@@ -14,7 +14,6 @@ from typing import Generic, NotRequired
 
 from fofoca.documents import LicenceDocument, NodeDocument, ReservationDocument
 from node.base.notation.host_lists import compress_hosts
-from node.base.notation.quantities import format_elapsed
 from node.base.plain_text import printable
 from node.slurm.jobs import JobRow
 from node.slurm.limit_words import tres_name
@@ -23,6 +22,7 @@ from node.slurm.output.columns import Column, Item
 from node.slurm.output.job_columns import allocated, expected_end, format_timestamp, memory, requested
 from node.slurm.output.nodes import NodeGroup, Partition, cores, reason, shown_state, totals
 from node.slurm.syntax import format_extras
+from scheduler.model.formatting import format_elapsed
 
 Entry = list[str]
 """The output lines for one object."""

@@ -64,14 +64,14 @@ class User:
 
 @contextmanager
 def temporary_account(name: str) -> Iterator[str]:
-    """Create a local account and yield its name. Afterwards, remove it with its home and its files in /tmp."""
+    """Create a local account and yield its name. Afterwards, remove it with its home and its temporary files."""
     try:
         # Tests replace the uid in a command's output, so it must differ from job IDs and amounts such as 1000.
         subprocess.run(["useradd", "--key=UID_MIN=4100", "--create-home", "--shell=/bin/sh", name], check=True)
         Path(pwd.getpwnam(name).pw_dir).chmod(0o700)
         yield name
     finally:
-        find_owned = ["find", "/tmp", "-mindepth", "1", "-maxdepth", "1", "-user", name]
+        find_owned = ["find", "/tmp", "/dev/shm", "-mindepth", "1", "-maxdepth", "1", "-user", name]
         subprocess.run([*find_owned, "-exec", "rm", "-rf", "{}", "+"], capture_output=True, check=False)
         subprocess.run(["userdel", "--remove", name], capture_output=True, check=False)
 

@@ -8,12 +8,12 @@ import pytest
 
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import compress_hosts, expand_hosts
-from node.base.notation.quantities import format_elapsed
 from node.base.notation.task_ranges import element_number, format_ranges, parse_job
 from node.slurm.options.directives import check_script, is_script, script_components
 from node.slurm.options.option_parser import OptionError
 from node.slurm.options.sbatch_options import SBATCH, SRUN, from_environment
 from node.slurm.syntax import format_time, parse_memory, parse_time
+from scheduler.model.formatting import format_elapsed
 from scheduler.model.job_id import make_job_id
 
 
