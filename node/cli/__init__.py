@@ -23,6 +23,7 @@ SHORT_COMMANDS = (
     "submit", "update", "whoami",
 )  # fmt: skip
 """The commands that may run in the command server, with or without `job` before them."""
+LONG_OPTIONS = ("--file", "--pip", "--upload")
 
 
 def main() -> NoReturn:
@@ -34,6 +35,8 @@ def main() -> NoReturn:
 
 
 def _is_short(args: list[str]) -> bool:
+    if any(word.startswith(LONG_OPTIONS) for word in args):
+        return False
     match args:
         case ["job", word, *_]:
             return word in SHORT_COMMANDS or word[:1].isdecimal()

@@ -20,7 +20,6 @@ from node.cli.options.forms import read
 from node.cli.options.job import DASHES, command_line_rows, parameter
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
-from node.command_support.repeated_commands import require_own_process
 from node.command_support.umask import current_umask
 from scheduler.model.job_name import job_name
 from scheduler.model.option_row import SAME_OPTION, Option
@@ -43,8 +42,6 @@ def submit_job(
     command: tuple[str, ...], options: dict[str, Any], *, pip: tuple[str, ...] = (), **query: int
 ) -> SubmittedDocument | ForecastDocument:
     """Submit a job and return the response. Errors about an API field refer to the corresponding option."""
-    if pip or options.get("upload"):
-        require_own_process()
     body = build_submission(command, options)
     if options.get("upload"):
         upload_files(body, Path(), {})

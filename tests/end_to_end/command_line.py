@@ -102,6 +102,8 @@ class CommandLine:
 
     def full_environment(self) -> dict[str, str]:
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("FOFOCA_")}
+        if "FOFOCA_COMMAND_SERVER" in os.environ:
+            inherited["FOFOCA_COMMAND_SERVER"] = os.environ["FOFOCA_COMMAND_SERVER"]
         ha_setting = "" if self.high_availability else "0"
         return {**inherited, "FOFOCA_LAB": self.lab, "FOFOCA_LAB_HA": ha_setting, **self.environment}
 

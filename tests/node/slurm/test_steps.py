@@ -377,7 +377,7 @@ def test_options_of_a_step_are_exported(job: Job) -> None:
 
 @pytest.mark.parametrize(
     ("export", "expected"),
-    [("ALL,A=1,B=x=y", "1 x=y ana"), ("ALL,A=1,A=2,USER=ben", "2 ben"), ("ALL,A='1,2'", "1,2 ana")],
+    [("ALL,A=1,B=x=y", "1 x=y ana"), ("ALL,A=1,A=2,USER=ben", "2 ben"), ("ALL,'A=1,2'", "1,2 ana")],
 )
 def test_export_adds_variables_to_the_environment(job: Job, export: str, expected: str) -> None:
     assert job(f"--export={export}", "sh", "-c", "echo $A $B $USER")[1] == [expected]
