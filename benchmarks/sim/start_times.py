@@ -38,7 +38,7 @@ from sim.replay.workload import Details, Workload
 from sim.traces.swf import read_swf
 
 LOGS = {"KTH-SP2-1996-2.1-cln": 100, "CTC-SP2-1996-3.1-cln": 338, "SDSC-SP2-1998-4.2-cln": 128}
-TUNING_LOGS = {"SDSC-BLUE-2000-4.2-cln": 1152, "SDSC-DS-2004-2.1-cln": 1664, "HPC2N-2002-2.2-cln": 240}
+TUNING_LOGS = {"SDSC-BLUE-2000-4.2-cln": 1152}
 JOBS_MAX = 30_000
 RANKINGS = {"off": Ranking(share_s=0.0), "on": Ranking()}
 NODE = "n1"
@@ -162,8 +162,8 @@ def describe(scores: Sequence[Score]) -> str:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--tuning", action="store_true", help="use the logs on which the constants were fitted")
-    parser.add_argument("--forecasts", type=int, default=400, help="forecasts per log and policy")
+    parser.add_argument("--tuning", action="store_true", help="use the log for fitting constants")
+    parser.add_argument("--forecasts", type=int, default=300, help="forecasts per log and policy")
     options = parser.parse_args()
     for name, processors in (TUNING_LOGS if options.tuning else LOGS).items():
         work = read_log(name, processors)

@@ -24,6 +24,8 @@ JOBS_PER_PARTITION = 500
 """A replay continues until this many queued jobs of each partition have started, and as many blocked ones."""
 LATER_SHAPES_MAX = 500
 """The number of further job shapes that compete with those jobs. All users get an equal part of it."""
+QUEUED_TASKS = 1_500
+WINDOW_MAX = 8
 _decode_spec = msgspec.msgpack.Decoder(JobSpec).decode
 
 
@@ -62,6 +64,7 @@ class PlannedJob:
     pool: str = ""
     """The name of a group of partitions that share nodes or dependencies."""
     is_target: bool = False
+    """Whether the job is among the first of its partition, so that a replay continues until it starts."""
     is_replayed: bool = False
 
     @property
@@ -86,6 +89,9 @@ class Backlog:
         self._link_singletons()
         self._assign_pools()
         self._select()
+        shapes = {job.shape for job in self.jobs.values() if job.is_replayed}
+        self.window = max(1, min(WINDOW_MAX, QUEUED_TASKS // max(1, len(shapes))))
+        """The number of each shape's waiting tasks that are in a replay's queue at a time."""
 
     def _plan(self, job: ActiveJob) -> PlannedJob:
         shape = self._shapes.get((job.owner, job.shape))

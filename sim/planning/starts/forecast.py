@@ -12,14 +12,17 @@ from math import inf
 from scheduler.home.deadlines import latest_start_unix_s
 from scheduler.model.start_forecast import ClusterState, ExpectedStart, JobBatch
 from sim.planning.starts.backlog import Backlog, PlannedJob
-from sim.planning.starts.replay import Replay
+from sim.planning.starts.replay import STARTS_MAX, Replay
 from sim.planning.starts.run_times import RunTimes
 from sim.replay.jobs import rare_garbage_collection
 
 REPLAYS_MIN = 3
 REPLAYS_MAX = 9
-STEPS_MAX = 20_000
-"""No further replay begins after this many steps. In a long queue, the errors of single run times cancel out."""
+STEPS_MAX = 10_000
+"""After this many steps, only short replays follow. Further back, the errors of single run times cancel out."""
+SHORT_REPLAY_STARTS = 200
+CUT_OFF_SPREAD = 1.5
+"""The factor by which a range widens if some replays stopped before the job's start."""
 EARLY_FACTOR = 0.8
 LATE_FACTOR = 1.5
 LATE_MARGIN_S = 60.0
@@ -41,7 +44,7 @@ def forecast_starts(state: ClusterState, must_stop: Callable[[], bool] = bool) -
     replays: list[Replay] = []
     steps = 0
     while len(replays) < (REPLAYS_MAX if steps < STEPS_MAX else REPLAYS_MIN):
-        replay = Replay(backlog, run_times.draw)
+        replay = Replay(backlog, run_times.draw, STARTS_MAX if steps < STEPS_MAX else SHORT_REPLAY_STARTS)
         replay.run(must_stop)
         if must_stop():
             replays = replays or [replay]
@@ -54,6 +57,10 @@ def forecast_starts(state: ClusterState, must_stop: Callable[[], bool] = bool) -
 
 def _summarize(job: PlannedJob, replays: Sequence[Replay], unix_s: float) -> ExpectedStart:
     active = job.active
+    spread = 1.0
+    if any(active.id not in replay.starts_s and job.pool in replay.stopped_s for replay in replays):
+        replays = replays[:1]  # The short replays would contribute only their early starts.
+        spread = CUT_OFF_SPREAD
     starts_s = sorted(replay.starts_s.get(active.id, inf) for replay in replays)
     median_s = starts_s[len(starts_s) // 2]
     if median_s == inf:
@@ -62,14 +69,15 @@ def _summarize(job: PlannedJob, replays: Sequence[Replay], unix_s: float) -> Exp
         return ExpectedStart(active.id, active.owner, active.revision, note=MISSES_DEADLINE)
     is_guess = 2 * sum(active.id in replay.guessed for replay in replays) > len(replays)
     fixed_s = job.not_before_s  # Only the wait after this time is uncertain.
-    latest_s = fixed_s + (starts_s[-1] - fixed_s) * LATE_FACTOR + LATE_MARGIN_S
+    latest_s = fixed_s + (starts_s[-1] - fixed_s) * LATE_FACTOR * spread + LATE_MARGIN_S
+    is_open = is_guess or latest_s == inf or any(active.id in replay.optimistic for replay in replays)
     return ExpectedStart(
         job=active.id,
         owner=active.owner,
         revision=active.revision,
         start_s=median_s,
-        earliest_s=fixed_s + (starts_s[0] - fixed_s) * EARLY_FACTOR,
-        latest_s=None if is_guess or latest_s == inf else latest_s,
+        earliest_s=fixed_s + (starts_s[0] - fixed_s) * EARLY_FACTOR / spread,
+        latest_s=None if is_open else latest_s,
         note=GUESSED if is_guess else "",
     )
 
@@ -79,7 +87,7 @@ def _obstacle(job: PlannedJob, replays: Sequence[Replay]) -> str:
         return NO_NODE
     if job.not_before_s == inf:
         return BLOCKED
-    if not job.is_replayed or any(job.pool in replay.stopped_s for replay in replays):
+    if not job.is_target or any(job.pool in replay.stopped_s for replay in replays):
         return TOO_FAR_BACK
     if job.active.after or job.previous:
         return UNPREDICTABLE_DEPENDENCY

@@ -32,8 +32,6 @@ from sim.replay.job_resolver import ResolvedJob, Rules, id_of, mean_member
 from sim.replay.quota_meter import HOME
 from sim.replay.workload import Details
 
-PASS_PLACEMENTS = 8
-"""The number of heads that one scheduling pass places before the caller can add the next waiting tasks."""
 QUOTA_PRECISION = 0.02
 """Quotas in minutes are refreshed at intervals of this fraction of the replayed time."""
 _NO_DETAILS = Details("")
@@ -90,11 +88,14 @@ class _LiveOrders(InstantOrders):
 
 
 class LiveQueue(AgentsQueue):
-    """The agents' queue with a cluster's nodes, settings and usage. Each of its jobs is one task or one gang."""
+    """The agents' queue with a cluster's nodes, settings and usage. Each of its jobs is one task or one gang.
 
-    def __init__(self, state: ClusterState, *, has_exclusive_jobs: bool = False) -> None:
+    A scheduling pass places `window` heads, and then lets the caller add the next waiting tasks.
+    """
+
+    def __init__(self, state: ClusterState, *, window: int = 1, has_exclusive_jobs: bool = False) -> None:
         values: dict[str, Any] = state.config
-        config = SchedulerConfig(**values, order_batch=PASS_PLACEMENTS)
+        config = SchedulerConfig(**values, order_batch=window)
         rules = Rules(
             details=lambda _job: _NO_DETAILS,
             settings=[(name, _replayable(setting)) for name, setting in state.settings],

@@ -18,12 +18,13 @@ from statistics import fmean
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.spec.queueing import After, Dependency
 from sim.planning.starts.backlog import Backlog, PlannedJob, Shape
-from sim.planning.starts.live_queue import PASS_PLACEMENTS, LiveQueue
+from sim.planning.starts.live_queue import LiveQueue
 from sim.planning.starts.run_times import Draw, TaskKind
 
 HORIZON_S = 365 * 86_400.0
-STARTS_PER_POOL = 10_000
-STARTS_PER_TARGET = 3
+STARTS_MAX = 20_000
+LATER_STARTS_MAX = 3_000
+"""After this many tasks from further back have overtaken the targets of a pool, the replay omits the others."""
 SINGLE_TASKS = 200
 """After this many of an array's tasks have finished, one replayed task stands for several consecutive ones."""
 DRAWS_PER_TASK_MAX = 8
@@ -36,9 +37,14 @@ DrawRunTime = Callable[[TaskKind, float], Draw]
 @dataclass(slots=True)
 class _Pool:
     targets: int = 0
-    starts_left: int = STARTS_PER_POOL
+    starts: int = 0
+    later_starts: int = 0
     finished: int = 0
     guessed: int = 0
+
+    @property
+    def has_only_targets(self) -> bool:
+        return self.later_starts >= LATER_STARTS_MAX
 
 
 @dataclass(eq=False, slots=True)
@@ -82,18 +88,22 @@ class Replay:
 
     - `starts_s`: the first start of each job that started.
     - `guessed`: the jobs whose start depends on guessed run times.
+    - `optimistic`: the jobs that started after their competitors were omitted.
     - `stopped_s`: the time after which nothing is known about a pool, unless it ran out of work.
     - `steps`: a measure of the cost.
     """
 
-    def __init__(self, backlog: Backlog, draw: DrawRunTime) -> None:
+    def __init__(self, backlog: Backlog, draw: DrawRunTime, starts_max: int = STARTS_MAX) -> None:
+        self._starts_max = starts_max
         self.starts_s: dict[int, float] = {}
         self.guessed: set[int] = set()
+        self.optimistic: set[int] = set()
         self.stopped_s: dict[str, float] = {}
         self.steps = 0
+        self._window = backlog.window
         self._draw = draw
         self._now_s = 0.0
-        self._queue = LiveQueue(backlog.state, has_exclusive_jobs=backlog.has_exclusive_jobs)
+        self._queue = LiveQueue(backlog.state, window=backlog.window, has_exclusive_jobs=backlog.has_exclusive_jobs)
         self._queue.on_interrupted = self._on_interrupted
         self._queue.set_earlier_starts(run for job in backlog.jobs.values() for run in job.active.runs)
         self._events: list[tuple[float, int, Callable[[], None]]] = []
@@ -140,7 +150,6 @@ class Replay:
         job = progress.job
         if job.is_target:
             self._pools[job.pool].targets += 1
-            self._pools[job.pool].starts_left += STARTS_PER_TARGET
         for run, resolved, tags in job.running:
             task = self._new_task(progress)
             self._queue.add_running(task, resolved, -job.active.waited_s, run, tags)
@@ -195,10 +204,11 @@ class Replay:
         while lane.ready and job.pool in self._open_pools:
             since_s, job_id = lane.ready[0]
             overtakes = since_s < lane.latest_since_s
-            if lane.queued >= PASS_PLACEMENTS * (2 if overtakes else 1):
+            if lane.queued >= self._window * (2 if overtakes else 1):
                 return
             first = self._jobs[job_id]
-            if not first.can_queue_task:
+            is_omitted = self._pools[job.pool].has_only_targets and not first.job.is_target
+            if is_omitted or not first.can_queue_task:
                 first.is_in_lane = False
                 heappop(lane.ready)
                 continue
@@ -234,13 +244,19 @@ class Replay:
 
     def _record_start(self, job: PlannedJob) -> None:
         pool = self._pools[job.pool]
-        pool.starts_left -= 1
+        if not job.is_target:
+            if pool.has_only_targets:
+                return
+            pool.later_starts += 1
+        pool.starts += 1
         if job.active.id not in self.starts_s:
             self.starts_s[job.active.id] = self._now_s
             pool.targets -= job.is_target
+            if pool.has_only_targets:
+                self.optimistic.add(job.active.id)
             if pool.guessed > GUESSED_SHARE * pool.finished:
                 self.guessed.add(job.active.id)
-        if not pool.targets or not pool.starts_left:
+        if not pool.targets or pool.starts >= self._starts_max:
             self._open_pools.remove(job.pool)
             self.stopped_s[job.pool] = self._now_s
 

@@ -231,6 +231,21 @@ def test_long_queue_does_not_hide_another_partition(monkeypatch: pytest.MonkeyPa
     assert notes == dict.fromkeys(short[1:4] + long[1:], "") | dict.fromkeys(short[4:], forecast.TOO_FAR_BACK)
 
 
+def test_job_that_too_many_others_overtake_gets_an_open_range(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("sim.planning.starts.backlog.JOBS_PER_PARTITION", 1)
+    monkeypatch.setattr("sim.planning.starts.backlog.WINDOW_MAX", 1)
+    monkeypatch.setattr("sim.planning.starts.replay.LATER_STARTS_MAX", 2)
+    site = Site()
+    site.submit(4, run_s=50_000)
+    site.submit(4, gang=Gang(nodes=2))
+    for _ in range(6):
+        site.submit(4)
+    first, *later = forecast.forecast_starts(site.state())
+    assert first.start_s > 1000
+    assert first.latest_s is None
+    assert [row.note for row in later] == [""] * 2 + [forecast.TOO_FAR_BACK] * 3
+
+
 def test_child_process_marks_a_start_without_limits_or_history_as_a_guess() -> None:
     site = Site()
     for cores in (4, 4, 4, 100):
