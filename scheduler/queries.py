@@ -102,7 +102,6 @@ class Queries(LedgerQueries, WorkloadQueries):
         self.archived_job_rows = rows.of_archived
         self.unfinished_reruns = partial(unfinished_reruns, parts.home.jobs)
         self.queue_view = partial(queue_view, parts.leader)
-        self.start_inputs = StartInputs(parts)
         self.config = parts.config
         self.object_tables = tuple(parts.object_tables)
         self.usage = parts.home.usage.rows
@@ -128,6 +127,10 @@ class Queries(LedgerQueries, WorkloadQueries):
     @property
     def cluster_settings(self) -> ClusterSettings:
         return self._parts.job_policy.settings
+
+    @property
+    def start_inputs(self) -> StartInputs:
+        return StartInputs(self._parts)
 
     @property
     def version(self) -> ActiveVersion:

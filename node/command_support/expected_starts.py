@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from fofoca.documents import ExpectedStartDocument, ExpectedStartsDocument
     from fofoca.transport.agents import Agents
 
+NOTABLE_AGE_S = 300.0
 TIMEOUT_S = 1.0
 """A command does without the forecast if the queue leader does not respond in this time."""
 
@@ -21,9 +22,13 @@ def describe_expected_start(agents: Agents, job_id: int) -> str:
         forecast = agents.get_queue_starts(ids=str(job_id), read_timeout_s=TIMEOUT_S).json()
     except (ApiProblem, AgentUnreachable):  # The forecast is optional, and release 0.7 has none.
         return ""
-    if forecast["jobs"]:
-        return _describe(forecast["jobs"][0])
-    return describe_progress(forecast)
+    if not forecast["jobs"]:
+        return describe_progress(forecast)
+    text = _describe(forecast["jobs"][0])
+    age_s = forecast["age_s"] or 0.0
+    if age_s >= NOTABLE_AGE_S:
+        text += f", calculated {_rounded(age_s)} ago"
+    return text
 
 
 def describe_progress(forecast: ExpectedStartsDocument) -> str:

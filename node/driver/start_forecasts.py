@@ -261,13 +261,16 @@ async def _add_archived_runs(batch: JobBatch, archive: JobArchive, recent: JobFi
 
 def _has_expired(row: ExpectedStart, age_s: float) -> bool:
     """Return whether a forecast is too old, or the job should have started by now."""
-    return age_s > AGE_MAX_S or (row.start_s is not None and age_s > row.start_s + FRESH_S)
+    if row.start_s is None:
+        return age_s > AGE_MAX_S
+    return age_s > min(AGE_MAX_S, row.latest_s or row.start_s + FRESH_S)
 
 
 def _aged(row: ExpectedStart, age_s: float) -> ExpectedStart:
     def from_now(time_s: float | None) -> float | None:
         return None if time_s is None else round(max(0.0, time_s - age_s), 1)
 
-    return replace(
-        row, start_s=from_now(row.start_s), earliest_s=from_now(row.earliest_s), latest_s=from_now(row.latest_s)
-    )
+    start_s = row.start_s
+    if start_s is not None and row.latest_s is not None and start_s < age_s:
+        start_s = (age_s + row.latest_s) / 2  # The job is late, but still within its range.
+    return replace(row, start_s=from_now(start_s), earliest_s=from_now(row.earliest_s), latest_s=from_now(row.latest_s))

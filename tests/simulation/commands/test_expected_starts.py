@@ -39,7 +39,8 @@ def test_forecast_uses_history_and_omits_changed_and_foreign_jobs(shell: Shell) 
     shell.advance(3)
     expected = {head: RUN_S, second: 2 * RUN_S, third: 3 * RUN_S, dependent: 4 * RUN_S}
     assert starts(ana) == pytest.approx(expected, abs=10)
-    assert describe_expected_start(ana.api(), second).startswith("in about 3m (likely ")
+    for command in ("show", "explain"):
+        assert "in about 3m (likely " in ana.ok("job", command, second).out
     assert "N/A" not in ana.output("squeue --start -h -o %S")
     assert starts(eve) == starts(eve, head) == {}
     assert forecast(eve, head)["status"] == forecast(eve, 999_002)["status"]
@@ -73,6 +74,17 @@ def test_forecast_reads_the_archive_and_limits_its_cost(shell: Shell) -> None:
         shell.advance(2)
         refreshes += job in starts(shell, job)
     assert 1 <= refreshes <= 4
+
+
+@with_shell
+def test_late_job_never_has_a_start_in_the_past(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    shell.ok("wait", submit(shell))
+    submit(shell, argv=["sleep", "3000"])
+    job = submit(shell)
+    shell.advance(eventually("a forecast exists", lambda: starts(shell))[job] + 20)
+    (row,) = forecast(shell, job)["jobs"]
+    assert 0 == row["earliest_in_s"] < row["start_in_s"] < row["latest_in_s"]
 
 
 @with_shell
