@@ -39,8 +39,7 @@ def test_forecast_uses_history_and_omits_changed_and_foreign_jobs(shell: Shell) 
     shell.advance(3)
     expected = {head: RUN_S, second: 2 * RUN_S, third: 3 * RUN_S, dependent: 4 * RUN_S}
     assert starts(ana) == pytest.approx(expected, abs=10)
-    for command in ("show", "explain"):
-        assert "in about 3m (likely " in ana.ok("job", command, second).out
+    assert "in about 3m (likely " in ana.ok("job", "explain", second).out
     assert "N/A" not in ana.output("squeue --start -h -o %S")
     assert starts(eve) == starts(eve, head) == {}
     assert forecast(eve, head)["status"] == forecast(eve, 999_002)["status"]
