@@ -178,7 +178,7 @@ class Operations:
     def rerun(
         self, job_id: int, failed: bool, new_ids: bool | None = None, **options: Any
     ) -> Operation[dict[str, int]]:
-        request = API.rerun_job(job_id, rerun_body(failed, new_ids, job_body((), options)))
+        request = API.rerun_job(job_id, rerun_body(failed, new_ids, **job_body((), options)))
         response = yield from naming_keywords(self._change(request))
         return dict(response.json()["jobs"])
 

@@ -107,13 +107,15 @@ def workflow_body(steps: Mapping[str, Step], jobs: Mapping[str, Mapping[str, Any
     return {"jobs": {name: {"needs": list(step.needs), "job": jobs[name]} for name, step in steps.items()}}
 
 
-def rerun_body(failed: bool, new_ids: bool | None, changes: Mapping[str, Any]) -> RerunBody:
-    """Return the body of a rerun request, with a new idempotency key. `changes` has the fields of a job's body."""
+def rerun_body(
+    failed: bool, new_ids: bool | None, *, memory_bytes: int | None = None, time_limit_s: float | None = None
+) -> RerunBody:
+    """Return the body of a rerun request, with a new idempotency key."""
     body: RerunBody = {"failed": failed, "key": os.urandom(16).hex()}
     if new_ids is not None:  # Agents before release 0.8 reject this field.
         body["new_ids"] = new_ids
-    if "memory_bytes" in changes:
-        body["memory_bytes"] = changes["memory_bytes"]
-    if "time_limit_s" in changes:
-        body["time_limit_s"] = changes["time_limit_s"]
+    if memory_bytes is not None:
+        body["memory_bytes"] = memory_bytes
+    if time_limit_s is not None:
+        body["time_limit_s"] = time_limit_s
     return body

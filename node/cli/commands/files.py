@@ -76,7 +76,7 @@ def rerun(
     options = {"memory": memory, "time": time_limit}
     changes = job_body.fields_of(options, (row for row in OPTIONS if row.name in options))
     with job_body.errors_with_option_names() if changes else nullcontext():
-        accepted = connect.agents().rerun_job(job, rerun_body(failed, new_ids, changes)).json()
+        accepted = connect.agents().rerun_job(job, rerun_body(failed, new_ids, **changes)).json()
     output.print_warnings(accepted)
     for dependent in accepted.get("dependents", ()):
         click.echo(f"A cancelled job that depends on job {job} was submitted again as job {dependent}.", err=True)
