@@ -1,10 +1,11 @@
-"""Measure the CPU time that one short container costs all simulated agents, at several cluster sizes.
+"""Measure the calls of idle simulated agents, and the CPU time that one short job costs all of them, by cluster size.
 
-    python -m benchmarks.site.job_cost [--nodes 10 100] [--users 100] [--jobs 100]
+    python -m benchmarks.site.job_cost [--nodes 10 100] [--users 100] [--jobs 200]
 
-The cluster is highly available. One user has 16 long tasks on every node. The users then take turns to submit
-one-second jobs. The CPU time of an equally long period without submissions is subtracted. The figures include the
-simulated network and disks, so compare them only with each other.
+The cluster is highly available. One user has 16 long tasks on every node. The benchmark measures one minute without
+submissions, and one minute of a steady stream of one-second jobs, which the users submit in turn. The difference is the
+cost of the jobs. A minute covers whole periods of the agents' frequent timers, so both measurements have the same
+background work. The figures include the simulated network and disks, so compare them only with each other.
 """
 
 from __future__ import annotations
@@ -14,18 +15,29 @@ import gc
 import resource
 from collections import Counter
 from functools import partial
+from itertools import count
+from typing import NamedTuple
 
 import trio
 
 from benchmarks.site.loop_meter import LoopMeter
 from tests.simulation.cluster import IMAGE, Cluster, HostSpec, preload, simulate
+from tests.simulation.support.traffic import Traffic, counting_traffic
 
 TASKS_PER_NODE = 16
 HOST = HostSpec(cpus=TASKS_PER_NODE + 4, memory_bytes=256 << 30)
-JOB_INTERVAL_S = 0.3
+PERIOD_S = 60.0
 SETTLE_S = 30.0
-FINISH_S = 3.0
+WARM_UP_S = 6.0
+"""The stream starts this much earlier, so that as many jobs run at the start of the period as at its end."""
 LISTED_TASKS = 8
+
+
+class Period(NamedTuple):
+    cpu_s: Counter[str]
+    """The CPU time of all agents, by the name of the trio task."""
+    traffic: Traffic
+    started_jobs: int
 
 
 async def submit(cluster: Cluster, user: int, seconds: int, **options: object) -> None:
@@ -48,31 +60,47 @@ async def fill(cluster: Cluster, nodes: int) -> None:
         await trio.sleep(1)
 
 
-async def measure(nodes: int, options: argparse.Namespace, cluster: Cluster) -> Counter[str]:
-    """Return the CPU seconds of all jobs by task name."""
-    await fill(cluster, nodes)
+async def measure_period(cluster: Cluster) -> Period:
     meter = LoopMeter()
+    runs_before = len(cluster.runs())
     trio.lowlevel.add_instrument(meter)
-    await trio.sleep(options.jobs * JOB_INTERVAL_S + FINISH_S)
-    quiet_s = meter.task_cpu_s.copy()
-    meter.task_cpu_s.clear()
-    began_s = trio.current_time()
-    for number in range(options.jobs):
-        await submit(cluster, number % options.users, 1)
-        await trio.sleep_until(began_s + (number + 1) * JOB_INTERVAL_S)
-    await trio.sleep(FINISH_S)
+    with counting_traffic() as traffic:
+        await trio.sleep(PERIOD_S)
     trio.lowlevel.remove_instrument(meter)
-    assert len(cluster.runs()) == nodes * TASKS_PER_NODE + options.jobs
+    return Period(meter.task_cpu_s, traffic, len(cluster.runs()) - runs_before)
+
+
+async def submit_forever(cluster: Cluster, options: argparse.Namespace) -> None:
+    began_s = trio.current_time()
+    for number in count():
+        await trio.sleep_until(began_s + number * PERIOD_S / options.jobs)
+        await submit(cluster, number % options.users, 1)
+
+
+async def measure(nodes: int, options: argparse.Namespace, cluster: Cluster) -> tuple[Period, Period]:
+    """Return a period without submissions, and one with them."""
+    await fill(cluster, nodes)
+    idle = await measure_period(cluster)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(submit_forever, cluster, options)
+        await trio.sleep(WARM_UP_S)
+        busy = await measure_period(cluster)
+        nursery.cancel_scope.cancel()
+    assert not idle.started_jobs
     assert not cluster.errors()
-    meter.task_cpu_s.subtract(quiet_s)
-    return meter.task_cpu_s
+    return idle, busy
+
+
+def print_counts(title: str, counts: Counter[str], divisor: int) -> None:
+    details = ", ".join(f"{name} {number / divisor:.2f}" for name, number in counts.most_common())
+    print(f"  {title}: {counts.total() / divisor:.2f} ({details or 'none'})")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, nargs="+", default=[10, 100])
     parser.add_argument("--users", type=int, default=100)
-    parser.add_argument("--jobs", type=int, default=100)
+    parser.add_argument("--jobs", type=int, default=200, help="Jobs per minute.")
     options = parser.parse_args()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
@@ -80,11 +108,18 @@ def main() -> None:
     gc.disable()  # A collection would charge all agents' objects to one period.
     costs_ms = []
     for nodes in options.nodes:
-        cpu_s = simulate(1, partial(measure, nodes, options))
-        costs_ms.append(1000 * cpu_s.total() / options.jobs)
+        idle, busy = simulate(1, partial(measure, nodes, options))
+        cpu_s = busy.cpu_s.copy()
+        cpu_s.subtract(idle.cpu_s)
+        costs_ms.append(1000 * cpu_s.total() / busy.started_jobs)
         print(f"{nodes} nodes: {costs_ms[-1]:.1f} ms per job, {costs_ms[-1] / costs_ms[0]:.2f} times the first size")
         for name, seconds in cpu_s.most_common(LISTED_TASKS):
-            print(f"  {1000 * seconds / options.jobs:6.1f} ms  {name}", flush=True)
+            print(f"  {1000 * seconds / busy.started_jobs:6.1f} ms  {name}")
+        print_counts("calls per job", busy.traffic.calls - idle.traffic.calls, busy.started_jobs)
+        print_counts("gossip updates per job", busy.traffic.updates - idle.traffic.updates, busy.started_jobs)
+        print_counts("calls per idle node and minute", idle.traffic.calls, nodes)
+        print_counts("gossip updates per idle node and minute", idle.traffic.updates, nodes)
+        print(f"  CPU per idle node and minute: {1000 * idle.cpu_s.total() / nodes:.0f} ms", flush=True)
         gc.collect()
 
 
