@@ -32,6 +32,15 @@ class Goal(NamedTuple):
     leaving: frozenset[str] = frozenset()
     copies: int = COPIES
 
+    def targets(self, holders: Iterable[str]) -> frozenset[str]:
+        """Return the hosts on which another copy would bring an item closer to the goal."""
+        counted = self.hosts.intersection(holders)
+        if len(counted) < self.copies:
+            return self.hosts - counted
+        if counted <= self.leaving:
+            return self.hosts - self.leaving
+        return frozenset()
+
 
 @dataclass(slots=True)
 class _State:
@@ -75,7 +84,7 @@ class CopyPlanner:
         has_lost_host = not self._goal.hosts <= goal.hosts
         self._goal = goal
         for state in self._items.values():
-            if has_lost_host or self._candidates(state):
+            if has_lost_host or self._goal.targets(state.holders):
                 state.due_s = -inf
 
     def set_needed(self, items: Iterable[str], now_s: float) -> None:
@@ -98,7 +107,7 @@ class CopyPlanner:
         state = self._items.setdefault(item, _State(now_s))
         state.holders = frozenset(holders)
         state.due_s = now_s + self._recheck_s
-        if not self._candidates(state):
+        if not self._goal.targets(state.holders):
             state.failures.clear()
             state.retry_s = RETRY_S
         elif state.failed:
@@ -110,7 +119,7 @@ class CopyPlanner:
         state = self._items.get(item)
         if state is None or not state.holders or len(state.failed) >= FAILURES_PER_ROUND_MAX:
             return None
-        candidates = preferred_hosts(item, self._candidates(state) - state.failed)
+        candidates = preferred_hosts(item, self._goal.targets(state.holders) - state.failed)
         return min(candidates, key=lambda host: (state.failures[host], host in self._goal.leaving), default=None)
 
     def on_copied(self, item: str, host: str, now_s: float, *, succeeded: bool) -> None:
@@ -123,13 +132,3 @@ class CopyPlanner:
             state.failed |= {host}
             state.failures[host] += 1
             state.due_s = min(state.due_s, now_s + state.retry_s)
-
-    def _candidates(self, state: _State) -> frozenset[str]:
-        """Return the hosts on which a copy would bring an item closer to the goal."""
-        goal = self._goal
-        holders = state.holders & goal.hosts
-        if len(holders) < goal.copies:
-            return goal.hosts - holders
-        if holders <= goal.leaving:
-            return goal.hosts - goal.leaving
-        return frozenset()

@@ -69,7 +69,9 @@ def measure(labs: dict[str, list[psutil.Process]], seconds: float) -> None:
     for title, agents in labs.items():
         print(f"{title}, as a share of one core:")
         for number, agent in enumerate(agents, 1):
-            print(f"  n{number}", *(f"  {role} {used_s / seconds:.3%}" for role, used_s in sorted(spent[agent].items())))
+            print(
+                f"  n{number}", *(f"  {role} {used_s / seconds:.3%}" for role, used_s in sorted(spent[agent].items()))
+            )
         totals_s.append(sum(spent[agent]["agent"] + spent[agent]["helpers"] for agent in agents))
         print(f"  mean of the agents with their helpers: {totals_s[-1] / seconds / len(agents):.3%}")
     released_s, current_s = totals_s

@@ -1,7 +1,7 @@
 """Make the replicas of all nodes converge (anti-entropy).
 
-A writer sends each change to all reachable nodes once. That can fail, and the writer can die, so every node also
-gossips the digest of its replica and repeatedly exchanges records with a node whose digest differs:
+A writer sends each change to all reachable nodes once. That can fail, and the writer can die, so a few nodes
+gossip the digests of their replicas. Every node repeatedly exchanges records with such a publisher if its own differs:
 
     A to B: the hash of each of A's buckets
     B to A: B's records in the buckets that differ
@@ -20,6 +20,10 @@ import msgspec
 from cluster.store.replica import BUCKETS, Record, Replica
 
 REPAIR_INTERVAL_S = 1.0
+PUBLISHERS = 2
+"""The number of nodes that gossip their digest. If all did, one change would cause a message for each pair of nodes."""
+DIGEST_LAG_S = 2.0
+"""The time in which a publisher's digest follows a change that was sent to all nodes."""
 MESSAGE_BYTES = 4 << 20
 """The approximate size limit of a message. Later exchanges transfer the remainder."""
 
@@ -82,10 +86,15 @@ def _size(record: Record) -> int:
 
 
 class PeerDigests:
-    """The gossiped digests of the other nodes, which decide with whom to exchange records next."""
+    """The gossiped digests of the other nodes. They decide whether to publish, and with whom to exchange records."""
 
     def __init__(self) -> None:
         self._digests: dict[str, bytes] = {}
+        self._failed: set[str] = set()
+        """The publishers that still differ after a failed exchange."""
+        self._received_digest = b""
+        self._tolerated_until_s: dict[bytes, float] = {}
+        """This node's recent digests, from which only received records have led to `_received_digest`."""
 
     def __contains__(self, node: str) -> bool:
         return node in self._digests
@@ -102,9 +111,37 @@ class PeerDigests:
         nodes = set(reachable)
         return [node for node, theirs in self._digests.items() if theirs != digest and node in nodes]
 
-    def choose(self, digest: bytes, reachable: Iterable[str]) -> str:
-        """Return the node for the next exchange, or "" if all agree. A node that keeps differing delays no other."""
-        node = next(iter(self.differing(digest, reachable)), "")
+    def on_received(self, now_s: float, before: bytes, after: bytes) -> None:
+        """Record that another node's records have changed the local digest. The publishers probably have them too."""
+        self._tolerated_until_s = {**self._tolerated(now_s, before), before: now_s + DIGEST_LAG_S}
+        self._received_digest = after
+
+    def _tolerated(self, now_s: float, digest: bytes) -> dict[bytes, float]:
+        if digest != self._received_digest:  # This node has made a change, which no other node may have.
+            return {}
+        return {former: until_s for former, until_s in self._tolerated_until_s.items() if until_s > now_s}
+
+    def on_exchanged(self, node: str, *, succeeded: bool) -> None:
+        if succeeded:
+            self._failed.discard(node)
+        else:
+            self._failed.add(node)
+
+    def must_publish(self, name: str, digest: bytes, reachable: Iterable[str]) -> bool:
+        """Return whether the node `name` must gossip its digest.
+
+        The first nodes by name publish, so each side of a partition has publishers. A node that cannot repair its
+        difference to any of them publishes too, so that the other nodes contact it.
+        """
+        published = [node for node in reachable if node < name and node in self._digests]
+        self._failed = {node for node in self._failed if self._digests.get(node, digest) != digest}
+        return len(published) < PUBLISHERS or self._failed.issuperset(published)
+
+    def choose(self, now_s: float, digest: bytes, reachable: Iterable[str]) -> str:
+        """Return the node for the next exchange, or "" if none is due. A node that keeps differing delays no other."""
+        tolerated = self._tolerated(now_s, digest)
+        due = (node for node in self.differing(digest, reachable) if self._digests[node] not in tolerated)
+        node = next(due, "")
         if node:
             self._digests[node] = self._digests.pop(node)  # Reinsertion moves the node to the end of the order.
         return node

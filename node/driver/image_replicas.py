@@ -6,6 +6,7 @@ cause no copies, because an image must be needed in two consecutive checks.
 
 from __future__ import annotations
 
+import random
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 
@@ -28,6 +29,7 @@ FETCHING = "fetching"
 COPY_WAIT_S = 2.0
 CALL_TIMEOUT_S = 5.0
 RECHECK_S = 60.0
+SAMPLE_HOSTS = 8
 IMPORT_WAIT_S = 20.0
 SUBMISSION_WAIT_S = 2.0
 """How long a submission waits for a copy. The copy of a larger image finishes in the background."""
@@ -45,7 +47,8 @@ class ImageReplicas:
     """The images as the content of a `Replicator`. Keep `run` running.
 
     `needed` returns the digests that this node is responsible for.
-    `holders` returns the reachable nodes that store a digest.
+    `holders` returns the nodes that store a digest. It queries this node and the given ones, or all if given None.
+    `is_announced_by` returns whether a node gossips that it stores a digest.
     `fetch` downloads a digest unless it is already stored.
     """
 
@@ -56,13 +59,16 @@ class ImageReplicas:
         *,
         goal: Callable[[], Goal],
         needed: Callable[[], Collection[str]],
-        holders: Callable[[str], Awaitable[Collection[str]]],
+        holders: Callable[[str, Sequence[str] | None], Awaitable[Collection[str]]],
+        is_announced_by: Callable[[str, str], bool],
         fetch: Callable[[str], Awaitable[object]],
     ) -> None:
         self.needed = needed
         self._peers = peers
         self._nursery = nursery
         self._holders = holders
+        self._goal = goal
+        self._is_announced_by = is_announced_by
         self._fetch = fetch
         self._planner = CopyPlanner(INTERVAL_S / 2, RECHECK_S)
         self._replicator = Replicator(self, self._planner, goal)
@@ -114,7 +120,31 @@ class ImageReplicas:
     # --- The content
 
     async def holders(self, items: Sequence[str]) -> dict[str, Collection[str]]:
-        return {digest: await self._holders(digest) for digest in items}
+        return {digest: await self._enough_holders(digest) for digest in items}
+
+    async def _enough_holders(self, digest: str) -> Collection[str]:
+        """Return holders that meet the goal, or else all holders.
+
+        Every node may need the same image, so a routine check must query only a constant number of nodes.
+        """
+        goal = self._goal()
+        likely_hosts = self._likely_holders(digest, goal)
+        holders: set[str] = set()
+        for hosts in (likely_hosts[: goal.copies], likely_hosts[goal.copies : SAMPLE_HOSTS]):
+            holders.update(await self._holders(digest, hosts))
+            if holders and not goal.targets(holders):
+                return holders
+        return await self._holders(digest, None)
+
+    def _likely_holders(self, digest: str, goal: Goal) -> list[str]:
+        """Return the other hosts, beginning with those that probably store an image and are not drained."""
+        confirmed = self._planner.holders(digest)
+
+        def rank(host: str) -> tuple[bool, bool, float]:
+            is_likely = host in confirmed or self._is_announced_by(host, digest)
+            return not is_likely, host in goal.leaving, random.random()
+
+        return sorted(goal.hosts - {self._peers.name}, key=rank)
 
     async def copy(self, item: str, host: str) -> None:
         state = FETCHING

@@ -488,9 +488,12 @@ class ImageExchange:
         sizes = await call_all(nodes, query_size)
         return {node: size for node, size in sizes.items() if size is not None}
 
-    async def holders(self, digest: str, local_node: str) -> Sequence[str]:
-        """Return all reachable nodes that store an image, including this one under the name `local_node`."""
-        nodes = list(await self._holders(digest))
+    async def holders(self, digest: str, among: Sequence[str] | None, local_node: str) -> Sequence[str]:
+        """Return the nodes that store an image, including this one under the name `local_node`.
+
+        `among` are the other nodes to query. None selects all reachable ones.
+        """
+        nodes = list(await self._holders_among(self._alive() if among is None else among, digest))
         if self.store.resolve(digest) is not None:
             nodes.append(local_node)
         return nodes

@@ -27,7 +27,7 @@ class Content(Protocol):
         ...
 
     async def holders(self, items: Sequence[str]) -> Mapping[str, Collection[str]]:
-        """Return the reachable nodes that store each item, including this one."""
+        """Return the reachable nodes that store each item, including this one, or enough of them to meet the goal."""
         ...
 
     async def copy(self, item: str, host: str) -> None:

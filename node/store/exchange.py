@@ -18,6 +18,8 @@ GOSSIP_KEY = "objects"
 METHOD = Method("objects.sync", msgpack(Sync), optional(msgpack(Sync)))
 SEND_TIMEOUT_S = 2.0
 EXCHANGE_TIMEOUT_S = 10.0
+PUBLISH_DELAY_S = 0.1
+"""A digest that overtook the writer's messages would make all nodes request the change from the publisher."""
 ROUNDS_MAX = 64
 """The limit on consecutive exchanges with one node. A large replica needs several."""
 
@@ -59,26 +61,37 @@ class Exchange:
                 break
         return True
 
-    async def run(self, publish: Callable[[str, bytes], None]) -> None:
-        """Gossip this replica's digest and repair differences, until cancelled. An idle cluster does no work."""
+    async def run(self, publish: Callable[[str, bytes | None], None]) -> None:
+        """Gossip the digest if necessary and repair differences, until cancelled. An idle cluster does no work."""
+        published = None
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._publish_forever, publish)
+            nursery.start_soon(self._wake_on_changes)
             while True:
                 self._wake = trio.Event()
-                if node := self.digests.choose(self._cache.replica.digest, self._alive()):
+                digest = self._cache.replica.digest
+                alive = list(self._alive())
+                wanted = digest if self.digests.must_publish(self._peers.name, digest, alive) else None
+                must_update = wanted != published
+                if must_update:
+                    publish(GOSSIP_KEY, wanted)
+                    published = wanted
+                if node := self.digests.choose(trio.current_time(), digest, alive):
                     # A node that has just failed must not delay the exchanges with the others.
-                    nursery.start_soon(self.repair_with, node)
+                    nursery.start_soon(self._repair, node)
+                if must_update or self.digests.differing(digest, alive):
                     await trio.sleep(REPAIR_INTERVAL_S)
                 else:
                     await self._wake.wait()
+                    if published is not None:
+                        await trio.sleep(PUBLISH_DELAY_S)
 
-    async def _publish_forever(self, publish: Callable[[str, bytes], None]) -> None:
+    async def _wake_on_changes(self) -> None:
         while True:
-            changed = self._cache.changed
-            publish(GOSSIP_KEY, self._cache.replica.digest)
-            await trio.sleep(REPAIR_INTERVAL_S)
             self._wake.set()
-            await changed.wait()
+            await self._cache.changed.wait()
+
+    async def _repair(self, node: str) -> None:
+        self.digests.on_exchanged(node, succeeded=await self.repair_with(node))
 
     async def send(self, node: str, first: Sync, timeout_s: float = SEND_TIMEOUT_S) -> bool:
         """Send a message and all replies that follow, and return whether the node has written them to its disk."""
@@ -93,7 +106,9 @@ class Exchange:
         return True
 
     def _receive(self, message: Sync) -> Sync | None:
-        self._cache.merge(message.records)
+        before = self._cache.replica.digest
+        if self._cache.merge(message.records):
+            self.digests.on_received(trio.current_time(), before, self._cache.replica.digest)
         return reply_to(self._cache.replica, message)
 
     async def _on_call(self, _sender: str, message: Sync) -> Sync | None:

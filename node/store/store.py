@@ -164,8 +164,8 @@ class Store:
         responses = await call_all(list(sources)[:REFRESH_PEERS], self._refresh_from)
         return any(responses.values()) or not responses
 
-    async def run(self, publish: Callable[[str, bytes], None]) -> None:
-        """Replicate until cancelled. `publish` gossips a key and a value."""
+    async def run(self, publish: Callable[[str, bytes | None], None]) -> None:
+        """Replicate until cancelled. `publish` gossips a key's value, or deletes the key if given None."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.cache.run)
             nursery.start_soon(self.exchange.run, publish)

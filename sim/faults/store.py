@@ -73,7 +73,7 @@ class SimulatedStore:
         peers = self._peers()
         for name, store in peers.items():
             self._digests.on_gossip(name, store.replica.digest)
-        repair_peer = self._digests.choose(self.replica.digest, peers)
+        repair_peer = self._digests.choose(self._unix_s(), self.replica.digest, peers)
         if repair_peer:
             self._send(repair_peer, start_exchange(self.replica))
         self._kernel.after(REPAIR_INTERVAL_S, self._repair)

@@ -36,11 +36,8 @@ def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts, member: LocalM
         if base.store.has_quorum_writes:
             await replicas.copy_imported(digest)
 
-    def is_announced_by(node: str, digest: str) -> bool:
-        return prefix(digest) in base.gossip.state_of(node).get(IMAGES, b"")
-
     images.announce(publish)
-    images.is_announced_by = is_announced_by
+    images.is_announced_by = partial(_is_announced_by, base)
     images.on_imported = on_imported
     parts.home.on_submitted = on_submitted
     parts.sites.local_sites.on_awake = replicas.copy_now
@@ -51,6 +48,10 @@ def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts, member: LocalM
         wiring.nursery.start_soon(images.pulls.run)
     wiring.api.add(ImageExchange, images)
     wiring.api.add(SharedRegistries, base.registries)
+
+
+def _is_announced_by(base: BaseParts, node: str, digest: str) -> bool:
+    return prefix(digest) in base.gossip.state_of(node).get(IMAGES, b"")
 
 
 def _replicas(base: BaseParts, parts: SchedulerParts, nursery: trio.Nursery) -> ImageReplicas:
@@ -70,5 +71,6 @@ def _replicas(base: BaseParts, parts: SchedulerParts, nursery: trio.Nursery) -> 
         goal=parts.hosts.copy_goal,
         needed=needed,
         holders=partial(base.images.holders, local_node=base.peers.name),
+        is_announced_by=partial(_is_announced_by, base),
         fetch=base.images.ensure_content,
     )

@@ -26,8 +26,8 @@ class Cluster:
         self.nodes = {name: self._node(name, nursery) for name in self.hosts}
 
     def _node(self, name, nursery):
-        async def holders(digest):
-            return set(self.holders[digest])
+        async def holders(digest, among):
+            return {node for node in self.holders[digest] if among is None or node in (name, *among)}
 
         async def fetch(digest):
             if name in self.full:
@@ -39,7 +39,13 @@ class Cluster:
             return Goal(frozenset(self.hosts))
 
         return ImageReplicas(
-            self.wire.join(name), nursery, goal=goal, needed=self.holders.keys, holders=holders, fetch=fetch
+            self.wire.join(name),
+            nursery,
+            goal=goal,
+            needed=self.holders.keys,
+            holders=holders,
+            is_announced_by=lambda _node, _digest: False,
+            fetch=fetch,
         )
 
 

@@ -1,0 +1,103 @@
+"""Replicas converge although only a few nodes gossip their digests."""
+
+import time
+
+import pytest
+import trio
+
+from cluster import StateChanged
+from cluster.store import repair
+from cluster.store.repair import Sync
+from cluster.store.replica import successor
+from node.store.store import Store
+from tests.node.shell import Wire
+
+NAMES = [f"n{number}" for number in range(1, 7)]
+REPAIR_S = 6.0
+
+
+class Replicas:
+    def __init__(self, nursery):
+        self.wire = Wire()
+        self.minority = set()
+        self.gossiped = {}
+        self.stores = {name: self._start(name, nursery) for name in NAMES}
+
+    def _start(self, name, nursery):
+        def alive():
+            return [node for node in NAMES if node != name and (node in self.minority) == (name in self.minority)]
+
+        def publish(key, value):
+            self.gossiped[name] = value
+            for store in self.stores.values():
+                store.exchange.on_state(StateChanged(name, key, value))
+
+        store = Store(None, self.wire.join(name), alive)
+        nursery.start_soon(store.run, publish)
+        return store
+
+    def partition(self, *minority):
+        self.minority = set(minority)
+        for store in self.stores.values():
+            store.exchange.on_peer_up()
+
+    def write_unannounced(self, name):
+        self.stores[name].offer_soon([successor(f"test/{name}", None, b"value", time.time())], announce=False)
+
+    def holders(self, writer):
+        return [name for name, store in self.stores.items() if store.cache.replica.get(f"test/{writer}")]
+
+    def publishers(self):
+        return sorted(name for name, digest in self.gossiped.items() if digest)
+
+
+@pytest.fixture
+async def replicas(autojump_clock, nursery):
+    replicas = Replicas(nursery)
+    await trio.sleep(REPAIR_S)
+    return replicas
+
+
+async def test_record_spreads_if_its_writer_reached_only_one_node(replicas):
+    record = successor("test/n6", None, b"value", time.time())
+    await replicas.stores["n6"].exchange.send("n5", Sync((record,)))
+    await trio.sleep(REPAIR_S)
+    assert replicas.holders("n6") == NAMES
+    posts = replicas.wire.posts
+    await trio.sleep(600)
+    assert replicas.wire.posts == posts
+
+
+async def test_each_side_of_a_partition_converges_and_then_both_do(replicas):
+    replicas.partition("n1", "n2")
+    replicas.write_unannounced("n2")
+    replicas.write_unannounced("n6")
+    await trio.sleep(REPAIR_S)
+    assert replicas.holders("n2") == NAMES[:2]
+    assert replicas.holders("n6") == NAMES[2:]
+    replicas.partition()
+    await trio.sleep(REPAIR_S)
+    assert replicas.holders("n2") == replicas.holders("n6") == NAMES
+    assert replicas.publishers() == ["n1", "n2"]
+
+
+async def test_record_spreads_while_the_publishers_seem_alive_but_accept_no_calls(replicas):
+    replicas.wire.cut = {"n1", "n2"}
+    replicas.write_unannounced("n6")
+    await trio.sleep(REPAIR_S)
+    assert replicas.holders("n6") == NAMES
+    assert replicas.publishers() == ["n1", "n2"]
+
+
+@pytest.mark.parametrize("released", [("n1", "n2"), ("n5", "n6")])
+async def test_records_spread_beside_nodes_that_always_publish_like_release_0_7(replicas, released, monkeypatch):
+    must_publish = repair.PeerDigests.must_publish
+    monkeypatch.setattr(
+        repair.PeerDigests,
+        "must_publish",
+        lambda digests, name, *view: name in released or must_publish(digests, name, *view),
+    )
+    replicas.write_unannounced("n4")
+    replicas.write_unannounced(released[0])
+    await trio.sleep(REPAIR_S)
+    assert replicas.holders("n4") == replicas.holders(released[0]) == NAMES
