@@ -86,7 +86,6 @@ from scheduler.model.task import Allocation
 STOP_TIMEOUT_S = 2.0
 FINAL_RESPONSE_GRACE_S = 1.0
 """Time that a failover agent gets to finish its open requests once it is no longer needed."""
-HELD_UNTIL_CHECK_S = 0.5
 
 log = logs.get("agent")
 
@@ -137,8 +136,7 @@ async def _post_held_until(record: HomeRecord, driver: SchedulerDriver) -> None:
         if until_s != posted_s:
             driver.post(HomeHeldUntil(until_s))
             posted_s = until_s
-        with trio.move_on_after(HELD_UNTIL_CHECK_S if record.in_etcd else inf):
-            await record.moved.wait()
+        await record.hold_changed.wait()
 
 
 class Agent:

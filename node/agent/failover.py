@@ -21,7 +21,7 @@ import random
 import socket
 import zlib
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from contextlib import closing
+from contextlib import aclosing, closing
 from dataclasses import replace
 from itertools import chain, repeat
 
@@ -29,6 +29,7 @@ import trio
 
 from cluster.replication.failover import FailoverPlanner
 from node.base import logs
+from node.base.aligned_sleep import aligned_sleep
 from node.base.config.addresses import join_address
 from node.base.config.agent import AgentConfig
 from node.base.config.gateway import GatewaySection
@@ -79,22 +80,21 @@ class FailoverManager:
         """Take over failed home nodes whenever ledgers are stored in etcd, until cancelled."""
         if not self._config.ledger.stand_in:
             return
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._search_ledgers)
+        async with aclosing(UnownedLedgers(self._config, self._location)) as ledgers, trio.open_nursery() as nursery:
+            nursery.start_soon(self._search_ledgers, ledgers)
             while True:
                 await self._location.wait_for_move(None)
                 for home in self.due_homes(trio.current_time()):
                     self._planner.on_started(home)
                     nursery.start_soon(self._take_over, home)
-                await trio.sleep(POLL_INTERVAL_S)
+                await aligned_sleep(POLL_INTERVAL_S)
 
     def due_homes(self, now_s: float) -> list[str]:
         """Return the home nodes that have been failed for long enough that this node should try to take over."""
         return self._planner.due_homes(now_s, self._states(), self._unowned)
 
-    async def _search_ledgers(self) -> None:
+    async def _search_ledgers(self, ledgers: UnownedLedgers) -> None:
         """Search etcd for ledgers that gossip cannot report, until cancelled."""
-        ledgers = UnownedLedgers(self._config, self._location)
         is_urgent = False
         while True:
             await self._location.wait_for_move(None)

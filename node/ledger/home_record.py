@@ -108,8 +108,8 @@ class HomeRecord:
         self._group = GroupCommit(self._write)
         self._interrupted = False
         self._may_move = trio.Event()
-        self.moved = trio.Event()
-        """Set when the next migration completes."""
+        self.hold_changed = trio.Event()
+        """Set at the next change of `held_until_s`, which follows a renewal of the lease or a migration."""
 
     @classmethod
     async def open(
@@ -244,6 +244,7 @@ class HomeRecord:
             if is_new and not etcd.is_authoritative:
                 await etcd.set_authoritative(authoritative=True)
             if etcd.is_authoritative:
+                etcd.follow_renewals(self._on_hold_changed)
                 self._etcd = etcd
                 self._access = access
                 return
@@ -299,6 +300,7 @@ class HomeRecord:
         async with self._pause() as remaining:
             await etcd.commit(remaining)
             await self._file.commit([_location_row(access)])
+            etcd.follow_renewals(self._on_hold_changed)
             self._etcd = etcd
             self._access = access
             await etcd.set_authoritative(authoritative=True)
@@ -326,8 +328,11 @@ class HomeRecord:
     def _on_moved(self) -> None:
         log.info("ledger migrated", to=self.location_text)
         self._locator.mark_stored(self._access)
-        self.moved.set()
-        self.moved = trio.Event()
+        self._on_hold_changed()
+
+    def _on_hold_changed(self) -> None:
+        self.hold_changed.set()
+        self.hold_changed = trio.Event()
 
     async def _copy(self, source: Ledger, target: Ledger, batch_rows: int) -> None:
         """Copy all rows, then the rows that changed meanwhile, until few changes remain."""

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import TYPE_CHECKING
 
 import trio
 
 from node.base.config.agent import AgentConfig
-from node.ledger.home_record import RecordLocator
+from node.ledger.home_record import RecordLocator, is_same_location
 from scheduler.home.jobs import any_unfinished
+
+if TYPE_CHECKING:
+    from node.ledger.etcd.client import EtcdAccess, EtcdClient
 
 
 class UnownedLedgers:
@@ -18,6 +22,8 @@ class UnownedLedgers:
         self._prefix = config.ledger.etcd_prefix
         self._cluster = config.cluster.name
         self._locator = locator
+        self._etcd: EtcdClient | None = None
+        self._access: EtcdAccess | None = None
         self._has_work: dict[str, bool] = {}
         """Whether each ledger without a holder has unfinished jobs. Nobody writes such a ledger, so it is read once."""
 
@@ -31,7 +37,11 @@ class UnownedLedgers:
         from node.ledger.etcd.ledger import home_prefix
         from node.ledger.etcd.reading import read_record
 
-        etcd = self._locator.client()
+        if self._etcd is None or not is_same_location(self._access, self._locator.etcd):
+            await self.aclose()
+            self._access = self._locator.etcd
+            self._etcd = self._locator.client()
+        etcd = self._etcd
         try:
             homes = await list_homes(etcd, self._prefix, self._cluster, skip=known)
             prefixes = {home: home_prefix(self._prefix, self._cluster, home) for home in homes}
@@ -41,6 +51,14 @@ class UnownedLedgers:
                 if home not in self._has_work:
                     rows = await read_record(etcd, prefixes[home])
                     self._has_work[home] = rows is not None and await trio.to_thread.run_sync(any_unfinished, rows)
-        finally:
-            await etcd.close()
+        except BaseException:
+            await self.aclose()  # The next client reads the certificates again.
+            raise
         return {home for home in unowned_homes if self._has_work[home]}, len(unowned_homes) < len(homes)
+
+    async def aclose(self) -> None:
+        """Close the connection that the searches share."""
+        etcd, self._etcd = self._etcd, None
+        if etcd is not None:
+            with trio.CancelScope(shield=True):
+                await etcd.close()

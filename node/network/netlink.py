@@ -7,6 +7,7 @@ The messages are defined in linux/netlink.h, rtnetlink.h and nfnetlink.h.
 from __future__ import annotations
 
 import os
+import select
 import socket
 import struct
 from collections.abc import Iterator
@@ -33,6 +34,37 @@ _TABLE_HANDLE = 4
 HEADER = struct.Struct("=IHHII")
 _PIECE_BYTES = 1 << 16
 _TIMEOUT_S = 5.0
+_CHANGE_GROUPS = (1, 5, 7, 9, 11, 24, 25)
+"""The multicast groups for links, and for the addresses, routes and forwarding settings of both IP versions."""
+
+
+class ChangeMonitor:
+    """Detects changes of the host's links, addresses, routes and forwarding settings. Its methods raise OSError."""
+
+    def __init__(self) -> None:
+        self._socket: socket.socket | None = None
+
+    def has_changed(self) -> bool:
+        """Return whether anything may have changed since the previous call. The first call returns True."""
+        if self._socket is not None:
+            poll = select.poll()
+            poll.register(self._socket, select.POLLIN)
+            if not poll.poll(0):
+                return False
+        self.close()  # A new socket is cheaper than reading the notifications of a busy host.
+        self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_CLOEXEC, ROUTE)
+        try:
+            self._socket.bind((0, sum(1 << (group - 1) for group in _CHANGE_GROUPS)))
+        except OSError:
+            self.close()
+            raise
+        return True
+
+    def close(self) -> None:
+        """Stop monitoring until the next call of `has_changed`, which then returns True."""
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None
 
 
 def table_handle(family: int, name: str) -> int:

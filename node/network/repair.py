@@ -8,17 +8,19 @@ rebuilt, including that of running containers.
 from __future__ import annotations
 
 import time
+from contextlib import closing
 from ipaddress import ip_interface
 from math import inf
 
 import trio
 
 from node.base import logs
+from node.base.aligned_sleep import aligned_sleep
 from node.network import docker
-from node.network.bridges import NetworkError, NetworkMissing, disabled_forwarding_sysctls, is_up
+from node.network.bridges import NetworkError, NetworkMissing, disabled_forwarding_sysctls, has_interface, is_up
 from node.network.container_network import ContainerNetwork
 from node.network.host_networks import AGENTS_PROTOCOL
-from node.network.netlink import count_routes, has_address, table_handle
+from node.network.netlink import ChangeMonitor, count_routes, has_address, table_handle
 from node.network.peer_networks import PeerNetworks
 from node.network.set_elements import FAMILY_NUMBERS
 
@@ -69,22 +71,33 @@ class NetworkRepairer:
         self._network = network
         self._peer_networks = peer_networks
         self._loaded = (network.load_count, _tables(network))
+        self._was_missing = False
         self._routes = (0, 0)
         self._routes_synced_s = self._docker_s = -inf
 
     async def run(self) -> None:
-        while True:
-            await trio.sleep(CHECK_INTERVAL_S)
-            try:
-                if missing := self._find_missing():
-                    await self._restore(missing)
-                self._check_routes()
-                await self._check_docker()
-            except (NetworkError, OSError) as error:
-                log.error("cannot restore the container network", why=str(error))
-                await trio.sleep(RETRY_S)
+        with closing(ChangeMonitor()) as monitor:
+            while True:
+                await aligned_sleep(CHECK_INTERVAL_S)
+                try:
+                    await self._repair(has_changed=monitor.has_changed())
+                except (NetworkError, OSError) as error:
+                    log.error("cannot restore the container network", why=str(error))
+                    monitor.close()  # The next check must be a full one.
+                    await trio.sleep(RETRY_S)
 
-    def _find_missing(self) -> str:
+    async def _repair(self, *, has_changed: bool) -> None:
+        """Check the firewall, and the other parts only if the kernel has reported a change or they were incomplete."""
+        missing = self._find_missing(checks_links=has_changed or self._was_missing)
+        self._was_missing = bool(missing)
+        if missing:
+            await self._restore(missing)
+        installed_routes, _ = self._routes
+        if has_changed or installed_routes < self._peer_networks.routes:
+            self._check_routes()
+        await self._check_docker()
+
+    def _find_missing(self, *, checks_links: bool) -> str:
         """Describe the missing part of the network, or return "". Old rules restored by another program count as
         missing.
         """
@@ -95,7 +108,7 @@ class NetworkRepairer:
         replaced_externally = load_count == previous_load_count and handles != previous_handles
         if 0 in handles or replaced_externally:
             return "its firewall rules"
-        return _missing(self._network)
+        return _missing(self._network) if checks_links else ""
 
     async def _restore(self, missing: str) -> None:
         """Restore the rules first, because they isolate owners.
@@ -111,6 +124,8 @@ class NetworkRepairer:
     async def _check_docker(self) -> None:
         if time.monotonic() > self._docker_s + DOCKER_CHECK_INTERVAL_S:
             self._docker_s = time.monotonic()
+            if not has_interface(docker.LINK):
+                return
             if await trio.to_thread.run_sync(docker.allow_bridges, [*self._network.links]):
                 log.info("allowed container traffic in Docker's firewall", chain=docker.CHAIN)
 

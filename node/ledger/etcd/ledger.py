@@ -140,6 +140,10 @@ class EtcdLedger:
         """The local time until which no other agent can acquire this ledger."""
         return self._lock.until_s
 
+    def follow_renewals(self, on_renewed: Callable[[], None]) -> None:
+        """Call `on_renewed` whenever `held_until_s` changes."""
+        self._lock.on_renewed = on_renewed
+
     async def load(self) -> Content:
         """Read all rows. See `Ledger.load`."""
         tables, split_rows = await self._retry(lambda: read_rows(self._etcd, self._prefix))

@@ -22,6 +22,7 @@ import msgspec
 import trio
 
 from node.base import logs
+from node.base.aligned_sleep import aligned_sleep
 from node.ledger.etcd.client import Body, EtcdClient, EtcdError, get, is_value, put, transact
 from node.ledger.protocol import LedgerError, LedgerLocked, LedgerTaken
 
@@ -101,6 +102,8 @@ class RecordLock:
         self.stored = holder.encoded()
         self.until_s = -inf
         """The local time until which no other agent can become the holder."""
+        self.on_renewed: Callable[[], None] = lambda: None
+        """Called whenever `until_s` changes."""
 
     @property
     def condition(self) -> Body:
@@ -146,7 +149,7 @@ class RecordLock:
         agent has become the holder.
         """
         while True:
-            await trio.sleep(self._lease_s / RENEWALS_PER_LEASE)
+            await aligned_sleep(self._lease_s / RENEWALS_PER_LEASE)
             try:
                 if not await self._renew():
                     await self._restore_lease()
@@ -218,6 +221,7 @@ class RecordLock:
     def _record_renewal(self, requested_s: float) -> None:
         """Record that the lease was granted or renewed no earlier than `requested_s`."""
         self.until_s = requested_s + self._lease_s * SAFE_FRACTION
+        self.on_renewed()
 
     async def _restore_lease(self) -> None:
         """Obtain a new lease after the old one expired while etcd was unreachable."""

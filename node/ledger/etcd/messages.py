@@ -72,7 +72,9 @@ class Message:
             name, kind, is_repeated = field
             content = value if kind is int else message[start:offset]
             result = kind.decode(message[start:offset]) if isinstance(kind, Message) else content
-            if is_repeated:
+            if kind is str:
+                body[name] = message[start:offset].decode()
+            elif is_repeated:
                 body.setdefault(name, []).append(result)
             else:
                 body[name] = result
@@ -129,6 +131,11 @@ _RESULTS = Message({
 })  # fmt: skip
 _GRANTED = Message({1: _TERM, 2: _LEASE, 3: Field("TTL", int)})
 _HASH = Message({2: Field("hash", int), 3: Field("compact_revision", int)})
+_STATUS = Message({
+    1: Field("header", Message({2: Field("member_id", int), 3: Field("revision", int)})),
+    2: Field("version", str), 3: Field("dbSize", int), 4: Field("leader", int), 5: Field("raftIndex", int),
+    9: Field("dbSizeInUse", int), 10: Field("isLearner", int),
+})  # fmt: skip
 
 CALLS = {
     "/v3/kv/range": Call("KV/Range", _RANGE, _ROWS),
@@ -136,6 +143,7 @@ CALLS = {
     "/v3/lease/grant": Call("Lease/LeaseGrant", Message({1: Field("TTL", int)}), _GRANTED),
     "/v3/lease/keepalive": Call("Lease/LeaseKeepAlive", Message({1: _LEASE}), _GRANTED, envelope="result"),
     "/v3/lease/revoke": Call("Lease/LeaseRevoke", Message({1: _LEASE}), Message({})),
+    "/v3/maintenance/status": Call("Maintenance/Status", Message({}), _STATUS),
     "/v3/maintenance/hashkv": Call("Maintenance/HashKV", Message({1: Field("revision", int)}), _HASH),
 }
-"""The calls that every agent makes, by the gateway's path, and one that the gateways of etcd 3.4 and 3.5 lack."""
+"""The frequent calls, by the gateway's path, and one that the gateways of etcd 3.4 and 3.5 lack."""

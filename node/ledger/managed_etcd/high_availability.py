@@ -11,7 +11,7 @@ from __future__ import annotations
 import secrets
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 
 import trio
 
@@ -90,7 +90,8 @@ class HighAvailability:
         """Supervise the local member and follow the ledger location until cancelled."""
         self._gossip.subscribe(lambda _: None, self._on_state)
         self._changed_statuses.update(self.statuses.all())
-        async with trio.open_nursery() as nursery:
+        async with AsyncExitStack() as cleanup, trio.open_nursery() as nursery:
+            cleanup.push_async_callback(self.place.close_idle_clients)
             nursery.start_soon(self._follow_location)
             nursery.start_soon(self._follow_own_location)
             while True:
@@ -165,11 +166,8 @@ class HighAvailability:
             await self._publish_status(stored_in)
         if leader is None:
             return False
-        etcd = self.place.member_client(self._process.client_url)
-        try:
+        async with self.place.reused_client(self._process.client_url) as etcd:
             return await self._manager.reconcile(etcd, leader)
-        finally:
-            await etcd.close()
 
     async def _publish_status(self, stored_in: str | None) -> None:
         """Publish this node's status if it has changed, and record an event if the member has become broken."""

@@ -12,8 +12,9 @@ node has created, and persists it before acting on it. `cluster/replication` dec
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from math import inf
 from pathlib import Path
 from weakref import WeakSet
 
@@ -27,6 +28,8 @@ from node.ledger.home_record import is_same_location
 from node.ledger.protocol import LedgerError
 
 POLL_S = 0.3
+REUSE_S = 120.0
+"""How long a client for one member is reused. A member that accepts no new connections must not look healthy forever."""
 AUTHORITIES = "authorities.pem"
 NODE_CERTIFICATE = "node.pem"
 """The file with the trusted authorities, and the file with this node's certificate and private key.
@@ -59,6 +62,8 @@ class ManagedLocator:
         self._changed = trio.Event()
         self._writing = trio.Lock()
         self._clients: WeakSet[EtcdClient] = WeakSet()
+        self._idle_clients: dict[str, tuple[EtcdClient, float]] = {}
+        """The clients for single members by URL, each with the time at which it expires."""
         self.now = LedgerLocation()
         self.stored_in: str | None = None
         """The ID of the etcd that has the whole ledger, "" for the local file, or None if that is not known."""
@@ -113,6 +118,31 @@ class ManagedLocator:
         except OSError as error:
             raise LedgerError(f"Cannot load the etcd certificates in {self._directory}: {error}") from error
 
+    @asynccontextmanager
+    async def reused_client(self, url: str) -> AsyncIterator[EtcdClient]:
+        """Lend a client for one member, whose connections stay open for the next caller. May raise LedgerError.
+
+        Loading the certificates and connecting cost ten times as much as a call. Any exception discards the client.
+        """
+        await self.close_idle_clients(trio.current_time())
+        client, until_s = self._idle_clients.pop(url, None) or (self.member_client(url), trio.current_time() + REUSE_S)
+        is_reusable = False
+        try:
+            yield client
+            is_reusable = url not in self._idle_clients and client.cluster == self.now.etcd
+        finally:
+            if is_reusable:
+                self._idle_clients[url] = client, until_s
+            else:
+                await client.close()
+
+    async def close_idle_clients(self, expired_at_s: float = inf) -> None:
+        """Close the idle clients of `reused_client` that have expired by a time. By default, close all of them."""
+        urls = [url for url, (_, until_s) in self._idle_clients.items() if until_s <= expired_at_s]
+        with trio.CancelScope(shield=True):
+            for client, _ in [self._idle_clients.pop(url) for url in urls]:
+                await client.close()
+
     async def wait_until_serving(self, url: str) -> None:
         """Wait until a member can serve a read that requires a quorum."""
         etcd = self.member_client(url)
@@ -152,6 +182,7 @@ class ManagedLocator:
 
     def refresh(self) -> None:
         """Update the open clients with the current members and certificates."""
+        self._idle_clients = {url: (client, -inf) for url, (client, _) in self._idle_clients.items()}
         for client in self._clients:
             if self.etcd is not None and client.cluster == self.now.etcd:
                 client.update_access(self.etcd)

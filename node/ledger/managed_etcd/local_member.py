@@ -13,7 +13,7 @@ from pathlib import Path
 
 import trio
 
-from cluster.replication.model import HostView, ListedMember, MemberProbe, describe_fault
+from cluster.replication.model import Fault, HostView, ListedMember, MemberProbe, describe_fault
 from cluster.replication.supervisor import Action, LocalView, Supervisor
 from node.base import logs
 from node.base.config.agent import AgentConfig
@@ -105,10 +105,9 @@ class LocalMember:
     async def _run_round(self, hosts: Mapping[str, HostView]) -> MemberProbe | None:
         process = self.process
         supervisor = self.supervisor
-        await trio.to_thread.run_sync(self.repair)
+        last_exit = await trio.to_thread.run_sync(self._repair_and_take_exit)
         location = self.place.now
         membership = process.membership()
-        last_exit = await trio.to_thread.run_sync(process.take_exit)
         exit_fault, exit_output = last_exit or (None, "")
         probe = await member_calls.probe(self.place, process.client_url) if membership else None
         self.lacks_space = space.lacks_space(probe, process.quota_bytes)
@@ -130,6 +129,10 @@ class LocalMember:
         for action in actions:
             await self._perform(action, probe)
         return probe if Action.RECONCILE in actions else None
+
+    def _repair_and_take_exit(self) -> tuple[Fault, str] | None:
+        self.repair()
+        return self.process.take_exit()
 
     async def _perform(self, action: Action, probe: MemberProbe | None) -> None:
         match action:

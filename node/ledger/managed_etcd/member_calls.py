@@ -22,13 +22,11 @@ CONNECT_TIMEOUT_S = 1.0
 
 async def probe(locator: ManagedLocator, url: str) -> MemberProbe | None:
     """Return the status of the member at `url`, or None if it does not respond."""
-    etcd = locator.member_client(url)
     try:
-        status = await etcd.call("/v3/maintenance/status", {})
+        async with locator.reused_client(url) as etcd:
+            status = await etcd.call("/v3/maintenance/status", {})
     except EtcdError:
         return None
-    finally:
-        await etcd.close()
     leader = str(status.get("leader", "0"))
     return MemberProbe(
         id=str(status["header"]["member_id"]),
@@ -59,9 +57,18 @@ async def probe_all(locator: ManagedLocator, urls: Mapping[str, str]) -> dict[st
     return probes
 
 
-async def probe_members(locator: ManagedLocator, members: list[ListedMember]) -> dict[str, MemberProbe]:
-    """Return the members' responses by ID. A different member that has taken over an address does not count."""
-    probes = await probe_all(locator, {member.id: member.client_url for member in members})
+async def probe_members(
+    locator: ManagedLocator, members: list[ListedMember], known: MemberProbe | None = None
+) -> dict[str, MemberProbe]:
+    """Return the members' responses by ID. A different member that has taken over an address does not count.
+
+    `known` is a recent response, whose member is not probed again.
+    """
+    urls = {member.id: member.client_url for member in members}
+    probes = {}
+    if known is not None and urls.pop(known.id, ""):
+        probes[known.id] = known
+    probes |= await probe_all(locator, urls)
     return {id_: response for id_, response in probes.items() if response.id == id_}
 
 

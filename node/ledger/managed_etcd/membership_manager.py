@@ -63,7 +63,7 @@ class MembershipManager:
         if await self._consistency.run_if_due(etcd, leader, alarms):
             return True
         members = await member_calls.list_members(etcd)
-        probes = await member_calls.probe_members(self._locator, members)
+        probes = await member_calls.probe_members(self._locator, members, known=leader)
         retiring = await member_calls.retiring_members(etcd)
         hosts = self._statuses.hosts()
         removed = self._statuses.removed()

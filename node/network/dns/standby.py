@@ -20,6 +20,7 @@ from pathlib import Path
 
 import trio
 
+from node.base.aligned_sleep import aligned_sleep
 from node.base.processes import start_process
 from node.network.bridges import INTERFACES
 from node.network.dns import messages
@@ -32,7 +33,7 @@ HANDOVER_TIMEOUT_S = 15.0
 SOCKETS_MAX = 253
 """The kernel's limit for one message."""
 POLL_S = 0.5
-HEARTBEAT_INTERVAL_S = 0.5
+HEARTBEAT_INTERVAL_S = 1.0
 UNTIL_HEARTBEAT = "--until-heartbeat"
 # `read` fails with 1 when the agent's pipe closes, and with a higher status at its timeout, which only bash sets from
 # TMOUT. $0 is the snapshot file.
@@ -69,7 +70,7 @@ async def run_standby(directory: Path, sockets: Sequence[socket.socket]) -> None
         with suppress(trio.BrokenResourceError):  # The standby was killed.
             while True:
                 await process.stdin.send_all(b"\n")
-                await trio.sleep(HEARTBEAT_INTERVAL_S)
+                await aligned_sleep(HEARTBEAT_INTERVAL_S)
         await process.wait()
 
 
