@@ -18,7 +18,7 @@ NODES = 6
 async def test_image_checks_and_store_digests_are_linear(cluster):
     await cluster.start([HostSpec()] * NODES, ha=True)
     for host in cluster.hosts.values():
-        await host.base.images.ensure(await host.base.images.digest_of(IMAGE))
+        await host.call(host.base.images.ensure, await host.call(host.base.images.digest_of, IMAGE))
     await trio.sleep(10)
     record = successor("test/announced", None, b"value", time.time())
     with counting_traffic() as traffic:

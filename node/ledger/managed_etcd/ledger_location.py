@@ -29,7 +29,7 @@ from node.ledger.protocol import LedgerError
 
 POLL_S = 0.3
 REUSE_S = 120.0
-"""How long a client for one member is reused. A member that accepts no new connections must not look healthy forever."""
+"""How long a client for one member is reused. A member that accepts no new connections must be noticed."""
 AUTHORITIES = "authorities.pem"
 NODE_CERTIFICATE = "node.pem"
 """The file with the trusted authorities, and the file with this node's certificate and private key.

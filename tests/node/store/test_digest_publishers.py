@@ -52,13 +52,13 @@ class Replicas:
 
 
 @pytest.fixture
-async def replicas(autojump_clock, nursery):
+async def replicas(nursery):
     replicas = Replicas(nursery)
     await trio.sleep(REPAIR_S)
     return replicas
 
 
-async def test_record_spreads_if_its_writer_reached_only_one_node(replicas):
+async def test_record_spreads_if_its_writer_reached_only_one_node(autojump_clock, replicas):
     record = successor("test/n6", None, b"value", time.time())
     await replicas.stores["n6"].exchange.send("n5", Sync((record,)))
     await trio.sleep(REPAIR_S)
@@ -68,7 +68,7 @@ async def test_record_spreads_if_its_writer_reached_only_one_node(replicas):
     assert replicas.wire.posts == posts
 
 
-async def test_each_side_of_a_partition_converges_and_then_both_do(replicas):
+async def test_each_side_of_a_partition_converges_and_then_both_do(autojump_clock, replicas):
     replicas.partition("n1", "n2")
     replicas.write_unannounced("n2")
     replicas.write_unannounced("n6")
@@ -81,7 +81,7 @@ async def test_each_side_of_a_partition_converges_and_then_both_do(replicas):
     assert replicas.publishers() == ["n1", "n2"]
 
 
-async def test_record_spreads_while_the_publishers_seem_alive_but_accept_no_calls(replicas):
+async def test_record_spreads_while_the_publishers_seem_alive_but_accept_no_calls(autojump_clock, replicas):
     replicas.wire.cut = {"n1", "n2"}
     replicas.write_unannounced("n6")
     await trio.sleep(REPAIR_S)
@@ -90,7 +90,9 @@ async def test_record_spreads_while_the_publishers_seem_alive_but_accept_no_call
 
 
 @pytest.mark.parametrize("released", [("n1", "n2"), ("n5", "n6")])
-async def test_records_spread_beside_nodes_that_always_publish_like_release_0_7(replicas, released, monkeypatch):
+async def test_records_spread_beside_nodes_that_always_publish_like_release_0_7(
+    autojump_clock, replicas, released, monkeypatch
+):
     must_publish = repair.PeerDigests.must_publish
     monkeypatch.setattr(
         repair.PeerDigests,
