@@ -13,6 +13,7 @@ import msgspec
 EXTERNAL_ETCD = "operator's"
 """The `record` value of a home node whose configuration specifies an external etcd."""
 NO_STATUS = "has not reported its status yet"
+EXCLUDED = "is excluded from etcd by ledger.member_eligible in its configuration"
 UNKNOWN_ID = "unknown"
 """The ID in a rebuilt membership. It is not empty, so the member can never bootstrap a new cluster."""
 VERSION_MIN = (3, 4, 17)

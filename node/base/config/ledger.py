@@ -75,6 +75,13 @@ class LedgerSection(
         low=2,
         high=3_600,
     )
+    member_eligible: bool = setting(
+        True,
+        "Whether this host may run a member of the managed etcd. If not, an existing member moves to another host once "
+        "the cluster has three eligible ones.",
+        trade_off="A member interrupts tasks several hundred times per second. With only three eligible hosts, a "
+        "failed member cannot be replaced.",
+    )
     member_port: int = setting(
         7947,
         "Client TCP port of this host's member of the managed etcd, if it runs one. "

@@ -268,11 +268,28 @@ def _ha_summary(status: ClusterDocument) -> list[str]:
     if joining := status.get("joining"):
         outlook = f"{', '.join(joining)} {_are(joining)} being added to them."
     lines += [availability, storage, *_member_problems(status), outlook]
-    if len(members) < HOSTS_MIN or unhealthy:
-        ineligible = status.get("ineligible", {})
-        lines += [f"{name} cannot store job records: it {reason}." for name, reason in ineligible.items()]
+    lines += _ineligible_hosts(status, needs_spare=len(members) < HOSTS_MIN or bool(unhealthy))
     if unprotected := ", ".join(status["unprotected"]):
         lines.append(f"Jobs submitted through {unprotected} are not replicated and would be lost with their host.")
+    return lines
+
+
+def _ineligible_hosts(status: ClusterDocument, *, needs_spare: bool) -> list[str]:
+    members = {member["node"] for member in status["members"]}
+    lines = []
+    hosts_by_reason: dict[str, list[str]] = {}
+    for name, reason in status.get("ineligible", {}).items():
+        if name in members:
+            lines.append(
+                f"{name} {reason}, but is still a member. Its replacement needs {HOSTS_MIN} eligible hosts. "
+                "If this lasts, add a host or make another one eligible."
+            )
+        elif needs_spare:
+            hosts_by_reason.setdefault(reason, []).append(name)
+    for reason, names in hosts_by_reason.items():
+        lines += [f"{name} cannot store job records: it {reason}." for name in names[:HOSTS_MIN]]
+        if len(names) > HOSTS_MIN:
+            lines.append(f"The same applies to {len(names) - HOSTS_MIN} more of the hosts.")
     return lines
 
 

@@ -9,6 +9,7 @@ import msgspec
 from cluster import InvalidState, Member, Status
 from cluster.hosts import Host
 from cluster.replication.model import (
+    EXCLUDED,
     EXTERNAL_ETCD,
     NO_STATUS,
     HaNodeStatus,
@@ -81,7 +82,7 @@ class ProtectionStatus(msgspec.Struct, frozen=True):
     joining: tuple[str, ...] = ()
     """The hosts that are becoming members, while etcd has fewer than three."""
     ineligible: dict[str, str] = {}
-    """The reasons why reachable hosts cannot become members."""
+    """The reasons why reachable hosts cannot become members, or should not remain members."""
 
 
 class HaStatusTable:
@@ -170,6 +171,9 @@ class HaStatusTable:
                 reasons[name] = NO_STATUS
             else:
                 reasons[name] = status.ineligible_reason or version_conflict(status.etcd_version, versions)
+        for name in sorted(member_names & alive & published.keys()):
+            if published[name].ineligible_reason == EXCLUDED:
+                reasons[name] = EXCLUDED
         eligible = [name for name, reason in reasons.items() if not reason]
         eligible.sort(key=lambda name: not published[name].member_of)
         replicated_stores = {location.etcd, EXTERNAL_ETCD} - {""}

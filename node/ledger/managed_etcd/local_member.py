@@ -13,7 +13,7 @@ from pathlib import Path
 
 import trio
 
-from cluster.replication.model import Fault, HostView, ListedMember, MemberProbe, describe_fault
+from cluster.replication.model import EXCLUDED, Fault, HostView, ListedMember, MemberProbe, describe_fault
 from cluster.replication.supervisor import Action, LocalView, Supervisor
 from node.base import logs
 from node.base.config.agent import AgentConfig
@@ -209,4 +209,6 @@ class LocalMember:
             return "has no cluster key"
         if self.has_external_etcd:
             return "is configured to store its ledger in an external etcd"
+        if not self._config.ledger.member_eligible:
+            return EXCLUDED
         return etcd_program.unusable_reason()
