@@ -15,6 +15,7 @@ from node.agent.data_directory import DataDirectory
 from node.agent.edges import Edges
 from node.agent.parts import BaseParts
 from node.base import logs
+from node.base.affinity import daemon_cores, usable_cores
 from node.base.config.agent import AgentConfig
 from node.base.errors import NodeError
 from node.base.host.accounts import Accounts
@@ -142,7 +143,7 @@ class NodeContainers:
         requested = self._config.limits.exclusive_cores_max
         if "cpuset" not in runtime.abilities:
             return 0
-        usable = len(os.sched_getaffinity(0)) - 1
+        usable = len(usable_cores()) - 1
         if requested is None:
             return usable if self._config.resources.cpu_milli is None else 0
         return min(requested, usable)
@@ -252,12 +253,17 @@ class NodeContainers:
         runtime = base.runtime
         pool = None
         if "cpuset" in runtime.abilities:
-            pool = CorePool(self._directory.root / "cores.json", cores_by_memory_node(), self._exclusive_cores(runtime))
+            pool = CorePool(
+                self._directory.root / "cores.json",
+                cores_by_memory_node(),
+                self._exclusive_cores(runtime),
+                daemon_cores(),
+            )
         # cgroup v1 limits memory and swap together, so the host could swap out a container's whole allowance.
         can_swap = dict(base.inventory.labels)["cgroup"] == "v2" and not self._uses_part_of_host and swap_bytes() > 0
         swaps = can_swap and bool(self._config.resources.overcommit_settings()["learn_memory"])
         if self._core_mode(base):
-            dedicated = DedicatedCores(read_cores(), self._config.node.number or 0)
+            dedicated = DedicatedCores(read_cores(), self._config.node.number or 0, daemon_cores())
         else:
             dedicated = None
         if self._config.limits.dedicated_cores and self._core_mode(base) != DEDICATED:
@@ -280,7 +286,7 @@ class NodeContainers:
         """Return the value of the node's CPU_BINDING label, or "" if batch scripts are not bound to cores."""
         if not self._config.limits.dedicated_cores or "cpuset" not in base.runtime.abilities:
             return ""
-        is_oversized = base.inventory.allocatable.cpu_milli > 1000 * len(os.sched_getaffinity(0))
+        is_oversized = base.inventory.allocatable.cpu_milli > 1000 * len(usable_cores())
         return SHARED if is_oversized else DEDICATED
 
     def published_host(self, base: BaseParts) -> str:

@@ -11,6 +11,7 @@ from node.agent.agent import Agent
 from node.agent.edges import INSTALLED, Edges
 from node.agent.garbage_collection import tune_malloc
 from node.base import logs
+from node.base.affinity import pin_agent
 from node.base.config.agent import AgentConfig
 from node.base.config.node_address import with_node_address, with_own_pool
 from node.base.errors import NodeError, first_leaf
@@ -19,6 +20,7 @@ from node.containers.runtime.errors import ContainerError
 from node.ledger.protocol import LedgerTaken
 from node.network.bridges import NetworkError
 from scheduler.model.errors import SchedulerError
+from scheduler.model.spec.limits import parse_cpu_list
 
 REAP_S = 1.0
 
@@ -68,6 +70,8 @@ def run(config: AgentConfig, first_start: Path | None = None) -> None:
     tune_malloc()
     logs.configure(config.log.level, config.log.format, config.node_name)
     try:
+        if config.resources.daemon_cores:
+            pin_agent(parse_cpu_list(config.resources.daemon_cores))
         restarts = Restarts(with_node_address(config), first_start, INSTALLED)
         while trio.run(_run_agent, restarts, restarts.next_agent()):
             logs.configure(config.log.level, config.log.format, restarts.config.node_name)

@@ -18,6 +18,8 @@ from typing import IO
 import trio
 from trio.lowlevel import FdStream
 
+from node.base.affinity import unpinned
+
 Redirection = int | IO[bytes] | None
 
 
@@ -106,8 +108,9 @@ async def start_process(
     pass_fds: Sequence[int] = (),
     umask: int = -1,
 ) -> Process:
-    """Start a program, with the options of `subprocess.Popen`. Raises OSError."""
+    """Start a program, with the options of `subprocess.Popen`. It may use all cores. Raises OSError."""
 
+    @unpinned()
     def spawn() -> subprocess.Popen[bytes]:
         return subprocess.Popen(
             command,

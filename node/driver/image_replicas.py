@@ -70,7 +70,8 @@ class ImageReplicas:
         self._goal = goal
         self._is_announced_by = is_announced_by
         self._fetch = fetch
-        self._planner = CopyPlanner(INTERVAL_S / 2, RECHECK_S)
+        # The replicator rounds both times up to its interval.
+        self._planner = CopyPlanner(INTERVAL_S / 2, RECHECK_S - INTERVAL_S / 2)
         self._replicator = Replicator(self, self._planner, goal)
         self._urgent: set[str] = set()
         self._fetches: dict[str, _Fetch] = {}

@@ -14,14 +14,14 @@ def test_member_leaves_an_excluded_host_only_when_another_can_replace_it(shell):
     host = shell.cluster.hosts["n3"]
     host.config = replace(host.config, ledger=replace(host.config.ledger, member_eligible=False))
     host.crash()
-    shell.sleep(30)
+    shell.advance(30)
     report = " ".join(shell.output("fofoca cluster show").split())
     assert "n3 is excluded from etcd by ledger.member_eligible" in report
     assert "needs 3 eligible hosts" in report
     assert shell.api().get_cluster().json()["hosts_that_may_be_lost"] == 1
 
     shell.cluster.add_host(HostSpec())
-    shell.sleep(50)
+    shell.advance(50)
     assert [member["node"] for member in shell.api().get_cluster().json()["members"]] == ["n1", "n2", "n4"]
     assert host.etcd_server is None
     assert "excluded" not in shell.output("fofoca cluster show")

@@ -8,6 +8,7 @@ from typing import Any
 from node.base.config.section import Section, setting
 from node.base.errors import InvalidConfig
 from node.base.host.devices.device_instances import INSTANCE
+from scheduler.model.spec.limits import parse_cpu_list
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -33,6 +34,13 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
     )
     reserve_cpu_milli: int = setting(
         0, "CPU reserved for the system and the agent. The rest is allocatable.", low=0, high=1_000_000_000
+    )
+    daemon_cores: str | None = setting(
+        None,
+        'The CPUs to which the agent, etcd, Caddy and the standby DNS resolver are pinned, such as "0-1". Tasks do not '
+        "inherit them, and the node's capacity stays the same.",
+        trade_off="Pinned daemons do not interrupt tasks on other cores, but a busy agent and etcd need a core each.",
+        unset="all cores",
     )
     reserve_memory_bytes: int = setting(
         256 << 20,
@@ -120,6 +128,8 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
 
     def __post_init__(self) -> None:
         super().__post_init__()
+        if self.daemon_cores is not None and not parse_cpu_list(self.daemon_cores):
+            raise InvalidConfig("resources.daemon_cores", self.daemon_cores, 'List CPU numbers, such as "0-1,64".')
         for name in ("cpu_milli", "memory_bytes"):
             capacity = getattr(self, name)
             reserve = getattr(self, f"reserve_{name}")

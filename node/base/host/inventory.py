@@ -19,6 +19,7 @@ from pathlib import Path
 import msgspec
 import psutil
 
+from node.base.affinity import usable_cores
 from node.base.host.agent_limits import AgentLimits, read_agent_limits
 from node.base.host.errors import HostError
 from scheduler.model.resources import Resources, format_amount
@@ -59,7 +60,7 @@ def take_inventory(
     """
     agent_limits = agent_limits or read_agent_limits()
     capacity = Resources(
-        configured.cpu_milli or _apply_limit(len(os.sched_getaffinity(0)) * 1000, agent_limits.cpu_milli),
+        configured.cpu_milli or _apply_limit(len(usable_cores()) * 1000, agent_limits.cpu_milli),
         configured.memory_bytes or _apply_limit(psutil.virtual_memory().total, agent_limits.memory_bytes),
         tuple(sorted((name, amount) for name, amount in extra.items() if amount)),
     )

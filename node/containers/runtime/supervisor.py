@@ -15,6 +15,7 @@ from pathlib import Path
 
 import trio
 
+from node.base.affinity import unpinned
 from node.base.host import pidfds
 from node.base.host.durable_file import closing_fd
 from node.base.host.process_tree import reap
@@ -85,6 +86,7 @@ def spawn(command: Sequence[str], directory: ContainerDirectory, env: Mapping[st
         return spawn_with(command, env, lock)
 
 
+@unpinned()
 def spawn_with(command: Sequence[str], env: Mapping[str, str], lock: int, stdin: int = -1) -> SpawnedSupervisor:
     """Start a supervisor that holds `lock`. Raises OSError on failure.
 

@@ -17,6 +17,7 @@ from pathlib import Path
 import psutil
 import trio
 
+from node.base.affinity import pin_daemon
 from node.base.errors import Conflict
 from node.base.host import bundled_programs
 from node.base.host.durable_file import ensure_content, read_text_or_empty, write_durably
@@ -74,6 +75,7 @@ class CaddyProcess:
         for pid in find_by_command_prefix(self._arguments()):
             if self._owns_state(pid):
                 self._pid = pid
+                pin_daemon(pid)  # An earlier agent may have started it.
                 return True
         self._pid = 0
         return False

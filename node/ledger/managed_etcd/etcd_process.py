@@ -20,6 +20,7 @@ import psutil
 
 from cluster.replication.model import UNKNOWN_ID, EtcdMembership, Fault, LedgerLocation
 from node.base import logs
+from node.base.affinity import pin_daemon
 from node.base.config.addresses import join_address
 from node.base.config.ledger import MEMBER_QUOTA_BYTES
 from node.base.errors import NodeError
@@ -138,7 +139,11 @@ class EtcdProcess:
         """Start the process if this host is a member and it is not running. May raise OSError or NodeError."""
         with self._lock:
             membership = self.membership()
-            if membership is None or self._pids():
+            if membership is None:
+                return
+            if pids := self._pids():
+                for pid in pids:  # An earlier agent may have started it.
+                    pin_daemon(pid)
                 return
             has_lost_data = membership.started_as and not self.has_data
             if has_lost_data:

@@ -20,6 +20,7 @@ from pathlib import Path
 
 import trio
 
+from node.base.affinity import pin_daemon
 from node.base.aligned_sleep import aligned_sleep
 from node.base.processes import start_process
 from node.network.bridges import INTERFACES
@@ -65,6 +66,7 @@ async def run_standby(directory: Path, sockets: Sequence[socket.socket]) -> None
             start_new_session=True,
             pass_fds=descriptors,
         )
+    pin_daemon(process.pid)
     assert process.stdin is not None
     async with process.stdin:
         with suppress(trio.BrokenResourceError):  # The standby was killed.

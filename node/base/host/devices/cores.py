@@ -8,13 +8,13 @@ whole nodes free for large requests.
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
+from node.base.affinity import usable_cores
 from node.base.host.durable_file import write_durably
 from node.base.host.errors import HostError
 from scheduler.model.spec.limits import parse_cpu_list
@@ -31,7 +31,7 @@ class CoreAssignment(msgspec.Struct, frozen=True):
 
 def cores_by_memory_node(system: Path = SYSTEM, usable: Sequence[int] | None = None) -> dict[int, tuple[int, ...]]:
     """Return the cores that this process may use, by NUMA node. Without NUMA information, all are on node 0."""
-    allowed = set(os.sched_getaffinity(0) if usable is None else usable)
+    allowed = set(usable_cores() if usable is None else usable)
     cores = {}
     for directory in sorted(system.glob("node[0-9]*")):
         node_cores = tuple(
@@ -45,8 +45,11 @@ def cores_by_memory_node(system: Path = SYSTEM, usable: Sequence[int] | None = N
 class CorePool:
     """The cores of one cluster node. At most `count_max` are exclusive at a time, and containers share the rest."""
 
-    def __init__(self, path: Path, by_node: Mapping[int, Sequence[int]], count_max: int) -> None:
-        """Load the assignments. Raises HostError if the file cannot be read."""
+    def __init__(
+        self, path: Path, by_node: Mapping[int, Sequence[int]], count_max: int, reserved: Collection[int] = ()
+    ) -> None:
+        """Load the assignments. The `reserved` cores are assigned last. Raises HostError if the file cannot be read."""
+        self._reserved = reserved
         self._path = path
         self._by_node = {node: tuple(cores) for node, cores in by_node.items()}
         self._count_max = count_max
@@ -83,6 +86,9 @@ class CorePool:
             available = min(free_count, self._count_max - assigned_count)
             if count > available:
                 raise HostError(f"Cannot assign {count} exclusive cores: only {available} are available.")
+            unreserved = self._free([*avoided, *self._reserved])
+            if count <= sum(map(len, unreserved.values())):
+                free = unreserved
             self._write({**self._owned, name: _pick(free, count)})
         cores = self._owned[name]
         memory_nodes = tuple(node for node, node_cores in sorted(self._by_node.items()) if set(cores) & set(node_cores))

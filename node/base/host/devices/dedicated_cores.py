@@ -28,9 +28,11 @@ class DedicatedCores:
     """The CPU assignments of one node, by container name.
 
     `offset` rotates the order of equally suitable cores, so that several nodes on one host start at different cores.
+    The `reserved` CPUs are assigned only if no other one is free.
     """
 
-    def __init__(self, cores: Sequence[PhysicalCore], offset: int = 0) -> None:
+    def __init__(self, cores: Sequence[PhysicalCore], offset: int = 0, reserved: Collection[int] = ()) -> None:
+        self._reserved = reserved
         first = offset % len(cores)
         self._cores = (*cores[first:], *cores[:first])
         self.cpus = tuple(sorted(cpu for core in cores for cpu in core.cpus))
@@ -78,8 +80,9 @@ class DedicatedCores:
             self._idle_siblings[new_name] = self._idle_siblings.pop(name)
 
     def _choose(self, count: int, request: CoreRequest, avoided: Collection[int]) -> tuple[int, ...]:
-        # An idle sibling costs 1 and each assignment costs 2. An avoided CPU costs more than any other can.
+        # An idle sibling or reserved CPU costs 1, and each assignment 2. An avoided CPU costs more than any other can.
         cost = Counter(cpu for cpus in self._idle_siblings.values() for cpu in cpus)
+        cost |= Counter(self._reserved)
         for cpus in self._assigned.values():
             cost.update(dict.fromkeys(cpus, 2))
         cost.update(dict.fromkeys(avoided, 2 * len(self._assigned) + 2))

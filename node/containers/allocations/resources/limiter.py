@@ -7,7 +7,6 @@ other core is left. Changes are serialized by a lock.
 
 from __future__ import annotations
 
-import os
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace
@@ -16,6 +15,7 @@ import msgspec
 import trio
 
 from node.base import logs
+from node.base.affinity import usable_cores
 from node.base.host.devices.cores import CorePool
 from node.base.host.devices.dedicated_cores import CoreRequest, DedicatedCores
 from node.containers.allocations.resources.core_requests import CORES_VARIABLE, core_request, visible_core_count
@@ -228,7 +228,7 @@ class Limiter:
         count = visible_core_count(spec, self._cpu_milli)
         if not count:
             return limits
-        candidates = limits.groups.cores or tuple(os.sched_getaffinity(0))
+        candidates = limits.groups.cores or tuple(usable_cores())
         used = Counter(core for container in self._running.values() for core in container.spec.limits.groups.cores)
         current = spec.limits.groups.cores
         # Prefer the container's current cores, and then the least used ones. The hash breaks ties.

@@ -26,6 +26,7 @@ from pathlib import Path
 
 import trio
 
+from node.base.affinity import usable_cores
 from node.base.host.cgroups import Cgroups
 from node.base.host.cgroups.replay import creation_steps
 from node.containers.runtime import launcher
@@ -39,7 +40,7 @@ from node.containers.runtime.workers import Directives, Template
 ENTRIES_MAX = 128
 FILE_BYTES_MAX = 200_000
 """The worker's buffers have 256 KiB, which must also hold a task's own keys."""
-STARTS_AT_ONCE = max(2, min(8, len(os.sched_getaffinity(0))))
+STARTS_AT_ONCE = max(2, min(8, len(usable_cores())))
 """The number of containers that the workers of one range start concurrently."""
 
 
