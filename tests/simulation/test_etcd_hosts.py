@@ -14,6 +14,7 @@ def test_member_leaves_an_excluded_host_only_when_another_can_replace_it(shell):
     host = shell.cluster.hosts["n3"]
     host.config = replace(host.config, ledger=replace(host.config.ledger, member_eligible=False))
     host.crash()
+    shell.start_hosts("n3")
     shell.advance(30)
     report = " ".join(shell.output("fofoca cluster show").split())
     assert "n3 is excluded from etcd by ledger.member_eligible" in report
