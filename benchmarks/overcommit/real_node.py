@@ -31,6 +31,8 @@ import trio
 
 from node.api.framework.auth import LOCAL_ADMIN
 from node.base.host.cgroups import PAYLOAD, Cgroups, remove_tree
+from node.containers.runtime.protocol import Usage
+from node.driver.task_sampler import PERIOD_S, TaskSampler
 from node.driver.usage import INTERVAL_S
 from node.images.busybox import build_busybox_rootfs
 from node.ledger.sqlite.ledger import SqliteLedger
@@ -224,6 +226,24 @@ def simulate(
     return cores[1:], node
 
 
+def scans_per_s() -> float:
+    """Return how often the agent scans `MANY` containers, by counting its sampler's scans over whole periods."""
+    usage = {f"1001.{index}.1": Usage(memory_bytes=0, cpu_ns=0, pids=1) for index in range(MANY)}
+    scans = 0
+
+    def scan() -> dict[str, Usage]:
+        nonlocal scans
+        scans += 1
+        return usage
+
+    sampler = TaskSampler(scan, PERIOD_S, 0.0)
+    sampler.sample(0.0)
+    scans = 0
+    for tick in range(1, round(STEP_S / INTERVAL_S) + 1):
+        sampler.sample(tick * INTERVAL_S)
+    return scans / STEP_S
+
+
 def cost(sample_s: float) -> tuple[float, int]:
     """Return the fraction of a core and the bytes that learning needs for `MANY` tasks with a full history.
 
@@ -244,7 +264,8 @@ def cost(sample_s: float) -> tuple[float, int]:
     for step in range(STEPS_PER_HOUR):
         node.learn(step, uses, Resources(1000, MEMORY_BYTES))
         encode_history(node)
-    return (time.process_time() - begun_s) / STEPS_PER_HOUR / STEP_S + sample_s * MANY / INTERVAL_S, size
+    learning_share = (time.process_time() - begun_s) / STEPS_PER_HOUR / STEP_S
+    return learning_share + sample_s * MANY * scans_per_s(), size
 
 
 def main() -> None:
