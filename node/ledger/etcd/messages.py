@@ -70,11 +70,16 @@ class Message:
             if field is None:
                 continue
             name, kind, is_repeated = field
-            content = value if kind is int else message[start:offset]
-            result = kind.decode(message[start:offset]) if isinstance(kind, Message) else content
-            if kind is str:
-                body[name] = message[start:offset].decode()
-            elif is_repeated:
+            result: Any
+            if kind is int:
+                result = value
+            elif isinstance(kind, Message):
+                result = kind.decode(message[start:offset])
+            elif kind is str:
+                result = message[start:offset].decode()
+            else:
+                result = message[start:offset]
+            if is_repeated:
                 body.setdefault(name, []).append(result)
             else:
                 body[name] = result
@@ -136,8 +141,14 @@ _STATUS = Message({
     2: Field("version", str), 3: Field("dbSize", int), 4: Field("leader", int), 5: Field("raftIndex", int),
     9: Field("dbSizeInUse", int), 10: Field("isLearner", int),
 })  # fmt: skip
+_MEMBER = Message({
+    1: Field("ID", int), 2: Field("name", str), 3: Field("peerURLs", str, is_repeated=True),
+    4: Field("clientURLs", str, is_repeated=True), 5: Field("isLearner", int),
+})  # fmt: skip
+_MEMBERS = Message({2: Field("members", _MEMBER, is_repeated=True)})
 
 CALLS = {
+    "/v3/cluster/member/list": Call("Cluster/MemberList", Message({}), _MEMBERS),
     "/v3/kv/range": Call("KV/Range", _RANGE, _ROWS),
     "/v3/kv/txn": Call("KV/Txn", _TRANSACTION, _RESULTS),
     "/v3/lease/grant": Call("Lease/LeaseGrant", Message({1: Field("TTL", int)}), _GRANTED),

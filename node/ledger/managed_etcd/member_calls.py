@@ -83,7 +83,7 @@ def _read_member(member: Mapping[str, Any]) -> ListedMember:
         peer_url=member["peerURLs"][0],
         name=member.get("name", ""),
         client_url=next(iter(member.get("clientURLs", ())), ""),
-        is_learner=member.get("isLearner", False),
+        is_learner=bool(member.get("isLearner")),
     )
 
 
