@@ -17,6 +17,7 @@ from collections import Counter
 from functools import partial
 from itertools import count
 from typing import NamedTuple
+from unittest.mock import patch
 
 import trio
 
@@ -27,7 +28,8 @@ from tests.simulation.support.traffic import Traffic, counting_traffic
 TASKS_PER_NODE = 16
 HOST = HostSpec(cpus=TASKS_PER_NODE + 4, memory_bytes=256 << 30)
 PERIOD_S = 60.0
-SETTLE_S = 30.0
+SETTLE_S = 20.0
+QUICK_INTRODUCTION_S = 0.1
 WARM_UP_S = 6.0
 """The stream starts this much earlier, so that as many jobs run at the start of the period as at its end."""
 LISTED_TASKS = 8
@@ -55,9 +57,13 @@ async def fill(cluster: Cluster, nodes: int) -> None:
     await trio.sleep(SETTLE_S)
     await submit(cluster, 0, 36_000, array=f"1-{nodes * TASKS_PER_NODE}")
     await trio.sleep(SETTLE_S)
-    # The introductions of the long tasks to other nodes must not fall into only one of the two periods.
-    while any(host.base.network.book.next_introduction(float("inf")) for host in cluster.hosts.values()):
-        await trio.sleep(1)
+    # The introductions of the long tasks to other nodes happen once, so they must precede both periods.
+    with (
+        patch("cluster.address_book.INTRODUCTION_INTERVAL_S", QUICK_INTRODUCTION_S),
+        patch("node.network.remote.exchanges.INTRODUCTION_INTERVAL_S", QUICK_INTRODUCTION_S),
+    ):
+        while any(host.base.network.book.next_introduction(float("inf")) for host in cluster.hosts.values()):
+            await trio.sleep(1)
 
 
 async def measure_period(cluster: Cluster) -> Period:

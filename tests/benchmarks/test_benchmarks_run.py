@@ -99,7 +99,7 @@ def recordings(tmp_path: Path) -> Path:
         ("queue/layouts.py --jobs 10", {}),
         ("queue/topology.py --jobs 5", {}),
         ("site/backlog.py --hosts 4 --jobs 20 --seconds 1", {"benchmarks.site.reference.THREADS": 64}),
-        ("site/job_cost.py --nodes 3 --jobs 3", {"SETTLE_S": 3}),
+        ("site/job_cost.py --nodes 3 --jobs 3", {"SETTLE_S": 3, "PERIOD_S": 3}),
         (
             "gossip/scale.py --nodes 12 14 16 --lost-up-to 0",
             {"SECONDS_MAX": 1, "placing.PLACEMENTS": 10, "placing.LOAD": 0.02},
@@ -151,6 +151,7 @@ def test_purchase_benchmark_runs(tmp_path):
         "gateway/density.py",
         "overcommit/real_node.py",
         "sim/check_pyss.py",
+        "site/idle_agent.py",
     ],
 )
 def test_benchmark_that_needs_other_software_or_hours_of_history_starts(script):

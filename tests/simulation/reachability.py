@@ -10,6 +10,8 @@ from tests.simulation.task_network import address
 if TYPE_CHECKING:
     from tests.simulation.cluster import Cluster, Run
 
+HOSTS_MAX = 20
+"""Larger clusters exist only in benchmarks, where comparing all pairs after each change would take hours."""
 BATCH_TASKS_MAX = 4
 """The number of batch tasks that are watched on each host, which bounds the cost of large arrays."""
 
@@ -32,7 +34,7 @@ class Reachability:
 
     def on_change(self) -> None:
         """Compare the paths before virtual time advances."""
-        if not self._is_due:
+        if not self._is_due and len(self._cluster.hosts) <= HOSTS_MAX:
             self._is_due = True
             self._cluster.clock.call_at(self._cluster.clock.now_s, self._compare)
 
