@@ -26,6 +26,7 @@ from chart import Comparison, draw
 HERE = Path(__file__).resolve().parent
 CHART = HERE.parent / "docs/reference/benchmarks.svg"
 THROUGHPUT = "queue/throughput.py --rounds 3 --kinds array,separate,reuse"
+SBATCH_LOOP = "queue/workflows.py --rounds 3"
 LATENCY = "queue/single.py --rounds 50"
 GOSSIP = "gossip/compare.py --agents 60 --rounds 3"
 # The title, the keys of Fofoca's and the other system's figures, and the other system's name.
@@ -35,7 +36,6 @@ RATES = (
     ("Short array tasks in one container each", "fofoca, lxc", "raw lxc-execute", "lxc-execute"),
     ("Separate jobs in one container each", "fofoca, lxc, separate jobs", "raw lxc-execute", "lxc-execute"),
     ("Elements of sbatch --array", "fofoca, sbatch", "slurm", "Slurm"),
-    ("Separate sbatch commands", "fofoca, separate sbatch", "slurm, separate sbatch", "Slurm"),
 )
 LATENCIES = (
     ("Submission to a running process", "fofoca, process", "srun", "srun"),
@@ -67,6 +67,10 @@ def comparisons(hyperqueue: str | None) -> Iterator[Comparison]:
     for title, ours, theirs, rival in RATES:
         if (figure := rates.get(f"{theirs}: jobs_per_s")) is not None:
             yield Comparison(title, rates[f"{ours}: jobs_per_s"], rival, figure, "tasks/s", True)
+    loop = run(SBATCH_LOOP)
+    if "slurm" in loop:
+        our_rate = loop["fofoca"]["jobs_per_s"]
+        yield Comparison("Separate sbatch commands", our_rate, "Slurm", loop["slurm"]["jobs_per_s"], "tasks/s", True)
     times = run(LATENCY)
     for title, ours, theirs, rival in LATENCIES:
         if theirs in times:

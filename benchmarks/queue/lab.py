@@ -104,6 +104,12 @@ def agents_cpu_s(*, with_children: bool = False) -> float:
     return float(sum(time.user + time.system for time in times) + of_children)
 
 
+def host_cpu_s() -> float:
+    """Return the CPU time of the whole machine, which includes kernel threads and unrelated programs."""
+    times = psutil.cpu_times()
+    return float(times.user + times.nice + times.system + times.irq + times.softirq)
+
+
 def agents() -> list[psutil.Process]:
     """Return the lab's agent processes in node order."""
     lab = record.load()

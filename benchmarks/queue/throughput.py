@@ -13,8 +13,7 @@ finishes.
   one request per job. `reuse` runs the array with --reuse, which allows no network.
 - The posix_spawn limit is the rate of loops that do nothing but start /bin/true.
 - Slurm is tuned for short jobs. It is compared with Fofoca's `sbatch --array` of an empty script, run by an
-  unprivileged account on four nodes with LXC. With the kind `separate`, both also receive one `sbatch` command per job,
-  one after the other, as from a workflow tool.
+  unprivileged account on four nodes with LXC. workflows.py measures separate `sbatch` commands.
 - HyperQueue runs its server and eight workers in the given Python, which must have its package. It has no journal, so a
   crash loses its queue. Its client polls once a second, so the comparison needs at least 10,000 tasks. Its output
   files are turned off, because Fofoca creates none for a silent task either. The client has its own process, because
@@ -50,13 +49,12 @@ from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from pathlib import Path
 
-import psutil
 import slurm
 import steps
 import trio
 from counts import EVENTS, counted
 from goals import Goal, as_json, show
-from lab import Client, agents_cpu_s, job, lab
+from lab import Client, agents_cpu_s, host_cpu_s, job, lab
 
 from node.base.host.cgroups import remove_tree
 from node.containers.runtime.lxc.runtime import LxcRuntime
@@ -82,14 +80,6 @@ WARM_UP = NODES * CPUS
 SETTLE_S = 1.0
 """The time that the agents get to clean up after the last tasks."""
 CPU_COLUMNS = ("agents_cpu_ms_per_job", "cpu_ms_per_job", "host_cpu_ms_per_job")
-SEPARATE_SBATCH = """
-cd "$1"
-: >ran
-for _ in $(seq "$2"); do sbatch -Q -o /dev/null --mem=64M --wrap 'echo >>ran'; done
-while [ -n "$(squeue -h -o %i)" ]; do sleep 0.5; done
-[ "$(wc -l <ran)" -eq "$2" ]
-"""
-"""Submits $2 jobs in the directory $1, waits for them, and fails unless each has run."""
 HYPERQUEUE_CLIENT = """
 import sys, time
 from hyperqueue import Client, Job
@@ -141,8 +131,8 @@ def main() -> None:
         with lab(NODES, CPUS, "lxc"):
             rows |= measure_lxc(kinds, options.jobs, containers, rounds, counts=options.counts)
     if "sbatch" in runtimes:
-        rows |= measure_sbatch(kinds, scripts, rounds)
-        rows |= measure_slurm(kinds, scripts, rounds)
+        rows |= measure_sbatch(scripts, rounds)
+        rows |= measure_slurm(scripts, rounds)
     report(rows, options.jobs, options.json)
 
 
@@ -193,12 +183,6 @@ def summary(rates: list[float], count: int) -> Row:
     return {"tasks": count, "jobs_per_s": statistics.median(rates), "slowest": min(rates), "fastest": max(rates)}
 
 
-def host_cpu_s() -> float:
-    """Return the CPU time of the whole machine, which includes kernel threads and unrelated programs."""
-    times = psutil.cpu_times()
-    return float(times.user + times.nice + times.system + times.irq + times.softirq)
-
-
 def ours(run: Callable[[int], float], count: int, rounds: int, *, counts: bool, warm_up: bool = True) -> Row:
     """Measure one row in the running lab. `run` runs a number of tasks and returns their rate."""
     if warm_up:
@@ -241,32 +225,21 @@ def cpu_columns(own_s: float, host_s: float, tasks: int) -> Row:
     return {"cpu_ms_per_job": own_s * 1000 / tasks, "host_cpu_ms_per_job": host_s * 1000 / tasks}
 
 
-def measure_sbatch(kinds: list[str], jobs: int, rounds: int) -> dict[str, Row]:
+def measure_sbatch(jobs: int, rounds: int) -> dict[str, Row]:
     with steps.fofoca_lab(SBATCH_NODES, CPUS) as (run, directory):
-        rows = {"fofoca, sbatch": measure_command(run, empty_array_command(directory, jobs), jobs, rounds)}
-        if "separate" in kinds:
-            rows["fofoca, separate sbatch"] = measure_command(run, separate_command(directory, jobs), jobs, rounds)
-    return rows
+        return {"fofoca, sbatch": measure_command(run, empty_array_command(directory, jobs), jobs, rounds)}
 
 
-def measure_slurm(kinds: list[str], jobs: int, rounds: int) -> dict[str, Row]:
+def measure_slurm(jobs: int, rounds: int) -> dict[str, Row]:
     if reason := slurm.missing():
         print(f"skipping Slurm: {reason}", file=sys.stderr)
         return {}
     with slurm.slurm(SBATCH_NODES, CPUS) as cluster:
-        rows = {"slurm": summary([jobs / cluster.array(jobs) for _ in range(rounds)], jobs)}
-        if "separate" in kinds:
-            command = separate_command(cluster.directory, jobs)
-            rows["slurm, separate sbatch"] = measure_command(cluster.run, command, jobs, rounds)
-    return rows
+        return {"slurm": summary([jobs / cluster.array(jobs) for _ in range(rounds)], jobs)}
 
 
 def measure_command(run: steps.Run, command: list[str], jobs: int, rounds: int) -> Row:
     return summary([jobs * 1000 / took_ms for took_ms in steps.times_ms(run, rounds, command)], jobs)
-
-
-def separate_command(directory: Path, jobs: int) -> list[str]:
-    return ["sh", "-ec", SEPARATE_SBATCH, "sh", str(directory), str(jobs)]
 
 
 def empty_array_command(directory: Path, jobs: int) -> list[str]:

@@ -215,6 +215,7 @@ def test_ledger_benchmark_runs():
     [
         ("queue/throughput.py --jobs 4 --rounds 1 --runtimes lxc", {"SETTLE_S": 0}),
         ("queue/single.py --rounds 1 --runtimes lxc", {"WARM_UP": 0}),
+        ("queue/workflows.py --jobs 2 --systems fofoca", {"WARM_UP_JOBS": 1, "SETTLE_S": 0}),
         ("queue/steps.py --steps 8 --calls 1", {"STARTS": 1}),
         ("gateway/compare.py --only cold --starts 1 --at-once 2", {}),
         ("runtime/submit_to_running.py --rounds 1 --jobs 2", {"WARM_UP": 0, "REST_S": 0.1}),
