@@ -84,6 +84,12 @@ class HostSection(
         "profile. Their commands then fail if the disk is full. Otherwise the node copies their output from a pipe.",
         trade_off="Output that cannot be written is missing from `fofoca logs` too.",
     )
+    reuse_containers: bool = setting(
+        True,
+        "Whether a user's separate batch scripts can run one after another in the same container, which is cleaned in "
+        "between. This needs the `login` profile. The elements of an array share containers in any case.",
+        trade_off="Without it, a short job costs its node several times as much CPU.",
+    )
     devices: tuple[str, ...] | None = setting(
         None,
         'Device files, or directories of them, that sandboxed jobs of local accounts get, such as ["/dev/infiniband", '

@@ -69,6 +69,8 @@ def _session_fields(spec: ContainerSpec, session: Session) -> Iterator[str]:
         yield "D"
     if spec.login is not None:
         yield "L"
+    if spec.reuse_owner and spec.within:
+        yield f"S{spec.files.shm_bytes or spec.memory_bytes}"
     yield from (f"V{name}={value}" for name, value in spec.env)
     yield from (f"W{argument}" for argument in spec.argv)
 

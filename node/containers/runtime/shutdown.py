@@ -15,6 +15,7 @@ import trio
 
 from node.containers.runtime import supervisor
 from node.containers.runtime.directory import ContainerDirectory, all_directories
+from node.containers.runtime.index import WARM_PREFIX
 
 
 def running_containers(containers: Path) -> list[ContainerDirectory]:
@@ -24,9 +25,13 @@ def running_containers(containers: Path) -> list[ContainerDirectory]:
 
 
 async def stop_all(containers: Iterable[ContainerDirectory]) -> None:
-    async with trio.open_nursery() as nursery:
-        for container in containers:
-            nursery.start_soon(_stop, container)
+    """Stop the tasks, and then the warm containers, whose end would cut the grace period of their guests short."""
+    directories = list(containers)
+    for is_warm in (False, True):
+        async with trio.open_nursery() as nursery:
+            for container in directories:
+                if container.name.startswith(WARM_PREFIX) == is_warm:
+                    nursery.start_soon(_stop, container)
 
 
 async def _stop(container: ContainerDirectory) -> None:

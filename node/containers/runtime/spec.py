@@ -251,6 +251,8 @@ class ContainerSpec:
     """The text of a script, which is written to `launcher.SCRIPT`."""
     reuse: str = ""
     """The reuse key. Tasks with the same key can run one after another in a warm container. "" disables reuse."""
+    reuse_owner: str = ""
+    """The owner whose other jobs may use the same warm container, if the runtime chooses one. "" prevents that."""
     first: bool = False
     """Whether the command runs as PID 1, as images expect, if the runtime supports it.
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-from node.base.host.cgroups.files import read
+from node.base.host.cgroups.files import read, write
 from node.base.host.cgroups.layouts import Layout
 
 COUNTER_BYTES = 256
@@ -68,6 +68,26 @@ class Counters:
         if self._memory is None:
             return Memory(0, 0)
         return read_memory(f"{self._memory.mount}/{self._root}/{group}", unified=self._memory.unified)
+
+    def charged_and_peak_bytes(self, group: str) -> tuple[int, int]:
+        """Return a group's memory including caches, and its peak. The peak is 0 on v2 before Linux 5.19."""
+        if self._memory is None:
+            return 0, 0
+        mount = self._memory.mount
+        if not self._memory.unified:
+            charged_bytes = int(self._read(mount, group, "memory.usage_in_bytes"))
+            return charged_bytes, int(self._read(mount, group, "memory.max_usage_in_bytes"))
+        charged_bytes = int(self._read(mount, group, "memory.current"))
+        try:
+            return charged_bytes, int(self._read(mount, group, "memory.peak"))
+        except FileNotFoundError:
+            return charged_bytes, 0
+
+    def reset(self, group: str) -> None:
+        """Reset a group's CPU time and memory peak, but not those of its ancestors. Only v1 supports this."""
+        for hierarchy, file in ((self._cpuacct, "cpuacct.usage"), (self._memory, "memory.max_usage_in_bytes")):
+            if hierarchy is not None and not hierarchy.unified:
+                write(f"{hierarchy.mount}/{self._root}/{group}/{file}", "0")
 
     def cpu_ns(self, group: str) -> int:
         """Return the CPU time of a group, including descendants that have been removed."""

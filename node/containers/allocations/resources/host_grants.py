@@ -27,6 +27,7 @@ from node.containers.runtime.launcher import AGENT_DIRECTORY
 from node.containers.runtime.spec import ContainerSpec, Feature, HostFolders, Login, Session
 from node.peers.method import DECIMAL, TEXT, Method
 from scheduler.model.gang_members import runs_script
+from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.spec.networking import HOST_NETWORK, SHARED, Networking
 from scheduler.model.spec.script import Script, expand_file_pattern
 from scheduler.model.spec.user import HOST, HOST_IMAGE, PLAIN_SCRIPTS, SCRIPTS, HostUser
@@ -138,6 +139,7 @@ class HostGrants(msgspec.Struct, frozen=True):
         return replace(
             spec,
             login=Login(rules),
+            reuse_owner=allocation.owner if self.settings.reuse_containers and _may_follow_other_jobs(job) else "",
             user_base=0,
             session=replace(spec.session, gid=account.gid, groups=account.groups),
             env=tuple({**dict(spec.env), ISOLATION_VARIABLE: LOGIN}.items()),
@@ -206,3 +208,13 @@ class HostGrants(msgspec.Struct, frozen=True):
         }
         text = ",".join(name for name, offered in supported.items() if offered)
         return {HOST: text} if text else {}
+
+
+def _may_follow_other_jobs(job: JobSpec) -> bool:
+    """Return whether a job can run in the container of its owner's earlier jobs.
+
+    A job that can exceed its memory request cannot, because the node changes the cap on its container.
+    """
+    is_single_script = job.is_batch_script and job.array is None and job.gang is None and not job.reuse
+    is_burstable = job.limit.memory_bytes > job.request.memory_bytes
+    return is_single_script and job.kind is not JobKind.SERVICE and not is_burstable

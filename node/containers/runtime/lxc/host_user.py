@@ -8,16 +8,19 @@ from __future__ import annotations
 
 import os
 import shutil
+import stat
 from contextlib import suppress
 from pathlib import Path
 
-from node.base.host.durable_file import read_text_or_empty
+from node.base.host.durable_file import closing_fd, read_text_or_empty, write_all
 from node.base.host.mounts import host_files
 from node.base.host.public_programs import PROGRAMS_DIRECTORY
 from node.containers.runtime import launcher, steps
 from node.containers.runtime.lxc import name_service
 from node.containers.runtime.lxc.network import etc_files
-from node.containers.runtime.spec import ContainerSpec
+from node.containers.runtime.spec import ContainerSpec, Session
+
+STEPS_MODE = 0o600
 
 
 def make_root_skeleton(delta: Path, owner: int) -> tuple[str, ...]:
@@ -41,13 +44,37 @@ def write_job_files(delta: Path, spec: ContainerSpec, program: Path | None) -> N
     if spec.session is None or program is None:
         return
     write_file(directory / Path(launcher.SESSION_FILE).name, launcher.encode_session(spec, spec.session), 0o400, owner)
-    write_file(directory / steps.STEPS, b"", 0o600, owner)
-    os.chown(directory / steps.STEPS, spec.session.uid, spec.session.gid)
+    _create_step_list(directory / steps.STEPS, spec.session)
     target = directory / Path(launcher.PROGRAM).name
     try:
         os.link(program, target)
     except OSError:  # the layer is on a separate file system
         shutil.copy(program, target)
+
+
+def _create_step_list(path: Path, session: Session) -> None:
+    write_file(path, b"", STEPS_MODE, session.uid)
+    os.chown(path, session.uid, session.gid)
+
+
+def replace_job_files(delta: Path, spec: ContainerSpec) -> None:
+    """Replace the previous job's files in an idle container with the login profile. Raises OSError on failure."""
+    assert spec.session is not None, "the login profile requires a host user"
+    _overwrite(f"{delta}{launcher.SCRIPT}", spec.script.encode())
+    # The command runner writes this file too, but possibly after a first `fofoca exec` has read it.
+    _overwrite(f"{delta}{launcher.SESSION_FILE}", launcher.encode_session(spec, spec.session))
+    step_list = f"{delta}{launcher.JOB_DIRECTORY}/{steps.STEPS}"
+    status = os.lstat(step_list)
+    if status.st_size or stat.S_IMODE(status.st_mode) != STEPS_MODE:
+        os.unlink(step_list)
+        _create_step_list(Path(step_list), spec.session)
+
+
+def _overwrite(path: str, content: bytes) -> None:
+    """Replace a file's content in place. ext4 would flush a file that is first truncated to zero."""
+    with closing_fd(os.open(path, os.O_WRONLY | os.O_NOFOLLOW | os.O_CLOEXEC)) as descriptor:
+        write_all(descriptor, content)
+        os.ftruncate(descriptor, len(content))
 
 
 def etc_mounts(directory: Path, delta: Path, spec: ContainerSpec) -> list[tuple[Path, str]]:
@@ -80,11 +107,11 @@ def etc_overrides(spec: ContainerSpec) -> dict[str, str]:
     if "hosts" in overrides:
         overrides["hosts"] += _other_hosts(spec)
     if spec.host_folders is not None and spec.host_folders.agent:
-        overrides |= _profile()
+        overrides |= profile_override()
     return overrides
 
 
-def _profile() -> dict[str, str]:
+def profile_override() -> dict[str, str]:
     """Return the host's /etc/profile with Fofoca's commands added to PATH, because login shells reset PATH."""
     text = read_text_or_empty(Path("/etc/profile"), "surrogateescape")
     if not text:

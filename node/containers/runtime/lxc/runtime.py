@@ -38,6 +38,7 @@ from node.containers.runtime.lxc.cgroup_joiner import CgroupJoiner
 from node.containers.runtime.lxc.filesystems import ContainerFilesystems
 from node.containers.runtime.lxc.freezer import CgroupFreezer
 from node.containers.runtime.lxc.host_facts import host_facts
+from node.containers.runtime.lxc.job_reuse import JobReuse
 from node.containers.runtime.lxc.launch import Launches
 from node.containers.runtime.lxc.limits import device_rules, group_limits, make_nodes
 from node.containers.runtime.lxc.meter import CgroupMeter
@@ -121,6 +122,7 @@ class LxcRuntime(Runtime):
         self.freezer = CgroupFreezer(parts)
         self.access: LxcAccess = LxcAccess(parts, self.freezer)
         self.limits = LxcLimits(parts, self.features)
+        self._job_reuse = JobReuse(parts, self.limits, is_supported="reuse" in self.features)
 
     def _check_cgroup_root_unshared(self) -> None:
         """Raise CgroupError if another agent has containers in this cgroup root.
@@ -168,7 +170,9 @@ class LxcRuntime(Runtime):
     async def reserve(self, spec: ContainerSpec) -> None:
         if self._index.directory(spec.name).exists():
             raise name_taken_error(spec.name)
-        if spec.reuse or self._joiner.creates_groups(spec) or self._is_prewarmed():
+        if spec.reuse or self._job_reuse.is_worthwhile(spec):
+            return
+        if self._joiner.creates_groups(spec) or self._is_prewarmed():
             return
         prewarm_pid = await trio.to_thread.run_sync(self._reserve, spec)
         self._reserved.add(spec.name)
@@ -192,12 +196,36 @@ class LxcRuntime(Runtime):
         self._cgroups.create(spec.name, group_limits(spec), device_rules(spec))
 
     async def prepare(self, spec: ContainerSpec) -> None:
-        if spec.reuse and await self._warm.enter(spec):
+        self._job_reuse.track(spec)
+        if await self._enter_warm_container(spec):
             await self._prepare_in_warm_container(spec)
             return
         if self._joiner.creates_groups(spec) and self._filesystems.is_lightweight(spec):
             self._lightweight.add(spec.name)
         await super().prepare(spec)
+
+    async def _enter_warm_container(self, spec: ContainerSpec) -> bool:
+        if spec.reuse:
+            return await self._warm.enter(spec)
+        if spec.name in self._reserved or not self._job_reuse.is_worthwhile(spec):
+            return False
+        return await self._job_reuse.enter(spec)
+
+    async def start(self, spec: ContainerSpec) -> int:
+        if spec.reuse_owner and self._warm.has_expired(spec.name):  # The ledger's commit has stalled.
+            self._warm.retire(spec.name)
+            self._warm.forget(spec.name)
+            await trio.to_thread.run_sync(self._set_up_own_container, spec)
+        return await super().start(spec)
+
+    def _set_up_own_container(self, spec: ContainerSpec) -> None:
+        """Give a prepared guest a container of its own. Its directory stays, because that holds its lease."""
+        directory = self._index.existing(spec.name)
+        try:
+            directory.write_updated_spec(spec)
+            self._set_up(spec, directory)
+        except OSError as error:
+            raise StartError(spec.name, str(error)) from error
 
     async def _prepare_in_warm_container(self, spec: ContainerSpec) -> None:
         try:
@@ -214,6 +242,7 @@ class LxcRuntime(Runtime):
 
     async def wait(self, name: str) -> Exit:
         exit_ = await super().wait(name)
+        self._job_reuse.record_exit(name, exit_)
         self._warm.leave(name, exit_.ran_s)
         return exit_
 
@@ -222,6 +251,7 @@ class LxcRuntime(Runtime):
         return super()._record_lost(directory, seen_unix_s)
 
     async def remove(self, name: str) -> None:
+        self._job_reuse.record_exit(name, None)
         if name in self._lightweight and not self._needs_little_cleanup(name):
             self._lightweight.discard(name)
         await super().remove(name)

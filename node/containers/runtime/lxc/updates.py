@@ -60,8 +60,8 @@ class LxcLimits(LimitUpdates):
     def _change(self, old: ContainerSpec, new: ContainerSpec) -> None:
         before = group_limits(old)
         after = group_limits(new)
-        container = self._warm.container_of(old.name)
         self._warm.retire(old.name)
+        container = self._warm.container_of(old.name)
         try:
             self._cgroups.update(container, before, after)
         except CgroupError as error:

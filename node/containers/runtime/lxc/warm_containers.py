@@ -6,7 +6,7 @@ container has only one guest at a time.
 
 Tasks whose specs differ only in per-task fields form a `ReuseGroup` and can share containers. A task takes a free
 container of its group, waits for one, or sets up a new one if waiting is not worthwhile. A container is retired when it
-has been changed, is too full, or has been idle for a while.
+has been changed, is too full, or has been idle for a while. job_reuse.py chooses the containers of separate jobs.
 """
 
 from __future__ import annotations
@@ -47,6 +47,13 @@ AMORTIZATION_FACTOR = 10
 An array therefore spends at most a tenth of its time on setup.
 """
 IDLE_S = 2.0
+JOBS_IDLE_S = 5.0
+"""How long a container waits for its owner's next job."""
+READY_S = 10.0
+"""How long a job's container may be free, and then how long it may wait for the start.
+
+The sum must be below IDLE_TIMEOUT_MS in launch_server.c.
+"""
 CLEANUP_INTERVAL_S = 1.0
 HOST_MOUNTS_TTL_S = 300.0
 """How long a container with host directories accepts new tasks. It sees the host's mounts as they were at its setup."""
@@ -85,6 +92,8 @@ class WarmContainer:
     """Whether the container accepts no further tasks."""
     until_s: float = inf
     """The time after which the container accepts no further tasks."""
+    initial_state: object = None
+    """The state of the host and of the container at the setup, which each separate job must find unchanged."""
 
 
 @dataclass(slots=True, eq=False)
@@ -137,10 +146,32 @@ class WarmContainers:
             container = await self._create(spec, group)
         if container is None:
             return False
-        container.used_by = spec.name
-        container.since_s = trio.current_time()
-        self._guests[spec.name] = container
+        self.occupy(container, spec.name)
         return True
+
+    def occupy(self, container: WarmContainer, name: str) -> None:
+        container.used_by = name
+        container.since_s = trio.current_time()
+        self._guests[name] = container
+
+    def free_containers(self, spec: ContainerSpec) -> list[WarmContainer]:
+        """Return the containers of a task's group that are neither occupied nor retired."""
+        group = self._group_for(_reuse_key(spec))
+        members = (container for container in self._containers.values() if container.group is group)
+        return [container for container in members if not container.used_by and not container.last]
+
+    async def create(self, spec: ContainerSpec) -> WarmContainer | None:
+        """Set up a container for a task to occupy. Return None if the task cannot share one."""
+        return await self._create(spec, self._group_for(_reuse_key(spec)))
+
+    def is_ready(self, container: WarmContainer) -> bool:
+        """Return whether a free container can accept a command."""
+        return trio.current_time() - container.since_s < READY_S and self._is_reusable(container)
+
+    def has_expired(self, name: str) -> bool:
+        """Return whether a guest has waited so long for its start that the command runner may exit."""
+        container = self._guests.get(name)
+        return container is not None and trio.current_time() - container.since_s > READY_S
 
     def _group_for(self, common: object) -> ReuseGroup:
         for group in self._groups:
@@ -219,7 +250,7 @@ class WarmContainers:
     async def _set_up(self, spec: ContainerSpec, group: ReuseGroup) -> WarmContainer:
         program = PROGRAM if spec.login is None else launcher.PROGRAM
         argv = (program, "keep", *_cleanup_arguments(spec))
-        pids_max = spec.pids_max + 1 if spec.pids_max else 0  # one more for the command runner
+        pids_max = pids_with_runner(spec)
         # NEUTRAL_TASK_FIELDS clears `reuse`, on which the default for /tmp depends.
         neutral = {**NEUTRAL_TASK_FIELDS, "session": _user_session(spec.session), "tmpfs_bytes": mounts.tmp_bytes(spec)}
         warm_spec = replace(spec, name=f"{WARM_PREFIX}{spec.name}", argv=argv, pids_max=pids_max, **neutral)
@@ -308,12 +339,14 @@ class WarmContainers:
         return ""
 
     def container_of(self, name: str) -> str:
-        return self._guests[name].name if name in self._guests else name
+        """Return the container that runs a task. After the task has left, its warm container may run another job."""
+        return self.occupied_container(name) or name
 
     def retire(self, name: str) -> None:
         """Prevent the reuse of a task's container, because it has changed since its setup."""
-        if name in self._guests:
-            self._guests[name].last = True
+        container = self._guests.get(name)
+        if container is not None and container.used_by == name:
+            container.last = True
 
     def forget_image(self, rootfs: Path) -> None:
         """Prevent the reuse of the containers of an image that is about to be removed."""
@@ -346,24 +379,32 @@ class WarmContainers:
                 await self._runtime.remove(container.name)
         return task_containers
 
-    def _retire_littered(self) -> None:
+    def _retire_littered(self, containers: Iterable[WarmContainer]) -> None:
         """Retire containers with too many leftover files, which are deleted only with the container.
 
         Runs in a thread.
         """
-        for container in list(self._containers.values()):
+        for container in containers:
             container.last = container.last or self._runtime.is_littered(container.name)
 
+    def _is_unneeded(self, container: WarmContainer) -> bool:
+        if container.used_by:
+            return False
+        if container.spec.reuse_owner:
+            idle_max_s = JOBS_IDLE_S
+        else:
+            idle_max_s = max(IDLE_S, AMORTIZATION_FACTOR * self._set_up_s)
+        return container.last or trio.current_time() - container.since_s > idle_max_s
+
     async def _remove_idle(self) -> None:
-        while self._containers:
+        # A separate job can run for days, and `leave` starts this task again.
+        while not all(container.used_by and container.spec.reuse_owner for container in self._containers.values()):
             await trio.sleep(CLEANUP_INTERVAL_S)
-            await trio.to_thread.run_sync(self._retire_littered)
-            idle_cutoff_s = trio.current_time() - max(IDLE_S, AMORTIZATION_FACTOR * self._set_up_s)
-            idle = [
-                name
-                for name, container in self._containers.items()
-                if not container.used_by and (container.last or container.since_s < idle_cutoff_s)
-            ]
+            # With the login profile, tasks can write only to the directories that the command runner empties.
+            sandboxes = [container for container in self._containers.values() if container.spec.login is None]
+            if sandboxes:
+                await trio.to_thread.run_sync(self._retire_littered, sandboxes)
+            idle = [name for name, container in self._containers.items() if self._is_unneeded(container)]
             for name in idle:
                 del self._containers[name]  # before any await, so that no task can enter it
             for name in idle:
@@ -372,6 +413,11 @@ class WarmContainers:
                 except Exception as error:  # the agent's next start removes its directory
                     log.exception("cannot remove a warm container", container=name, why=str(error))
         self._cleanup_running = False
+
+
+def pids_with_runner(spec: ContainerSpec) -> int:
+    """Return the process limit of a task's warm container, which also holds the command runner."""
+    return spec.pids_max + 1 if spec.pids_max else 0
 
 
 def can_share(spec: ContainerSpec) -> bool:
@@ -434,7 +480,14 @@ PER_TASK_FIELDS = {"name", "argv", "within", "session", *NEUTRAL_TASK_FIELDS} - 
 _shared = attrgetter(
     "reuse", *(field.name for field in fields(ContainerSpec) if field.name not in {*PER_TASK_FIELDS, "reuse"})
 )
+_SIZE_FIELDS = ("memory_bytes", "cpu_milli", "cpu_limit_milli", "pids_max", "oom_score", "limits")
+PER_JOB_FIELDS = {*PER_TASK_FIELDS, *_SIZE_FIELDS, "script", "workdir"}
+"""The fields in which the separate jobs of a group can differ. `_reuse_key` restricts `limits` further."""
+_shared_by_jobs = attrgetter(*(field.name for field in fields(ContainerSpec) if field.name not in PER_JOB_FIELDS))
 
 
 def _reuse_key(spec: ContainerSpec) -> object:
+    if spec.reuse_owner:
+        fixed_limits = replace(spec.limits.groups, cores=(), swap_bytes=0), spec.limits.devices, spec.limits.rlimits
+        return _shared_by_jobs(spec), _user_session(spec.session), fixed_limits
     return _shared(spec), _user_session(spec.session)

@@ -8,8 +8,10 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/mount.h>
 #include <sys/prctl.h>
 #include <sys/stat.h>
+#include <sys/statvfs.h>
 #include <sys/syscall.h>
 #include <time.h>
 #include <unistd.h>
@@ -20,6 +22,8 @@
 #include "ulimits.h"
 #include "writer.h"
 
+enum { JOIN_SESSION_KEYRING = 1 }; /* from <linux/keyctl.h>, which musl lacks */
+
 static struct {
     uid_t uid;
     gid_t gid, groups[GROUPS_MAX];
@@ -27,6 +31,7 @@ static struct {
     int has_report; /* whether REPORT_FD is open */
     const char *directory, *input, *output, *errors;
     char **environment, **command;
+    unsigned long long shm_bytes; /* set only for a separate job in a warm container */
 } self = {.umask = 022, .directory = "/", .input = "", .output = "", .errors = ""};
 
 __attribute__((format(printf, 1, 2))) static void print_error(const char *format, ...) {
@@ -114,6 +119,9 @@ static void read_file(const char *path) {
                 break;
             case 'L':
                 self.login = 1;
+                break;
+            case 'S':
+                self.shm_bytes = strtoull(at + 1, NULL, 10);
                 break;
             case 'V':
                 self.environment[variables++] = at + 1;
@@ -234,9 +242,27 @@ static void inherit_limits(const char *variable) {
     }
 }
 
+/* Give a job the session keyring and the size of /dev/shm that it would have in a new container. */
+static void renew_container(void) {
+    struct statvfs shm;
+    char options[32];
+    if (syscall(SYS_keyctl, JOIN_SESSION_KEYRING, NULL) < 0) { /* the host denies keyrings, which LXC accepts too */
+    }
+    if (statvfs("/dev/shm", &shm) == 0 && shm.f_blocks * shm.f_frsize == self.shm_bytes) {
+        return;
+    }
+    snprintf(options, sizeof options, "size=%llu", self.shm_bytes);
+    if (mount(NULL, "/dev/shm", NULL, MS_REMOUNT | MS_NOSUID | MS_NODEV, options) < 0) {
+        die(NOT_EXECUTED, "cannot resize /dev/shm");
+    }
+}
+
 int run(const char *file, char **command) {
     self.has_report = !command;
     read_file(file);
+    if (self.shm_bytes && !command) {
+        renew_container();
+    }
     if (!self.login) {
         prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0);
     } else if (command && isatty(0) && fchown(0, self.uid, -1) < 0) { /* it works, but cannot be reopened */

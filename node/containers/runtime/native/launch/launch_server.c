@@ -35,6 +35,7 @@ enum {
     LXC_NOT_EXECUTED = 255,
     DEATH_TURNS = 10000,
     DEATH_WAIT_US = 200,
+    ORPHANS_POLL_MS = 10,
 };
 
 /* The header; NUL-terminated strings follow it. */
@@ -47,6 +48,7 @@ static struct {
     uid_t uid;
     const char *file;
     int file_fd, removed;
+    int unmeasured_link; /* the supervisor's connection until it has measured the command's files, and then -1 */
     FILE *mounts;
 } host_user;
 
@@ -63,6 +65,21 @@ int listen_at(const char *path, char **command) {
     execvp(*command, command);
     die(NOT_EXECUTED, *command);
     return NOT_EXECUTED;
+}
+
+/* Let the supervisor measure the page cache of the command's files, which it subtracts from the memory peak. */
+static void await_measurement(void) {
+    int link = host_user.unmeasured_link;
+    char byte = 0;
+    if (!host_user.uid || link < 0) {
+        return;
+    }
+    host_user.unmeasured_link = -1;
+    if (send(link, &(struct reply){BEFORE_CLEANUP, 0}, sizeof(struct reply), MSG_NOSIGNAL) < 0) {
+        return;
+    }
+    while (byte != MEASURED && recv(link, &byte, 1, 0) == 1) {
+    }
 }
 
 /* Delete a directory's content and return whether it is now empty. A mount point inside it counts as a failure. */
@@ -87,6 +104,9 @@ static int empty_directory(int directory) {
                 int inner = openat(directory, name, O_RDONLY | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
                 ok = empty_directory(inner) && ok && unlinkat(directory, name, AT_REMOVEDIR) == 0;
             } else if (ok) {
+                if (status.st_size > 0) {
+                    await_measurement();
+                }
                 ok = unlinkat(directory, name, 0) == 0;
             }
             /* With many files on disk, discarding the container is faster. */
@@ -218,11 +238,33 @@ static void execute_request(int *files) {
     _exit(LXC_NOT_EXECUTED);
 }
 
+/* Return whether init has any child besides this process. */
+static int has_orphans(void) {
+    int first, second;
+    FILE *list = fopen("/proc/1/task/1/children", "re");
+    int count = list ? fscanf(list, "%d %d", &first, &second) : 0;
+    if (list) {
+        fclose(list);
+    }
+    return count == 2;
+}
+
+/* If the supervisor has announced a grace period, wait for the command's descendants, as LXC's init does. The
+ * supervisor kills them when that period ends. */
+static void await_orphans(int link) {
+    char byte = 0;
+    if (recv(link, &byte, 1, MSG_DONTWAIT) != 1 || byte != GRACE_PERIOD) {
+        return;
+    }
+    while (has_orphans() && poll(&(struct pollfd){link, POLLRDHUP, 0}, 1, ORPHANS_POLL_MS) == 0) {
+    }
+}
+
 /* Receive and run one command, then clean up. Return whether the container can accept another command. */
 static int serve_request(int link, int children, char **directories) {
     struct signalfd_siginfo info;
     struct rusage used = {0};
-    struct pollfd fds[] = {{children, POLLIN, 0}, {link, POLLIN, 0}};
+    struct pollfd fds[] = {{children, POLLIN, 0}, {link, POLLRDHUP, 0}};
     int files[FILES_MAX] = {-1, -1, -1, -1}, status = 0, code, next;
     receive_fds(link, files, FILES_MAX, 0);
     if (files[ERRORS] < 0 || recv(link, &request, sizeof request, MSG_WAITALL) != sizeof request) {
@@ -264,6 +306,11 @@ static int serve_request(int link, int children, char **directories) {
     code = WIFEXITED(status) ? WEXITSTATUS(status) | EXITED : 128 + WTERMSIG(status);
     if (host_user.uid && take_failed_launch()) {
         code |= NOT_STARTED;
+    }
+    if (host_user.uid) {
+        await_orphans(link);
+        kill(-1, SIGKILL); /* as root, because sudo can have started processes of other users */
+        host_user.unmeasured_link = link;
     }
     /* Clean up first, because the next command follows the reply immediately. */
     next = act_as(host_user.uid) && reset_container(directories) && act_as(0) && child > 0 && !has_leftover_mount();

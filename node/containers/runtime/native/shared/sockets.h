@@ -24,6 +24,12 @@ enum { EXITED = 0x200 };
 /* A flag in an exit code: the launcher has exited without starting the command. */
 enum { NOT_STARTED = 0x400 };
 
+/* A reply that precedes the exit code: the server is about to delete the command's files, and waits for MEASURED. */
+enum { BEFORE_CLEANUP = 0x800 };
+
+/* The bytes that a supervisor can send after a command. After GRACE_PERIOD, other processes may outlive the command. */
+enum { GRACE_PERIOD = 'g', MEASURED = 'm' };
+
 /* The descriptors sent with a command: stdout, stderr and, optionally, the input of `launch run` and the socket for the
  * output files that it opens. */
 enum { OUTPUT, ERRORS, SESSION, OPENED, FILES_MAX };

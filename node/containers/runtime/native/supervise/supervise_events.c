@@ -161,6 +161,7 @@ static void begin_stop(long long grace_ms) {
     }
     self.phase = STOPPING;
     self.stop_at = at;
+    notify_server(GRACE_PERIOD);
     send_stop();
 }
 

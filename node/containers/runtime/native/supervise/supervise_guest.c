@@ -13,6 +13,7 @@
 #include "sockets.h"
 #include "supervise_events.h"
 #include "supervise_files.h"
+#include "supervise_memory.h"
 #include "supervise_output.h"
 #include "supervise_range.h"
 #include "supervise_state.h"
@@ -75,9 +76,19 @@ void disconnect(void) {
     self.status = SIGKILL;
 }
 
+void notify_server(char byte) {
+    if (self.link >= 0 && send(self.link, &byte, 1, MSG_NOSIGNAL) < 0) { /* the command has just exited */
+    }
+}
+
 void on_guest_exit(void) {
     struct reply reply = {0};
     int received = recv(self.link, &reply, sizeof reply, MSG_WAITALL) == sizeof reply, code = reply.code;
+    if (received && code == BEFORE_CLEANUP) {
+        sample_before_cleanup();
+        notify_server(MEASURED);
+        return;
+    }
     self.largest_process = reply.largest_kb * 1024LL;
     /* The agent checks whether the socket exists. */
     if (!received || code & NOT_REUSABLE) {

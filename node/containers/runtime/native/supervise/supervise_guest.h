@@ -28,6 +28,9 @@ void find_server(void);
 /* Close the connection. The server then kills the remaining processes, and the exit code is unknown. */
 void disconnect(void);
 
+/* Send GRACE_PERIOD or MEASURED to the server, if the task is a guest. */
+void notify_server(char byte);
+
 /* Receive the exit code (128 + N for signal N). The server sends it after it has cleaned up the container. */
 void on_guest_exit(void);
 

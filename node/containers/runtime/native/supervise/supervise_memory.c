@@ -163,6 +163,10 @@ void sample_memory(long long now) {
     self.sample_at = now + self.memory.interval_ms;
 }
 
+void sample_before_cleanup(void) {
+    update_peak(1);
+}
+
 /* Return the peak of the task's largest process. It reveals a spike that displaced cache or fell between samples. */
 static long long largest_process(void) {
     long long resident = config.guest ? self.largest_process : self.reaped_peak;

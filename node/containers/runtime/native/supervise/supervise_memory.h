@@ -16,6 +16,9 @@ void start_sampling(long long now);
 /* Take a sample, publish a higher peak to the agent, and schedule the next sample. */
 void sample_memory(long long now);
 
+/* Take a sample while an exited guest's temporary files are still in the cache. */
+void sample_before_cleanup(void);
+
 /* Take the last sample and return the task's peak, or -1 without a memory cgroup. `hit_limit` means that the task ran
  * out of memory at its own limit. */
 long long final_peak(int hit_limit);
