@@ -28,7 +28,7 @@ from node.base.errors import LedgerUnreachable, NodeError, OutcomeUnknown
 from node.driver.timings import Timings
 from node.ledger.protocol import Ledger
 from scheduler import Scheduler
-from scheduler.core.commit_order import STALL_S, CommitOrder, merge_outcomes
+from scheduler.core.commit_order import STALL_S, CommitOrder, is_only_cleanup, merge_outcomes
 from scheduler.core.records import JOBS
 from scheduler.model.actions import Action, Change, Outcome, Put, Send, StartContainer
 from scheduler.model.codec import drop_admit_requests
@@ -66,6 +66,8 @@ EXPECTED_MAX = 4
 """Maximum number of container starts announced before a batch is committed. Any more would only queue."""
 GATHER_S = 0.02
 """The interval over which container events are batched when there are many. An isolated event is passed on at once."""
+CLEANUP_WAIT_S = 0.05
+"""How long the removal of a finished container waits to share a commit with the next decision."""
 
 WITHDRAWN = (
     "The submission is withdrawn. If this agent stops before it can store that, the job may still run, so check the "
@@ -120,6 +122,8 @@ class SchedulerDriver:
         self._containers: list[ContainerEvent] = []
         self._containers_changed = trio.Event()
         self._wake = trio.Event()
+        self._wake_scope = trio.CancelScope()
+        """The cancel scope of the wait for `_wake`. It has a deadline while only cleanup is queued."""
         self._caught_up = trio.Event()
         self._timer_scope = trio.CancelScope()
         """The cancel scope of the wait for the scheduler's next timer. Moving its deadline does not wake the task."""
@@ -265,7 +269,10 @@ class SchedulerDriver:
         """Queue an outcome of the scheduler, including that of a restore, to be committed and carried out."""
         pending = _PendingOutcome(outcome, done)
         self._queue.append(pending)
-        self._wake.set()
+        if done is None and is_only_cleanup(outcome):
+            self._wake_scope.deadline = min(self._wake_scope.deadline, trio.current_time() + CLEANUP_WAIT_S)
+        else:
+            self._wake.set()
         self._timer_scope.deadline = self._due_s()
         if self._committing:
             self._stall_scope.deadline = self._commit_started_s + STALL_S
@@ -316,11 +323,15 @@ class SchedulerDriver:
 
     async def _apply_forever(self) -> None:
         while True:
-            await self._wake.wait()
+            with self._wake_scope:
+                await self._wake.wait()
+            self._wake_scope = trio.CancelScope()
             if self._fatal_error is not None:
                 raise self._fatal_error
             batch = self._next_batch()
-            if not self._queue:
+            if self._queue:
+                self._wake.set()
+            else:
                 self._wake = trio.Event()
             await self._apply(batch)
             self._release_backpressure()

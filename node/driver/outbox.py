@@ -8,7 +8,7 @@ Messages to this node itself, which are the majority in a small cluster, are del
 current output. Each event has a fixed cost, because the scheduler checks all possible consequences.
 
 Replies to a batch's sender are piggybacked on the response once they are durable. Otherwise half of all calls would
-carry only replies.
+carry only replies. The acknowledgement of a report also waits briefly for another call or response to carry it.
 """
 
 from __future__ import annotations
@@ -25,6 +25,8 @@ from node.base import logs
 from node.base.errors import Busy, PeerError
 from node.peers.method import Codec, Method, msgpack
 from node.peers.rpc import Peers
+from scheduler.model.codec import split_items
+from scheduler.model.messages import ReportAck
 
 _BATCH: Codec[Sequence[bytes]] = msgpack(list[bytes])
 METHOD = Method("deliver", _BATCH, _BATCH)
@@ -48,6 +50,9 @@ for all of them.
 """
 REPLY_WAIT_S = 0.1
 """How long a response waits for replies to become durable. Later replies are sent separately."""
+REPORT_ACK_WAIT_S = 0.02
+"""How long the acknowledgement of a report can wait. Twice this time must not reach the sender's QUICK_RETRY_S."""
+REPORT_ACK_BYTES_MAX = 32
 
 log = logs.get("outbox")
 
@@ -82,6 +87,13 @@ class _Queue(msgspec.Struct):
             batch.append(self.take())
             size_bytes += len(batch[-1])
         return batch
+
+
+def _is_report_ack(message: bytes) -> bool:
+    if len(message) > REPORT_ACK_BYTES_MAX:
+        return False
+    _, others = split_items(message, (ReportAck,))
+    return not others
 
 
 class MessageHandler(Protocol):
@@ -125,7 +137,15 @@ class Outbox:
             return
         queue = self._queues.setdefault(to, _Queue())
         queue.put(message)
-        self._start_sending(to, queue)
+        if not _is_report_ack(message):
+            self._start_sending(to, queue)
+        elif len(queue.messages) == 1 and not queue.draining and not queue.responding:
+            self._nursery.start_soon(self._send_later, to, queue)
+
+    async def _send_later(self, to: str, queue: _Queue) -> None:
+        await trio.sleep(REPORT_ACK_WAIT_S)
+        if queue.messages:
+            self._start_sending(to, queue)
 
     async def _deliver_local(self) -> None:
         while self._local:

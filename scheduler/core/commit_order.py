@@ -36,12 +36,14 @@ from scheduler.model.actions import (
     Action,
     CapMemory,
     Change,
+    Delete,
     DropIntervention,
     FreezeContainer,
     Intervention,
     Outcome,
     Publish,
     Put,
+    RemoveContainer,
     RenewLease,
     SaveIntervention,
     Send,
@@ -120,6 +122,13 @@ class CommitOrder:
             case FreezeContainer():
                 return action.job != NODE_PRESSURE
         return True
+
+
+def is_only_cleanup(outcome: Outcome) -> bool:
+    """Return whether an outcome at most discards finished containers, so that its commit can wait for another one."""
+    only_deletes = all(isinstance(change, Delete) for change in outcome.changes)
+    only_removes = all(isinstance(action, RemoveContainer) for action in outcome.actions)
+    return only_deletes and only_removes and not outcome.notices and bool(outcome.actions or not outcome.changes)
 
 
 def _intervention(action: Action, changes: Sequence[Change]) -> Intervention | None:

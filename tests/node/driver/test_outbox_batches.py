@@ -21,6 +21,9 @@ from node.driver.outbox import (
     WAITING_MAX,
     Outbox,
 )
+from scheduler.model.codec import encode
+from scheduler.model.config import QUICK_RETRY_S
+from scheduler.model.messages import ReportAck
 from tests.node.peers.raw import raw
 from tests.node.shell import Wire
 
@@ -61,6 +64,23 @@ async def test_messages_are_batched_and_arrive_in_order(nursery: trio.Nursery, a
     await trio.sleep(10)
     assert delivered == [("n1", b"%d" % index) for index in range(103)]
     assert wire.posts <= 4
+
+
+async def test_acknowledgement_of_a_report_joins_the_next_call_or_arrives_before_a_retry(
+    nursery: trio.Nursery, autojump_clock: trio.abc.Clock
+) -> None:
+    wire = Wire()
+    outbox, delivered = pair(wire, nursery)
+    (acknowledgement,) = encode([ReportAck(1_800_000_000, 100_000)])
+    outbox.send("n2", acknowledgement)
+    await trio.sleep(0.005)
+    outbox.send("n2", b"next")
+    await trio.sleep(0.001)
+    assert (delivered, wire.posts) == ([("n1", acknowledgement), ("n1", b"next")], 1)
+    outbox.send("n2", acknowledgement)
+    await trio.sleep(QUICK_RETRY_S / 2)
+    assert delivered[2:] == [("n1", acknowledgement)]
+    assert outbox._queues == {}
 
 
 async def test_message_to_local_node_bypasses_network(nursery: trio.Nursery) -> None:

@@ -15,7 +15,17 @@ from node.driver.driver import BACKLOG_MAX, CHANGES_PER_COMMIT_MAX, WITHDRAWN, S
 from node.ledger.protocol import LedgerError, LedgerFull
 from scheduler import Scheduler
 from scheduler.core.commit_order import MESSAGES_MAX
-from scheduler.model.actions import JobChanged, Outcome, Publish, Put, Send, StartContainer, StopContainer
+from scheduler.model.actions import (
+    Delete,
+    JobChanged,
+    Outcome,
+    Publish,
+    Put,
+    RemoveContainer,
+    Send,
+    StartContainer,
+    StopContainer,
+)
 from scheduler.model.codec import encode
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import (
@@ -57,6 +67,25 @@ async def test_container_starts_only_after_allocation_is_committed(autojump_cloc
         await node.submit()
         await trio.sleep(10)
         assert len(node.of(StartContainer)) == 1
+
+
+@pytest.mark.parametrize("has_successor", [True, False])
+async def test_removal_of_a_container_shares_the_next_commit_or_follows_alone(
+    autojump_clock: trio.abc.Clock, has_successor: bool
+) -> None:
+    ledger = CountingLedger()
+    async with running(ledger) as node:
+        await trio.sleep(10.5)
+        ledger.commits.clear()
+        removal = RemoveContainer(AllocationId(1001, 0, 1))
+        node.effects.enqueue(Outcome([Delete("allocations", str(removal.id))], [removal]))
+        await trio.sleep(0.01)
+        assert node.of(RemoveContainer) == []
+        if has_successor:
+            node.effects.enqueue(Outcome([Put("jobs", "2001", b"row")]))
+        await trio.sleep(0.001 if has_successor else 0.1)
+        assert ledger.commits == [1 + has_successor]
+        assert node.of(RemoveContainer) == [removal]
 
 
 async def test_ledger_failure_suppresses_actions_and_stops_agent(autojump_clock: trio.abc.Clock) -> None:
