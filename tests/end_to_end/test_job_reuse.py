@@ -194,8 +194,9 @@ async def test_usage_excludes_earlier_jobs(jobs: Jobs) -> None:
 
 
 async def test_temporary_files_are_not_reported_as_memory_and_their_peak_retires_the_container(jobs: Jobs) -> None:
+    """The script writes between two of the supervisor's samples."""
     container = await jobs.warm_up()
-    writer = await jobs.run("sleep 0.8; dd if=/dev/zero of=/tmp/file bs=1M count=40")
+    writer = await jobs.run("sleep 1.1; dd if=/dev/zero of=/tmp/file bs=1M count=40")
     assert writer.within == container
     assert writer.exit.memory_peak_bytes < 16 * MIB
     assert (await jobs.run()).within != container

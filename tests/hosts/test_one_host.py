@@ -259,6 +259,21 @@ def test_array_reuses_containers_unless_an_element_leaves_a_fuse_mount(host: Hos
     assert output_of(host, "fuse", sbatch(host, "fuse", "--array=1-3%1", script)) == "read\n" * 3
 
 
+def test_separate_jobs_reuse_a_container_with_their_own_limits_and_files(host: Host) -> None:
+    script = (
+        "echo $(stat -c %.9W /run/job) $SLURM_MEM_PER_NODE $(($(cat /sys/fs/cgroup/memory.max) >> 20)) "
+        "$(df -m --output=size /dev/shm | tail -n 1) $(ls -A /tmp); echo left >/tmp/left"
+    )
+    sizes_mib = (100, 120, 80, 140, 90)
+    jobs = [sbatch(host, "separate", "--hold", "true")]
+    for size_mib in sizes_mib:
+        jobs.append(sbatch(host, "separate", f"--mem={size_mib}M --dependency=afterok:{jobs[-1]}", script))
+    host.run(f"scontrol release {jobs[0]}", user=USER)
+    rows = [line.split() for line in output_of(host, "separate", jobs[-1]).splitlines()]
+    assert [row[1:] for row in rows] == [[str(size_mib)] * 3 for size_mib in sizes_mib]
+    assert len({row[0] for row in rows}) < len(rows)
+
+
 def test_ssh_session_needs_a_job_and_joins_it(host: Host) -> None:
     """This uses the manual's lines, beside pam_systemd and with a directory account."""
     rules = re.findall(r"(?m)^\w+ \[.*pam_fofoca.so\n", (CHECKOUT / "docs/operations/compute-nodes.md").read_text())

@@ -58,7 +58,7 @@ def test_job_has_its_own_steps_and_hooks_and_survives_an_agent_restart(ana: User
         eventually("sstat lists the step", lambda: f"{job}.0" in ana.shell(f"sstat -anP -o jobid -j {job}").out)
         assert ana("exec", job, "--", "printenv", "SLURM_JOB_ID").out == f"{job}\n"
         ana.write("proceed.steps", "")
-        assert ana("wait", job).code == 3
+        assert "exit code 3" in ana("wait", job).err
         records = ana.shell(f"sacct -nP -j {job} -o jobname,exitcode").out
     assert records.split() == ["steps.sh|3:0", "batch|3:0", "mine|0:0"]
     assert (ana.home / f"slurm-{job}.out").read_text() == "0\n"
