@@ -49,7 +49,7 @@ ARCHIVE_DAYS = 60
 ARCHIVED_OWNERS_PER_FORECAST = 50
 ARCHIVED_TASKS_MAX = 10_000
 _MAIN = str(Path(__file__).parents[2] / "_fofoca_main.py")
-PROGRAM = ("setpriv", "--pdeathsig", "KILL", "nice", "-n", "19", sys.executable, _MAIN, "sim.planning.starts")
+PROGRAM = ("setpriv", "--pdeathsig", "KILL", "nice", "-n", "10", sys.executable, _MAIN, "sim.planning.starts")
 
 ComputeForecast = Callable[[ClusterState], Awaitable[StartForecast]]
 
@@ -241,7 +241,7 @@ class StartForecasts:
 
 
 async def compute_in_child(state: ClusterState) -> StartForecast:
-    """Run a forecast at the lowest priority. Cancellation or the agent's death kills it. Raises OSError."""
+    """Run a forecast at a low priority. Cancellation or the agent's death kills it. Raises OSError."""
     child = await run_process(PROGRAM, stdin=msgspec.msgpack.encode(state))
     if child.returncode:
         raise OSError(f"the process exited with code {child.returncode}: {child.stderr.decode(errors='replace')}")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from time import process_time
+from time import monotonic, process_time
 
 import msgspec
 
@@ -12,11 +12,14 @@ from sim.planning.starts.forecast import forecast_starts
 
 CPU_S_MAX = 30.0
 """The forecast bounds its number of steps, but a step can be slow on a very large cluster."""
+ELAPSED_S_MAX = 300.0
+"""On a busy host, a partial result is better than the agent's timeout."""
 
 
 def main() -> None:
+    deadline_s = monotonic() + ELAPSED_S_MAX
     state = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=ClusterState)
-    starts = forecast_starts(state, must_stop=lambda: process_time() > CPU_S_MAX)
+    starts = forecast_starts(state, must_stop=lambda: process_time() > CPU_S_MAX or monotonic() > deadline_s)
     sys.stdout.buffer.write(msgspec.msgpack.encode(StartForecast(starts, process_time())))
 
 
