@@ -107,8 +107,7 @@ class JobIndex:
         except Exception as bug:  # noqa: BLE001 (one job must not fail the search)
             self._parts.on_unexplained(job.id, bug)
             return entry.facets
-        has_reserved_start = job.queue_status.start_s < inf  # Such a job waits for its nodes, whatever its position.
-        if found == NO_NODE_REASONS and not has_reserved_start:
+        if found == NO_NODE_REASONS:
             return entry.facets
         counts = replace(entry.facets.counts, unschedulable=int(bool(found.unschedulable)))
         return replace(entry.facets, counts=counts, waits_for="reservation" if found.reservations else "resources")

@@ -153,7 +153,7 @@ class JobRows:
             job.exclusive_demand,
             status.quota,
             status.quota_dimension,
-            status.position > 0,
+            status.is_behind_others,
         )
         if not job.tasks:
             return inputs

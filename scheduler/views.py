@@ -401,7 +401,7 @@ def waits_for(job: Job) -> PendingReason:
     violation = job.exclusive_demand.partition_limit
     if violation is not None and not job.spec.queueing.partitions:
         return PendingReason("limit", violation.text, limit=(violation.quota, violation.dimension))
-    return PendingReason("priority" if job.queue_status.position > 0 else "resources", "")
+    return PendingReason("priority" if job.queue_status.is_behind_others else "resources", "")
 
 
 def chosen_tasks(job: Job, tasks: Ranges, states: Collection[State], *, ranks: bool = False) -> Iterable[int] | None:

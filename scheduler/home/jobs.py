@@ -78,8 +78,14 @@ class QueueStatus(msgspec.Struct, gc=False):
     preempting_nodes: int = 0
     start_s: float = inf
     is_uncontested: bool = False
+    is_head: bool = False
     directed_spec: JobSpec | None = None
     """An array's spec in the partition of the directive that is being executed."""
+
+    @property
+    def is_behind_others(self) -> bool:
+        """Whether the job waits for its turn. A head of the queue waits for nodes, at any position."""
+        return self.position > 0 and not self.is_head
 
 
 @dataclass(slots=True)

@@ -197,6 +197,7 @@ class QueueClient(Component):
         job.queue_status.quota_dimension = status.quota_dimension
         job.queue_status.preempting_nodes = status.preempting_nodes
         job.queue_status.is_uncontested = status.is_uncontested
+        job.queue_status.is_head = status.is_head
         job.queue_status.start_s = fx.now + status.start_in_s if status.start_in_s >= 0 else inf
         if (status.boot_epoch, status.version) == (self._boot_epoch, job.queue_status.version):
             self._pending_jobs.acknowledge(leader, status.job)

@@ -341,6 +341,8 @@ class PendingJobStatus(Item, frozen=True, tag="heard"):
     quota_dimension: Text = ""
     is_uncontested: bool = False
     """For a service, whether the jobs ahead of it can use none of its nodes."""
+    is_head: bool = False
+    """Whether nodes are reserved for the job, even if their release time is unknown."""
 
 
 class SyncRequest(Item, frozen=True, tag="tell"):

@@ -146,6 +146,9 @@ class QueueLeader(Component):
             start_s = min(start_s, self._plan.planned_start_s(entry.queued.key))
         return start_s
 
+    def _is_head(self, job_id: int) -> bool:
+        return any(entry.queued.key in self._plan.reservations for entry in self.waitlist.entries_of(job_id))
+
     def expected_starts_s(self) -> dict[int, float]:
         """Return the expected start time of each job that has a reservation."""
         planned = ((job_id, self._start_s(job_id)) for job_id in map(job_of, self._plan.reservations))
@@ -311,6 +314,7 @@ class QueueLeader(Component):
             entry.limit_sent = quota, dimension
             entry.start_sent_s = start_s
             entry.uncontested_sent = self._is_uncontested(entry)
+            entry.head_sent = self._is_head(job)
         status = PendingJobStatus(
             job=job,
             boot_epoch=pending.boot_epoch,
@@ -322,6 +326,7 @@ class QueueLeader(Component):
             start_in_s=max(0.0, start_s - fx.now) if start_s < inf else -1.0,
             quota_dimension=dimension,
             is_uncontested=entry is not None and entry.uncontested_sent,
+            is_head=entry is not None and entry.head_sent,
         )
         fx.send(home, status)
 
@@ -548,6 +553,7 @@ class QueueLeader(Component):
             start_s = self._start_s(job_id)
             start_changed = start_s != entry.start_sent_s and not abs(start_s - entry.start_sent_s) < START_MOVED_S
             status = self.position(job_id), self.waitlist.limit_of(job_id), self._is_uncontested(entry)
-            if start_changed or status != (entry.position_sent, entry.limit_sent, entry.uncontested_sent):
+            plan_changed = start_changed or entry.head_sent != self._is_head(job_id)
+            if plan_changed or status != (entry.position_sent, entry.limit_sent, entry.uncontested_sent):
                 self._send_status(fx, entry)
         del due[-POSITIONS_SENT_MAX:]

@@ -45,6 +45,7 @@ class WaitlistEntry:
     position_sent: int = -1
     start_sent_s: float = inf
     uncontested_sent: bool = False
+    head_sent: bool = False
     limit_sent: tuple[str, str] = NOT_BLOCKED
 
     @property

@@ -134,8 +134,6 @@ async def _encoded_rows(cluster: ClusterSearch, queue: LeaderQueue, hits: Sequen
             partition=job.asked.partition or ALL_NODES,
             used_nodes=hit.nodes,
         )
-        if row.waits_for == "priority" and (place.place == 1 or place.start_in_s is not None):
-            row = msgspec.structs.replace(row, waits_for="resources")
         rows.append(msgspec.Raw(msgspec.json.encode(row)))
     return rows
 

@@ -10,7 +10,6 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
-from fofoca.ranks import task_label
 from node.api.schema.documents import (
     AskedDocument,
     ExplanationDocument,
