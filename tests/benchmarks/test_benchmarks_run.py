@@ -190,7 +190,6 @@ def test_function_benchmark_runs(process_lab):
 @pytest.mark.parametrize(
     ("command", "constants"),
     [
-        ("cli/start.py --runs 1", {}),
         ("queue/throughput.py --jobs 60 --rounds 1 --runtimes process", {"SETTLE_S": 0}),
         ("queue/single.py --rounds 1 --runtimes process", {"WARM_UP": 0}),
         ("queue/long_array.py --tasks 100", {}),
@@ -216,6 +215,7 @@ def test_ledger_benchmark_runs():
         ("queue/throughput.py --jobs 4 --rounds 1 --runtimes lxc", {"SETTLE_S": 0}),
         ("queue/single.py --rounds 1 --runtimes lxc", {"WARM_UP": 0}),
         ("queue/workflows.py --jobs 2 --systems fofoca", {"WARM_UP_JOBS": 1, "SETTLE_S": 0}),
+        ("cli/start.py --runs 1", {}),
         ("queue/steps.py --steps 8 --calls 1", {"STARTS": 1}),
         ("gateway/compare.py --only cold --starts 1 --at-once 2", {}),
         ("runtime/submit_to_running.py --rounds 1 --jobs 2", {"WARM_UP": 0, "REST_S": 0.1}),

@@ -9,6 +9,7 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
+from node.containers.runtime import command_launcher
 from tools.packages import interpreter, lxc, native
 from tools.packages.common import (
     CHECKOUT,
@@ -114,8 +115,23 @@ def _add_modules(tree: Tree, python: Path, wheel_options: list[str]) -> None:
     link_tree(cached("libraries", [REQUIREMENTS, tree.python, wheel_options], install_libraries), tree.library)
 
 
+def _add_command(tree: Tree) -> None:
+    """Add /usr/bin/fofoca and its launcher, which runs Python with -I and -S."""
+    launcher = f"{PREFIX}/bin/{command_launcher.FILE_NAME}"
+    (compiled,) = tree.library.glob("node/containers/runtime/command-*")
+    copy(compiled, tree.root / launcher, 0o755)
+    lines = (
+        f"#!/{launcher} /{PREFIX}/bin/python3",
+        "import sys",
+        f'sys.path.append("/{tree.library.relative_to(tree.root)}")',
+        "from node.cli import main",
+        "main()",
+    )
+    write(tree.root / "usr/bin/fofoca", "\n".join(lines) + "\n", 0o755)
+
+
 def _add_host_files(tree: Tree) -> None:
-    write(tree.root / "usr/bin/fofoca", f"#!/{PREFIX}/bin/python3 -I\nfrom node.cli import main\n\nmain()\n", 0o755)
+    _add_command(tree)
     for name, target in HOST_FILES.items():
         copy(PACKAGING / "host" / name, tree.root / target)
     for unit in CHECKOUT.glob("node/peers/joining/*.service"):
