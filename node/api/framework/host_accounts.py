@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from node.base.errors import NotPermitted
 from node.base.security.tokens import Principal
+from scheduler.model.file_patterns import expand_file_pattern
 from scheduler.model.job import JobSpec
-from scheduler.model.spec.script import expand_file_pattern
 from scheduler.settings.change import Change
 
 

@@ -154,7 +154,7 @@ def _positive_int_or_one(text: str) -> int:
 
 
 def file_values(allocation: Allocation, node: str) -> dict[str, str]:
-    """Return the values of the file name placeholders for a task (see `script.PLACEHOLDERS`)."""
+    """Return the values of the file name placeholders for a task (see `file_patterns.PLACEHOLDERS`)."""
     job = str(allocation.spec.original_job or allocation.id.job)
     index = str(allocation.spec.element_of(allocation.id.index))
     in_array = allocation.spec.array is not None

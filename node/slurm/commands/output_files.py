@@ -37,7 +37,7 @@ def truncate_output_files(
     mode = parsed.get("open-mode") or variables.get("SLURM_OPEN_MODE", "")
     if not patterns or mode.startswith("a"):
         return
-    from scheduler.model.spec.script import expand_file_pattern  # imported lazily: rarely needed
+    from scheduler.model.file_patterns import expand_file_pattern  # imported lazily: rarely needed
 
     job = variables.get("SLURM_JOB_ID", "0")
     values = {

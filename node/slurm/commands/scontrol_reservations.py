@@ -8,7 +8,6 @@ from itertools import count
 from typing import Any
 
 from node.base.notation.host_lists import expand_hosts
-from node.base.notation.timestamps import parse_timestamp
 from node.slurm.agent_client import AgentClient
 from node.slurm.options.option_parser import OptionError
 from node.slurm.syntax import parse_time
@@ -58,6 +57,8 @@ def reservation_body(fields: Mapping[str, str], now_unix_s: float) -> dict[str, 
         raise OptionError(f"error: Flags={fields['Flags']} is not supported. Use only MAINT and IGNORE_JOBS.")
     users = [user for user in fields.get("Users", "").split(",") if user]
     accounts = [account for account in fields.get("Accounts", "").split(",") if account]
+    from node.base.notation.timestamps import parse_timestamp  # imported lazily: it loads `decimal`
+
     start_unix_s = parse_timestamp(fields["StartTime"], "StartTime", now_unix_s)
     if fields.get("EndTime"):
         end_unix_s = parse_timestamp(fields["EndTime"], "EndTime", now_unix_s)

@@ -73,7 +73,7 @@ def expected_end(line: JobRow) -> float:
 
 def file_name(line: JobRow, field: Literal["stdin", "stdout", "stderr"]) -> str:
     """Return the path of a script's stdin, stdout or stderr file, leaving out details that only its node has."""
-    from scheduler.model.spec.script import expand_file_pattern  # imported lazily: few tables need it
+    from scheduler.model.file_patterns import expand_file_pattern  # imported lazily: few tables need it
 
     spec = line.asked
     if field == "stdin":

@@ -6,8 +6,6 @@ with the permissions of the job's user only, so redirection requires a local acc
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from msgspec.structs import replace
 
 from scheduler.model.spec.part import Part, require
@@ -20,9 +18,6 @@ PATH_LENGTH_MAX = 4096
 TITLE_LENGTH_MAX = 1024
 COMMENT_LENGTH_MAX = 16 << 10
 TASKS_MAX = 1_000_000
-WIDTH_MAX = 10
-PLACEHOLDERS = "%AaJjNnstux"
-"""The characters that can follow % in a file name. See "filename pattern" in sbatch(1)."""
 
 
 class Script(Part, frozen=True):
@@ -117,34 +112,3 @@ def as_sent(script: Script) -> Script:
     """Return the script in the form that is sent to executing nodes, which omits a large text."""
     large = len(script.text) > SENT_BYTES_MAX
     return replace(script, text="", text_at_home=True) if large else script
-
-
-def expand_file_pattern(pattern: str, values: Mapping[str, str]) -> str:
-    """Expand a Slurm file name pattern with `values`, which are keyed by placeholder letter.
-
-    A number after the % pads a numeric value with zeros to that width.
-    """
-    if "\\" in pattern:  # As in Slurm, a backslash disables expansion.
-        return pattern.replace("\\", "")
-    name = ""
-    rest = pattern
-    while rest:
-        before, percent, rest = rest.partition("%")
-        name += before
-        if not percent:
-            break
-        after_digits = rest.lstrip("0123456789")
-        digits = rest.removesuffix(after_digits)
-        letter = after_digits[:1]
-        if letter == "%":
-            name += "%"
-        elif letter and letter in values:
-            value = values[letter]
-            if value.isdigit():
-                width = min(int(digits or 0), WIDTH_MAX)
-                value = value.zfill(width)
-            name += value
-        else:
-            name += f"%{digits}{letter}"
-        rest = after_digits[1:]
-    return name

@@ -8,13 +8,14 @@ import pytest
 
 from scheduler.model.errors import InvalidSpec, Overloaded
 from scheduler.model.events import GossipReceived, MemberUp
+from scheduler.model.file_patterns import expand_file_pattern
 from scheduler.model.gossip import encode_gossip
 from scheduler.model.job import JobSpec, State
 from scheduler.model.messages import Admit, Admitted, Ended, Reserved, Started, Stop
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import Gang
-from scheduler.model.spec.script import TEXT_BYTES_MAX, Script, expand_file_pattern
+from scheduler.model.spec.script import TEXT_BYTES_MAX, Script
 from scheduler.model.spec.user import HostUser
 from scheduler.model.task import Result
 from scheduler.model.validate import validate

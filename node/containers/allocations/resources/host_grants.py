@@ -26,10 +26,11 @@ from node.containers.runtime import login_profile
 from node.containers.runtime.launcher import AGENT_DIRECTORY
 from node.containers.runtime.spec import ContainerSpec, Feature, HostFolders, Login, Session
 from node.peers.method import DECIMAL, TEXT, Method
+from scheduler.model.file_patterns import expand_file_pattern
 from scheduler.model.gang_members import runs_script
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.spec.networking import HOST_NETWORK, SHARED, Networking
-from scheduler.model.spec.script import Script, expand_file_pattern
+from scheduler.model.spec.script import Script
 from scheduler.model.spec.user import HOST, HOST_IMAGE, PLAIN_SCRIPTS, SCRIPTS, HostUser
 from scheduler.model.task import Allocation
 

@@ -49,7 +49,7 @@ static const char *field_value(char letter, const struct task *task) {
     return NULL;
 }
 
-/* Expand a file name pattern like expand_file_pattern() in scheduler/model/spec/script.py. */
+/* Expand a file name pattern like expand_file_pattern() in scheduler/model/file_patterns.py. */
 static void expand(char *path, const char *pattern, const struct task *task) {
     char *end = path + PATH_LENGTH - 1;
     int is_literal = strchr(pattern, '\\') != NULL;
