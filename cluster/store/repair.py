@@ -24,6 +24,10 @@ PUBLISHERS = 2
 """The number of nodes that gossip their digest. If all did, one change would cause a message for each pair of nodes."""
 DIGEST_LAG_S = 2.0
 """The time in which a publisher's digest follows a change that was sent to all nodes."""
+FANOUT = 32
+"""The number of nodes that fetch a change from one node. In a larger cluster, changes spread along a tree."""
+RELAY_ATTEMPTS = 2
+"""The exchanges with its parent in that tree that may bring nothing, before a node contacts a publisher itself."""
 MESSAGE_BYTES = 4 << 20
 """The approximate size limit of a message. Later exchanges transfer the remainder."""
 
@@ -92,6 +96,7 @@ class PeerDigests:
         self._digests: dict[str, bytes] = {}
         self._failed: set[str] = set()
         """The publishers that still differ after a failed exchange."""
+        self._relay_attempts = 0
         self._received_digest = b""
         self._tolerated_until_s: dict[bytes, float] = {}
         """This node's recent digests, from which only received records have led to `_received_digest`."""
@@ -115,6 +120,7 @@ class PeerDigests:
         """Record that another node's records have changed the local digest. The publishers probably have them too."""
         self._tolerated_until_s = {**self._tolerated(now_s, before), before: now_s + DIGEST_LAG_S}
         self._received_digest = after
+        self._relay_attempts = 0
 
     def _tolerated(self, now_s: float, digest: bytes) -> dict[bytes, float]:
         if digest != self._received_digest:  # This node has made a change, which no other node may have.
@@ -136,6 +142,18 @@ class PeerDigests:
         published = [node for node in reachable if node < name and node in self._digests]
         self._failed = {node for node in self._failed if self._digests.get(node, digest) != digest}
         return len(published) < PUBLISHERS or self._failed.issuperset(published)
+
+    def relay(self, name: str, digest: bytes, reachable: Iterable[str]) -> str:
+        """Return the node that `name` contacts instead of the chosen publisher, or "" to contact the publisher."""
+        earlier_nodes = sorted(node for node in reachable if node < name)
+        has_own_change = digest != self._received_digest
+        if len(earlier_nodes) < FANOUT or has_own_change or self._relay_attempts >= RELAY_ATTEMPTS:
+            return ""
+        self._relay_attempts += 1
+        return earlier_nodes[len(earlier_nodes) // FANOUT]
+
+    def is_published(self, digest: bytes) -> bool:
+        return digest in self._digests.values()
 
     def choose(self, now_s: float, digest: bytes, reachable: Iterable[str]) -> str:
         """Return the node for the next exchange, or "" if none is due. A node that keeps differing delays no other."""

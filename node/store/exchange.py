@@ -20,6 +20,8 @@ SEND_TIMEOUT_S = 2.0
 EXCHANGE_TIMEOUT_S = 10.0
 PUBLISH_DELAY_S = 0.1
 """A digest that overtook the writer's messages would make all nodes request the change from the publisher."""
+RELAY_DELAY_S = 0.3
+"""The time that a relay gets to fetch a change itself."""
 ROUNDS_MAX = 64
 """The limit on consecutive exchanges with one node. A large replica needs several."""
 
@@ -77,7 +79,7 @@ class Exchange:
                     published = wanted
                 if node := self.digests.choose(trio.current_time(), digest, alive):
                     # A node that has just failed must not delay the exchanges with the others.
-                    nursery.start_soon(self._repair, node)
+                    nursery.start_soon(self._repair, node, self.digests.relay(self._peers.name, digest, alive))
                 if must_update or self.digests.differing(digest, alive):
                     await trio.sleep(REPAIR_INTERVAL_S)
                 else:
@@ -90,8 +92,17 @@ class Exchange:
             self._wake.set()
             await self._cache.changed.wait()
 
-    async def _repair(self, node: str) -> None:
-        self.digests.on_exchanged(node, succeeded=await self.repair_with(node))
+    async def _repair(self, publisher: str, relay: str) -> None:
+        if relay:
+            await trio.sleep(RELAY_DELAY_S)
+        node = relay or publisher
+        replica = self._cache.replica
+        before = replica.digest
+        succeeded = await self.send(node, start_exchange(replica), EXCHANGE_TIMEOUT_S)
+        may_lack_more = replica.digest != before and not self.digests.is_published(replica.digest)
+        if succeeded and may_lack_more:
+            succeeded = await self.repair_with(node)
+        self.digests.on_exchanged(node, succeeded=succeeded)
 
     async def send(self, node: str, first: Sync, timeout_s: float = SEND_TIMEOUT_S) -> bool:
         """Send a message and all replies that follow, and return whether the node has written them to its disk."""

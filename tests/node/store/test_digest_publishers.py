@@ -1,6 +1,7 @@
 """Replicas converge although only a few nodes gossip their digests."""
 
 import time
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -87,6 +88,23 @@ async def test_record_spreads_while_the_publishers_seem_alive_but_accept_no_call
     await trio.sleep(REPAIR_S)
     assert replicas.holders("n6") == NAMES
     assert replicas.publishers() == ["n1", "n2"]
+
+
+@pytest.mark.parametrize("is_relay_cut_off", [False, True])
+async def test_distant_node_fetches_from_its_relay_if_it_can(autojump_clock, replicas, monkeypatch, is_relay_cut_off):
+    monkeypatch.setattr(repair, "FANOUT", 2)
+    replicas.write_unannounced("n2")
+    await trio.sleep(REPAIR_S)
+    exchange = replicas.stores["n6"].exchange
+    exchange.send = Mock(wraps=exchange.send)
+    if is_relay_cut_off:
+        replicas.wire.cut = {"n3"}
+    replicas.write_unannounced("n1")
+    await trio.sleep(REPAIR_S)
+    assert replicas.holders("n1") == NAMES
+    contacted = {call.args[0] for call in exchange.send.call_args_list}
+    assert "n3" in contacted
+    assert bool(contacted & {"n1", "n2"}) == is_relay_cut_off
 
 
 @pytest.mark.parametrize("released", [("n1", "n2"), ("n5", "n6")])
