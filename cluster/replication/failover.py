@@ -51,6 +51,8 @@ class FailoverPlanner:
 
         `states` are the gossip states by node. `unowned` are the homes with unfinished jobs and no holder in etcd.
         """
+        if not (unowned or self._due_s or self._not_replicated or "failed" in states.values()):
+            return []
         delays_s = {name: self._after_s + DISCOVERY_S for name in unowned if name not in states}
         delays_s |= {name: self._after_s for name, state in states.items() if state == "failed"}
         delays_s.pop(self._name, None)

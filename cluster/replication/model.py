@@ -145,6 +145,8 @@ class MemberProbe(msgspec.Struct, frozen=True):
     revision: int = 0
     used_bytes: int = 0
     unused_bytes: int = 0
+    has_errors: bool = False
+    """Whether any member has an alarm, or this one has no leader."""
 
     @property
     def serves(self) -> bool:

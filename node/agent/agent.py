@@ -518,6 +518,8 @@ class Agent:
 
         def states() -> dict[str, str]:
             states, waiting = members()
+            if not (waiting or base.hosts.removed() or "down" in states.values()):
+                return states
             stopped = [name for name, state in states.items() if state == "down" and base.hosts.holder(name) != name]
             return failover_states(states, base.hosts.removed(), waiting, stopped)
 

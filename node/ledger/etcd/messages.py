@@ -139,7 +139,7 @@ _HASH = Message({2: Field("hash", int), 3: Field("compact_revision", int)})
 _STATUS = Message({
     1: Field("header", Message({2: Field("member_id", int), 3: Field("revision", int)})),
     2: Field("version", str), 3: Field("dbSize", int), 4: Field("leader", int), 5: Field("raftIndex", int),
-    9: Field("dbSizeInUse", int), 10: Field("isLearner", int),
+    8: Field("errors", str, is_repeated=True), 9: Field("dbSizeInUse", int), 10: Field("isLearner", int),
 })  # fmt: skip
 _MEMBER = Message({
     1: Field("ID", int), 2: Field("name", str), 3: Field("peerURLs", str, is_repeated=True),

@@ -45,7 +45,7 @@ class ConsistencyCheck:
         if not corruption_alarms and trio.current_time() < self._due_s:
             return False
         # `list_members` reads a key, which fails during the alarm.
-        members = member_calls.read_members(await etcd.call("/v3/cluster/member/list", {}))
+        members = await member_calls.list_members_unconfirmed(etcd)
         voters = [member for member in members if not member.is_learner]
         former_verdict, former_suspect = self._verdict
         self._verdict = compare_hashes(await self._hashes(voters), len(voters))

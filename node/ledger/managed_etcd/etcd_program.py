@@ -85,9 +85,9 @@ def parse_version(text: str) -> tuple[int, ...]:
 
 def unusable_reason() -> str:
     """Return the reason why this host's etcd cannot be used, or "" if it can. This call may block."""
-    if find_program() is None:
-        return "does not have etcd installed (on Debian: apt-get install etcd-server)"
     version = installed_version()
+    if not version and find_program() is None:
+        return "does not have etcd installed (on Debian: apt-get install etcd-server)"
     if not version:
         return "has an etcd that fails to run `etcd --version`"
     if version < VERSION_MIN:

@@ -37,6 +37,7 @@ async def probe(locator: ManagedLocator, url: str) -> MemberProbe | None:
         revision=int(status["header"].get("revision", 0)),
         used_bytes=int(status.get("dbSizeInUse", 0)),
         unused_bytes=int(status.get("dbSize", 0)) - int(status.get("dbSizeInUse", 0)),
+        has_errors=bool(status.get("errors")),
     )
 
 
@@ -111,6 +112,11 @@ async def require_quorum(etcd: EtcdClient) -> None:
 async def list_members(etcd: EtcdClient) -> list[ListedMember]:
     """Return the current member list. Raises EtcdError if there is no quorum."""
     await require_quorum(etcd)  # etcd 3.4 lists members without checking that it is up to date.
+    return await list_members_unconfirmed(etcd)
+
+
+async def list_members_unconfirmed(etcd: EtcdClient) -> list[ListedMember]:
+    """Return the member list, which is current only if a key has just been read. May raise EtcdError."""
     return read_members(await etcd.call("/v3/cluster/member/list", {}))
 
 

@@ -59,12 +59,13 @@ class MembershipManager:
         `etcd` is a client for the local member, and `leader` is that member's status. May raise NodeError.
         """
         etcd_id = self._locator.now.etcd
-        alarms = await member_calls.list_alarms(etcd)
+        # Listing the alarms makes every member write to its disk.
+        alarms = await member_calls.list_alarms(etcd) if leader.has_errors else []
         if await self._consistency.run_if_due(etcd, leader, alarms):
             return True
-        members = await member_calls.list_members(etcd)
+        retiring = await member_calls.retiring_members(etcd)  # This read confirms the quorum.
+        members = await member_calls.list_members_unconfirmed(etcd)
         probes = await member_calls.probe_members(self._locator, members, known=leader)
-        retiring = await member_calls.retiring_members(etcd)
         hosts = self._statuses.hosts()
         removed = self._statuses.removed()
         retiring = {*retiring, *(member.id for member in members if host_of(member, hosts) in removed)}

@@ -69,9 +69,10 @@ async def run_standby(directory: Path, sockets: Sequence[socket.socket]) -> None
     pin_daemon(process.pid)
     assert process.stdin is not None
     async with process.stdin:
-        with suppress(trio.BrokenResourceError):  # The standby was killed.
+        with suppress(BrokenPipeError):  # The standby was killed.
             while True:
-                await process.stdin.send_all(b"\n")
+                with suppress(BlockingIOError):  # The pipe is full of heartbeats already.
+                    os.write(process.stdin.fileno(), b"\n")
                 await aligned_sleep(HEARTBEAT_INTERVAL_S)
         await process.wait()
 
