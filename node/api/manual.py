@@ -20,7 +20,7 @@ from typing import Any, cast
 import msgspec
 
 from node.api.app import ROUTES
-from node.api.framework.parameters import Parameter
+from node.api.framework.parameters import CACHE, OF_USER, OWNER, Parameter
 from node.api.openapi import EXAMPLES
 from node.api.schema.job_schema import JobBody
 from scheduler.model.option_row import Option
@@ -37,6 +37,10 @@ BEGIN = "<!-- from the code -->"
 END = "<!-- end -->"
 _FIELDS = re.compile(r"<!-- fields of (\w+(?:\.\w+)*) -->.*?<!-- end -->", re.DOTALL)
 TABLE_PARAMETERS_MIN = 4
+COMMON_PARAMETERS = (OWNER, OF_USER, CACHE)
+"""The parameters that the page describes once, before the routes."""
+REDUNDANT_EXAMPLES = ("GET /v1/settings", "GET /v1/shares", "GET /v1/sites/{key}", "PUT /v1/services/{name}")
+"""The routes whose example is empty, or repeats the response of a neighbouring route. OpenAPI still has these."""
 COUNT_MAX = 10**9
 """Bounds above this value belong to IDs and offsets, and are not shown."""
 WIDTH = 140
@@ -61,7 +65,9 @@ def rewritten(page: str) -> str:
     for path, methods in ROUTES.items():
         for method, route in methods.items():
             request = f"{method} {path}"
-            lines = [*_parameters(route.parameters), *_example(examples.get(request.replace(":path}", "}")))]
+            lines = list(_parameters(route.parameters))
+            if request not in REDUNDANT_EXAMPLES:
+                lines += _example(examples.get(request.replace(":path}", "}")))
             parts[f"### {heading(request)}\n"] = "\n".join([BEGIN, *lines, END]) if lines else ""
 
     def section(match: re.Match[str]) -> str:
@@ -120,9 +126,17 @@ def _default(option: Option, job: JobBody) -> str:
 
 def _parameters(parameters: tuple[Parameter, ...]) -> Iterator[str]:
     """Yield a parameter table if there are many parameters. The handwritten text describes shorter lists."""
-    if len(parameters) >= TABLE_PARAMETERS_MIN:
-        yield from ("| parameter | values | meaning |", "|---|---|---|")
-        yield from (f"| `{parameter.name}` | {_values(parameter)} | {parameter.meaning} |" for parameter in parameters)
+    if len(parameters) < TABLE_PARAMETERS_MIN:
+        return
+    yield from ("| parameter | values | meaning |", "|---|---|---|")
+    common_names = []
+    for parameter in parameters:
+        if parameter in COMMON_PARAMETERS:
+            common_names.append(f"`{parameter.name}`")
+        else:
+            yield f"| `{parameter.name}` | {_values(parameter)} | {parameter.meaning} |"
+    if common_names:
+        yield from ("", f"Also accepts {' and '.join(common_names)}.")
 
 
 def _values(parameter: Parameter) -> str:

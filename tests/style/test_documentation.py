@@ -7,6 +7,7 @@ import re
 import click
 
 from node.cli import manual
+from node.cli.options.job import groups
 from node.cli.program import program
 from tests.style.pages import ROOT, anchors
 
@@ -32,6 +33,17 @@ def test_every_command_and_option_is_in_cli_reference() -> None:
         for parameter in command.params:
             if isinstance(parameter, click.Option) and not parameter.hidden:
                 assert f"{parameter.opts[0]}" in text, (path, parameter.opts)
+
+
+def test_help_of_every_job_option_is_in_a_reference() -> None:
+    """The command-line reference omits the help that the tables of job fields have."""
+    text = "".join((ROOT / "docs/reference" / page).read_text() for page in ("cli.md", "job-options.md", "http-api.md"))
+    text = text.replace(r"\|", "|")
+    job_options = {name for names in groups().values() for name in names}
+    for option in dict(manual.commands())["submit"].params:
+        if isinstance(option, click.Option) and option.name in job_options:
+            description, _, _ = (option.help or "").partition("[default:")
+            assert " ".join(description.split()) in text, option.opts
 
 
 def test_readme_make_targets_exist() -> None:
