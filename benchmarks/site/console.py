@@ -5,6 +5,8 @@
 A page's load time runs from a reload in Chromium until its data is drawn, and includes the scripts. The CPU time is
 that of all agents and their helper processes, first without consoles and then with ten. A short job is submitted every
 two seconds in both periods, because events make some pages refresh sooner and outdate the agents' caches.
+
+The expected starts are computed in bursts, minutes apart. Use `--seconds 600` to include their mean cost.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from tests.end_to_end.browser import BROWSER, Browser
 from tests.end_to_end.busy_site import IS_LOADED, OPERATOR, SMALL, BusySite, busy_site, visit
 
 USERS = (OPERATOR, "ana")
+BASELINE_S = 20.0
 JOB_INTERVAL_S = 2.0
 RECORD_LOAD_TIME = f"""new MutationObserver(() => {{
   if (!globalThis.loadedMs && {IS_LOADED}) globalThis.loadedMs = performance.now();
@@ -58,6 +61,8 @@ def measure_pages(site: BusySite, user: str, screenshots: Path | None) -> None:
         browser.resize(1280, 1000)
         browser.call("Page.addScriptToEvaluateOnNewDocument", source=RECORD_LOAD_TIME)
         site.log_in(browser, user)
+        login_s = browser.run("loadedMs") / 1000
+        print(f"{user:6} {'login, with empty caches':28} {login_s:6.2f}")
         for view in site.views():
             cpu_before_s = agents_cpu_s(site)
             browser.run(f"globalThis.isOld = true; history.replaceState(null, '', '#/{view}')")
@@ -84,14 +89,14 @@ def measure_open_consoles(site: BusySite, seconds: float) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--jobs", type=int, default=20_000, help="the number of waiting jobs")
-    parser.add_argument("--seconds", type=float, default=30, help="the length of each CPU measurement")
+    parser.add_argument("--seconds", type=float, default=30, help="how long the ten consoles stay open")
     parser.add_argument("--screenshots", type=Path, help="an existing directory for a screenshot of each page")
     options = parser.parse_args()
     if BROWSER is None:
         sys.exit("Cannot run the benchmark: Chromium is not installed. On Debian, run `apt-get install chromium`.")
     with tempfile.TemporaryDirectory(prefix="fofoca-console-") as directory, ExitStack() as stack:
         site = stack.enter_context(busy_site(Path(directory), options.jobs // 4 * 4))
-        print(f"Without consoles, the agents use {busy_cores(site, options.seconds):.3f} cores")
+        print(f"Without consoles, the agents use {busy_cores(site, min(BASELINE_S, options.seconds)):.3f} cores")
         print(f"{'user':6} {'page':28} load s  agents' CPU s")
         for user in USERS:
             measure_pages(site, user, options.screenshots)

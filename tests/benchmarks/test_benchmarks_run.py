@@ -20,6 +20,7 @@ from benchmarks import chart
 from benchmarks.sim.sites.true_queue import WEEK_S
 from node.containers.runtime.factory import lxc_problems
 from node.lab.hosts import FORK_ABOVE_NODES, has_etcd
+from tests.end_to_end.browser import BROWSER
 
 pytestmark = pytest.mark.slow
 
@@ -30,6 +31,7 @@ KTH = TRACES / "KTH-SP2-1996-2-raw.swf.gz"
 LAB = f"b{os.getpid() % 100_000}"
 TIMEOUT_S = 600
 
+needs_browser = pytest.mark.skipif(BROWSER is None, reason="no chromium (on Debian: apt-get install chromium)")
 needs_traces = pytest.mark.skipif(not (KTH.exists() and (TRACES / "openb").exists()), reason=f"no traces in {TRACES}")
 
 
@@ -100,6 +102,7 @@ def recordings(tmp_path: Path) -> Path:
         ("queue/topology.py --jobs 5", {}),
         ("site/backlog.py --hosts 4 --jobs 20 --seconds 1", {"benchmarks.site.reference.THREADS": 64}),
         ("site/job_cost.py --nodes 3 --jobs 3", {"SETTLE_S": 3, "PERIOD_S": 3}),
+        pytest.param("site/console.py --jobs 8 --seconds 1", {"USERS": ("ana",)}, marks=needs_browser),
         (
             "gossip/scale.py --nodes 12 14 16 --lost-up-to 0",
             {"SECONDS_MAX": 1, "placing.PLACEMENTS": 10, "placing.LOAD": 0.02},

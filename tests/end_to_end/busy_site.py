@@ -75,7 +75,7 @@ class BusySite:
         for name in PARTITIONS.values():
             settings[f"partition/{name}"] = {"constraints": [f"part={name}"], "default": name == "batch"}
         for user, account in ACCOUNTS.items():
-            settings.setdefault(f"account/{account}", {"users": []})["users"].append(user)
+            settings.setdefault(f"account/{account}", {"users": [OPERATOR]})["users"].append(user)
             settings[f"user/{user}"] = {"account": account}
         for path, fields in settings.items():
             self.request("admin", "PUT", f"/v1/settings/{path}", fields)

@@ -16,7 +16,7 @@ DOCS = Path(__file__).parents[2] / "docs"
 MANUAL = {
     "console-cluster.png": ("cluster", 200, 1280),
     "console-job.png": (f"jobs/{LARGE}", 200, 1100),
-    "console-timeline.png": ("timeline", 12, 780),
+    "console-timeline.png": ("timeline", 12, 790),
 }
 """The view, the number of nodes and the height of each screenshot in the manual."""
 

@@ -266,7 +266,7 @@ def test_overview_of_200_nodes_shows_and_links_to_problems() -> None:
         browser.run("location.hash = '#/cluster?as=table&sort=-CPU'")
         browser.until("!!document.querySelector('th[aria-sort=descending]')")
         shares = browser.run(
-            "[...document.querySelectorAll('td[data-label=CPU]')].map(each => parseInt(each.innerText))"
+            "[...document.querySelectorAll('td[data-label^=\"CPU c\"]')].map(each => parseInt(each.innerText))"
         )
         assert shares == sorted(shares, reverse=True) != sorted(shares)
         browser.click(".finding[data-key='job restarting']")

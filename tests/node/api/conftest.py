@@ -117,6 +117,7 @@ class FakeJobs:
         self.machine = self
         self.version = ActiveVersion()
         self.blocking_services = lambda job, now: {}
+        self.allocatable_where = lambda constraints: {}
         self.schedule_definitions = lambda owner: []
         self.cluster_settings = ClusterSettings()
         policy = JobPolicy(SchedulerConfig(), self.cluster_settings, WallClock())

@@ -14,7 +14,12 @@ from tests.node.api.conftest import FakeCluster
 
 TABLE = {f"{method} {path}": route for path, methods in ROUTES.items() for method, route in methods.items()}
 JOB = {"argv": ["true"]}
-LIST_FIELDS = {"GET /v1/nodes/{name}/history": "tasks", "GET /v1/search": "jobs", "GET /v1/workflows": "workflows"}
+LIST_FIELDS = {
+    "GET /v1/nodes/{name}/history": "tasks",
+    "GET /v1/search": "jobs",
+    "GET /v1/workflows": "workflows",
+    "GET /v1/timeline": "bars",
+}
 SHARED_READERS = {
     "owner": r"owner_filter\(|owner_named\(|read_owner\(|owner_and_name\(context",
     "wait_s": r"\.wait_s\(\)",

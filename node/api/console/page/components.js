@@ -41,12 +41,6 @@ export function failureCard(failure) {
     failure.last_lines && h('pre', {}, failure.last_lines));
 }
 
-/** Show a job's name above its image and command. */
-export function named(job) {
-  const runs = imageAndCommand(job);
-  return [job.name, runs && h('small', { class: 'runs', title: runs }, runs)];
-}
-
 export const imageAndCommand = ({ asked = {} }) => [asked.image, shellQuoted(asked.command ?? [])].filter(Boolean).join(': ');
 
 /** Describe the resources that each task of a job requests. */

@@ -36,9 +36,9 @@ export class Filters {
 }
 
 /** Build a text field for a URL parameter. The / key focuses the one named "filter". */
-export function textFilter(label, name) {
+export function textFilter(label, name, type = 'search') {
   return h('label', { 'data-key': name }, label,
-    h('input', { id: name === 'filter' && name, name, type: 'search', value: param(name), 'data-act': 'setFilter', 'data-on': 'input', autocomplete: 'off' }));
+    h('input', { id: name === 'filter' && name, name, type, value: param(name), 'data-act': 'setFilter', 'data-on': 'input', autocomplete: 'off' }));
 }
 
 /** Build a menu for a URL parameter. `options` is a list of [value, text]. Any other value in the URL is added. */

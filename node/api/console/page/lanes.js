@@ -82,7 +82,7 @@ class Axis {
         this.ticks.filter(hasSpace).map((tickS) => h('svg:text', { x: `${this.at(tickS)}%`, y: 16, class: 'tick' }, this.text(tickS))),
         [12, 88].map((position) => h('svg:text', { x: `${position}%`, y: 16, class: 'narrow' }, this.text(this.nowS + (position / 50 - 1) * this.windowS))),
         h('svg:text', { x: '50%', y: 16, class: 'bold' }, 'now')),
-      h('small', {}, 'committed'));
+      h('small', {}, 'load'));
   }
 }
 
@@ -92,11 +92,14 @@ function describe(bar, axis) {
   return `${subject}: ${plural(bar.tasks, 'task')} ${bar.state}, from ${axis.text(bar.start_unix_s)} ${end}, ${percent(bar.share)} of ${bar.node}`;
 }
 
+/** Return whether a bar would be too narrow to see. It is enlarged, and drawn above its neighbours. */
+const isBrief = (bar, axis) => bar.end_unix_s < axis.nowS && axis.at(bar.end_unix_s ?? Infinity) - axis.at(bar.start_unix_s) < WIDTH_MIN_PERCENT;
+
 function drawBar({ bar, parts }, { axis, colours, height }, pixelsPerShare) {
   const left = axis.at(bar.start_unix_s);
   const right = axis.at(bar.end_unix_s ?? Infinity);
   const shapes = parts.map(([bottom, top], index) => {
-    const thickness = Math.max(1.5, (top - bottom) * pixelsPerShare);
+    const thickness = Math.max(index === 0 && isBrief(bar, axis) ? height / 6 : 1.5, (top - bottom) * pixelsPerShare);
     const y = Math.max(0, height - bottom * pixelsPerShare - thickness);
     const box = (from, to, kind) => h('svg:rect', {
       class: kind, x: `${from.toFixed(2)}%`, width: `${Math.max(WIDTH_MIN_PERCENT, to - from).toFixed(2)}%`, y: y.toFixed(1), height: thickness.toFixed(1), rx: 2,
@@ -116,6 +119,8 @@ function drawBar({ bar, parts }, { axis, colours, height }, pixelsPerShare) {
 
 function drawLane(name, node, bars, style) {
   const stacked = stack(bars, style.axis.windowS / 60);
+  const layer = ({ bar }) => (bar.state === 'failed' ? 2 : Number(isBrief(bar, style.axis)));
+  stacked.sort((a, b) => layer(a) - layer(b));
   const peak = Math.max(1, ...stacked.map(({ parts }) => parts.at(-1)[1]));
   const state = node && condition(node);
   const tasks = bars.reduce((sum, bar) => sum + bar.tasks, 0);
@@ -124,7 +129,7 @@ function drawLane(name, node, bars, style) {
     h('svg:svg', { height: style.height, width: '100%', role: 'img', 'aria-label': `${name}: ${plural(tasks, 'task')}` },
       stacked.map((placed) => drawBar(placed, style, style.height / peak)),
       h('svg:rect', { class: 'mark', x: '50%', width: 1.5, height: style.height })),
-    h('small', {}, node && state !== 'lost' && percent(utilization(node, 'fuller'))));
+    h('small', {}, node && state !== 'lost' && percent(utilization(node, 'load'))));
 }
 
 /** Draw a response of GET /v1/timeline. `nodes` is the response of GET /v1/nodes. */

@@ -65,6 +65,8 @@ export function committedText(nodes) {
  * The measure 'fuller' selects the scarcest resource, and 'extra:NAME' a GPU or custom resource.
  */
 export function utilization(node, measure) {
+  // An overcommitted node can run out of memory while it is far from its permitted amount.
+  if (measure === 'load') return Math.max(...['fuller', 'cpuUsed', 'memoryUsed'].map((part) => utilization(node, part)));
   if (measure.startsWith('extra:')) return extraShare(node, measure.slice('extra:'.length));
   const share = (amounts, field, ratio = 1) => amounts[field] / (node.allocatable[field] * ratio || 1);
   const shares = {

@@ -26,7 +26,7 @@ export function capacity(context) {
     async load(signal) {
       const nodes = (await context.nodes(signal))
         .filter((node) => node.state === 'alive' && node.name.toLowerCase().includes(param('filter').toLowerCase()))
-        .sort((a, b) => utilization(b, 'fuller') - utilization(a, 'fuller') || a.name.localeCompare(b.name, 'en', { numeric: true }));
+        .sort((a, b) => utilization(b, 'load') - utilization(a, 'load') || a.name.localeCompare(b.name, 'en', { numeric: true }));
       const page = nodes.slice(firstRow(), firstRow() + PAGE);
       shown = await Promise.all(page.map(async (node) => ({ node, tasks: await loadTasks(context.api, node.name, signal) })));
       total = nodes.length;

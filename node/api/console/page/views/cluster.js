@@ -14,6 +14,7 @@ const HEAT_STEPS = 10;
 const DETAILED_MAX = 24; // with more nodes, tiles are small
 const SHOWN_STEP = 1000;
 const MEASURES = {
+  load: 'load',
   fuller: 'committed',
   memory: 'memory committed',
   cpu: 'CPU committed',
@@ -37,7 +38,7 @@ export function cluster(context) {
   const isAboutNodes = param('is') !== ''; // the nodes that a finding links to must be visible without scrolling
   const state = context.cached('cluster', { nodes: null, health: {}, past: {} });
   let measures = MEASURES;
-  const measure = () => (Object.hasOwn(measures, param('measure')) ? param('measure') : 'fuller');
+  const measure = () => (Object.hasOwn(measures, param('measure')) ? param('measure') : 'load');
 
   function tile(node, small, start) {
     const share = utilization(node, measure());
@@ -97,7 +98,7 @@ export function cluster(context) {
           Array.from({ length: HEAT_STEPS + 1 }, (_, step) => h('i', { class: `heat-${step}` })), ' full')),
       found.length === 0 && h('p', { class: 'note' }, 'No matching nodes.'),
       as === 'promises' && resourceTable(found, shown, param('sort'), currentLink),
-      as === 'table' && table(plural(found.length, 'node'), ['node', 'state', '#CPU', '#memory', '#CPU used', '#memory used', ...(extras.length ? ['other resources'] : []), '#containers', 'problem'],
+      as === 'table' && table(plural(found.length, 'node'), ['node', 'state', '#CPU|CPU committed', '#memory|memory committed', '#CPU used', '#memory used', ...(extras.length ? ['other resources'] : []), '#containers', 'problem'],
         rows(found, extras.length > 0).slice(0, shown), { by: BY, sort: param('sort'), currentLink }),
       as === '' && map(found.slice(0, shown), by, small),
       more(Math.min(shown, found.length), found.length, 'node'),

@@ -14,8 +14,10 @@ const TABS = {
   all: { label: 'All', states: '' },
 };
 const RESULTS = { '': 'any', 'failed,lost': 'failed or lost', succeeded: 'succeeded', cancelled: 'cancelled' };
-const PERIODS = [['', 'at any time'], ['3600', 'in the last hour'], ['86400', 'in the last day'], ['604800', 'in the last week'], ['2592000', 'in the last 30 days']];
-const SHARED_FILTERS = ['filter', 'owner', 'whose', 'account', 'partition', 'node', 'workflow', 'within', 'ids'];
+const PERIODS = [
+  ['', 'at any time'], ['3600', 'in the last hour'], ['86400', 'in the last day'], ['604800', 'in the last week'], ['2592000', 'in the last 30 days'], ['range', 'between two times'],
+];
+const SHARED_FILTERS = ['filter', 'owner', 'whose', 'account', 'partition', 'node', 'workflow', 'within', 'from', 'to', 'ids'];
 const TAB_FILTERS = ['state', 'why', 'group'];
 const SORTS = { place: 'queue', job: 'id', name: 'name', owner: 'owner', partition: 'partition', state: 'state', submitted: 'submitted', waits: 'submitted', started: 'started', ended: 'ended' };
 const WAITING_COLUMNS = ['place', '#job', 'name', 'owner', 'partition', 'requests', '#waits|waited', 'waiting for', 'expected start'];
@@ -34,7 +36,8 @@ function searchQuery(tab, user) {
     state: param('state') || TABS[tab].states,
     waits_for: param('why'),
     unschedulable: { unschedulable: 'yes', queued: 'no' }[param('group')],
-    active_since: withinS > 0 && minuteBefore(withinS),
+    active_since: Math.max(withinS > 0 ? minuteBefore(withinS) : 0, Date.parse(param('from')) / 1000 || 0),
+    until: Date.parse(param('to')) / 1000,
     sort: SORTS[column],
     reverse: Number(isReversed),
     first: firstRow(),
@@ -99,6 +102,7 @@ function controls(tab, partitions, operator) {
     tab === 'waiting' && menuFilter('Waiting for', 'why', Object.entries({ '': 'anything', ...WAIT_LABELS })),
     tab === 'waiting' && menuFilter('Schedulable', 'group', [['', 'either'], ['queued', 'yes'], ['unschedulable', 'no']]),
     ['ended', 'all'].includes(tab) && [menuFilter('Result', 'state', Object.entries(RESULTS)), menuFilter('Active', 'within', PERIODS)],
+    (param('within') === 'range' || param('from') || param('to')) && [textFilter('Active after', 'from', 'datetime-local'), textFilter('Submitted before', 'to', 'datetime-local')],
     [...SHARED_FILTERS, ...TAB_FILTERS].some((name) => param(name)) && h('a', { href: link(`queue/${tab}`) }, 'Clear the filters'),
   ];
 }

@@ -7,6 +7,7 @@ import { Filters, firstRow, loadPartitionNames, menuFilter, pager, partitionFilt
 import { lanes } from '../lanes.js';
 
 const PAGE = 250;
+const MANY_TASKS = 10_000;
 const WINDOWS = { 300: '5 minutes', 900: '15 minutes', 3600: '1 hour', 21600: '6 hours', 86400: '1 day', 604800: '1 week' };
 
 export function timeline(context) {
@@ -24,13 +25,15 @@ export function timeline(context) {
       data.total === 1 && node && h('p', { class: 'pager' }, h('span', {}, 'Node ', toNode(node)), h('a', { href: jobsOn(node) }, 'List its jobs'),
         param('node') && h('a', { href: currentLink({ node: '' }) }, 'Show all nodes')),
       node ? lanes(data, nodes) : h('p', { class: 'note' }, 'No matching nodes.'),
+      node && h('p', { class: 'legend' }, 'Only the jobs at the front of the queue are planned.', h('a', { href: link('queue/waiting', { partition: param('partition') }) }, 'List all waiting jobs')),
       pager(data.total, PAGE),
     ];
   }
 
   return {
     title: 'Timeline',
-    everyMs: 15_000,
+    // A period with many thousands of tasks is expensive for the home nodes.
+    get everyMs() { return response?.data?.bars.reduce((sum, bar) => sum + bar.tasks, 0) > MANY_TASKS ? 60_000 : 15_000; },
     async load(signal) {
       [nodes, partitions] = await Promise.all([context.nodes(signal), partitions ?? loadPartitionNames(context.api, signal)]);
       // In the links of release 0.7, the filter can be a node's name.

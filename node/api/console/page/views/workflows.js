@@ -97,7 +97,7 @@ export function workflow(context, id) {
     title: `Workflow ${id}`,
     everyMs: 5000,
     async load(signal) {
-      response = await context.api.get(`/v1/workflows/${encodeURIComponent(id)}`, { signal });
+      response = await context.api.list(`/v1/workflows/${encodeURIComponent(id)}`, { signal });
     },
     draw() {
       const back = h('p', {}, h('a', { href: '#/workflows' }, '← Workflows'));
