@@ -154,7 +154,11 @@ class Lanes:
             share=self.query.share(node, request),
         )
 
-    def bars_of(self, node: str) -> list[Bar]:
+    def bars(self) -> list[Bar]:
+        """Return the bars of all nodes. This reads no scheduler state, so it can run in another thread."""
+        return [bar for node in self._bars for bar in self._bars_of(node)]
+
+    def _bars_of(self, node: str) -> list[Bar]:
         """Return a node's bars by start time. If there are too many, the smallest are merged, and none is dropped."""
         query = self.query
         count_max = min(LANE_BARS_MAX, BARS_MAX // len(query.nodes))
@@ -165,7 +169,7 @@ class Lanes:
         largest = bars[: count_max // 3]
         others = bars[count_max // 3 :]
         while len(largest) + len(others) > count_max and column_s <= period_s:
-            column_s *= 2
+            column_s = max(2 * column_s, period_s / count_max)
             others = _merge(query, others, column_s, by_job=False)
         return sorted([*largest, *others], key=lambda bar: bar.start_unix_s)
 

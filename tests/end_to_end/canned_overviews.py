@@ -99,7 +99,7 @@ def timeline(nodes: list[Document], now_unix_s: float, query: dict[str, str]) ->
     )
     for node in page:
         lanes.add(bar for bar in _node_bars(node, now_unix_s) if lanes.query.area(bar))
-    bars = msgspec.to_builtins([bar for name in sizes for bar in lanes.bars_of(name)])
+    bars = msgspec.to_builtins(lanes.bars())
     return {"now_unix_s": now_unix_s, "window_s": 3600, "total": len(matching), "nodes": list(sizes), "bars": bars}
 
 

@@ -21,7 +21,7 @@ def test_merged_bars_keep_all_tasks_and_their_load(longest_s):
         bars.append(Bar(node="n1", job=job, name="step", owner="ana", state=state, share=0.01, **span))
     lanes = Lanes(query)
     lanes.add(bars)
-    merged = lanes.bars_of("n1")
+    merged = lanes.bars()
     assert len(merged) <= BARS_MAX // LANES_MAX
     assert sum(bar.tasks for bar in merged) == len(bars)
     assert sum(map(query.area, merged)) == pytest.approx(sum(map(query.area, bars)), rel=0.02)

@@ -76,10 +76,7 @@ async def show(context: RequestContext) -> TimelineDocument:
     lanes = Lanes(query)
     if owner is not None:
         await _fill(context, lanes)
-    bars: list[Bar] = []
-    for name in names:
-        async with context.services.job_list_cache.building:
-            bars += lanes.bars_of(name)
+    bars = await trio.to_thread.run_sync(lanes.bars)
     return TimelineDocument(
         now_unix_s=now_unix_s, window_s=window_s, total=len(nodes), nodes=names, bars=bars, complete=lanes.is_complete
     )
