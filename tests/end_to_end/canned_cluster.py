@@ -86,6 +86,7 @@ class _CannedResponses:
             self._job(17001, "thesis-figures", "failed", {"failed": 1}),
             self._job(18001, "genome-assembly", "pending", {"pending": 1}, "resources"),
         ]
+        jobs[0]["asked"]["array"] = "0-99999"
         jobs[-1]["asked"]["cpu_milli"] = 128_000
         jobs[-1]["unschedulable"] = "the job requests 128 cores, and the largest node has 64"
         for number, (name, state, needs) in enumerate(STEPS):
@@ -252,6 +253,10 @@ class _CannedResponses:
             failure = {"task": FAILED_TASKS[0], "attempt": 1, "node": self.names[1], "reason": "exit code 1",
                        "unix_s": self.now - 600, "exit_code": 1, "signal": None,
                        "last_lines": "test_totals: expected 17, got 16\nFAILED (failures=1)\n"}  # fmt: skip
+        if verb == ["failures"]:
+            group = {"count": 3, "reason": "exit code 1", "last_line": "FAILED test_totals", "lines_differ": False,
+                     "node_count": 2, "nodes": self.names[:2], "examples": FAILED_TASKS}  # fmt: skip
+            return {"count": 3, "groups": [group], "ungrouped": 0}
         if verb == ["summary"]:
             used = {"tasks": 12, "cpu_milli": 1200, "cpu_milli_max": 1700, "memory_bytes": GIB, "memory_bytes_max": GIB}
             return {"nodes": 0, "running": None, "finished": used if job["state"] != "pending" else None}

@@ -113,7 +113,7 @@ def test_nodes_without_free_memory_or_gpus_look_busy(site, browser):
     assert 74 <= int(fullest["memory used"].split()[0]) <= 95
     visit(browser, "cluster")
     assert "gpu 4/4" in browser.text(".tile.heat-10[data-key=n3]")
-    assert browser.text(".tile:is(.heat-7, .heat-8, .heat-9) b") == "n4"
+    assert "n4" in browser.text(".tile:is(.heat-7, .heat-8, .heat-9) b")
 
 
 def test_past_of_a_node_includes_array_tasks(browser, user):

@@ -183,13 +183,18 @@ def test_user_input_is_escaped_and_injected_script_does_not_run(agents: Agents) 
         "owner": MARKUP,
         "state": MARKUP,
         "submitted_unix_s": 1.0,
+        "asked": {},
     }
     job = {**malicious_job, "state": "running", "counts": {"running": 1}, "tasks": [{
         "index": 0, "state": "running", "node": MARKUP, "attempt": 1, "exit_code": None, "reason": MARKUP,
         "addresses": [MARKUP], "ports": [], "result": None}], "last_failure": {"task": 0, "attempt": 1, "node": MARKUP,
         "reason": MARKUP, "unix_s": 1.0, "exit_code": 1, "signal": None, "last_lines": MARKUP}}  # fmt: skip
     explanation = {"summary": MARKUP, "reasons": [{"kind": "short", "text": MARKUP}], "tasks": [], "position": None}
+    bar = {**job, "job": 1001, "node": MARKUP, "tasks": 1, "start_unix_s": 1, "end_unix_s": None, "share": 1}
+    timeline = {"now_unix_s": 60, "window_s": 60, "total": 1, "nodes": [MARKUP], "bars": [bar]}
     responses = {
+        "/v1/nodes": [],
+        "/v1/timeline?count=250&cache=renew": timeline,
         "/v1/version": {"user": MARKUP, "role": "admin", "node": MARKUP, "cluster": MARKUP},
         "/v1/search?state=running&sort=submitted&reverse=1&count=100&cache=renew": {
             "total": {"jobs": 1},
@@ -211,6 +216,8 @@ def test_user_input_is_escaped_and_injected_script_does_not_run(agents: Agents) 
         browser.until_text("<img src=x")
         save_screenshot(browser, "narrow")
         assert browser.run("document.documentElement.scrollWidth <= innerWidth"), "a narrow screen scrolls sideways"
+        browser.run("location.hash = '#/timeline'")
+        assert MARKUP in browser.until("document.querySelector('.lane title')?.textContent")
         browser.run("location.hash = '#/jobs/1001'")
         browser.until_text("<img src=x", "#log")
         browser.until_text("<img src=x", ".card")
@@ -241,7 +248,8 @@ HEAT_MAP_CONTRASTS = """(() => {
 def test_overview_of_200_nodes_shows_and_links_to_problems() -> None:
     with CannedCluster(200) as cluster, Browser(width=1440) as browser:
         browser.open(cluster.url)
-        browser.until_text("The cluster has 2 problems")
+        browser.until_text("as of ", "#fresh")
+        assert browser.text(".verdict") == "✕ The cluster has 2 problems"
         findings = browser.run("Object.fromEntries([...document.querySelectorAll('.finding')].map("
                             "each => [each.dataset.key, each.querySelector('b').innerText]))")  # fmt: skip
         assert findings == {
@@ -339,20 +347,20 @@ def test_failed_array_shows_failed_tasks_and_their_output_first() -> None:
         browser.resize(1440, 900)
         browser.open(f"{cluster.url}#/jobs/{LARGE}")
         browser.until_text("FAILED", "#log .colour-1")
-        browser.until_text("3 tasks", "caption")
+        browser.until_text("3 tasks", "[aria-label=Tasks] caption")
         shown = browser.run("[...document.querySelectorAll('td[data-label=task]')].map(each => Number(each.innerText))")
         assert shown == list(FAILED_TASKS)
         browser.until_text("Mean use of 12 tasks: 1.2 CPU", "[data-key=summary]")
         order = browser.run(
             "[...document.querySelectorAll('main section')].map(each => each.getAttribute('aria-label'))"
         )
-        assert order == ["Last failure", "Task output", "Resource use", "Definition", "Tasks"]
+        assert order == ["Failures", "Task output", "Resource use", "Definition", "Tasks"]
         assert browser.run("document.getElementById('log').getBoundingClientRect().bottom < innerHeight")
         browser.run("(f => { f.value = 'all'; f.dispatchEvent(new Event('change', {bubbles: true})) })"
                     "(document.querySelector('[data-act=only]'))")  # fmt: skip
-        browser.until_text("1 to 100 of 100,000 tasks", "caption")
+        browser.until_text("1 to 100 of 100,000 tasks", "[aria-label=Tasks] caption")
         browser.click("[data-act=page]")
-        browser.until_text("101 to 200 of 100,000 tasks", "caption")
+        browser.until_text("101 to 200 of 100,000 tasks", "[aria-label=Tasks] caption")
         assert "first=100" in browser.run("location.hash")
         browser.run("(f => { f.value = 'collecting'; f.dispatchEvent(new Event('input', {bubbles: true})) })"
                     "(document.querySelector('[data-act=wanted]'))")  # fmt: skip
