@@ -16,8 +16,8 @@ from scheduler.job_search import ONE_JOB, JobCounts, JobFacets, JobSearch
 from scheduler.listed_reasons import DIAGNOSED_SHAPES_MAX, NO_NODE_REASONS, ListedReasons, Shape
 from scheduler.model.job import State
 from scheduler.model.resources import NOTHING, Resources
+from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.placement.stages import count_gpus
-from scheduler.settings.job_policy import ALL_NODES
 from scheduler.views import task_counts, waits_for
 
 BATCH_JOBS = 2_000

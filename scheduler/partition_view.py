@@ -9,10 +9,10 @@ import msgspec
 from scheduler.job_search import NO_JOBS, JobCounts
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition
+from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import first_unmet
 from scheduler.placement.stages import count_gpus
-from scheduler.settings.job_policy import ALL_NODES
 from scheduler.settings.store import ClusterSettings
 
 

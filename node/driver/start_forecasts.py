@@ -211,7 +211,8 @@ class StartForecasts:
         async def check(home: str) -> None:
             try:
                 query = RevisionQuery(by_home[home], owner)
-                revisions.update(await self._peers.call(home, REVISIONS, query, CHECK_TIMEOUT_S))
+                confirmed = await self._peers.call(home, REVISIONS, query, CHECK_TIMEOUT_S)
+                revisions.update(confirmed)
             except (PeerError, Busy) as error:
                 log.debug("cannot confirm the expected starts of a node's jobs", home=home, error=str(error))
 

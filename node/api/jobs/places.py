@@ -19,8 +19,8 @@ from node.api.schema.documents import ExplanationDocument, QueueDocument
 from node.base.errors import Busy, PeerError, PeerRefused
 from node.peers.method import NOTHING, Method, msgpack
 from scheduler.model.job import JobSpec
+from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.queue_places import Candidate, Place
-from scheduler.settings.job_policy import ALL_NODES
 
 ORDER = Method("queue.order", NOTHING, msgpack(list[int]))
 PLACES = Method("queue.places", msgpack(list[int]), msgpack(dict[int, Place]))
@@ -78,15 +78,16 @@ class LeaderQueue:
         for first in range(0, len(ids), PLACES_PER_CALL):
             batch = list(ids[first : first + PLACES_PER_CALL])
             try:
-                places |= await self._peers.call(self._leader, PLACES, batch, FAN_OUT_TIMEOUT_S)
+                batch_places = await self._peers.call(self._leader, PLACES, batch, FAN_OUT_TIMEOUT_S)
             except (PeerError, Busy):
                 break  # The remaining jobs are shown without places.
+            places |= batch_places
             self.responder = self._leader
         return places
 
     async def _read_list(self) -> dict[int, Place]:
         """Return the positions in the queue of a leader that runs release 0.7, in order."""
-        places = {}
+        places: dict[int, Place] = {}
         first = 0
         while True:
             body = await get_from(self._context, self._leader, f"{PREFIX}queue?first={first}&count={LISTED_PER_PAGE}")

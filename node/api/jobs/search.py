@@ -18,9 +18,9 @@ from node.api.jobs.places import LeaderQueue
 from node.api.schema.documents import JobSummaryDocument
 from node.base.errors import InvalidValue
 from scheduler.job_search import GROUPS, NO_JOBS, STATES, UNFINISHED, Hit, JobCounts, JobSearch, Sort
+from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.partition_view import PartitionView
 from scheduler.queue_places import Place
-from scheduler.settings.job_policy import ALL_NODES
 from scheduler.shares_view import SharesView, ShareView
 
 WORDS_MAX = 20

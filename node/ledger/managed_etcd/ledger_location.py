@@ -125,7 +125,11 @@ class ManagedLocator:
         Loading the certificates and connecting cost ten times as much as a call. Any exception discards the client.
         """
         await self.close_idle_clients(trio.current_time())
-        client, until_s = self._idle_clients.pop(url, None) or (self.member_client(url), trio.current_time() + REUSE_S)
+        if url in self._idle_clients:
+            client, until_s = self._idle_clients.pop(url)
+        else:
+            client = self.member_client(url)
+            until_s = trio.current_time() + REUSE_S
         is_reusable = False
         try:
             yield client
