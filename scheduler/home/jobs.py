@@ -460,7 +460,7 @@ class Job:
 
     @property
     def quotes_failures(self) -> bool:
-        """Whether the last output lines of the next task that fails may be stored in its record.
+        """Whether several output lines of the next task that fails may be stored in its record.
 
         A large array stores them only for its first failures, up to `QUOTED_TASKS_MAX`.
         """

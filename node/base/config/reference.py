@@ -52,7 +52,9 @@ def _table_row(entry: Any, kind: Any) -> str:
         meaning = f"{declaration.meaning} *{declaration.trade_off}*"
     else:
         meaning = declaration.meaning
-    return f"| `{documented(entry.name)}` | {kind_and_bound} | {default} | {meaning} |"
+    cells = (f"`{documented(entry.name)}`", kind_and_bound, default, meaning)
+    escaped_cells = [cell.replace("|", r"\|") for cell in cells]
+    return f"| {' | '.join(escaped_cells)} |"
 
 
 def _toml(value: Any) -> str:
