@@ -164,7 +164,9 @@ def _passes_by_itself(reason: PendingReason) -> bool:
 
 def _revision(job: Job, shape: bytes) -> int:
     queueing = job.spec.queueing
-    state = queueing.after, queueing.begin_unix_s, job.waiting, job.held_waiting, job.task(0).attempt
+    # A running array can start tasks faster than forecasts are computed, so only its first start counts.
+    progress = job.task(0).attempt if job.spec.array is None else bool(job.tasks)
+    state = queueing.after, queueing.begin_unix_s, job.held_waiting, progress
     return zlib.crc32(shape + _encode(state))
 
 

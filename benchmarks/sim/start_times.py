@@ -164,8 +164,11 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--tuning", action="store_true", help="use the log for fitting constants")
     parser.add_argument("--forecasts", type=int, default=300, help="forecasts per log and policy")
+    parser.add_argument("--logs", nargs="+", default=[""], help="only the logs whose names begin with these words")
     options = parser.parse_args()
     for name, processors in (TUNING_LOGS if options.tuning else LOGS).items():
+        if not name.startswith(tuple(options.logs)):
+            continue
         work = read_log(name, processors)
         for label, ranking in RANKINGS.items():
             cases = sample_cases(work, processors, ranking, options.forecasts)

@@ -46,7 +46,7 @@ class ActiveJob(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The encoded `JobSpec`, reduced to the fields that affect scheduling, so that similar jobs have equal shapes."""
     waited_s: float
     revision: int = 0
-    """A checksum that changes when the job is updated, is held or starts a task."""
+    """A checksum that changes when the job is updated, is held or starts."""
     runs: tuple[CurrentRun, ...] = ()
     waiting: int = 0
     """The number of waiting tasks that can start without anyone's intervention."""

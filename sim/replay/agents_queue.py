@@ -72,6 +72,7 @@ class AgentsQueue(JobResolver):
         self._view = _view_of(hosts, self.config)
         self._charges = ShareMeter(settings.ranking.half_life_s, rules.begin_unix_s)
         self._usage_reported_s = -inf
+        self._usage_interval_s = USAGE_REPORT_INTERVAL_S
         self._versions = 0
         self._jobs: dict[int, tuple[ResolvedJob, float]] = {}
         self._waiting: dict[int, None] = {}
@@ -351,7 +352,7 @@ class AgentsQueue(JobResolver):
     def _report_usage(self, now_s: float) -> bool:
         """Report usage to the fair-share tracker, and return whether that has changed the rank of any job."""
         shares = self._waitlist.shares
-        if self._waiting and now_s >= self._usage_reported_s + USAGE_REPORT_INTERVAL_S:
+        if self._waiting and now_s >= self._usage_reported_s + self._usage_interval_s:
             changed_charges = self._charges.changed(now_s)
             if changed_charges:
                 self._usage_reported_s = now_s

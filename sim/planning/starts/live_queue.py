@@ -26,7 +26,7 @@ from scheduler.settings.associations import charged_account
 from scheduler.settings.exclusive_jobs import ExclusiveJobs
 from scheduler.settings.quotas import quota_demands, quota_usage
 from scheduler.settings.shared import Shared
-from sim.replay.agents_queue import AgentsQueue
+from sim.replay.agents_queue import USAGE_REPORT_INTERVAL_S, AgentsQueue
 from sim.replay.instant_orders import InstantOrders
 from sim.replay.job_resolver import ResolvedJob, Rules, id_of, mean_member
 from sim.replay.quota_meter import HOME
@@ -34,6 +34,7 @@ from sim.replay.workload import Details
 
 QUOTA_PRECISION = 0.02
 """Quotas in minutes are refreshed at intervals of this fraction of the replayed time."""
+USAGE_PRECISION = 0.1
 _NO_DETAILS = Details("")
 
 
@@ -187,6 +188,9 @@ class LiveQueue(AgentsQueue):
     def schedule(self, now_s: float, on_started: Callable[[int, JobSpec], None]) -> None:
         """Start all tasks that can start now. `on_started` may add waiting tasks."""
         self._on_started = on_started
+        # With little past usage, the users' order changes within minutes, which matters for the near future.
+        interval_s = max(self.config.usage_interval_s, now_s * USAGE_PRECISION)
+        self._usage_interval_s = min(interval_s, USAGE_REPORT_INTERVAL_S)
         self.woken(now_s)
 
     def next_wake_s(self, now_s: float) -> float:

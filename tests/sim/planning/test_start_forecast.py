@@ -187,6 +187,23 @@ def test_replay_matches_the_agents(scenario: Callable[[Site], None]) -> None:
     assert predicted == pytest.approx(actual, abs=12)
 
 
+def test_users_without_past_usage_take_turns() -> None:
+    site = Site()
+    for _ in range(12):
+        site.submit(4, run_s=45)
+    job = site.submit(4, run_s=45, owner="bob")
+    assert replayed(replace(site.state(), charges=[])).starts_s[job] < 45
+
+
+def test_running_array_keeps_its_revision() -> None:
+    site = Site()
+    job = site.submit(1, array=ArrayRange(1, 20, throttle=2))
+    inputs = site.hosts["n1"].agent.start_inputs
+    revision = inputs.revisions([job], owner=None)[job]
+    site.advance(150)
+    assert inputs.revisions([job], owner=None) == {job: revision}
+
+
 def test_nodes_keep_their_overcommit_ratio() -> None:
     site = Site(cpu_ratio_permille=2000)
     *_, last = (site.submit(4) for _ in range(8))
