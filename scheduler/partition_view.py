@@ -38,11 +38,17 @@ class PartitionView(msgspec.Struct, frozen=True, kw_only=True):
     jobs: JobCounts = NO_JOBS
 
 
-def partition_views(view: ClusterView, settings: ClusterSettings) -> list[PartitionView]:
-    """Return the partitions without their jobs. If none is the default, jobs can also use a partition of all nodes."""
+def usable_partitions(settings: ClusterSettings) -> dict[str, Partition]:
+    """Return the partitions by name. If none is the default, jobs can also use a partition of all nodes."""
     partitions = dict(settings.of_kind(Partition))
     if not any(partition.default for partition in partitions.values()):
         partitions.setdefault(ALL_NODES, Partition(default=True))
+    return partitions
+
+
+def partition_views(view: ClusterView, settings: ClusterSettings) -> list[PartitionView]:
+    """Return the partitions without their jobs."""
+    partitions = usable_partitions(settings)
     return [_partition_view(name, partitions[name], view) for name in sorted(partitions)]
 
 

@@ -24,6 +24,7 @@ from scheduler.job_list import JobFilter
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition
 from scheduler.node_lanes import LANES_MAX, RECORDS_MAX, Bar, LaneQuery, Lanes
+from scheduler.partition_view import usable_partitions
 
 WINDOW_MAX_S = 7 * 86_400
 ARCHIVED_JOBS_MAX = 2_000
@@ -90,7 +91,7 @@ def _matching_nodes(context: RequestContext) -> dict[str, Resources]:
     """Return the allocatable resources of the selected nodes. Raises InvalidValue for an unknown partition."""
     machine = context.services.jobs.machine
     partition_name = context.text("partition")
-    partition = machine.cluster_settings.get(Partition, partition_name) if partition_name else Partition()
+    partition = usable_partitions(machine.cluster_settings).get(partition_name) if partition_name else Partition()
     if partition is None:
         raise InvalidValue("partition", partition_name, "Use the name of an existing partition.")
     nodes = machine.allocatable_where(partition.constraints)

@@ -41,6 +41,7 @@ async def test_timeline_has_the_visible_tasks_of_all_homes(cluster: Cluster, mon
     assert await task_counts(cluster, "owner=ben", user="ana", role="user") == {}
     assert await task_counts(cluster, "text=BEN") == of_ben
     assert await task_counts(cluster, "text=long&node=n1") == {("long", "running"): 2}
+    assert await task_counts(cluster, "partition=all") == of_ana | of_ben
     assert (await cluster.request("n1", "GET", "/v1/timeline?partition=absent")).json()["field"] == "partition"
 
     timeline = (await cluster.request("n1", "GET", "/v1/timeline")).json()
