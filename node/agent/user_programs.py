@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from pathlib import Path
 
@@ -38,4 +39,9 @@ def _launcher(library: Path) -> Path | None:
     public_programs.make_public_directory(library)
     if not public_programs.is_usable_in_jobs(library):
         return None
-    return command_launcher.install(library.resolve() / command_launcher.FILE_NAME, library.parent / "bin")
+    directory = library.resolve() / public_programs.LAUNCHER_DIRECTORY
+    public_programs.make_public_directory(directory)
+    launcher = command_launcher.install(directory / command_launcher.FILE_NAME, library.parent / "bin")
+    # After a rollback, release 0.7 treats every entry as a directory of modules, and retains only the newest.
+    os.utime(directory, (0, 0))
+    return launcher

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from node.agent import user_programs
+from node.base.host import public_programs
 from tests.upgrade import released
 
 ENVIRONMENT = {**os.environ, **released.environment(released.REPOSITORY)}
@@ -23,6 +25,13 @@ programs = import_module("node.cli.commands.slurm").public_programs
 programs.is_public = lambda path: True
 programs._hidden_in_jobs = lambda path: False
 main()
+"""
+WRITE_WITH_COPY = """
+import sys
+from pathlib import Path
+from node.base.host import public_programs
+public_programs._hidden_in_jobs = lambda path: True
+public_programs.write(*map(Path, sys.argv[1:]))
 """
 
 
@@ -54,3 +63,24 @@ def test_slurm_wrappers_of_a_release_run_the_current_code(released_code: Path, t
         done = run(tmp_path / command, "--help")
         assert done.returncode == 0, done.stderr
         assert done.stdout.startswith(f"Usage: {command} ")
+
+
+@pytest.mark.parametrize("released_code", [released.PREVIOUS], indirect=True, ids=["previous"])
+def test_previous_release_replaces_the_agents_commands_after_a_rollback(
+    released_code: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commands = tmp_path / "commands"
+    library = tmp_path / public_programs.MODULES_DIRECTORY
+    monkeypatch.setattr(public_programs, "is_usable_in_jobs", lambda path: path == library)
+    (library / "older-copy").mkdir(parents=True)
+    user_programs.install(commands, library)
+    assert run(commands / "sinfo", "--version").stdout.startswith("slurm ")
+    user_programs.install(commands, library)  # The agent restarts.
+    (modules_in_use,) = library.glob("*/node")
+
+    old = {**os.environ, **released.environment(released_code)}
+    written = run(sys.executable, "-c", WRITE_WITH_COPY, commands, library, environment=old)
+
+    assert written.returncode == 0, written.stderr
+    assert run(commands / "sinfo", "--version").stdout.startswith("slurm ")
+    assert modules_in_use.exists(), "running commands still import from this copy"

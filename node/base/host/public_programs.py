@@ -26,6 +26,8 @@ PROGRAMS_DIRECTORY = "bin"
 """The name of the scripts' directory, next to the users' socket."""
 MODULES_DIRECTORY = "programs"
 """The name of the directory for the copied modules, in the agent's data directory."""
+LAUNCHER_DIRECTORY = "launcher"
+"""The name of the directory for the command server's client, beside the copies of the modules."""
 SLURM = "node.slurm.commands.program:main"
 PROGRAMS = {"fofoca": "node.cli:main", **dict.fromkeys(SLURM_COMMANDS, SLURM)}
 """The programs that an agent provides to the host's users and their jobs, as MODULE:FUNCTION by name.
@@ -180,7 +182,8 @@ def _ensure_copy(library: Path) -> Path:
     if copy.is_dir():
         return copy
     make_public_directory(library)
-    for outdated in sorted(filter(Path.is_dir, library.iterdir()), key=lambda path: path.stat().st_mtime_ns)[:-1]:
+    copies = [path for path in library.iterdir() if path.is_dir() and path.name != LAUNCHER_DIRECTORY]
+    for outdated in sorted(copies, key=lambda path: path.stat().st_mtime_ns)[:-1]:
         shutil.rmtree(outdated)
     if shutil.disk_usage(library).free < sum(source.stat().st_size for source in files.values()) + DISK_RESERVE_BYTES:
         raise PublicProgramsError(f"Cannot copy Fofoca's modules to {library}: there is not enough free disk space.")
