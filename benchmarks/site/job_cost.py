@@ -114,7 +114,8 @@ def main() -> None:
     gc.disable()  # A collection would charge all agents' objects to one period.
     costs_ms = []
     for nodes in options.nodes:
-        idle, busy = simulate(1, partial(measure, nodes, options))
+        with patch("tests.simulation.reachability.HOSTS_MAX", 0):  # This check would slow only the small clusters.
+            idle, busy = simulate(1, partial(measure, nodes, options))
         cpu_s = busy.cpu_s.copy()
         cpu_s.subtract(idle.cpu_s)
         costs_ms.append(1000 * cpu_s.total() / busy.started_jobs)
