@@ -175,6 +175,7 @@ class Browser:
         """Accept the console's confirmation dialog. A destructive action needs the `name` of its object."""
         self.until("document.getElementById('dialog').open")
         if name:
+            self.run("document.getElementById('confirm-name').focus()")
             self.type(name)
         self.click("#dialog[open] [value=yes]:enabled")
 

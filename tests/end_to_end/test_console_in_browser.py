@@ -394,7 +394,10 @@ def test_node_page_marks_stale_figures_and_offers_actions_only_to_operators() ->
 
 def test_timeline_of_200_nodes_has_a_named_lane_for_each() -> None:
     with CannedCluster(200) as cluster, Browser() as browser:
+        now = cluster.responses.now
+        cluster.responses.nodes[0]["reservations"] = [{"name": "course", "start_unix_s": now, "end_unix_s": now + 900}]
         browser.open(f"{cluster.url}#/scheduler")
+        assert browser.until("document.querySelector('.reserved text')?.textContent") == "reserved: course"
         browser.until("document.querySelectorAll('.lane:has(g)').length === 200")
         assert browser.run("[...document.querySelectorAll('.lane a')].every(a => a.scrollWidth <= a.clientWidth)")
         assert browser.run("scrollTo(0, 2000); document.querySelector('.axis').getBoundingClientRect().top") == 0

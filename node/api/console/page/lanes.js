@@ -2,7 +2,7 @@
 
 import { currentLink } from './url.js';
 import { h } from './dom.js';
-import { percent, plural } from './format.js';
+import { percent, plural, timestamp } from './format.js';
 import { legendEntry } from './chart.js';
 import { MARKS, condition, statusText, utilization } from './nodes.js';
 
@@ -117,6 +117,14 @@ function drawBar({ bar, parts }, { axis, colours, height }, pixelsPerShare) {
   return h('svg:g', { class: `is-${bar.state} ${colours.classOf(bar)}`, ...action }, h('svg:title', {}, describe(bar, axis)), shapes);
 }
 
+function drawReservation({ name, start_unix_s: startS, end_unix_s: endS }, { axis, height }) {
+  const width = axis.at(endS) - axis.at(startS);
+  return width > 0 && h('svg:svg', { class: 'reserved', x: `${axis.at(startS)}%`, width: `${width}%`, height },
+    h('svg:title', {}, `Reservation ${name}, from ${timestamp(startS)} to ${timestamp(endS)}`),
+    h('svg:rect', { width: '100%', height }),
+    h('svg:text', { x: 5, y: 11 }, `reserved: ${name}`));
+}
+
 function drawLane(name, node, bars, style) {
   const stacked = stack(bars, style.axis.windowS / 60);
   const layer = ({ bar }) => (bar.state === 'failed' ? 2 : Number(isBrief(bar, style.axis)));
@@ -127,6 +135,7 @@ function drawLane(name, node, bars, style) {
   return h('div', { class: `lane is-${state}`, 'data-key': name },
     h('a', { href: currentLink({ node: name, first: '' }), title: node && `${name}: ${statusText(node)}` }, [name, MARKS[state]].filter(Boolean).join(' ')),
     h('svg:svg', { height: style.height, width: '100%', role: 'img', 'aria-label': `${name}: ${plural(tasks, 'task')}` },
+      node?.reservations?.map((reservation) => drawReservation(reservation, style)),
       stacked.map((placed) => drawBar(placed, style, style.height / peak)),
       h('svg:rect', { class: 'mark', x: '50%', width: 1.5, height: style.height })),
     h('small', {}, node && state !== 'lost' && percent(utilization(node, 'load'))));

@@ -140,6 +140,6 @@ function faultTolerance(cluster) {
 function summary(nodes) {
   const alive = nodes.filter((node) => node.state === 'alive');
   const leader = nodes.find((node) => node.leader);
-  return `${plural(nodes.length, 'node')}, ${alive.length} alive. Queue leader: ${leader ? leader.name : 'none'}.`
+  return `${plural(nodes.length, 'node')}, ${alive.length} alive. Queue leader: ${leader ? leader.name : 'none'}${leader?.stand_in ? `, running on ${leader.stand_in}` : ''}.`
     + ` Committed: ${committedText(alive)}.`;
 }
