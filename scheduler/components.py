@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from scheduler.core.clock import WallClock
 from scheduler.core.timers import Timers
 from scheduler.executor.executor import Executor
-from scheduler.home.explain import Explanation, explain
+from scheduler.home.explain import Explanation, explain, explain_from_ledger
 from scheduler.home.home import Home
 from scheduler.home.partition_reasons import with_other_partitions
 from scheduler.model.cluster_version import CURRENT, ActiveVersion
@@ -55,6 +55,7 @@ class Components:
     ) -> None:
         self.on_unexplained: Callable[[int, Exception], None] = _raise
         """Receives a bug in the explanation of a job. An agent logs it and continues, and a simulation fails."""
+        self.is_ledger_copy = False
         self.version = ActiveVersion(version)
         self.node = node
         self.config = config
@@ -97,6 +98,8 @@ class Components:
     def explain(self, job_id: int, now: float = inf) -> Explanation:
         """Explain why one of this home's jobs is waiting, or where and why it was placed. Raises UnknownJob."""
         job = self.home.job(job_id)
+        if self.is_ledger_copy and not job.finished:
+            return explain_from_ledger(job, self.node)
         leader = self.leader
         policy = self.job_policy
         position = job.queue_status.position

@@ -87,6 +87,10 @@ class Scheduler(Queries):
         if custom is not None:
             custom.on_error = report
 
+    def mark_as_ledger_copy(self) -> None:
+        """Declare that this scheduler only serves queries for an unreachable home node, and receives no gossip."""
+        self._parts.is_ledger_copy = True
+
     def restore(self, now: float, unix_s: float, rows: Rows) -> Outcome:
         """Initialize the state from the ledger's rows, which are empty at the first start.
 

@@ -112,6 +112,7 @@ class RecordedHomes:
         if rows is None:
             return None
         machine = await load_scheduler(self._config, home, rows)
+        machine.mark_as_ledger_copy()
         driver = SchedulerDriver(machine, ledger=None)
         return HomeService(driver, self._images, JobSecrets(None), image_required=False, archive=self._archive)
 

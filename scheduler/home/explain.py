@@ -154,6 +154,8 @@ def explain(
     pending = job.waiting
     quota_reasons = _quota_reasons(job, settings) if pending else []
     unschedulable = _describe_unschedulable(job, diagnosis, diagnoses) if pending and not unfit else ""
+    if unschedulable and reserved:  # A reservation only delays the job.
+        unschedulable = main_unschedulable_reason(job, diagnoses)
     causes: list[str] = []
     if pending:
         causes = [reason.text for reason in job.pending_reasons or own_reasons]
@@ -202,6 +204,33 @@ def explain(
         evictions=describe_evictions(job.tasks.items()),
         unschedulable=unschedulable,
         quota_reason=quota_reasons[0] if quota_reasons else "",
+    )
+
+
+def explain_from_ledger(job: Job, home: str) -> Explanation:
+    """Explain a job from a copy of its home's ledger, which has no information about the nodes or the queue."""
+    blocks = job.pending_reasons if job.waiting else ()
+    causes = "; ".join([*(reason.text for reason in blocks), f"its home node, {home}, is not responding"])
+    nodes = sorted({job.tasks[index].node for index in job.live})
+    if job.waiting:
+        summary = f"{job.waiting} {pluralize('task', job.waiting)} waiting: {causes}"
+    elif nodes:
+        summary = f"all tasks are placed on {', '.join(nodes)}; {causes}"
+    else:
+        summary = causes
+    return Explanation(
+        job=job.id,
+        state=job.state,
+        summary=summary,
+        causes=causes if job.waiting else "",
+        schedule=parse_run_key(job.record.key)[0],
+        pending_tasks=job.waiting,
+        nodes=0,
+        fitting=0,
+        blocks=blocks,
+        placed=tuple(_placed(job, index) for index in islice(job.live, TASKS_SHOWN)),
+        last_failure=last_failure(job),
+        evictions=describe_evictions(job.tasks.items()),
     )
 
 
