@@ -69,6 +69,9 @@ class ClusterSearch:
             return SearchResult()
         context = self._context
         services = context.services
+        if self._search.ids:  # As in the job list, the ID of an element selects its array.
+            listed = await self.rows(sorted(self._search.ids))
+            self._search = msgspec.structs.replace(self._search, ids=self._search.ids.union(listed))
         reachable, unreachable, removed = job_list.other_homes(services, self._search.bounds)
         call_homes = RollingCalls(context, SearchResult, lambda result: result.total.jobs > 0)
         results = await call_homes([services.node, *reachable, *unreachable, *removed], self._search_home)
