@@ -17,7 +17,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler, route
 from node.api.jobs.admission import Work, admit
 from node.api.jobs.job_routes import KEY_LENGTH_MAX, idempotency_key
-from node.api.jobs.rerun_changes import with_changes
+from node.api.jobs.rerun_changes import describe_lost_increases, with_changes
 from node.api.jobs.submission_home import HOME, KEY, at_requested_home
 from node.api.jobs.warnings import WARNINGS_MAX
 from node.api.schema.job_schema import JobBody, job_spec
@@ -25,6 +25,7 @@ from node.base.errors import Conflict, InvalidValue
 from node.base.notation.task_ranges import parse_ranges
 from node.driver.home_service import HomeService
 from scheduler.home.job_table import JobTable
+from scheduler.home.jobs import Job
 from scheduler.home.origins import keeping_output
 from scheduler.home.reruns import arrays_with_cancelled_tasks, completing_rerun, continuation
 from scheduler.home.workflows import Step, plan_rerun
@@ -193,6 +194,15 @@ def _requested_specs(context: RequestContext, body: RerunBody, steps: list[Step]
     return output_keeping_specs, [APPEND_WARNING] if must_append else []
 
 
+def _describe_earlier_rerun(job_id: int, earlier: Job, body: RerunBody) -> str:
+    has_changes = body.memory_bytes is not None or body.time_limit_s is not None
+    if has_changes and not earlier.finished:
+        advice = f"to change its request, run `fofoca job cancel {earlier.id}` and repeat this command"
+    else:
+        advice = "omit --failed to run it again"
+    return f"nothing was submitted, because job {job_id} was already rerun as job {earlier.id} ({advice})"
+
+
 async def _resubmit(home: HomeService, owner: str, steps: list[Step], key: str) -> list[int]:
     try:
         return await home.resubmit(owner, steps, key)
@@ -223,10 +233,7 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
         earlier_rerun = earlier_rerun or completing_rerun(table, table[context.job.id])
         if earlier_rerun is not None:
             ids = [earlier_rerun.id]
-            warnings = [
-                f"nothing was submitted, because job {context.job.id} was already rerun as job {earlier_rerun.id} "
-                "(omit --failed to run it again)"
-            ]
+            warnings = [_describe_earlier_rerun(context.job.id, earlier_rerun, body)]
     if not ids:
         workflow = secrets.token_hex(8)
 
@@ -249,6 +256,8 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
 
         steps = plan()
         requested, notes = _requested_specs(context, body, steps)
+        table = related_jobs()
+        notes += describe_lost_increases(table, table[context.job.id], [step.spec for step in steps], requested)
         work = requested[0] if len(requested) == 1 else requested
         ids, warnings = await admit(context, Work.RERUN, work, commit, owner=owner)
         warnings = [*warnings, *notes]
