@@ -154,9 +154,18 @@ def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]
         has_memory="memory_bytes" in typed,
         has_size=not typed.keys().isdisjoint(("cpu_milli", "extra", "gang", "limit", "limits")),
     )
+    if "memory_bytes" in typed:
+        _correct_memory_variables(body["env"], typed["memory_bytes"], typed.get("cpu_milli", body["cpu_milli"]))
     for name, value in typed.items():
         body[name] = {**body.get(name, {}), **value} if isinstance(value, dict) else value
     return body
+
+
+def _correct_memory_variables(env: dict[str, str], memory_bytes: int, cpu_milli: int) -> None:
+    """Replace the memory of a script's directives in its variables, by which srun and many scripts size their work."""
+    megabytes = memory_bytes >> 20
+    amounts = {"SLURM_MEM_PER_NODE": megabytes, "SLURM_MEM_PER_CPU": megabytes // max(1, cpu_milli // 1000)}
+    env.update({name: str(amount) for name, amount in amounts.items() if name in env})
 
 
 def body_of(command: tuple[str, ...], options: Mapping[str, Any]) -> dict[str, Any]:

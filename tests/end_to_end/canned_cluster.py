@@ -107,6 +107,7 @@ class _CannedResponses:
     def _job(self, number: int, name: str, state: str, tasks: dict[str, int], waits_for: str = "") -> dict[str, Any]:
         ended = self.now - 600 if state in ("failed", "succeeded") else 0.0
         spec = {"command": ["./run", "--all"], "image": "debian:13", "cpu_milli": 2000, "memory_bytes": 4 * GIB}
+        spec["memory_per_cpu_bytes"] = 2 * GIB
         return {
             "id": number, "name": name, "home": self.names[0], "owner": ("ben", "ana", "carla")[number % 3],
             "state": state, "submitted_unix_s": self.now - 4000 + number / 100, "tasks": tasks, "frozen": 0,

@@ -355,6 +355,7 @@ def test_failed_array_shows_failed_tasks_and_their_output_first() -> None:
             "[...document.querySelectorAll('main section')].map(each => each.getAttribute('aria-label'))"
         )
         assert order == ["Failures", "Task output", "Resource use", "Definition", "Tasks"]
+        assert "memory per core\n2 GiB" in browser.text("[aria-label=Definition]")
         assert browser.run("document.getElementById('log').getBoundingClientRect().bottom < innerHeight")
         browser.run("(f => { f.value = 'all'; f.dispatchEvent(new Event('change', {bubbles: true})) })"
                     "(document.querySelector('[data-act=only]'))")  # fmt: skip

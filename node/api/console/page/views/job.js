@@ -22,6 +22,7 @@ const DOWNLOAD_TIMEOUT_MS = 30 * 60_000;
 const amounts = (counts) => Object.entries(counts).map(([name, count]) => `${name}: ${count}`).join(', ');
 const FORMATTERS = {
   cpu_milli: cores, memory_bytes: bytes, time_limit_s: duration, begin_unix_s: time, command, extra: amounts, licences: amounts,
+  memory_per_cpu_bytes: bytes,
   workflow: (_, id) => h('a', { href: link(`workflows/${id}`) }, 'Show the graph'),
 };
 
@@ -105,7 +106,7 @@ export function job(context, id) {
     asked.constraints = data.own_constraints ?? asked.constraints;
     const fields = Object.entries(asked).filter(([, value]) => value && (typeof value !== 'object' || Object.keys(value).length));
     if (!fields.length) return null;
-    const label = (name) => name.replace(/_(milli|bytes|unix_s|s)$/, '').replaceAll('_', ' ').replace('cpu', 'CPU cores');
+    const label = (name) => name.replace(/_(milli|bytes|unix_s|s)$/, '').replaceAll('_', ' ').replace('per cpu', 'per core').replace('cpu', 'CPU cores');
     const text = (name, value) => (Object.hasOwn(FORMATTERS, name) ? FORMATTERS[name](value, id) : Array.isArray(value) ? value.join(', ') : String(value));
     const folded = (name, value) => (String(value).length <= TEXT_MAX ? text(name, value)
       : h('details', {}, h('summary', {}, `${String(Array.isArray(value) ? value.join(' ') : value).slice(0, 80)} ...`), text(name, value)));
