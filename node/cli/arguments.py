@@ -49,8 +49,9 @@ class JobReference(click.ParamType[T]):
 
     name = "job"
 
-    def __init__(self, *, only_reads: bool = False) -> None:
+    def __init__(self, *, only_reads: bool = False, suggested_states: str | None = None) -> None:
         self._only_reads = only_reads
+        self._suggested_states = suggested_states
 
     def text_of(self, value: Any, ctx: click.Context | None) -> str:
         is_completing = ctx is not None and ctx.resilient_parsing
@@ -59,7 +60,7 @@ class JobReference(click.ParamType[T]):
         return with_job_id(str(value), only_reads=self._only_reads)
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
-        return names.jobs(incomplete)
+        return names.jobs(incomplete, self._suggested_states)
 
 
 class JobId(JobReference[int]):
@@ -74,6 +75,7 @@ class JobId(JobReference[int]):
 
 
 JOB_ID = JobId()
+FINISHED_JOB_ID = JobId(suggested_states="succeeded,failed,lost,cancelled")
 READ_JOB_ID = JobId(only_reads=True)
 
 
@@ -108,7 +110,7 @@ class JobTasksType(JobReference[JobTasks]):
         return JobTasks(JOB_ID.convert(job, param, ctx), tasks)
 
 
-JOB_TASKS = JobTasksType()
+JOB_TASKS = JobTasksType(suggested_states="pending,running")
 READ_JOB_TASKS = JobTasksType(only_reads=True)
 
 

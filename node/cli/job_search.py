@@ -12,6 +12,7 @@ from node.cli import output
 from node.cli.compact_table import UNLIMITED, print_compact, table_width
 from node.cli.job_list import HEAD, NODES_COLUMN, REDUCTIONS, job_row
 from node.command_support.exit_codes import CommandError
+from scheduler.model.spec.queueing import ALL_NODES
 
 if TYPE_CHECKING:
     from fofoca.transport.agents import Agents, ApiResponse
@@ -43,13 +44,27 @@ def complete_result(request: Callable[[], ApiResponse[Result]]) -> ApiResponse[R
 
 
 def search(agents: Agents, **query: Any) -> ApiResponse[SearchDocument]:
-    return complete_result(lambda: agents.search_jobs(**query))
+    response = complete_result(lambda: agents.search_jobs(**query))
+    if not response.json()["total"]["jobs"]:
+        _print_unknown_names(agents, query)
+    return response
 
 
 def print_gaps(response: ApiResponse[Any]) -> None:
     output.print_history_notes(response.headers)
     if response.missing:
         print(f"fofoca: No response from {response.missing}. Jobs submitted there may be missing.", file=sys.stderr)
+
+
+def _print_unknown_names(agents: Agents, query: dict[str, Any]) -> None:
+    """Explain an empty result. An unknown name is no error, because old jobs can have removed nodes and partitions."""
+    partition = query.get("partition", ALL_NODES)
+    if partition != ALL_NODES:
+        partitions = [setting["name"] for setting in agents.list_settings().json() if setting["kind"] == "partition"]
+        if partition not in partitions:
+            print(f"fofoca: The cluster has no partition {partition}. See `fofoca settings ls`.", file=sys.stderr)
+    if "node" in query and query["node"] not in [node["name"] for node in agents.list_nodes().json()]:
+        print(f"fofoca: The cluster has no node {query['node']}. See `fofoca node ls`.", file=sys.stderr)
 
 
 def print_matches(

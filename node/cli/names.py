@@ -32,20 +32,22 @@ def _fetch(request: Callable[[Agents], ApiResponse[Decoded]]) -> Decoded | None:
     return None
 
 
-def jobs(prefix: str) -> list[CompletionItem]:
-    """Return the newest jobs whose ID starts with `prefix`, with their names and states."""
+def jobs(prefix: str, states: str | None = None) -> list[CompletionItem]:
+    """Return the newest jobs whose ID starts with `prefix`, with their names and states. `states` filters them."""
     if prefix and not prefix.isdigit():
         return []
     found = None
     if prefix:
         query: dict[str, Any] = {"id_prefix": prefix, "reverse": 1, "count": SHOWN_MAX, "cache": "renew"}
-        found = _fetch(lambda agents: agents.search_jobs(**query, read_timeout_s=REQUEST_TIMEOUT_S))
-    listed = found["jobs"] if found else _newest_jobs()  # An agent of release 0.7 cannot search.
+        found = _fetch(lambda agents: agents.search_jobs(**query, state=states, read_timeout_s=REQUEST_TIMEOUT_S))
+    listed = found["jobs"] if found else _newest_jobs(states)  # An agent of release 0.7 cannot search.
     return complete(lambda: [(str(job["id"]), f"{job['name']}, {job['state']}") for job in listed], prefix)
 
 
-def _newest_jobs() -> Sequence[JobSummaryDocument]:
-    newest = _fetch(lambda agents: agents.list_jobs(order="newest", limit=SHOWN_MAX, read_timeout_s=REQUEST_TIMEOUT_S))
+def _newest_jobs(states: str | None) -> Sequence[JobSummaryDocument]:
+    newest = _fetch(
+        lambda agents: agents.list_jobs(state=states, order="newest", limit=SHOWN_MAX, read_timeout_s=REQUEST_TIMEOUT_S)
+    )
     return newest or ()
 
 

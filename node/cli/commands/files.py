@@ -12,7 +12,7 @@ from fofoca.documents import FileDocument
 from fofoca.workflows import rerun_body
 from node.base.plain_text import printable
 from node.cli import job_body, output
-from node.cli.arguments import JOB_ID, READ_JOB_TASKS, JobTasks
+from node.cli.arguments import FINISHED_JOB_ID, READ_JOB_TASKS, JobTasks
 from node.cli.progress import transfer_progress
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
@@ -51,7 +51,7 @@ def download(job: JobTasks, directory: str, as_json: bool) -> None:
 
 
 @click.command(short_help="Run a finished job or workflow again.")
-@click.argument("job", type=JOB_ID, metavar="ID")
+@click.argument("job", type=FINISHED_JOB_ID, metavar="ID")
 @click.option("--failed", is_flag=True, help="Repeat only the tasks and steps that did not succeed.")
 @click.option(
     "--new-ids/--same-ids",
