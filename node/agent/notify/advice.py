@@ -28,6 +28,8 @@ class JobUsage:
     cpu_s: float
     peak_bytes: int
     longest_s: float
+    has_success: bool
+    """Whether a task ran to completion. Otherwise the run times do not show how much time the job needs."""
 
 
 def summarize_usage(tasks: Sequence[Mapping[str, Any]]) -> JobUsage | None:
@@ -46,6 +48,7 @@ def summarize_usage(tasks: Sequence[Mapping[str, Any]]) -> JobUsage | None:
         cpu_s=sum(attempt["cpu_ns"] for attempt in attempts) / 1e9,
         peak_bytes=max(attempt["memory_peak_bytes"] for attempt in attempts),
         longest_s=max(run_times_s),
+        has_success=any(task["state"] == "succeeded" for task in tasks),
     )
 
 
@@ -64,7 +67,7 @@ def advice(request: Mapping[str, Any], usage: JobUsage) -> list[str]:
             f"requested {cores:g} cores but used {used_cores:.1f}: check that the program is configured to use them all"
         )
     limit_s = request.get("time_limit_s")
-    if limit_s and limit_s > LIMIT_S_MIN and usage.longest_s * 4 < limit_s:
+    if usage.has_success and limit_s and limit_s > LIMIT_S_MIN and usage.longest_s * 4 < limit_s:
         requested, ran = map(format_duration, (limit_s, usage.longest_s))
         lines.append(f"requested a time limit of {requested} but ran for {ran}: jobs with shorter limits start sooner")
     return lines
