@@ -30,6 +30,8 @@ ALLOWED = {
     "node/api/schema/setting_fields.py": {" - at `$."},
     "node/containers/runtime/lxc/exec_failure.py": {"NOISE"},
     "sim/planning/cluster.py": {"matching"},
+    # This pattern masks numbers, and depends on no word.
+    "scheduler/failure_groups.py": {"_NUMBER"},
     # Slurm's reason codes.
     "node/slurm/commands/sacct.py": {"NOT_ELIGIBLE"},
     "node/slurm/limit_reasons.py": {"_IRREGULAR"},
