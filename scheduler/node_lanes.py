@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from math import inf
 from typing import Literal
 
@@ -15,7 +15,7 @@ from scheduler.home.jobs import Job
 from scheduler.model.allocated import occupied
 from scheduler.model.job import Constraint
 from scheduler.model.resources import Resources
-from scheduler.model.task import Result
+from scheduler.model.task import AllocationId, Result
 from scheduler.placement.fit import first_unmet
 
 BARS_MAX = 6_000
@@ -28,6 +28,8 @@ COLUMNS = 256
 """The finest time resolution. A job's tasks that start and end in the same columns always share a bar."""
 
 BarState = Literal["succeeded", "failed", "stopped", "running", "planned"]
+Estimator = Callable[[AllocationId], Result | None]
+"""Returns the period of an attempt that has no result, for example because its host has failed."""
 
 
 class Bar(msgspec.Struct, frozen=True, kw_only=True, gc=False):
@@ -90,7 +92,7 @@ class Lanes:
             if bar.node in self._bars:
                 self._bars[bar.node].append(bar)
 
-    def read(self, jobs: Iterable[Job]) -> Iterator[None]:
+    def read(self, jobs: Iterable[Job], estimate: Estimator) -> Iterator[None]:
         """Add the attempts of some jobs. The scheduler may handle events whenever this generator yields."""
         query = self.query
         for number, job in enumerate(jobs, start=1):
@@ -106,7 +108,7 @@ class Lanes:
                     self.is_complete = False
                     break
                 self._records += 1
-                self.add(self._finished(job, index))
+                self.add(self._finished(job, index, estimate))
                 if self._records % BATCH_RECORDS == 0:
                     yield
 
@@ -125,12 +127,13 @@ class Lanes:
                 bar = self._bar(job, bound.node, job.spec.request * bound.slots, "running", (now_unix_s, now_unix_s))
                 yield replace(bar, tasks=bound.slots)
 
-    def _finished(self, job: Job, index: int) -> Iterator[Bar]:
+    def _finished(self, job: Job, index: int, estimate: Estimator) -> Iterator[Bar]:
         task = job.task(index)
         attempts = {previous.attempt: (previous.node, previous.result) for previous in task.previous}
         if index not in job.live:
             attempts.setdefault(task.attempt, (task.node, task.result))
-        for attempt, (node, result) in attempts.items():
+        for attempt, (node, reported) in attempts.items():
+            result = reported or estimate(AllocationId(job.id, index, attempt))
             if result is None or node not in self._bars:
                 continue
             if result.started_unix_s and result.ended_unix_s >= self.query.from_unix_s:

@@ -121,6 +121,7 @@ class Queries(LedgerQueries, WorkloadQueries):
         self.check_new_work = partial(check_new_work, parts.job_policy)
         self.allocatable_where = partial(allocatable_where, parts)
         self.attempted_jobs = partial(attempted_jobs, parts)
+        self.awaited_result = parts.home.meters.awaited_result
         self.planned_bars = partial(planned_bars, parts)
         self.guarded = parts.executor.memory_guard.guarded
 

@@ -298,6 +298,14 @@ class Meters(Component):
     def awaits_result(self, job_id: int) -> bool:
         return bool(self._awaited.get(job_id))
 
+    def awaited_result(self, id_: AllocationId) -> Result | None:
+        """Return the counted period of an attempt that was given up and has no result yet."""
+        meter = self._awaited.get(id_.job, {}).get(id_)
+        if meter is None:
+            return None
+        ended_unix_s = meter.started_unix_s + meter.counted_s
+        return Result(started_unix_s=meter.started_unix_s, ended_unix_s=ended_unix_s, stopped=True, estimated=True)
+
     def drop(self, fx: Effects, job_id: int) -> None:
         for id_ in self._awaited.pop(job_id, ()):
             self._forget(fx, id_)

@@ -121,7 +121,7 @@ async def _fill(context: RequestContext, lanes: Lanes) -> None:
 
 
 async def _read(context: RequestContext, lanes: Lanes, jobs: Iterable[Job]) -> None:
-    batches = lanes.read(jobs)
+    batches = lanes.read(jobs, context.services.jobs.machine.awaited_result)
     is_done = False
     while not is_done:
         async with context.services.job_list_cache.building:

@@ -61,3 +61,12 @@ async def test_timeline_has_archived_jobs(cluster: Cluster) -> None:
         await submit(cluster, "n1", "ana", "old", "sleep 1")
     assert await task_counts(cluster) == {("old", "succeeded"): 14}
     assert await task_counts(cluster, user="ben", role="user") == {}
+
+
+@simulated
+async def test_timeline_has_the_attempts_that_were_lost_with_a_host(cluster: Cluster) -> None:
+    await cluster.start([HostSpec()] * 3)
+    await submit(cluster, "n1", "ana", "victim", "sleep 900", constraints=["node=n3"])
+    cluster.hosts["n3"].power_cut()
+    await trio.sleep(120)
+    assert await task_counts(cluster, "node=n3") == {("victim", "stopped"): 1}
