@@ -1,4 +1,4 @@
-"""Recover the code or arguments of a reason from its text, for the records and peers of releases up to 0.6.
+"""Recover the code or arguments of a reason from its text, for the records and peers of releases up to 0.7.
 
 Callers use the structured field first. The texts here are those of the releases, so never reword them. Three
 tags have no such field, and `reasons.py` still writes them: another user's job, a node that was set down, and the
@@ -36,6 +36,10 @@ def is_file_failure(last_lines: str) -> bool:
 
 def is_licence_shortage(warning: str) -> bool:
     return "but the cluster has" in warning
+
+
+def is_unknown_field(detail: str) -> bool:
+    return "There is no such field." in detail
 
 
 def is_set_down(reason: str) -> bool:

@@ -93,8 +93,30 @@ class BusyCluster:
         assert fofoca.ok("exec", *at, running, "--", "hostname").out == f"job{running}-0\n"
         assert "waiting" in fofoca.ok("jobs", *at).out
         assert "n3" in fofoca.ok("nodes", *at).out
+        assert "ana" in fofoca.ok("top", *at).out
         assert fofoca.ok("explain", *at, self.work.jobs["waiting"]).out
         fofoca.ok("cancel", *at, fofoca.submit(*at, *SMALL, "--", "sleep", "1000"))
+
+    def check_search(self, node: str) -> None:
+        """Assert that an upgraded node finds and counts the jobs of all home nodes, but only for their owner."""
+        ana = self.lab.client(node, self.lab.ana)
+        other_token = self.lab.fofoca.ok("token", "create", "--user", "noor").out.strip()
+        other_user = self.lab.client(node, other_token)
+        job_ids = sorted(self.work.jobs.values())
+        id_list = ",".join(map(str, job_ids))
+        found = ana.search_jobs(ids=id_list, sort="queue").json()
+        assert sorted(job["id"] for job in found["jobs"]) == job_ids
+        assert other_user.search_jobs(ids=id_list).json()["total"]["jobs"] == 0
+        assert ana.get_overview().json()["waits_for"]["dependency"] >= 2
+        assert not ana.list_workflows().missing
+        assert self.work.jobs["batch"] in {bar["job"] for bar in ana.get_timeline().json()["bars"]}
+        assert ana.get_queue_starts().json()["status"] == "off"
+
+    def check_new_option_is_refused(self, node: str) -> None:
+        """Assert that the error for an option that a released node lacks names the cause."""
+        at = ("--node-api", self.lab.url(node))
+        refused = self.objects.new_cli("job", "rerun", *at, self.work.jobs["gang"], "--memory", "32M")
+        assert "older than release 0.8" in refused.err
 
     def check_backups(self, node: str) -> None:
         """Assert that the command line of the other release saves backups and a snapshot through a node."""

@@ -8,14 +8,16 @@ from contextlib import nullcontext
 import click
 
 from fofoca import files as transfers
-from fofoca.documents import FileDocument
+from fofoca.documents import FileDocument, NamedJobsDocument, RerunBody
 from fofoca.workflows import rerun_body
+from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from node.cli import job_body, output
 from node.cli.arguments import FINISHED_JOB_ID, READ_JOB_TASKS, JobTasks
 from node.cli.progress import transfer_progress
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from scheduler.model import released_reasons
 from scheduler.model.options import OPTIONS
 
 SHORT_DIGEST = slice(len("sha256:"), len("sha256:") + 12)
@@ -76,7 +78,7 @@ def rerun(
     options = {"memory": memory, "time": time_limit}
     changes = job_body.fields_of(options, (row for row in OPTIONS if row.name in options))
     with job_body.errors_with_option_names() if changes else nullcontext():
-        accepted = connect.agents().rerun_job(job, rerun_body(failed, new_ids, **changes)).json()
+        accepted = _request_rerun(job, rerun_body(failed, new_ids, **changes))
     output.print_warnings(accepted)
     for dependent in accepted.get("dependents", ()):
         click.echo(f"A cancelled job that depends on job {job} was submitted again as job {dependent}.", err=True)
@@ -85,6 +87,18 @@ def rerun(
         output.print_json(ids)
     else:
         print(*ids.values(), sep="\n")
+
+
+def _request_rerun(job: int, body: RerunBody) -> NamedJobsDocument:
+    try:
+        return connect.agents().rerun_job(job, body).json()
+    except ApiProblem as problem:
+        if not released_reasons.is_unknown_field(str(problem)):
+            raise
+        raise CommandError(
+            f"Cannot rerun job {job} with these options: this agent or the job's home node is older than release 0.8. "
+            "Upgrade it, or use no option other than --failed."
+        ) from None
 
 
 @click.group()
