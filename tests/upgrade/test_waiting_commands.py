@@ -15,7 +15,7 @@ import pytest
 from tests.upgrade import released
 
 COMMAND = """
-import os, sys
+import os, pkgutil, sys
 from importlib import import_module
 library, dependencies, entry_point, *loaded = sys.argv[1:]
 sys.path += [library, dependencies]
@@ -28,13 +28,14 @@ except SystemExit:
         import_module(name)
 print("waiting", flush=True)
 for name in sys.stdin.read().split():
-    import_module(name)
+    pkgutil.resolve_name(name if ":" in name else f"{name}:")
 """
 SLURM = "node.slurm.commands.program"
 LATE_MODULES = (
-    "node.slurm.commands.terminal node.slurm.options.request node.command_support.waiting fofoca.transport.trust"
+    "node.slurm.commands.terminal node.slurm.options.request node.command_support.waiting fofoca.transport.trust "
+    "scheduler.model.spec.script:expand_file_pattern"
 )
-"""The modules that commands import after their wait."""
+"""The modules, or MODULE:NAME, that commands import after their wait."""
 
 
 @contextmanager

@@ -12,12 +12,13 @@ from typing import NamedTuple
 from node.base.errors import ClientError, NodeError
 from node.command_support.exec_session import ExecSession
 from node.slurm.commands.job_containers import JobContainers
-from node.slurm.commands.step_parts import LAST_EVENTS_S, write_all
+from node.slurm.commands.step_parts import write_all
 from node.slurm.options.steps import PROGRAM, StepRequest
 
 WHOLE_NODE_CPUS = 1 << 20
 """More CPUs than any node has, so that such a step waits for the whole node."""
 LIMIT_MAX = (1 << 32) - 1
+FAILURE_EVENT_WAIT_S = 2.0
 
 
 class StepLimits(NamedTuple):
@@ -86,7 +87,7 @@ class StepClaim:
         if self.session is not None:
             self.session.feed(io.BytesIO(result_line).read).join()
         if code:  # An event may explain the failure.
-            self._reader.join(LAST_EVENTS_S)
+            self._reader.join(FAILURE_EVENT_WAIT_S)
 
 
 def _read_events(lines: Iterator[bytes], on_event: Callable[[str], None]) -> None:
