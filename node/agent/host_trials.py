@@ -15,6 +15,7 @@ from node.agent.network import settings_of
 from node.base.config.agent import AgentConfig
 from node.base.host.mounts.idmap import MountError, idmap_error
 from node.base.host.mounts.volumes import VolumeRoot, read_roots
+from node.base.host.preflight import selinux
 from node.base.host.preflight.checks import Finding, Severity, finding
 from node.base.host.preflight.host_view import HostView
 from node.ledger.managed_etcd import etcd_program
@@ -29,7 +30,9 @@ CLONE_NEWNET = 0x40000000
 def run_trials(host: HostView, config: AgentConfig) -> Iterator[Finding]:
     if host.can_probe:
         yield try_network_rules(config)
-        yield try_volume(host, read_roots(config.files.volumes).values())
+        volume_roots = read_roots(config.files.volumes).values()
+        yield try_volume(host, volume_roots)
+        yield from selinux.check_policy(host, volume_roots)
     if config.is_diskless():
         meaning = "a reboot erases this node's volumes and logs, and without high availability also its job records"
         fix = "enable high availability with three hosts that have disks, or put node.data_dir on a disk"

@@ -15,6 +15,8 @@ from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
+from node.base.host import selinux
+
 CHECKOUT = Path(__file__).parents[2]
 CACHE = Path(os.environ.get("FOFOCA_HOSTS_CACHE") or Path.home() / ".cache/fofoca/hosts")
 RELEASES = {"12": "bookworm", "13": "trixie"}
@@ -31,6 +33,7 @@ INSTALLED = {
         "libc6-dev,squashfs-tools,acl,attr,fuse3,bindfs,gdb,linux-perf,bubblewrap"
     ),
     "minimal": f"{COMMON},python3-apt,xz-utils,firewalld,network-manager,xfsprogs,rpm,dnf",
+    "selinux": f"{COMMON},selinux-policy-default,selinux-utils,policycoreutils,setools,auditd,busybox-static",
 }
 """The packages of each variant of the image. The minimal one has no compiler, and no program that Fofoca bundles."""
 DOWNLOADED = "etcd-server restic caddy slirp4netns"
@@ -153,7 +156,8 @@ class Image:
         self._in_root(self._script())
 
     def _script(self) -> str:
-        return "".join((CONFIGURE / f"{name}.sh").read_text() for name in ("common", self.variant))
+        script = "".join((CONFIGURE / f"{name}.sh").read_text() for name in ("common", self.variant))
+        return script.replace("@SELINUX_MODULE@\n", selinux.MODULE.read_text())
 
     def _in_root(self, script: str) -> None:
         enter = ("unshare", "--mount", "--pid", "--fork", f"--root={self.root}", "--mount-proc")

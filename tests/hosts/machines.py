@@ -147,6 +147,8 @@ class Host:
         options = f"{KERNEL_OPTIONS} {WITHOUT_CMPXCHG16B} {SLOW_CLOCK} systemd.hostname={self.name}"
         if (self._site.image.variant, self.name) == ("minimal", "n3"):
             options += f" {LIKE_ENTERPRISE_LINUX}"
+        if self._site.image.variant == "selinux":
+            options += " security=selinux"
         run(
             "ip", "netns", "exec", self._site.namespace,
             "qemu-system-x86_64", "-accel", f"tcg,thread={threads}", "-cpu", CPU, "-smp", "2", "-m", "3072",

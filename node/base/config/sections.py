@@ -429,7 +429,7 @@ class SecuritySection(
     )
     selinux_context: str | None = setting(
         None,
-        "SELinux context of all containers, such as system_u:system_r:container_t:s0.",
+        "SELinux context of containers, such as system_u:system_r:container_t:s0.",
         unset="the context that the host's policy assigns",
         pattern=r"[A-Za-z0-9_.,:-]{1,255}",
         expected="a context of letters, digits and the characters _.,:-",

@@ -14,6 +14,7 @@ from node.base.host.devices.device_instances import DevicesUnavailable
 from node.base.host.errors import HostError
 from node.base.host.mounts.mount_calls import MountError
 from node.base.host.mounts.remote_mounts import MountUnavailable
+from node.base.host.selinux import PolicyRefusal
 from node.base.host.user_ranges import RangeTaken
 from node.containers.allocations.hooks import PrologFailed
 from node.containers.runtime.errors import ContainerError
@@ -33,6 +34,7 @@ _NODE_ERRORS = (
     DevicesUnavailable,
     AccountMismatch,
     PeerError,
+    PolicyRefusal,
     PrologFailed,
     RangeTaken,
     RulesRefused,

@@ -20,7 +20,7 @@ from node.base.host.preflight.host_view import HostView
 from node.containers.runtime.errors import ContainerError
 from node.containers.runtime.factory import open_runtime
 from node.containers.runtime.lxc.exec_failure import NOT_FOUND
-from node.containers.runtime.spec import ContainerSpec
+from node.containers.runtime.spec import ContainerSpec, Privileges
 
 NAME = "test container"
 UNMASKED_DIRECTORY = "/run/fofoca-whole"
@@ -32,6 +32,7 @@ MASKED_MESSAGE = (
     "mounts hide parts of /proc or /sys, such as {}, so Linux does not let containers mount their own. If this host is "
     "itself a container, enable nesting for it (LXC: nesting.conf). The following command works until the next boot"
 )
+SELINUX_HINT = "check security.selinux_context, and list the denials with `ausearch -m avc -ts recent`"
 NESTING_HINT = "if this host is itself a container, enable nesting for it, or use a virtual machine"
 
 
@@ -47,7 +48,8 @@ def try_container(host: HostView) -> Finding:
         masked_path = host.masked_kernel_path()
         if masked_path:
             return Finding(NAME, Severity.ERROR, reason, MASKED_MESSAGE.format(masked_path), UNMASK_COMMAND)
-    return Finding(NAME, Severity.ERROR, reason, "tasks cannot start on this host", NESTING_HINT)
+    fix = SELINUX_HINT if host.selinux_context else NESTING_HINT
+    return Finding(NAME, Severity.ERROR, reason, "tasks cannot start on this host", fix)
 
 
 def _run_in_temporary_directory(host: HostView) -> str:
@@ -56,12 +58,12 @@ def _run_in_temporary_directory(host: HostView) -> str:
         directory.chmod(0o711)
         (directory / "image").mkdir()
         (directory / "image").chmod(0o755)
-        return trio.run(_run, directory, host.first_user_id)
+        return trio.run(_run, directory, host)
     finally:
         shutil.rmtree(directory, ignore_errors=True)
 
 
-async def _run(directory: Path, user_base: int) -> str:
+async def _run(directory: Path, host: HostView) -> str:
     """Run the test container, and return the error or "".
 
     The image is empty, so a "command not found" exit proves that the whole setup worked.
@@ -71,7 +73,8 @@ async def _run(directory: Path, user_base: int) -> str:
         name="trial",
         argv=("/nothing",),
         rootfs=directory / "image",
-        user_base=user_base,
+        user_base=host.first_user_id,
+        privileges=Privileges(selinux_context=host.selinux_context),
         memory_bytes=64 << 20,
         cpu_milli=100,
         pids_max=64,

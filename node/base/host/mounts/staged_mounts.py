@@ -27,6 +27,7 @@ from node.base.host.mounts.host_files import WRITABLE, HostMounts, attach_tree
 from node.base.host.mounts.idmap import IdMapping, IdMaps, MountError
 from node.base.host.mounts.mount_points import make_mount_points
 from node.base.host.mounts.volumes import VolumeRoot, open_directory, open_file
+from node.base.host.selinux import in_own_domain
 
 SCRATCH_OPTIONS = "loop,nosuid,nodev,noatime,noinit_itable"
 DU_UNITS = ("--block-size=1", "--inodes")
@@ -96,14 +97,20 @@ class StagedMounts:
         return mount_point
 
     def memory(
-        self, container: str, size_bytes: int, lower: Sequence[Path], owner: int, directories: Sequence[str]
+        self,
+        container: str,
+        size_bytes: int,
+        lower: Sequence[Path],
+        owner: int,
+        directories: Sequence[str],
+        options: str = "",
     ) -> Path:
         """Mount a world-writable tmpfs, overlaid on the read-only `lower` directories (topmost first).
 
-        `directories` are created in it. Raises MountError or OSError.
+        `directories` are created in it. `options` apply to both file systems. Raises MountError or OSError.
         """
         mount_point = self._new_mount_point(container)
-        mount_calls.mount("tmpfs", mount_point, f"size={size_bytes},mode=755")
+        mount_calls.mount("tmpfs", mount_point, f"size={size_bytes},mode=755,{options}".rstrip(","))
         upper = mount_point / "upper"
         work = mount_point / "work"
         work.mkdir()
@@ -115,8 +122,14 @@ class StagedMounts:
             return upper
         merged = self._new_mount_point(container)
         lowers = ":".join(map(str, lower))
-        mount_calls.mount("overlay", merged, f"lowerdir={lowers},upperdir={upper},workdir={work}")
+        mount_calls.mount("overlay", merged, f"lowerdir={lowers},upperdir={upper},workdir={work},{options}".rstrip(","))
         return merged
+
+    def read_only_overlay(self, container: str, layers: Sequence[Path], options: str) -> Path:
+        """Mount two or more layers (topmost first) without a writable one. Raises MountError."""
+        mount_point = self._new_mount_point(container)
+        mount_calls.mount("overlay", mount_point, f"lowerdir={':'.join(map(str, layers))},{options}")
+        return mount_point
 
     def scratch(
         self, container: str, image: Path, size_bytes: int, owner: tuple[int, int], include: Path | None = None
@@ -278,7 +291,7 @@ def _resize(file: BinaryIO, size_bytes: int) -> None:
 
 
 def _run(*command: str) -> str:
-    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    result = subprocess.run(in_own_domain(command), capture_output=True, text=True, check=False)
     if result.returncode != 0:
         raise MountError(
             f"cannot create a file system: {command[0]} failed: {' '.join(result.stderr.split()) or result.returncode}"

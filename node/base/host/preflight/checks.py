@@ -15,6 +15,7 @@ from dataclasses import dataclass
 from node.base.host.preflight import lxc_release
 from node.base.host.preflight.host_view import HostView
 from node.base.host.privileges import Privileges
+from node.base.host.selinux import INSTALL_MODULE, SelinuxPolicy
 
 DISK_FREE_BYTES_MIN = 2 << 30
 FREE_FILES_MIN = 200_000
@@ -313,14 +314,26 @@ def _access_control(host: HostView, *, apparmor: bool) -> Finding:
             fix = f"add apparmor=1 security=apparmor to the kernel command line, and run {_install(host, 'apparmor')}"
     elif not host.selinux_context:
         state = "SELinux, without a context for containers"
-        fix = "install a policy for containers, and set security.selinux_context in agent.toml"
+        fix = _selinux_setup(host)
     elif enforce == "0":
         state = "SELinux in permissive mode"
         fix = "setenforce 1"
+    elif SelinuxPolicy(host.root).file_context(host.selinux_context):
+        return Finding(name, Severity.OK, f"SELinux, as {host.selinux_context}, except for jobs of host accounts")
     else:
         return Finding(name, Severity.OK, f"SELinux, as {host.selinux_context}")
     meaning = "containers are isolated only by namespaces, seccomp and capabilities, which is one layer of defence less"
     return Finding(name, Severity.NOTE, state, meaning, fix)
+
+
+def _selinux_setup(host: HostView) -> str:
+    context = SelinuxPolicy(host.root).container_context
+    if context is None:
+        return "install a policy for containers, and repeat this check for the value of security.selinux_context"
+    commands = INSTALL_MODULE
+    if host.has_program("dnf"):  # Debian's default policy includes the rules for containers.
+        commands = f"dnf install container-selinux && {commands}"
+    return f'run `{commands}`, set security.selinux_context = "{context}" in agent.toml, and restart the agent'
 
 
 def _sub_ids(host: HostView) -> Finding:

@@ -20,6 +20,7 @@ from node.base.config.sections import SecuritySection as SecuritySettings
 from node.base.errors import DiskFull, InvalidConfig, NodeError
 from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
 from node.base.host.mounts.volumes import SHARED_HOMES, VolumeRoot, read_roots
+from node.base.host.selinux import host_policy
 from node.containers.runtime.spec import ROOT_MOUNT, Feature, FileMounts, Privileges, VolumeMount
 from scheduler.model.formatting import format_size
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, ROOT_TARGET
@@ -105,10 +106,20 @@ class Allowances(msgspec.Struct, frozen=True):
             requested_capabilities,
             self.seccomp.get(requested.seccomp),
             requested.masked_paths,
-            self.selinux_context,
+            self._selinux_context(allocation),
             nesting=requested.nesting and allocation.spec.user is None,
             set_user_id=bool(allocation.spec.files.root_volume) and allocation.spec.user is None,
         )
+
+    def _selinux_context(self, allocation: Allocation) -> str | None:
+        """Return a task's context, or None if it keeps the agent's.
+
+        The job of a host account works in home directories. The distribution's container domains cannot access them,
+        and relabelling them would break logins.
+        """
+        if allocation.spec.user is not None and host_policy().file_context(self.selinux_context):
+            return None
+        return self.selinux_context
 
     def labels(self, features: frozenset[Feature], *, has_user_volume_quota: bool = False) -> dict[str, str]:
         """Return the labels to advertise, each a comma-separated list. Empty labels are omitted."""

@@ -15,6 +15,7 @@ from node.containers.runtime.access import Freezer, ProcessAccess
 from node.containers.runtime.directory import ContainerDirectory
 from node.containers.runtime.directory_pool import prevent_layer_reuse
 from node.containers.runtime.errors import NO_OTHER_USER, EnterError
+from node.containers.runtime.lxc import selinux
 from node.containers.runtime.lxc.launch import is_native
 from node.containers.runtime.lxc.parts import LxcParts
 from node.containers.runtime.lxc.paths import CONTAINER_GROUP
@@ -95,7 +96,7 @@ class LxcAccess(ProcessAccess):
             command = [*self._program, "--native"]
         else:
             command = [*self._program, "--with"] if variables else []
-        command += [*variables, *self._attach, "-n", container]
+        command += [*variables, *self._attach, "-n", container, *selinux.attach_options(spec)]
         command += ["-f", str(directory.path / "config"), "-o", str(directory.path / "lxc.log"), "-l", "ERROR"]
         copy_command = (
             sys.executable,

@@ -16,7 +16,16 @@ from node.base.host.cgroups import PAYLOAD
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import SpecError
 from node.containers.runtime.index import WARM_PREFIX
-from node.containers.runtime.lxc import apparmor, limits, login_mounts, network, rootfs_config, security, systemd
+from node.containers.runtime.lxc import (
+    apparmor,
+    limits,
+    login_mounts,
+    network,
+    rootfs_config,
+    security,
+    selinux,
+    systemd,
+)
 from node.containers.runtime.lxc.exec_failure import FIRST_SYSCTL
 from node.containers.runtime.lxc.paths import CONTAINER_GROUP, HostFacts, Line, LxcPaths
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec
@@ -44,7 +53,7 @@ def text(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> str:
     ]
     if spec.name.startswith(WARM_PREFIX):
         lines += _reuse_lines(spec)
-    return "".join(map(_format_line, lines))
+    return "".join(map(_format_line, selinux.with_labels(spec, lines)))
 
 
 def without_task_keys(whole: str) -> str:

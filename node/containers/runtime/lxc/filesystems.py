@@ -32,6 +32,7 @@ from node.containers.runtime.lxc import (
     mounts,
     name_service,
     network,
+    selinux,
 )
 from node.containers.runtime.lxc.limits import group_limits
 from node.containers.runtime.lxc.masked_paths import MaskedPaths
@@ -80,6 +81,8 @@ class ContainerFilesystems:
 
         Raises StartError, MountError, HostError or OSError.
         """
+        selinux.require_transition(spec)
+        selinux.label(spec, self._shared.group_points)
         for root in {volume.root for volume in spec.files.volumes if not volume.root.path.is_relative_to(self._data)}:
             root.require_responsive()
         cached_plan = self._plans.get(_plan_key(spec))
@@ -269,7 +272,8 @@ class ContainerFilesystems:
             make_file_points(source, (), inside, base)
 
         for target, size_bytes in plan.over_image:
-            source = stage.memory(name, size_bytes, merged_directories(lowers, target), base, plan.within(target))
+            covered = merged_directories(lowers, target)
+            source = stage.memory(name, size_bytes, covered, base, plan.within(target), selinux.mount_options(spec))
             if target in plan.root_only:
                 source.chmod(0o755)
             make_file_points_in(source, target)
@@ -289,21 +293,29 @@ class ContainerFilesystems:
             image = self._root / name / "scratch"
             target = next(targets)
             source = stage.scratch(name, image, requested.scratch.size_bytes, spec.command_host_ids)
+            selinux.label(spec, source)
             if target in WORLD_WRITABLE:
                 source.chmod(0o1777)
             make_mount_points(source, (), plan.within(target), base)
             make_file_points_in(source, target)
             yield source, target
         if requested.secrets is not None:
-            yield stage.read_only(name, requested.secrets), next(targets)
+            yield self._secret_files(spec, requested.secrets), next(targets)
         if requested.configs:
-            directory = stage.read_only(name, requested.configs[0].path.parent)
+            directory = self._secret_files(spec, requested.configs[0].path.parent)
             config_targets = plan.files[len(spec.host_files) :]
             for file, target in zip(requested.configs, config_targets, strict=True):
                 yield directory / file.path.name, target
         yield from file_mounts[len(plan.files) :]
 
+    def _secret_files(self, spec: ContainerSpec, directory: Path) -> Path:
+        """Stage a directory of the agent's ramfs, which cannot store SELinux labels on older kernels."""
+        if options := selinux.mount_options(spec):
+            return self.staging.read_only_overlay(spec.name, (directory, self._shared.empty), options)
+        return self.staging.read_only(spec.name, directory)
+
     def _volume(self, spec: ContainerSpec, volume: VolumeMount) -> Path:
+        selinux.label_volume(spec, volume, self._root.parent)
         if volume.layers:
             merged = mount_layers(volume.root.path / volume.folder, volume.layers)
             return self.staging.host_directory(spec.name, str(merged))
@@ -353,14 +365,14 @@ class ContainerFilesystems:
             masked_directories=masked_directories,
             lowers=lowers,
             delta=self._delta(spec),
-            overlay_options=overlay_options,
+            overlay_options=selinux.mount_options(spec, overlay_options),
             ready=self._root.joinpath(spec.name, "ready"),
             devices=self._root.joinpath(spec.name, "devices"),
             seccomp=shared.filter_for(spec),
             joins=joins,
             own_limits=own_limits,
             group_points=shared.group_points,
-            program=program,
+            program=selinux.executable(spec, program, self._root.parent),
             own_groups=tuple(self._cgroups.container_mounts(spec.name, CONTAINER_GROUP, unified=spec.systemd)),
             cgroup=f"{self._cgroups.root}/{spec.name}",
             cgroup_pivot=f"{self._cgroups.root}/{PIVOT}",

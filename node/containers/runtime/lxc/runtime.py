@@ -31,7 +31,7 @@ from node.containers.runtime.directives import POLL_INTERVAL_S
 from node.containers.runtime.directory import ContainerDirectory, all_directories
 from node.containers.runtime.directory_pool import is_untouched
 from node.containers.runtime.errors import SpecError, StartError
-from node.containers.runtime.lxc import apparmor, config, exec_failure, template
+from node.containers.runtime.lxc import apparmor, config, exec_failure, selinux, template
 from node.containers.runtime.lxc import cgroup_joiner as joining
 from node.containers.runtime.lxc.access import LxcAccess
 from node.containers.runtime.lxc.cgroup_joiner import CgroupJoiner
@@ -294,9 +294,10 @@ class LxcRuntime(Runtime):
                 self._make_groups(spec)
             paths = self._filesystems.make(spec, joins=self._joiner.applies_to(spec))
             paths = replace(paths, network_of=self._shared_networks.enter(spec))
+            make_nodes(spec.name, spec.limits.devices, paths.devices, spec.user_base)
+            selinux.label(spec, paths.devices)
         except (MountError, CgroupError, HostError, NetworkError) as error:
             raise StartError(spec.name, str(error)) from error
-        make_nodes(spec.name, spec.limits.devices, paths.devices, spec.user_base)
         with suppress(FileExistsError):  # left by the directory's previous container
             os.mkfifo(paths.ready, 0o600)
         config_text = config.text(with_groups_launcher(spec), paths, self._host)
