@@ -96,9 +96,10 @@ def test_unconfined_job_reads_a_mounted_home_directory(host: Host) -> None:
 
 def test_advice_of_host_check_enables_confinement(host: Host) -> None:
     advice = findings_of(host)["mandatory access control"]["fix"]
-    module, setting = re.search(r'semodule -i (\S+)`, set security\.(\w+ = "\S+")', advice).groups()
+    module = re.search(r"semodule -i (\S+)`", advice)[1]
+    settings = "\\n".join(re.findall(r"security\.(\w+ = \S+)", advice))
     host.run(f"grep -qx '.security.' {CONFIG} || echo '[security]' >>{CONFIG}")
-    host.run(f"sed -i '/^.security.$/a {setting}' {CONFIG} && systemctl restart fofoca")
+    host.run(f"sed -i '/^.security.$/a {settings}' {CONFIG} && systemctl restart fofoca")
     assert findings_of(host)["SELinux policy"]["fix"] == f"semodule -i {module}"
     # The image has the result of that command (see configure/selinux.sh).
     host.run(f"cmp {module} /srv/fofoca.cil && cp -r /srv/with-module/etc/selinux /etc && load_policy")

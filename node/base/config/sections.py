@@ -434,6 +434,11 @@ class SecuritySection(
         pattern=r"[A-Za-z0-9_.,:-]{1,255}",
         expected="a context of letters, digits and the characters _.,:-",
     )
+    selinux_host_accounts: bool = setting(
+        True,
+        "Whether the jobs of local accounts also get `selinux_context`. Otherwise they keep the agent's context.",
+        trade_off="The distributions' container policies deny these jobs their home directories.",
+    )
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -191,6 +191,7 @@ def build_host_view(settings: AgentConfig) -> HostView:
         data_directory=str(settings.data_dir),
         first_user_id=runtime.first_user_id,
         selinux_context=settings.security.selinux_context,
+        selinux_host_accounts=settings.security.selinux_host_accounts,
         bridge=runtime.bridge,
         nodes_network=network,
         nodes_link=link,

@@ -318,7 +318,7 @@ def _access_control(host: HostView, *, apparmor: bool) -> Finding:
     elif enforce == "0":
         state = "SELinux in permissive mode"
         fix = "setenforce 1"
-    elif SelinuxPolicy(host.root).file_context(host.selinux_context):
+    elif not host.selinux_host_accounts:
         return Finding(name, Severity.OK, f"SELinux, as {host.selinux_context}, except for jobs of host accounts")
     else:
         return Finding(name, Severity.OK, f"SELinux, as {host.selinux_context}")
@@ -333,7 +333,8 @@ def _selinux_setup(host: HostView) -> str:
     commands = INSTALL_MODULE
     if host.has_program("dnf"):  # Debian's default policy includes the rules for containers.
         commands = f"dnf install container-selinux && {commands}"
-    return f'run `{commands}`, set security.selinux_context = "{context}" in agent.toml, and restart the agent'
+    settings = f'security.selinux_context = "{context}" and security.selinux_host_accounts = false'
+    return f"run `{commands}`, set {settings} in agent.toml, and restart the agent"
 
 
 def _sub_ids(host: HostView) -> Finding:

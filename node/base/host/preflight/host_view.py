@@ -43,6 +43,7 @@ class HostView:
     data_directory: str = "/var/lib/fofoca"
     first_user_id: int = 100_000
     selinux_context: str | None = None
+    selinux_host_accounts: bool = True
     bridge: str = "fofoca0"
     """The bridge that containers are attached to."""
     nodes_network: str = ""

@@ -43,6 +43,10 @@ def check_policy(host: HostView, volume_roots: Iterable[VolumeRoot]) -> Iterator
         severity = Severity.ERROR if policy.is_enforced else Severity.WARNING
         meaning = "containers do not work while SELinux is enforcing"
         yield Finding(NAME, severity, "lacks Fofoca's module", meaning, INSTALL_MODULE)
+    if host.selinux_host_accounts:
+        meaning = "jobs from sbatch fail unless your own rules let containers use the host's files"
+        fix = "set security.selinux_host_accounts = false in agent.toml, and restart the agent"
+        yield Finding("SELinux context of host accounts", Severity.WARNING, context, meaning, fix)
     for root in volume_roots:
         if root.unavailable_reason() is None:  # Other roots are not offered at all.
             yield from _check_volume(policy, root, context, type_of(file_context))

@@ -20,7 +20,6 @@ from node.base.config.sections import SecuritySection as SecuritySettings
 from node.base.errors import DiskFull, InvalidConfig, NodeError
 from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
 from node.base.host.mounts.volumes import SHARED_HOMES, VolumeRoot, read_roots
-from node.base.host.selinux import host_policy
 from node.containers.runtime.spec import ROOT_MOUNT, Feature, FileMounts, Privileges, VolumeMount
 from scheduler.model.formatting import format_size
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, ROOT_TARGET
@@ -47,6 +46,7 @@ class Allowances(msgspec.Struct, frozen=True):
     seccomp: Mapping[str, Path] = msgspec.field(default_factory=dict)
     capabilities: frozenset[str] = CAPABILITIES_DEFAULT
     selinux_context: str | None = None
+    selinux_host_accounts: bool = True
     root_bytes: int = 0
     """The default size limit for a container's root file system."""
     disk: Path = Path("/")
@@ -117,7 +117,7 @@ class Allowances(msgspec.Struct, frozen=True):
         The job of a host account works in home directories. The distribution's container domains cannot access them,
         and relabelling them would break logins.
         """
-        if allocation.spec.user is not None and host_policy().file_context(self.selinux_context):
+        if allocation.spec.user is not None and not self.selinux_host_accounts:
             return None
         return self.selinux_context
 
@@ -196,6 +196,7 @@ def read_allowances(
         seccomp=_profiles(security.seccomp_directory),
         capabilities=CAPABILITIES_DEFAULT | frozenset(security.capabilities),
         selinux_context=security.selinux_context,
+        selinux_host_accounts=security.selinux_host_accounts,
         root_bytes=files.root_bytes,
         disk=disk,
         own_by_settings=unconfigured,

@@ -23,7 +23,9 @@ _copying = threading.Lock()
 
 def _file_context(spec: ContainerSpec) -> str | None:
     context = spec.privileges.selinux_context
-    return None if context is None else host_policy().file_context(context)
+    if context is None or spec.session is not None:  # A host account's job uses the host's files.
+        return None
+    return host_policy().file_context(context)
 
 
 def require_transition(spec: ContainerSpec) -> None:

@@ -28,6 +28,7 @@ from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.spec.files import SECRET_BYTES_MAX, Files, Scratch, Secret, Tmpfs, Volume
 from scheduler.model.spec.security import Security
+from scheduler.model.spec.user import HostUser
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.placement.fit import first_unmet
 from scheduler.placement.requirements import requirements
@@ -159,6 +160,15 @@ def test_disallowed_volume_is_rejected_by_name(tmp_path: Path, wish: JobSpec, ow
 def test_disallowed_seccomp_profile_or_capability_is_rejected_by_name(tmp_path: Path, wish: Security, why: str) -> None:
     with pytest.raises(NotAllowed, match=why):
         make_allowances(tmp_path).privileges(allocation(job(security=wish)))
+
+
+def test_only_a_setting_exempts_host_accounts_from_the_selinux_context() -> None:
+    context = "system_u:system_r:container_t:s0"
+    of_account = allocation(job(user=HostUser("ana", 1000, 1000)))
+    exempting = Allowances(selinux_context=context, selinux_host_accounts=False)
+    assert Allowances(selinux_context=context).privileges(of_account).selinux_context == context
+    assert exempting.privileges(of_account).selinux_context is None
+    assert exempting.privileges(allocation(job())).selinux_context == context
 
 
 def test_world_writable_seccomp_profile_is_rejected(tmp_path: Path) -> None:
