@@ -20,12 +20,27 @@ def _gangs(evidence: Evidence) -> Iterator[tuple[int, Gang, list[list[Run]]]]:
         body = submission.request.body
         if "gang" not in body:
             continue
+        gang = msgspec.convert(body["gang"], Gang)
+        if not gang.is_flexible and "array" not in body and evidence.runs_of[job]:
+            yield job, gang, _joint_starts(evidence.runs_of[job])
+            continue
         elements = defaultdict(lambda: defaultdict(list))
         for run in evidence.runs_of[job]:
             element = run.index % RANK_STRIDE if "array" in body else 0
             elements[element][run.attempt].append(run)
         for attempts in elements.values():
-            yield job, msgspec.convert(body["gang"], Gang), [attempts[number] for number in sorted(attempts)]
+            yield job, gang, [attempts[number] for number in sorted(attempts)]
+
+
+def _joint_starts(runs: list[Run]) -> list[list[Run]]:
+    """Group a fixed gang's runs. Their attempt numbers differ if a member has replaced a node that refused it."""
+    attempts = [[]]
+    for run in sorted(runs, key=lambda run: run.started_unix_s):
+        nodes = run.allocation.gang_nodes
+        if any(member.index == run.index or member.allocation.gang_nodes != nodes for member in attempts[-1]):
+            attempts.append([])
+        attempts[-1].append(run)
+    return attempts
 
 
 def _layout_errors(evidence: Evidence, gang: Gang, members: list[Run]) -> Iterator[str]:
