@@ -1739,8 +1739,8 @@ class WaitingDocument(TypedDict):
     priority_s: float
     share_s: float
     asked: AskedDocument | None
-    place: NotRequired[int]
     name: NotRequired[str]
+    waits_for: NotRequired[str]
     unschedulable: NotRequired[str]
 
 class WorkflowBody(TypedDict):

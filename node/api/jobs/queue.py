@@ -15,7 +15,7 @@ from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.jobs.job_list import fetch_summaries
-from node.api.jobs.places import LeaderQueue, jobs_ahead
+from node.api.jobs.places import jobs_ahead
 from node.api.schema import render
 from node.api.schema.documents import ForecastDocument, JobSummaryDocument, QueueDocument, WaitingDocument
 from node.api.schema.render import to_document
@@ -61,10 +61,6 @@ async def show(context: RequestContext) -> Any:
     queue = msgspec.json.decode(encoded)
     # Only the home nodes have the jobs' specifications.
     jobs = await fetch_summaries(context, {row["job"]: row["home"] for row in queue["jobs"]})
-    places = await LeaderQueue(context).places([row["job"] for row in queue["jobs"] if row["position"]])
-    for row in queue["jobs"]:
-        if row["job"] in places:
-            row["place"] = places[row["job"]].place
     return {**queue, "jobs": [row | _details(jobs.get(row["job"])) for row in queue["jobs"]]}
 
 
@@ -81,7 +77,7 @@ async def _rows(jobs: Iterator[WaitingView], build_lock: trio.Lock) -> list[Wait
 def _details(job: JobSummaryDocument | None) -> dict[str, Any]:
     if job is None:
         return {"asked": None}
-    return {"asked": job.asked, "name": job.name, "unschedulable": job.unschedulable or ""}
+    return {"asked": job.asked, "name": job.name, "unschedulable": job.unschedulable or "", "waits_for": job.waits_for}
 
 
 @route("GET /v1/shares", responses=(ResponseType(SharesView),))

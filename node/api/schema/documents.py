@@ -350,8 +350,8 @@ class WaitingDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     `position` is 1 for the next job, and null for a blocked job. `asked` is set if the request includes `asked=1` and
     the job's home node responds. Jobs are ordered by `tier`, and then by the sum of `waiting_s`, `priority_s` and
-    `share_s`, highest first. `name` and `unschedulable` are set together with `asked`, and are as in the job list.
-    So is a queued job's `place` among the jobs that could use one of its nodes.
+    `share_s`, highest first. `name`, `unschedulable` and `waits_for` are set together with `asked`, and are as in the
+    job list.
     """
 
     job: int
@@ -371,8 +371,8 @@ class WaitingDocument(msgspec.Struct, frozen=True, kw_only=True):
     priority_s: float = 0.0
     share_s: float = 0.0
     asked: AskedDocument | None = None
-    place: int | msgspec.UnsetType = msgspec.UNSET
     name: str | msgspec.UnsetType = msgspec.UNSET
+    waits_for: str | msgspec.UnsetType = msgspec.UNSET
     unschedulable: str | msgspec.UnsetType = msgspec.UNSET
 
 

@@ -116,9 +116,11 @@ def _compact_queue_row(row: WaitingDocument, *, whole: bool) -> list[Any]:
             note = f"limit of {row['quota'].replace('/', ' ')}"
     if note:
         reason = note
+    elif row.get("waits_for") == "reservation":
+        reason = "nodes are reserved"
     elif row["position"] is None:
         reason = "no suitable node yet"
-    elif (row.get("place") or row["position"]) == 1:
+    elif row.get("waits_for") == "resources" or row["position"] == 1:
         reason = "waiting for resources"
     else:
         reason = "behind other jobs"

@@ -86,6 +86,7 @@ def test_place_counts_only_the_jobs_that_could_use_the_same_nodes(shell):
     assert found(api, waits_for="resources", sort="queue") == [of_ben[1], of_ana[1], oversized]
     (row,) = request(shell, "GET", f"search?ids={of_ana[1]}", node="n3")["jobs"]
     assert row["waits_for"] == "resources"
+    assert request(shell, "GET", "queue?asked=1")["jobs"][2]["waits_for"] == "resources"
     assert request(shell, "GET", f"jobs?ids={of_ana[1]}")[0]["waits_for"] == "resources"
     for job in (row, request(shell, "GET", f"jobs/{of_ana[1]}/explain", node="n3")):
         assert (job["position"], job["place"], job["competing"], job["partition"]) == (3, 1, 2, "short")
