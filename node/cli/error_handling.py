@@ -13,7 +13,7 @@ from fofoca.transport.json_body import escape_invalid_bytes, is_utf8
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError, NodeError, is_outcome_unknown
 from node.base.plain_text import printable, redact_tokens
 from node.base.terminal.encoding import configure_stdout_encoding
-from node.base.terminal.streams import EscapedOutput
+from node.base.terminal.streams import EscapedOutput, open_closed_streams
 from node.command_support import exit_codes
 from node.command_support.exit_codes import CommandError
 
@@ -26,7 +26,7 @@ DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
 
 def run(args: list[str], command: Command, reword: Callable[[Exception], str] = str) -> NoReturn:
     """Run a command and exit. `reword` returns the message of an expected error."""
-    _open_closed_streams()
+    open_closed_streams()
     configure_stdout_encoding()
     try:
         with EscapedOutput():
@@ -39,17 +39,6 @@ def run(args: list[str], command: Command, reword: Callable[[Exception], str] = 
             sys.exit(exit_codes.PIPE_CLOSED)
         code = report_error(f"Cannot write the output: {error.strerror}.", exit_codes.INCOMPLETE)
     sys.exit(code)
-
-
-def _open_closed_streams() -> None:
-    """Open /dev/null for standard streams that the caller closed (`>&-`).
-
-    Otherwise a socket would reuse the file descriptor and receive the command's output.
-    """
-    for number, name in enumerate(("stdin", "stdout", "stderr")):
-        if getattr(sys, name) is None:
-            os.dup2(os.open(os.devnull, os.O_RDWR), number)
-            setattr(sys, name, open(number, "w" if number else "r", encoding="utf-8"))  # noqa: SIM115  stays open
 
 
 def _run_reporting_errors(args: list[str], command: Command, reword: Callable[[Exception], str]) -> int:

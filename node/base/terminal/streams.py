@@ -49,6 +49,17 @@ class EscapedOutput:
         sys.stdout, sys.stderr = self._streams
 
 
+def open_closed_streams() -> None:
+    """Open /dev/null for standard streams that the caller closed (`>&-`).
+
+    Otherwise a socket would reuse the file descriptor and receive the command's output.
+    """
+    for number, name in enumerate(("stdin", "stdout", "stderr")):
+        if getattr(sys, name) is None:
+            os.dup2(os.open(os.devnull, os.O_RDWR), number)
+            setattr(sys, name, open(number, "w" if number else "r", encoding="utf-8"))  # noqa: SIM115  stays open
+
+
 def verbatim(text: str, stream: TextIO | None = None) -> str:
     """Mark text, such as Fofoca's own colour codes, to pass the filter of `stream` (default: stdout) unchanged."""
     if not isinstance(stream or sys.stdout, _EscapingStream):

@@ -15,7 +15,7 @@ from node.base.host.running_release import retain_modules
 from node.base.host.slurm_commands import LONG_COMMANDS
 from node.base.host.slurm_commands import SLURM_COMMANDS as COMMANDS
 from node.base.terminal.encoding import configure_stdout_encoding
-from node.base.terminal.streams import EscapedOutput
+from node.base.terminal.streams import EscapedOutput, open_closed_streams
 from node.command_support import repeated_commands
 from node.command_support.exit_codes import OUTCOME_UNKNOWN
 from node.slurm.agent_client import ClusterUnreachable
@@ -51,6 +51,7 @@ def main() -> NoReturn:
 
 def run_command() -> int:
     """Run the command in `sys.argv`. This is the entry point of the command server's workers."""
+    open_closed_streams()
     retain_modules()
     name = os.path.basename(sys.argv[0])
     arguments = sys.argv[1:]
@@ -82,6 +83,11 @@ def run(name: str, arguments: Sequence[str]) -> int:
     with EscapedOutput():
         try:
             return _run(name, arguments)
+        except FileNotFoundError:
+            if _has_working_directory():
+                raise
+            print(f"{name}: error: The current directory no longer exists. Change to another one.", file=sys.stderr)
+            return 1
         except (MemoryError, RuntimeError) as error:
             limits = _tight_limits()
             if not limits:
@@ -130,6 +136,14 @@ def _run(name: str, arguments: Sequence[str]) -> int:
     except KeyboardInterrupt:
         return 130  # 128 + SIGINT
     return code
+
+
+def _has_working_directory() -> bool:
+    try:
+        os.getcwd()
+    except FileNotFoundError:
+        return False
+    return True
 
 
 def _tight_limits() -> str:

@@ -1,0 +1,42 @@
+"""Slurm's commands handle closed standard streams and a deleted working directory."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+PROGRAM = "from node.slurm.commands.program import main; main()"
+
+
+def run_shell(line: str, directory: Path) -> subprocess.CompletedProcess[str]:
+    """Run a shell line in which `sbatch` is Fofoca's command. No agent is listening."""
+    return subprocess.run(
+        ["/bin/sh", "-c", f'sbatch() {{ "$0" -I -c "{PROGRAM}" sbatch "$@"; }}; {line}', sys.executable],
+        cwd=directory,
+        env={"FOFOCA_LAB_USERS": f"none:unix://{directory}/no-agent"},
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=False,
+    )
+
+
+@pytest.mark.parametrize("redirection", [">&-", "2>&-", "<&- >&- 2>&-"])
+def test_closed_output_does_not_fail_a_command(redirection: str, tmp_path: Path) -> None:
+    result = run_shell(f"sbatch --version {redirection}", tmp_path)
+    assert (result.returncode, result.stderr) == (0, "")
+
+
+def test_closed_input_is_an_empty_script(tmp_path: Path) -> None:
+    result = run_shell("sbatch <&-", tmp_path)
+    assert result.returncode == 1
+    assert result.stderr.startswith("sbatch: error: Batch script is empty")
+
+
+def test_deleted_working_directory_is_reported(tmp_path: Path) -> None:
+    result = run_shell("mkdir old; cd old; rmdir ../old; sbatch --wrap true", tmp_path)
+    assert result.returncode == 1
+    assert result.stderr.startswith("sbatch: error: The current directory no longer exists.")
