@@ -37,6 +37,12 @@ BURST_S = 60.0
 """The CPU share of this much idle time can be used at once, so that a new job soon has a forecast."""
 FRESH_S = 60.0
 AGE_MAX_S = 3600.0
+NODE_CHANGE_MAX = 0.1
+"""The fraction of a partition's nodes that may fail or return before a forecast is discarded.
+
+Without this tolerance, a large cluster would rarely have a forecast.
+"""
+NODE_CHECK_INTERVAL_S = 1.0
 RETRY_S = 60.0
 COMPUTE_TIMEOUT_S = 600.0
 COLLECT_TIMEOUT_S = 30.0
@@ -102,6 +108,9 @@ class StartForecasts:
         self._requested = trio.Event()
         self._starts: dict[int, ExpectedStart] = {}
         self._computed_s = -inf
+        self._assumed_nodes: dict[str, int] = {}
+        """The number of available nodes in each partition when the forecast began."""
+        self._nodes_checked_s = -inf
         self._next_s = -inf
         self._cost_s = 1.0
         self._archived: dict[str, tuple[float, bytes]] = {}
@@ -123,6 +132,7 @@ class StartForecasts:
         timed = (row.job for row in self._starts.values() if row.start_s is not None and owner in (None, row.owner))
         revisions = await self._revisions(ids or timed, owner)
         now_s = trio.current_time()
+        self._discard_if_nodes_changed(now_s)
         age_s = now_s - self._computed_s
         starts = []
         for job_id, revision in sorted(revisions.items()):
@@ -152,14 +162,30 @@ class StartForecasts:
 
     # --- At the queue leader
 
+    def _available_nodes(self) -> dict[str, int]:
+        return {partition.name: partition.available_nodes for partition in self._machine.partitions()}
+
+    def _discard_if_nodes_changed(self, now_s: float) -> None:
+        if not self._starts or now_s - self._nodes_checked_s < NODE_CHECK_INTERVAL_S:
+            return
+        self._nodes_checked_s = now_s
+        available = self._available_nodes()
+        for partition, assumed in self._assumed_nodes.items():
+            if abs(available.get(partition, 0) - assumed) > NODE_CHANGE_MAX * assumed:
+                self._starts = {}
+                self._computed_s = -inf
+                return
+
     async def _refresh(self) -> None:
         began_s = trio.current_time()
+        assumed_nodes = self._available_nodes()
         with trio.fail_after(COMPUTE_TIMEOUT_S):
             state = await self._collect()
             collect_s = min(trio.current_time() - began_s, COLLECT_COST_MAX_S)
             forecast = await self._compute(state)
         self._starts = {row.job: row for row in forecast.starts}
         self._computed_s = began_s
+        self._assumed_nodes = assumed_nodes
         self._cost_s = collect_s + forecast.cpu_s
         self._next_s = max(self._next_s, began_s - BURST_S) + self._cost_s / CPU_SHARE
 

@@ -94,3 +94,24 @@ def test_forecast_can_be_turned_off(shell: Shell) -> None:
     assert describe_expected_start(shell.api(), job) == ""
     with pytest.raises(ApiProblem, match="job ID"):
         shell.api().get_queue_starts(ids="1001,x")
+
+
+@with_shell
+def test_forecast_is_discarded_when_a_partition_loses_or_regains_its_nodes(shell: Shell) -> None:
+    shell.start_cluster([SMALL, HostSpec(cpus=4)])
+    *_, job = (submit(shell) for _ in range(3))
+    eventually("a forecast exists", lambda: starts(shell))
+
+    shell.ok("node", "cordon", "n2")
+    shell.advance(2)
+    assert starts(shell, job) == {}
+    eventually("the job has no node", lambda: starts(shell, job) == {job: None})
+
+    shell.ok("node", "uncordon", "n2")
+    shell.advance(2)
+    assert starts(shell, job) == {}
+    eventually("the job has a start again", lambda: starts(shell, job).get(job))
+
+    shell.cluster.hosts["n2"].power_cut()
+    eventually("n2 has failed", lambda: shell.nodes()["n2"]["state"] == "failed")
+    assert starts(shell, job) == {}
