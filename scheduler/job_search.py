@@ -9,6 +9,7 @@ from __future__ import annotations
 import enum
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from math import inf
 from operator import add, attrgetter
 from typing import NamedTuple
 
@@ -222,9 +223,9 @@ class SearchResult(msgspec.Struct):
         if not search.hits_max:
             return
         if search.sort is Sort.QUEUE:
-            self.waiting += _hits(search.sort, [job for job in jobs if job.counts.waiting])
+            self.waiting += _hits(search, [job for job in jobs if job.counts.waiting])
             jobs = [job for job in jobs if not job.counts.waiting]
-        self._add_hits(search, _hits(search.sort, jobs))
+        self._add_hits(search, _hits(search, jobs))
 
     def merge(self, search: JobSearch, other: SearchResult) -> None:
         self.total += other.total
@@ -264,7 +265,8 @@ _SORT_FIELDS = {
 _ACTIVITY_RANKS = {State.RUNNING.value: -2, State.PENDING.value: -1}
 
 
-def _hits(sort: Sort, jobs: Sequence[JobFacets]) -> list[Hit]:
+def _hits(search: JobSearch, jobs: Sequence[JobFacets]) -> list[Hit]:
+    sort = search.sort
     if sort is Sort.ACTIVITY:
         return [
             Hit(_ACTIVITY_RANKS.get(job.state, 0), -(job.ended_unix_s or job.submitted_unix_s), job.id, job.nodes)
@@ -275,4 +277,7 @@ def _hits(sort: Sort, jobs: Sequence[JobFacets]) -> list[Hit]:
     if sort is Sort.PARTITION:
         return [Hit(job.partitions[0], job.submitted_unix_s, job.id, job.nodes) for job in jobs]
     key_of = attrgetter(_SORT_FIELDS.get(sort, sort.value))
+    if sort in (Sort.STARTED, Sort.ENDED) and not search.reverse:
+        # A missing time is 0, which comes last only in the reverse order.
+        return [Hit(key_of(job) or inf, job.submitted_unix_s, job.id, job.nodes) for job in jobs]
     return [Hit(key_of(job), job.submitted_unix_s, job.id, job.nodes) for job in jobs]

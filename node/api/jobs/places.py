@@ -18,8 +18,8 @@ from node.api.framework.services import Services
 from node.api.schema.documents import ExplanationDocument, QueueDocument
 from node.base.errors import Busy, PeerError, PeerRefused
 from node.peers.method import NOTHING, Method, msgpack
+from scheduler.job_index import partition_names
 from scheduler.model.job import JobSpec
-from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.queue_places import Candidate, Place
 
 ORDER = Method("queue.order", NOTHING, msgpack(list[int]))
@@ -110,7 +110,8 @@ async def with_place(context: RequestContext, document: ExplanationDocument) -> 
     found = places.get(document.id)
     if found is None:
         return document
-    partition = context.job.spec.queueing.partition or ALL_NODES
+    queueing = context.job.spec.queueing
+    partition = ",".join(partition_names(queueing.partition, queueing.partitions))
     return msgspec.structs.replace(document, place=found.place, competing=found.competing, partition=partition)
 
 

@@ -17,8 +17,8 @@ from node.api.jobs.job_list import IDS, IDS_MAX, LIMIT_MAX, NAME, PERIOD, read_i
 from node.api.jobs.places import LeaderQueue
 from node.api.schema.documents import JobSummaryDocument
 from node.base.errors import InvalidValue
+from scheduler.job_index import partition_names
 from scheduler.job_search import GROUPS, NO_JOBS, STATES, UNFINISHED, Hit, JobCounts, JobSearch, Sort
-from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.partition_view import PartitionView
 from scheduler.queue_places import Place
 from scheduler.shares_view import SharesView, ShareView
@@ -128,10 +128,11 @@ async def _encoded_rows(cluster: ClusterSearch, queue: LeaderQueue, hits: Sequen
     rows = []
     for hit, job in jobs.items():
         place = places.get(job.id, Place()) if job.id in schedulable else Place()
+        waiting_in = job.asked.partitions if job.tasks.get("pending") else ()
         row = FoundJobDocument(
             **msgspec.structs.asdict(job),
             **msgspec.structs.asdict(place),
-            partition=job.asked.partition or ALL_NODES,
+            partition=",".join(partition_names(job.asked.partition, waiting_in)),
             used_nodes=hit.nodes,
         )
         rows.append(msgspec.Raw(msgspec.json.encode(row)))

@@ -191,3 +191,25 @@ def test_search_and_workflows_reach_the_archive(shell, monkeypatch):
     assert request(shell, "GET", "workflows", user="bob")["total"] == 0
     refused = shell.call(shell.cluster.request, "n2", "GET", f"/v1/workflows/{jobs['solve']}", user="bob")
     assert refused.status_code == 404
+
+
+@with_shell
+def test_waiting_job_names_all_its_partitions(shell):
+    api = start_site(shell, ha=False)
+    running, _, waiting = submit(shell, *[large("short,long")] * 3)
+    shell.advance(3)
+    partitions = {job["id"]: job["partition"] for job in api.search_jobs().json()["jobs"]}
+    assert partitions[running] in ("short", "long")
+    assert partitions[waiting] == "short,long"
+    assert "in line for its nodes in partition short,long" in shell.ok("job", "explain", waiting).out
+
+
+@with_shell
+def test_jobs_without_the_sorted_time_come_last(shell):
+    api = start_site(shell, ha=False)
+    held, started = submit(shell, HELD, SMALL)
+    shell.advance(3)
+    request(shell, "DELETE", f"jobs/{started}")
+    shell.advance(3)
+    for sort in ("started", "ended"):
+        assert found(api, sort=sort) == found(api, sort=sort, reverse=1) == [started, held]
