@@ -197,7 +197,7 @@ def _print_explanation(response: ExplanationDocument) -> None:
     if start_in_s is not None:
         print(f"  expected to start in about {output.duration(start_in_s)}, {ESTIMATE_BASIS}")
     if response.get("pending_tasks") and (start := describe_expected_start(connect.agents(), response["id"])):
-        print(f"  expected start, based on recent run times: {start}")
+        print(f"  expected start, from a simulation of the queue: {start}")
 
 
 @click.command(short_help="Cancel jobs and stop their running tasks.")
