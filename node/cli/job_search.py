@@ -56,15 +56,15 @@ def print_gaps(response: ApiResponse[Any]) -> None:
         print(f"fofoca: No response from {response.missing}. Jobs submitted there may be missing.", file=sys.stderr)
 
 
-def _print_unknown_names(agents: Agents, query: dict[str, Any]) -> None:
+def _print_unknown_names(agents: Agents, filters: dict[str, Any]) -> None:
     """Explain an empty result. An unknown name is no error, because old jobs can have removed nodes and partitions."""
-    partition = query.get("partition", ALL_NODES)
+    partition = filters.get("partition", ALL_NODES)
     if partition != ALL_NODES:
         partitions = [setting["name"] for setting in agents.list_settings().json() if setting["kind"] == "partition"]
         if partition not in partitions:
             print(f"fofoca: The cluster has no partition {partition}. See `fofoca settings ls`.", file=sys.stderr)
-    if "node" in query and query["node"] not in [node["name"] for node in agents.list_nodes().json()]:
-        print(f"fofoca: The cluster has no node {query['node']}. See `fofoca node ls`.", file=sys.stderr)
+    if "node" in filters and filters["node"] not in [node["name"] for node in agents.list_nodes().json()]:
+        print(f"fofoca: The cluster has no node {filters['node']}. See `fofoca node ls`.", file=sys.stderr)
 
 
 def print_matches(

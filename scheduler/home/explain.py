@@ -163,12 +163,7 @@ def explain(
             # The leader sets aside jobs that fit on no node, so an earlier queue position is no longer valid.
             valid_position = position if diagnosis.able and not unschedulable else -1
             queue_text = _position(valid_position, waiting, _describe_leader(view)) if names_leader else []
-            components = _describe_components(job, view, reserved, when_idle=False)
-            node_causes = [components] if components and diagnosis.able else describe_causes(job, diagnosis)
-            flexible = None if job.tasks else with_unused_shape(job.spec)
-            if flexible and flexible.gang and diagnosis.fitting < flexible.gang.nodes:
-                search = LayoutSearch(flexible.gang.shape(flexible.request), rule_in(requirements(job.spec)))
-                node_causes += describe_unused_shape(search, _permitted_nodes(job, view, reserved))
+            node_causes = _node_causes(job, diagnosis, view, reserved)
             if settings is not None and has_earlier_constraints(settings, job.spec):
                 node_causes.append("without the policy slurm_compatible, it keeps its partition's earlier constraints")
             causes = _home_fault(view) or [*quota_reasons, *unfit, *node_causes, *queue_text]
@@ -205,6 +200,17 @@ def explain(
         unschedulable=unschedulable,
         quota_reason=quota_reasons[0] if quota_reasons else "",
     )
+
+
+def _node_causes(job: Job, diagnosis: Diagnosis, view: ClusterView, reserved: ReservedNodeMap) -> list[str]:
+    """Return the reasons why the nodes cannot run a waiting job now."""
+    components = _describe_components(job, view, reserved, when_idle=False)
+    causes = [components] if components and diagnosis.able else describe_causes(job, diagnosis)
+    flexible = None if job.tasks else with_unused_shape(job.spec)
+    if flexible and flexible.gang and diagnosis.fitting < flexible.gang.nodes:
+        search = LayoutSearch(flexible.gang.shape(flexible.request), rule_in(requirements(job.spec)))
+        causes += describe_unused_shape(search, _permitted_nodes(job, view, reserved))
+    return causes
 
 
 def explain_from_ledger(job: Job, home: str) -> Explanation:
