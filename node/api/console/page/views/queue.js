@@ -6,6 +6,7 @@ import { counted, duration, plural, WAIT_LABELS } from '../format.js';
 import { requested, badge, gaps, oneLine, table, taskCounts, time, toJob, imageAndCommand } from '../components.js';
 import { Filters, firstRow, loadPartitionNames, menuFilter, minuteBefore, pager, partitionFilter, queryOf, search, textFilter } from '../filters.js';
 
+const MANY_JOBS = 5000; // the agents sort all matches for each refresh
 const PAGE = 100;
 const TABS = {
   waiting: { label: 'Waiting', states: 'waiting' },
@@ -149,7 +150,7 @@ export function queue(context, requestedTab = 'waiting') {
 
   return {
     title: 'Jobs',
-    everyMs: 10_000,
+    get everyMs() { return response?.data?.total.jobs > MANY_JOBS ? 20_000 : 10_000; },
     async load(signal) {
       [response, partitions] = await Promise.all([
         search(context.api, `/v1/search?${searchQuery(tab, context.me.user)}`, signal),
