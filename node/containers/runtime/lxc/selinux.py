@@ -73,7 +73,7 @@ def with_labels(spec: ContainerSpec, lines: Iterable[Line]) -> Iterator[Line]:
 
 def _hooks(context: str) -> Iterator[Line]:
     """Yield the hooks that label two file systems without a mount option. Both run before the container's command."""
-    chcon = f"/usr/bin/chcon --no-dereference {context}"
+    chcon = f"/usr/bin/chcon -h {context}"  # -h does not follow a link.
     # LXC has no key for the options of /dev. It creates the files there afterwards, so they inherit the label.
     yield "lxc.hook.mount", f"{chcon} $LXC_ROOTFS_MOUNT/dev"
     # The kernel creates this file system together with the namespace, and it belongs to the host's root.
