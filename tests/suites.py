@@ -110,7 +110,7 @@ REAL_PATHS = (
     # Compatibility
     "upgrade/test_released_clients.py::test_previous_release",
     "upgrade/test_released_names.py",
-    "upgrade/test_rolling_upgrade.py",
+    "upgrade/test_rolling_upgrade.py::test_ha_cluster",
     "upgrade/test_surface.py",
 )
 """The end-to-end and upgrade tests that CI runs: one real path for each feature.
@@ -152,6 +152,7 @@ PARTS = {
         "sim/faults/test_overload.py",
         "sim/faults/test_soak.py",
         "sim/faults/test_world_checkers.py",
+        "sim/faults/test_world_guarantees.py::test_further_",
         "sim/faults/test_world_shrinking.py",
         "sim/gossip/",
         "sim/planning/",

@@ -14,10 +14,16 @@ def parsed(path: Path) -> ast.Module:
 
 
 @cache
+def all_nodes(path: Path) -> tuple[ast.AST, ...]:
+    """Return every node of a file's syntax tree. Walking a tree takes as long as parsing it."""
+    return tuple(ast.walk(parsed(path)))
+
+
+@cache
 def imports(path: Path) -> tuple[tuple[int, str], ...]:
     """Return the line and full name of every import, including those inside functions and those for type checkers."""
     imports = []
-    for node in ast.walk(parsed(path)):
+    for node in all_nodes(path):
         if isinstance(node, ast.Import):
             imports += [(node.lineno, alias.name) for alias in node.names]
         elif isinstance(node, ast.ImportFrom):

@@ -10,7 +10,7 @@ import pytest
 
 from scheduler import Scheduler
 from scheduler.model.config import SchedulerConfig
-from tests.style.syntax import imports, parsed
+from tests.style.syntax import all_nodes, imports, parsed
 
 ROOT = Path(__file__).parents[2]
 PACKAGES = ("scheduler", "cluster", "sim", "node", "fofoca")
@@ -127,7 +127,7 @@ def test_pure_packages_use_only_injected_randomness(package: str) -> None:
     """`random.Random` is allowed as a type and as a seeded stream. The module's functions share hidden global state."""
     violations = []
     for path in modules(package):
-        for node in ast.walk(parsed(path)):
+        for node in all_nodes(path):
             if (
                 isinstance(node, ast.Attribute)
                 and isinstance(node.value, ast.Name)
@@ -192,7 +192,7 @@ def import_graph(package: str) -> dict[str, set[str]]:
     needs = {}
     for name, path in paths.items():
         wanted = set()
-        for node in ast.walk(parsed(path)):
+        for node in all_nodes(path):
             if isinstance(node, ast.Import):
                 wanted |= {alias.name for alias in node.names}
             elif isinstance(node, ast.ImportFrom):
@@ -216,7 +216,7 @@ def test_agent_does_not_reach_into_the_scheduler() -> None:
     violations = []
     for path in modules("node"):
         lines = [line for line, name in imports(path) if name.startswith("scheduler.components")]
-        for node in ast.walk(parsed(path)):
+        for node in all_nodes(path):
             if isinstance(node, ast.Attribute) and node.attr in PRIVATE_STATE and ast.unparse(node.value) != "self":
                 lines.append(node.lineno)
         violations += [f"{path.relative_to(ROOT)}:{line}" for line in lines]

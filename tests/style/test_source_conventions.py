@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.style.syntax import parsed
+from tests.style.syntax import all_nodes, parsed
 
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted(
@@ -28,7 +28,7 @@ def relative_name(path: Path) -> str:
 def code_lines(path: Path) -> set[int]:
     """Return the numbers of the lines that are not docstrings or comments, so that size limits do not punish prose."""
     numbers = {number for number, line in enumerate(path.read_text().splitlines(), 1) if line.lstrip()[:1] != "#"}
-    for node in ast.walk(parsed(path)):
+    for node in all_nodes(path):
         if isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant):
             numbers -= set(range(node.lineno, node.end_lineno + 1))
     return numbers
@@ -39,7 +39,7 @@ def test_no_function_exceeds_line_limit() -> None:
     violations = []
     for path in SOURCES:
         code = code_lines(path)
-        for node in ast.walk(parsed(path)):
+        for node in all_nodes(path):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
                 lines = len(code.intersection(range(node.lineno, node.end_lineno + 1)))
                 if lines > FUNCTION_LINES_MAX:

@@ -10,18 +10,30 @@ from tests.upgrade import released
 from tests.upgrade.checks import NEEDS_ETCD, NEEDS_LXC, BusyCluster, busy_cluster
 from tests.upgrade.mixed_lab import NODES
 
-pytestmark = [pytest.mark.slow, NEEDS_LXC]
+pytestmark = [
+    pytest.mark.slow,
+    NEEDS_LXC,
+    pytest.mark.parametrize("released_code", [released.PREVIOUS], indirect=True, ids=["previous"]),
+]
 
 
-@pytest.mark.parametrize("released_code", [released.PREVIOUS], indirect=True, ids=["previous"])
-@pytest.mark.parametrize("ha", [False, pytest.param(True, marks=NEEDS_ETCD)], ids=["without HA", "with HA"])
-def test_upgrade_and_rollback_lose_and_restart_nothing(released_code, tmp_path, ha):
-    with busy_cluster(released_code, tmp_path, ha=ha) as cluster:
-        upgrade_first_node(cluster)
-        upgrade_all_nodes_under_hold(cluster)
-        roll_back(cluster)
-        upgrade_and_release(cluster)
-        cluster.finish()
+@NEEDS_ETCD
+def test_ha_cluster_loses_and_restarts_nothing(released_code, tmp_path):
+    with busy_cluster(released_code, tmp_path, ha=True) as cluster:
+        check_upgrade_and_rollback(cluster)
+
+
+def test_cluster_without_ha_loses_and_restarts_nothing(released_code, tmp_path):
+    with busy_cluster(released_code, tmp_path, ha=False) as cluster:
+        check_upgrade_and_rollback(cluster)
+
+
+def check_upgrade_and_rollback(cluster: BusyCluster) -> None:
+    upgrade_first_node(cluster)
+    upgrade_all_nodes_under_hold(cluster)
+    roll_back(cluster)
+    upgrade_and_release(cluster)
+    cluster.finish()
 
 
 def upgrade_first_node(cluster: BusyCluster) -> None:

@@ -22,7 +22,7 @@ from tests.scheduler.queue.mixed_site import (
 )
 from tests.scheduler.queue.tiered_cluster import OWNERS
 
-SEEDS = [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(1, 4))]
+SEEDS = [pytest.param(seed, marks=pytest.mark.slow) for seed in range(4)]
 
 
 def stream(rng: Random, until_s: float, **options: Any) -> list[Submission]:

@@ -14,11 +14,20 @@ pytestmark = pytest.mark.slow
 SEEDS_EACH = 10
 
 
-@pytest.mark.parametrize("batch", range(14))
-def test_no_random_simulation_violates_a_guarantee(batch: int) -> None:
+def assert_batch_passes(batch: int) -> None:
     for seed in range(batch * SEEDS_EACH, (batch + 1) * SEEDS_EACH):
         result = run_world(seed)
         assert result.passed, format_world(result)
+
+
+@pytest.mark.parametrize("batch", range(5))
+def test_no_random_simulation_violates_a_guarantee(batch: int) -> None:
+    assert_batch_passes(batch)
+
+
+@pytest.mark.parametrize("batch", range(5, 14))
+def test_further_random_simulations_violate_no_guarantee(batch: int) -> None:
+    assert_batch_passes(batch)
 
 
 def test_simulation_with_many_nodes_and_homes_violates_no_guarantee() -> None:
