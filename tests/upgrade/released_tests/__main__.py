@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import shutil
 import signal
 import subprocess
 import sys
@@ -19,14 +18,12 @@ from pathlib import Path
 import pytest
 
 from tests.upgrade import released
-from tests.upgrade.released_tests import expected, results
+from tests.upgrade.released_tests import expected, fixtures, results
 from tests.upgrade.released_tests.moved_names import MovedNames
 
 DEFAULT_TESTS = ("tests/end_to_end", "tests/fofoca")
 RELEASED_DIRECTORIES = ("tests", "docs", "examples")
 """The tests run the programs of the manual and the examples, so those come from the release too."""
-CURRENT_FIXTURES = ("tests/node/api/conftest.py",)
-"""These files assemble a node from its internal parts, so they must match the current code."""
 PYTEST_CONFIG = "released.toml"
 INCOMPLETE = 2
 
@@ -50,9 +47,7 @@ def build_tree(tree: Path, commit: str) -> None:
     moved = MovedNames(commit)
     for path in (tree / "tests").rglob("*.py"):
         path.write_text(moved.update(path.read_text()))
-    for name in CURRENT_FIXTURES:
-        if (tree / name).exists():
-            shutil.copyfile(released.REPOSITORY / name, tree / name)
+    fixtures.adapt(tree, commit)
 
 
 def run_tests(tree: Path, commit: str, files: list[str], pytest_options: list[str]) -> int:

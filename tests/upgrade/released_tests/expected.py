@@ -28,6 +28,9 @@ _NO_TEMPLATES = "It tests the internal templates for single tasks. The agent now
 _NO_PAGE_CACHE = "It waits until the internal meter counts the page cache as used memory, which was a wrong result."
 _NEW_INTERFACE = "It lists the agent's own interfaces. A new one corrects MPI's choice of the container bridge."
 _NEW_ROUTES = "It looks up every current route in the release's manual, which lacks the new ones."
+_NEW_PAGES = "It depends on the wording or the internal markup of a console page that was redesigned."
+_NEW_REQUESTS = "It fakes the responses to the console's own requests, and this page now uses another route."
+_CONSOLE = "end_to_end/test_console_in_browser.py"
 DIFFERENCES: dict[str, tuple[Difference, ...]] = {
     "ca3f6de": (
         Difference("end_to_end/test_lxc_templates.py", "'placeholder' in", _NO_TEMPLATES),
@@ -56,6 +59,26 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
             "end_to_end/test_permanent_shutdown.py::test_package_purge_never_deletes",
             "'/etc:' != 'precious'",
             "It runs the source file of the package's postrm, which is now a template.",
+        ),
+    ),
+    "a346c97": (
+        Difference("end_to_end/test_console_actions.py::test_job_that_blocks", "label=Unschedulable]", _NEW_PAGES),
+        Difference(f"{_CONSOLE}::test_console_shows_cluster", 'querySelector(".why")', _NEW_PAGES),
+        Difference(f"{_CONSOLE}::test_overview_of_200_nodes", "7 problems found", _NEW_PAGES),
+        Difference(f"{_CONSOLE}::test_failed_array_shows", 'querySelector("caption")', _NEW_PAGES),
+        Difference(f"{_CONSOLE}::test_scheduler_page_of_1000_nodes", "nodes left", _NEW_PAGES),
+        Difference(f"{_CONSOLE}::test_pending_job_is_shown_as_card", 'includes("cpu is short")', _NEW_PAGES),
+        Difference(f"{_CONSOLE}::test_user_input_is_escaped", 'includes("<img src=x")', _NEW_REQUESTS),
+        Difference(f"{_CONSOLE}::test_user_sees_not_found_errors", 'includes("Workflow 14001")', _NEW_REQUESTS),
+        Difference(
+            "end_to_end/test_mpi_interfaces.py::test_existing_bridge_keeps_its_routes",
+            "fofoca0-hidden",
+            "The address's label now starts with the bridge's name, so that NCCL can exclude the bridge by name again.",
+        ),
+        Difference(
+            "end_to_end/slurm/test_unequal_hosts.py::test_tasks_use_all_cores_of_unequal_nodes",
+            "n[1-3] 2(x2),4 2(x2),4",
+            "The node list is now sorted, as in Slurm. Each node has the same number of tasks as before.",
         ),
     ),
 }

@@ -1,0 +1,60 @@
+"""Adapt a release's fixtures and helpers to the current code, so that its tests reach their own assertions.
+
+Never change an assertion here. A test whose result has changed belongs in `expected.py`.
+"""
+
+from __future__ import annotations
+
+import shutil
+from pathlib import Path
+from typing import NamedTuple
+
+from tests.upgrade import released
+
+CURRENT_FILES = (
+    # This file assembles a node from its internal parts.
+    "tests/node/api/conftest.py",
+    # These files imitate the agent that serves the console, which always has the console's version.
+    "tests/end_to_end/canned_cluster.py",
+    "tests/end_to_end/canned_overviews.py",
+    "tests/end_to_end/canned_workloads.py",
+)
+
+
+class Edit(NamedTuple):
+    """A replacement of text that occurs exactly once in a released file."""
+
+    file: str
+    old: str
+    new: str
+
+
+EDITS = {
+    "a346c97": (
+        Edit("tests/end_to_end/test_container_reuse.py", "warm_containers.PREFIX", "warm_containers.WARM_PREFIX"),
+        # The drain dialog now starts in its field for a reason.
+        Edit(
+            "tests/end_to_end/browser.py",
+            "self.type(name)",
+            """self.run("document.getElementById('confirm-name').focus()"); self.type(name)""",
+        ),
+        # The comparison ignores one line of detail before Slurm's message. An unknown partition now has two.
+        Edit(
+            "tests/node/slurm/conformance.py",
+            r"error: .*\n(?=",
+            r"error: .*\n(?:\1: error: invalid partition specified: .*\n)?(?=",
+        ),
+    ),
+}
+
+
+def adapt(tree: Path, commit: str) -> None:
+    """Copy the current fixtures into a release's tree, and apply that release's edits."""
+    for name in CURRENT_FILES:
+        if (tree / name).parent.exists():
+            shutil.copyfile(released.REPOSITORY / name, tree / name)
+    for edit in EDITS.get(commit[:7], ()):
+        path = tree / edit.file
+        source = path.read_text()
+        assert source.count(edit.old) == 1, f"{edit.file} must contain {edit.old!r} once. Correct its entry in EDITS."
+        path.write_text(source.replace(edit.old, edit.new))
