@@ -44,7 +44,7 @@ from scheduler.placement.requirements import RUNTIME, requirements
 from scheduler.queue_places import Candidate, QueuePlaces
 from scheduler.queue_view import queue_view
 from scheduler.settings.associations import charged_account, has_qos
-from scheduler.settings.fixed_layouts import settle_layout
+from scheduler.settings.fixed_layouts import settle_layout, with_needed_nodes
 from scheduler.settings.inherited import without_inherited
 from scheduler.settings.job_policy import can_requeue
 from scheduler.settings.quotas import (
@@ -426,13 +426,15 @@ class Queries(LedgerQueries, WorkloadQueries):
         queued = self._as_queued(owner, spec, self._parts.clock.now)
         if any(bound.dimension == "min-nodes" for bound in partition_violations(self.cluster_settings, owner, queued)):
             spec = replace(spec, gang=replace(spec.gang, range_is_optional=False))
-        return settle_layout(
+        constraints = requirements(queued)
+        settled = settle_layout(
             spec,
-            requirements(queued),
+            constraints,
             self._parts.view,
             slurm_compatible=self.cluster_settings.policy.slurm_compatible,
             must_fix=not self.version.allows(8),
         )
+        return with_needed_nodes(settled, constraints, self._parts.view)
 
     def feasible_nodes(self, owner: str, spec: JobSpec, now: float) -> list[str]:
         """Return the nodes that could run a task of this job if they were empty. Raises InvalidSpec like `forecast`."""

@@ -38,7 +38,7 @@ def smallest_totals(request: AskedDocument) -> Totals | None:
     gang = request.get("flexible")
     if not gang:
         return None
-    nodes = gang.get("nodes", 1)
+    nodes = request.get("nodes", 1)
     gpus = gang.get("gpus", 0)
     tasks = gang.get("tasks") or gpus * gang.get("tasks_per_gpu", 0) or nodes * gang.get("tasks_per_node", 1)
     per_task = gang.get("per_task")

@@ -11,7 +11,8 @@ from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
 from scheduler.placement.cluster_view import ClusterView
-from scheduler.settings.fixed_layouts import spread_if_too_large
+from scheduler.placement.requirements import requirements
+from scheduler.settings.fixed_layouts import spread_if_too_large, with_needed_nodes
 from scheduler.settings.inherited import with_terms
 from scheduler.settings.job_policy import JobPolicy
 
@@ -37,6 +38,8 @@ def permitted_update(
     may_not_fit = (new.request, new.queueing.partition) != (old.request, old.queueing.partition)
     if may_not_fit and not (job.tasks or job.ranges) and policy.version.allows(8):
         new = spread_if_too_large(new, view)
+    if new.gang is not None and (may_not_fit or new.gang != old.gang):
+        new = with_needed_nodes(new, requirements(new), view)
     if event.operator:
         return new
     if is_longer(new.time_limit_s, old.time_limit_s):

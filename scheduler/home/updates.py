@@ -398,5 +398,6 @@ def _layout(spec: JobSpec) -> tuple[object, ...]:
 
 def _is_queue_only_change(former: JobSpec, spec: JobSpec) -> bool:
     """Return whether two specs differ only in fields that affect queueing and not the running tasks."""
-    queue_fields = {name: getattr(former, name) for name in ("priority", "array", "queueing", "constraints", "script")}
+    names = ("priority", "array", "queueing", "constraints", "script", "nodes_needed")
+    queue_fields = {name: getattr(former, name) for name in names}
     return msgspec.structs.replace(spec, **queue_fields) == former

@@ -258,6 +258,8 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
     """The job that this rerun of a script continues. Users cannot set this field."""
     unused_shape: UnusedShape | None = None
     """The shape that the job would have with `Policy.slurm_compatible`. Users cannot set this field."""
+    nodes_needed: int = 0
+    """The fewest idle nodes that hold the gang, if its range starts lower. Only lists use this estimate."""
 
     @property
     def original_job(self) -> int:

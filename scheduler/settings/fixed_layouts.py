@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from scheduler.model.allocated import with_request
 from scheduler.model.job import Constraint, JobSpec, Operator
-from scheduler.model.layout import Slots
+from scheduler.model.layout import Slots, sufficient_nodes
 from scheduler.model.resources import WHOLE
 from scheduler.model.shape import Shape, largest_of
 from scheduler.model.spec.gang import Gang, GangComponent, UnusedShape
@@ -52,6 +52,17 @@ def settle_layout(
     if not shares and (must_fix or not nodes):  # Suitable nodes may join later.
         return _fixed(spec, gang, [_even_share(shape, gang.nodes)] * gang.nodes)
     return _fixed(spec, gang, shares) if must_fix else replace(spec, gang=replace(gang, prefer_most_nodes=False))
+
+
+def with_needed_nodes(spec: JobSpec, constraints: tuple[Constraint, ...], view: ClusterView) -> JobSpec:
+    """Record how many of today's nodes a gang needs. It may still start on fewer, if larger ones join."""
+    gang = spec.gang
+    search = search_in(constraints)
+    if gang is None or search is None or gang.nodes_max <= gang.nodes:
+        return replace(spec, nodes_needed=0)
+    slots = [search.shape.slots(node.largest) for node in suitable_nodes(view, spec, constraints)]
+    needed = len(sufficient_nodes(search.shape.counts, slots))
+    return replace(spec, nodes_needed=needed if needed > gang.nodes else 0)
 
 
 def with_unused_shape(spec: JobSpec) -> JobSpec | None:

@@ -139,7 +139,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         after_any=queueing.after_any,
         licences=queueing.licences,
         constraints=tuple(map(format_constraint, spec.constraints)),
-        nodes=gang.nodes if gang else 0,
+        nodes=max(gang.nodes, spec.nodes_needed) if gang else 0,
         tasks_per_node=gang.tasks_per_node if gang else 0,
         components=gang.components if gang else (),
         flexible=gang if gang and gang.is_flexible else None,

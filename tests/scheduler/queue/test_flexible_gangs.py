@@ -148,7 +148,7 @@ def test_optional_range_needs_slurm_compatible_unless_one_node_is_too_small() ->
     cluster = Cluster(run_mean_s=1e6)
     occupy(cluster, n1=2, n2=2, n3=2)
     agent = cluster.agent("n1")
-    assert agent.with_settled_layout("user", flexible(5, range_is_optional=True)) == flexible(5)
+    assert agent.with_settled_layout("user", flexible(5, range_is_optional=True)).gang == flexible(5).gang
     confined = agent.with_settled_layout("user", flexible(4, range_is_optional=True))
     assert (confined.gang, confined.request.cpu_milli) == (None, 1000)
     assert "slurm_compatible" in agent.explain(cluster.submit("n1", confined)).summary

@@ -216,3 +216,13 @@ def test_job_that_cannot_run_on_one_node_spreads_without_the_policy(shell: Shell
         assert ana.output(f"squeue -h -o '%t %D %C' -j {job}") == expected, (options, update)
         ana.output(f"scancel {job}")
         shell.advance(2)
+
+
+@with_shell
+def test_pending_job_shows_the_nodes_that_it_needs(shell: Shell) -> None:
+    ana = start(shell, compatible=False)
+    job = ana.output("sbatch --parsable --hold -n14 --mem=1G --wrap true")
+    assert ana.output(f"squeue -h -o %D,%C,%m -j {job}") == "3,14,1G"
+    for tasks, nodes in ((10, "2"), (8, "1")):
+        ana.output(f"scontrol update job={job} NumTasks={tasks}")
+        assert ana.output(f"squeue -h -o %D -j {job}") == nodes
