@@ -63,11 +63,11 @@ class Jobs:
         self.runtime = runtime
         self._ids = count(1)
 
-    async def prepare(self, script: str, **changes: Any) -> ContainerSpec:
+    async def prepare(self, script: str, first_line: str = "#!/bin/bash", **changes: Any) -> ContainerSpec:
         spec = ContainerSpec(
             name=f"{next(self._ids)}.0.1",
             argv=(launcher.SCRIPT,),
-            script=f"#!/bin/bash\n{script}\n",
+            script=f"{first_line}\n{script}\n",
             env=(PATH,),
             memory_bytes=64 * MIB,
             cpu_milli=1000,
@@ -191,6 +191,27 @@ async def test_usage_excludes_earlier_jobs(jobs: Jobs) -> None:
     assert busy.within == idle.within == container
     assert idle.exit.memory_peak_bytes < 8 * MIB < busy.exit.memory_peak_bytes
     assert idle.exit.cpu_ns < busy.exit.cpu_ns / 2
+
+
+async def test_cgroup_shows_no_earlier_usage_that_the_kernel_can_reset(jobs: Jobs) -> None:
+    container = await jobs.warm_up()
+    busy = await jobs.run("dd if=/dev/zero of=/dev/null bs=16M count=60")
+    reader = await jobs.run("cd /sys/fs/cgroup; cat memory.peak cpuacct/cpuacct.usage memory/*.max_usage_in_bytes 2>&-")
+    assert busy.within == reader.within == container
+    counters = [int(word) for word in reader.output.split()]
+    if await trio.Path("/sys/fs/cgroup/cgroup.controllers").exists():
+        assert all(peak_bytes <= job_reuse.PEAK_BYTES_MAX for peak_bytes in counters)
+    else:
+        cpu_ns, *peaks_bytes = counters
+        assert cpu_ns < busy.exit.cpu_ns
+        assert max(peaks_bytes) < 16 * MIB
+
+
+@pytest.mark.parametrize(("interpreter", "exit_code"), [("/no/such", 127), ("/etc/passwd", 126)])
+async def test_bad_interpreter_is_named(jobs: Jobs, interpreter: str, exit_code: int) -> None:
+    finished = await jobs.run(first_line=f"#! {interpreter} -e")
+    assert finished.exit.exit_code == exit_code
+    assert f"bad interpreter({interpreter}): " in finished.output
 
 
 async def test_temporary_files_are_not_reported_as_memory_and_their_peak_retires_the_container(jobs: Jobs) -> None:

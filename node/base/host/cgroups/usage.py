@@ -7,6 +7,7 @@ not. `supervise_memory.c` applies the same definition to a task's peak.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -84,10 +85,12 @@ class Counters:
             return charged_bytes, 0
 
     def reset(self, group: str) -> None:
-        """Reset a group's CPU time and memory peak, but not those of its ancestors. Only v1 supports this."""
-        for hierarchy, file in ((self._cpuacct, "cpuacct.usage"), (self._memory, "memory.max_usage_in_bytes")):
+        """Reset a group's CPU time and memory peaks, but not those of its ancestors. Only v1 supports this."""
+        peaks = [(self._memory, f"memory{kind}.max_usage_in_bytes") for kind in ("", ".memsw", ".kmem")]
+        for hierarchy, file in ((self._cpuacct, "cpuacct.usage"), *peaks):
             if hierarchy is not None and not hierarchy.unified:
-                write(f"{hierarchy.mount}/{self._root}/{group}/{file}", "0")
+                with suppress(FileNotFoundError):  # A kernel can lack swap or kernel memory accounting.
+                    write(f"{hierarchy.mount}/{self._root}/{group}/{file}", "0")
 
     def cpu_ns(self, group: str) -> int:
         """Return the CPU time of a group, including descendants that have been removed."""

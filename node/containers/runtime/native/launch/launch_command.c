@@ -257,6 +257,25 @@ static void renew_container(void) {
     }
 }
 
+/* Report a failed exec, and exit. The kernel's error does not distinguish a script from its interpreter. */
+static void fail_exec(const char *path) {
+    int error = errno;
+    int code = error == ENOENT ? NOT_FOUND : NOT_EXECUTED;
+    int is_executable = strchr(path, '/') && access(path, X_OK) == 0;
+    int suspects_interpreter = is_executable && (error == ENOENT || error == EACCES || error == ENOTDIR);
+    int fd = suspects_interpreter ? open(path, O_RDONLY | O_NONBLOCK | O_NOCTTY) : -1;
+    char line[256] = "";
+    if (fd >= 0 && pread(fd, line, sizeof line - 1, 0) > 2 && !strncmp(line, "#!", 2)) {
+        char *interpreter = line + 2 + strspn(line + 2, " \t");
+        interpreter[strcspn(interpreter, " \t\n")] = 0;
+        print_error("%s: bad interpreter(%s): %s. Correct the script's #! line, or install the interpreter.", path,
+                    interpreter, strerror(error));
+        give_up(code);
+    }
+    errno = error;
+    die(code, path);
+}
+
 int run(const char *file, char **command) {
     self.has_report = !command;
     read_file(file);
@@ -293,9 +312,8 @@ int run(const char *file, char **command) {
     if (*command) {
         execvp(*command, command);
     }
-    int code = errno == ENOENT ? NOT_FOUND : NOT_EXECUTED;
-    die(code, *command ? *command : "no command");
-    return code;
+    fail_exec(*command ? *command : "no command");
+    return NOT_EXECUTED;
 }
 
 int run_as(char **arguments) {
