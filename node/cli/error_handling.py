@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import sys
 from collections.abc import Callable, Sequence
@@ -13,15 +12,13 @@ from fofoca.transport.json_body import escape_invalid_bytes, is_utf8
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError, NodeError, is_outcome_unknown
 from node.base.plain_text import printable, redact_tokens
 from node.base.terminal.encoding import configure_stdout_encoding
-from node.base.terminal.streams import EscapedOutput, open_closed_streams
+from node.base.terminal.streams import EscapedOutput, discard_output, is_failed_write, open_closed_streams
 from node.command_support import exit_codes
 from node.command_support.exit_codes import CommandError
 
 Command = Callable[[list[str]], int]
 INTERNAL = "urn:fofoca:problem:internal"
 UNREACHABLE = "urn:fofoca:problem:node-unreachable"
-DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
-"""Errors raised by a write to a full disk or to a file that has reached its size limit."""
 
 
 def run(args: list[str], command: Command, reword: Callable[[Exception], str] = str) -> NoReturn:
@@ -33,8 +30,7 @@ def run(args: list[str], command: Command, reword: Callable[[Exception], str] = 
             code = _run_reporting_errors(args, command, reword)
         sys.stdout.flush()
     except OSError as error:
-        # Redirect stdout so that the interpreter's flush at exit cannot fail.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)
+        discard_output(1)
         if isinstance(error, BrokenPipeError):  # the reader closed the pipe
             sys.exit(exit_codes.PIPE_CLOSED)
         code = report_error(f"Cannot write the output: {error.strerror}.", exit_codes.INCOMPLETE)
@@ -61,7 +57,7 @@ def _run_reporting_errors(args: list[str], command: Command, reword: Callable[[E
             return _report_bug(error)
         return report_error(f"The argument {escape_invalid_bytes(word)!r} is not valid UTF-8.", exit_codes.BAD_INPUT)
     except OSError as error:
-        if error.filename is None and error.errno in DISK_FULL_ERRNOS:
+        if is_failed_write(error):
             raise
         return _report_bug(error)
     except Exception as error:  # noqa: BLE001 - top level: report bugs as one line, too

@@ -9,6 +9,7 @@ Bytes are not filtered: a task's own output is written to `buffer` or to the fil
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 from collections.abc import Iterable
@@ -16,6 +17,8 @@ from typing import Any, TextIO, cast
 
 from node.base.plain_text import without_controls
 
+DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO)
+"""Errors raised by a write to a full disk or to a file that has reached its size limit."""
 _MARK = f"\0{os.urandom(8).hex()}\0"
 """Encloses text that is written unchanged. It is random, so that text from other users cannot contain it."""
 
@@ -58,6 +61,18 @@ def open_closed_streams() -> None:
         if getattr(sys, name) is None:
             os.dup2(os.open(os.devnull, os.O_RDWR), number)
             setattr(sys, name, open(number, "w" if number else "r", encoding="utf-8"))  # noqa: SIM115  stays open
+
+
+def is_failed_write(error: OSError) -> bool:
+    """Return whether an error comes from an open file that cannot take more output."""
+    return error.filename is None and error.errno in DISK_FULL_ERRNOS
+
+
+def discard_output(descriptor: int) -> None:
+    """Redirect a stream that cannot be written to /dev/null, so that later flushes do not fail again."""
+    null = os.open(os.devnull, os.O_WRONLY)
+    os.dup2(null, descriptor)
+    os.close(null)
 
 
 def verbatim(text: str, stream: TextIO | None = None) -> str:

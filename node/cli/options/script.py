@@ -76,6 +76,7 @@ def script_body(
         environment=dict(os.environ),
         login=login_environment,
         limits=current_limits(),
+        niceness=os.getpriority(os.PRIO_PROCESS, 0),
     )
     first_component = expand_host_files(options)
     other_components = [expand_host_files(component.values) for component in later_components]

@@ -68,7 +68,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "NODE_ALIASES": "(null)",
         "OPEN_MODE": "a" if script.append else None,
         "JOB_QOS": spec.queueing.qos or "normal",
-        "PRIO_PROCESS": 0,
+        "PRIO_PROCESS": from_client.get("SLURM_PRIO_PROCESS", 0),
         "TOPOLOGY_ADDR": node,
         "TOPOLOGY_ADDR_PATTERN": "node",
         **({} if has_client_variables else _inferred_variables(allocation, members_here, len(nodes))),

@@ -8,16 +8,17 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Sequence
-from typing import NoReturn
+from contextlib import redirect_stderr, suppress
+from typing import Any, NoReturn, TextIO, cast
 
 from node.base.errors import ClientError, InvalidValue, NodeError, is_outcome_unknown
 from node.base.host.running_release import retain_modules
 from node.base.host.slurm_commands import LONG_COMMANDS
 from node.base.host.slurm_commands import SLURM_COMMANDS as COMMANDS
 from node.base.terminal.encoding import configure_stdout_encoding
-from node.base.terminal.streams import EscapedOutput, open_closed_streams
+from node.base.terminal.streams import EscapedOutput, discard_output, is_failed_write, open_closed_streams
 from node.command_support import repeated_commands
-from node.command_support.exit_codes import OUTCOME_UNKNOWN
+from node.command_support.exit_codes import INCOMPLETE, INTERRUPTED, OUTCOME_UNKNOWN
 from node.slurm.agent_client import ClusterUnreachable
 from node.slurm.options.option_parser import HelpRequested, OptionError, OptionSyntaxError
 
@@ -36,6 +37,25 @@ OUTAGE_PREFIXES = {
 """The prefix that each command prints before `NO_CONTROLLER`, as observed in Slurm 22.05."""
 
 Command = Callable[[Sequence[str]], int]
+
+
+class _Diagnostics:
+    """A stderr that ignores write errors, so that an unprintable warning cannot stop a command halfway."""
+
+    def __init__(self, stream: TextIO) -> None:
+        self._stream = stream
+
+    def write(self, text: str) -> int:
+        with suppress(OSError):
+            self._stream.write(text)
+        return len(text)
+
+    def flush(self) -> None:
+        with suppress(OSError):
+            self._stream.flush()
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._stream, name)
 
 
 def main() -> NoReturn:
@@ -61,8 +81,11 @@ def run_command() -> int:
         repeated_commands.require_own_process()
     _restore_locale()
     code = run(name, arguments)
-    sys.stdout.flush()
-    sys.stderr.flush()
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            stream.flush()
+        except OSError:  # Either the command has already failed, or only diagnostics are lost.
+            discard_output(stream.fileno())
     return code
 
 
@@ -80,9 +103,10 @@ def _restore_locale() -> None:
 def run(name: str, arguments: Sequence[str]) -> int:
     """Run one command and return its exit code."""
     configure_stdout_encoding()
-    with EscapedOutput():
+    diagnostics = cast("TextIO", _Diagnostics(sys.stderr))
+    with redirect_stderr(diagnostics), EscapedOutput():
         try:
-            return _run(name, arguments)
+            return _run_and_flush(name, arguments)
         except FileNotFoundError:
             if _has_working_directory():
                 raise
@@ -95,6 +119,25 @@ def run(name: str, arguments: Sequence[str]) -> int:
             reason = str(error) or "out of memory"
             print(f"{name}: error: {reason}. Raise the limit of `ulimit {limits}`.", file=sys.stderr)
             return 1
+
+
+def _run_and_flush(name: str, arguments: Sequence[str]) -> int:
+    """Run a command and deliver its output. A failure to do so never hides the command's own exit code."""
+    code = 0
+    try:
+        code = _run(name, arguments)
+        sys.stdout.flush()
+    except BrokenPipeError:  # The reader needs no more output, as in `squeue | head`.
+        discard_output(1)
+    except KeyboardInterrupt:
+        return INTERRUPTED
+    except OSError as error:
+        if not is_failed_write(error):
+            raise
+        discard_output(1)
+        print(f"{name}: error: Cannot write the output: {error.strerror}.", file=sys.stderr)
+        return code or INCOMPLETE
+    return code
 
 
 def _run(name: str, arguments: Sequence[str]) -> int:
@@ -111,8 +154,7 @@ def _run(name: str, arguments: Sequence[str]) -> int:
         print(_help(name, arguments[0].removeprefix("--")))
         return 0
     try:
-        code = _command(name)(arguments)
-        sys.stdout.flush()
+        return _command(name)(arguments)
     except HelpRequested as request:
         print(VERSION if str(request) == "version" else _help(name, str(request)))
         return 0
@@ -130,12 +172,8 @@ def _run(name: str, arguments: Sequence[str]) -> int:
     except (NodeError, ClientError) as error:
         print("\n".join(f"{name}: error: {line}" for line in str(error).splitlines()), file=sys.stderr)
         return OUTCOME_UNKNOWN if is_outcome_unknown(error) else 1
-    except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), 1)  # Otherwise the final flush of stdout would fail again.
-        return 0
     except KeyboardInterrupt:
-        return 130  # 128 + SIGINT
-    return code
+        return INTERRUPTED
 
 
 def _has_working_directory() -> bool:

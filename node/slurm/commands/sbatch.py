@@ -10,6 +10,7 @@ from typing import Any
 from node.base.errors import NodeError
 from node.base.host.login_environment import login_environment
 from node.base.notation.output_paths import missing_directory_warnings
+from node.base.terminal.streams import discard_output
 from node.command_support.repeated_commands import require_own_process
 from node.command_support.task_pages import with_all_tasks
 from node.command_support.umask import current_umask
@@ -148,7 +149,20 @@ def _submission(text: str, words: Sequence[str], options: Mapping[str, str]) -> 
         login=login_environment,
         line=submit_line(),
         limits=current_limits(),
+        niceness=os.getpriority(os.PRIO_PROCESS, 0),
     )
+
+
+def _print_job_id(job: int, options: Mapping[str, str]) -> None:
+    """Print a submitted job's ID. A write error does not fail the command, because a retry would submit twice."""
+    try:
+        if "parsable" in options:
+            print(job, flush=True)
+        elif "quiet" not in options:
+            print(f"Submitted batch job {job}", flush=True)
+    except OSError as error:
+        discard_output(1)
+        print(f"sbatch: Warning: submitted job {job}, but cannot write the output: {error.strerror}.", file=sys.stderr)
 
 
 def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
@@ -165,13 +179,9 @@ def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
         return 0
     job = submit(Site(agent.request), body, BATCH_FAILED)
     _warn_about_missing_directories(body)
-    if "parsable" in options:
-        print(job)
-    elif "quiet" not in options:
-        print(f"Submitted batch job {job}")
+    _print_job_id(job, options)
     if "wait" not in options:
         return 0
-    sys.stdout.flush()
     from node.command_support import connect
     from node.command_support.waiting import wait_for
 

@@ -66,6 +66,8 @@ class Submission(NamedTuple):
     """The submitting command line, as it was typed."""
     limits: Mapping[str, int] = {}
     """The submitter's soft resource limits."""
+    niceness: int = 0
+    """The submitter's nice value. As in Slurm, the job can read it but does not inherit it."""
 
 
 def job_body(
@@ -156,6 +158,8 @@ def _environment(options: Mapping[str, str], submission: Submission) -> dict[str
     exported = environment(export, submission.environment)
     if exported.get("TMPDIR", "").startswith(tuple(f"{private}/" for private in PRIVATE_DIRECTORIES)):
         exported["TMPDIR"] = PRIVATE_DIRECTORIES[0]  # as slurmd does if the directory is missing
+    if submission.niceness:
+        exported["SLURM_PRIO_PROCESS"] = str(submission.niceness)
     if "get-user-env" not in options and "ALL" in export.upper().split(","):
         return exported
     return {**environment("ALL", submission.login()), **exported, "SLURM_GET_USER_ENV": "1"}

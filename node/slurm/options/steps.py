@@ -415,6 +415,7 @@ def step_variables(
         "JOB_NAME": parsed.get("job-name") or job_name,
         "LABELIO": 1 if "label" in parsed else None,
         "OVERCOMMIT": 1 if "overcommit" in parsed else None,
+        "PRIO_PROCESS": os.getpriority(os.PRIO_PROCESS, 0),
         "UMASK": f"{current_umask():04o}",
         **dict.fromkeys(("LAUNCH_NODE_IPADDR", "SRUN_COMM_HOST"), _own_address(names)),
         **dict.fromkeys(("SRUN_COMM_PORT", "STEP_LAUNCHER_PORT"), 0),  # srun does not listen

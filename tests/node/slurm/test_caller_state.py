@@ -1,4 +1,4 @@
-"""Slurm's commands handle closed standard streams and a deleted working directory."""
+"""Slurm's commands handle closed or full standard streams and a deleted working directory."""
 
 from __future__ import annotations
 
@@ -40,3 +40,14 @@ def test_deleted_working_directory_is_reported(tmp_path: Path) -> None:
     result = run_shell("mkdir old; cd old; rmdir ../old; sbatch --wrap true", tmp_path)
     assert result.returncode == 1
     assert result.stderr.startswith("sbatch: error: The current directory no longer exists.")
+
+
+@pytest.mark.parametrize("option", ["--version", "--help"])
+def test_full_output_is_reported(option: str, tmp_path: Path) -> None:
+    result = run_shell(f"sbatch {option} >/dev/full", tmp_path)
+    assert result.returncode == 74
+    assert result.stderr == "sbatch: error: Cannot write the output: No space left on device.\n"
+
+
+def test_full_stderr_keeps_the_exit_code(tmp_path: Path) -> None:
+    assert run_shell("sbatch --nonsense 2>/dev/full", tmp_path).returncode == 255

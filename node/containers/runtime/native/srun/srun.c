@@ -396,6 +396,7 @@ static void set_step_environment(void) {
     umask(mask);
     snprintf(text, sizeof text, "%04o", mask & 0777);
     setenv("SLURM_UMASK", text, 1);
+    set_number("SLURM_PRIO_PROCESS", getpriority(PRIO_PROCESS, 0));
     setenv("SRUN_DEBUG", "3", 1);
     if (step_name) {
         setenv("SLURM_JOB_NAME", step_name, 1);
