@@ -165,7 +165,9 @@ class _Server:
         if self._accounts is None or connection.family != socket.AF_UNIX:
             return {}
         pid, uid, gid = PEER.unpack(connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, PEER.size))
-        account = await trio.to_thread.run_sync(self._accounts.find, uid)
+        account = self._accounts.recently_found(uid)
+        if account is None:
+            account = await trio.to_thread.run_sync(self._accounts.find, uid)
         confinement = confinement_of(pid, uid)
         return {
             LOCAL_UID: uid,

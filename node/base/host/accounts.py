@@ -63,6 +63,11 @@ class Accounts:
             self._cache.popitem(last=False)
         return account
 
+    def recently_found(self, uid: int) -> HostUser | None:
+        """Return the account from a recent call to `find` for this uid, or None. This call does not block."""
+        found_s, account = self._cache.get(uid, (0.0, None))
+        return account if time.monotonic() - found_s < CACHE_TTL_S else None
+
     def verify(self, user: HostUser) -> HostUser:
         """Return this host's account for one from another host. Raises AccountMismatch unless name and uid match."""
         try:

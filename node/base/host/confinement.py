@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from pathlib import Path
+import re
+from functools import cache
 from typing import NamedTuple
 
 
@@ -14,6 +15,7 @@ class Confinement(NamedTuple):
 
 
 _SANDBOXED = Confinement(is_in_container=True, is_sandboxed=True)
+_STATUS_FIELD = re.compile(r"\n(Uid|NSpid|NoNewPrivs):(.*)")
 
 
 def confinement_of(pid: int, uid: int) -> Confinement:
@@ -27,14 +29,17 @@ def confinement_of(pid: int, uid: int) -> Confinement:
     if str(uid) not in peer["Uid"]:  # Another process has its PID now.
         return _SANDBOXED
     # NSpid has one PID for each nested PID namespace.
-    is_in_container = len(peer.get("NSpid", ())) > len(_status("self").get("NSpid", ()))
+    is_in_container = len(peer.get("NSpid", ())) > _own_namespace_depth()
     return Confinement(is_in_container, is_sandboxed=is_in_container and peer.get("NoNewPrivs") == ["1"])
 
 
+@cache
+def _own_namespace_depth() -> int:
+    """Return the number of this process's PIDs. A process cannot change its own PID namespace."""
+    return len(_status("self").get("NSpid", ()))
+
+
 def _status(pid: str) -> dict[str, list[str]]:
-    lines = Path(f"/proc/{pid}/status").read_bytes().decode(errors="replace").split("\n")
-    fields = {}
-    for line in lines:
-        name, _, values = line.partition(":")
-        fields[name] = values.split()
-    return fields
+    with open(f"/proc/{pid}/status", "rb", buffering=0) as file:
+        text = file.read().decode(errors="replace")
+    return {name: values.split() for name, values in _STATUS_FIELD.findall(text)}

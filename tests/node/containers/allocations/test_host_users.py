@@ -123,6 +123,15 @@ def test_account_from_another_host_must_match_local_account() -> None:
         assert is_node_fault(refused.value), "other nodes are asked"
 
 
+def test_found_account_is_available_without_a_lookup_until_it_expires(monkeypatch: pytest.MonkeyPatch) -> None:
+    accounts = Accounts()
+    assert accounts.recently_found(0) is None
+    root = accounts.find(0)
+    assert accounts.recently_found(0) is root
+    monkeypatch.setattr("node.base.host.accounts.CACHE_TTL_S", 0.0)
+    assert accounts.recently_found(0) is None
+
+
 def test_only_successful_account_checks_are_cached() -> None:
     accounts = Accounts()
     user = HostUser(name="root", uid=0, gid=0)
