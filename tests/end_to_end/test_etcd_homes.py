@@ -40,7 +40,7 @@ def agents(tmp_path: Path, etcd: RealEtcd, lost_grace_s: float) -> Iterator[Agen
     for node in agents.nodes.values():
         ledger = f'kind = "etcd"\netcd_urls = ["{etcd.url}"]\netcd_lease_s = 2.0\nstand_in_after_s = 1.0\n'
         gossip = "suspicion_min_s = 0.5\n"
-        text = node.config.read_text().replace("[api]\n", f"{gossip}[api]\n")
+        text = node.config.read_text().replace("[gossip]\n", f"[gossip]\n{gossip}")
         text = text.replace("lost_grace_s = 1.0", f"lost_grace_s = {lost_grace_s}")
         node.config.write_text(text + f"[ledger]\n{ledger}")
     try:
