@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import threading
 from contextlib import suppress
+from functools import cache
 
 from node.network.bridges import RulesRefused
 from node.network.set_elements import ELEMENTS_MAX, ElementChange, ElementWriter
@@ -55,6 +56,18 @@ class Nftables:
             failed = self._library.nft_run_cmd_from_buffer(self._context, text.encode())
             error_text = self._library.nft_ctx_get_error_buffer(self._context)
         return error_text.decode(errors="replace") if failed else None
+
+
+@cache
+def can_extend_tables() -> bool:
+    """Return whether a table's definition may add sets to an existing table. That crashes nftables 0.9.8.
+
+    The library does not report its version, so this looks for a function that 1.0.0 introduced.
+    """
+    try:
+        return hasattr(ctypes.CDLL(LIBRARY), "nft_ctx_add_var")
+    except OSError:  # The `nft` program is used, whose failure is harmless.
+        return True
 
 
 def _open_library() -> tuple[ctypes.CDLL | None, int | None]:

@@ -11,6 +11,7 @@ import struct
 from collections.abc import Iterator
 
 from node.network.netlink import DUMP, NETFILTER, attributes, query_netlink
+from node.network.nftables import can_extend_tables
 from node.network.set_elements import FAMILY_NUMBERS
 
 _QUERIES = {"set": (10 << 8 | 10, 2), "chain": (10 << 8 | 4, 3), "limit": (10 << 8 | 19, 2)}
@@ -20,7 +21,9 @@ _ANONYMOUS_PREFIX = "__"
 
 
 def emptying_script(table: str, definitions: str) -> str:
-    """Return the script that must precede `definitions`, or "" if the kernel lacks the table. Raises OSError."""
+    """Return the script that must precede `definitions`, or "" if the table cannot be reused. Raises OSError."""
+    if not can_extend_tables():
+        return ""
     defined_names = set(re.findall(r"[\w-]+", definitions))
     commands = []
     for family in FAMILY_NUMBERS:
