@@ -234,7 +234,7 @@ def start_service() -> None:
 
 
 def _systemctl(*arguments: str) -> None:
-    result = subprocess.run(["systemctl", "--quiet", *arguments], capture_output=True, text=True)
+    result = subprocess.run(["systemctl", *arguments], capture_output=True, text=True)
     if result.returncode:
         raise NodeError(
             f"`systemctl {' '.join(arguments)}` failed: {result.stderr.strip().removesuffix('.')}. "
