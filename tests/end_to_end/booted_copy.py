@@ -40,6 +40,7 @@ ENVIRONMENT = {
     "DEBIAN_FRONTEND": "noninteractive",
 }
 COMMAND_TIMEOUT_S = 300
+AGENT_LOG = "journalctl --unit fofoca --lines 40"
 
 
 class ShellResult(NamedTuple):
@@ -104,7 +105,7 @@ class BootedCopy:
     def ok(self, line: str) -> str:
         """Run a shell command, assert that it succeeds, and return its output."""
         result = self(line)
-        assert result.code == 0, f"{line}\n{result.text}"
+        assert result.code == 0, f"{line}\n{result.text}\n{self(AGENT_LOG).text}"
         return result.text
 
     def kill(self) -> None:

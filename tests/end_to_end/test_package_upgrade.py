@@ -84,7 +84,8 @@ def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         jobs = [submit(first, f"--constraint node=n{number} -- tail -f /etc/passwd") for number in (1, 2, 3)]
         for job in jobs:
             wait_for_output(first, f"fofoca logs {job}", "root:")
-        first.ok("fofoca slurm install /usr/local/bin && cp -r /usr/lib/fofoca/lib/*/site-packages /opt/client")
+        first.ok("fofoca slurm install /usr/local/bin")
+        first.ok("cp -r $(dirname /usr/lib/fofoca/lib/*/site-packages/fofoca) /opt/client")
         first.ok(f"""su - ana -c 'mkfifo gate; sbatch -J batch --mem=128M -w n1 -o out --wrap="{BATCH_SCRIPT}"'""")
         wait_for_output(first, "cat /home/ana/out", "started")
         python = first.ok("realpath /usr/lib/fofoca/bin/python3").strip()
