@@ -28,7 +28,7 @@ from node.base.errors import LedgerUnreachable, NodeError, OutcomeUnknown
 from node.driver.timings import Timings
 from node.ledger.protocol import Ledger
 from scheduler import Scheduler
-from scheduler.core.commit_order import STALL_S, CommitOrder, is_only_cleanup, merge_outcomes, only_records_results
+from scheduler.core.commit_order import STALL_S, CommitOrder, is_only_cleanup, merge_outcomes
 from scheduler.core.records import JOBS
 from scheduler.model.actions import Action, Change, Outcome, Put, Send, StartContainer
 from scheduler.model.codec import drop_admit_requests
@@ -68,13 +68,6 @@ GATHER_S = 0.02
 """The interval over which container events are batched when there are many. An isolated event is passed on at once."""
 CLEANUP_WAIT_S = 0.05
 """How long the removal of a finished container waits to share a commit with the next decision."""
-SUBMISSION_GAP_S = 0.1
-"""After two submissions within this time, another one is expected within the same time."""
-RESULT_WAIT_S = 0.025
-"""How long a task's result waits to share a commit with an expected submission, which would otherwise queue behind it.
-
-This delays the acknowledgement, so it must stay well below the sender's QUICK_RETRY_S.
-"""
 
 WITHDRAWN = (
     "The submission is withdrawn. If this agent stops before it can store that, the job may still run, so check the "
@@ -130,9 +123,7 @@ class SchedulerDriver:
         self._containers_changed = trio.Event()
         self._wake = trio.Event()
         self._wake_scope = trio.CancelScope()
-        """The cancel scope of the wait for `_wake`. It has a deadline while all queued outcomes can wait."""
-        self._submitted_s = -math.inf
-        self._expects_submission_until_s = -math.inf
+        """The cancel scope of the wait for `_wake`. It has a deadline while only cleanup is queued."""
         self._caught_up = trio.Event()
         self._timer_scope = trio.CancelScope()
         """The cancel scope of the wait for the scheduler's next timer. Moving its deadline does not wake the task."""
@@ -208,7 +199,6 @@ class SchedulerDriver:
             raise LedgerUnreachable(f"{write_error} Nothing was {verb}.")
         pending = self.enqueue(self._handle(event), done=trio.Event())
         if is_submission:
-            self._record_submission_time()
             return await self._commit_submission(pending)
         write_error = await self._wait_durable(pending)
         if write_error is not None:
@@ -217,17 +207,6 @@ class SchedulerDriver:
                 "or another node takes over first."
             )
         return pending.outcome.answer
-
-    def _record_submission_time(self) -> None:
-        now_s = trio.current_time()
-        if now_s - self._submitted_s < SUBMISSION_GAP_S:
-            self._expects_submission_until_s = now_s + SUBMISSION_GAP_S
-        self._submitted_s = now_s
-
-    def on_client_waiting(self) -> None:
-        """Stop delaying results, because a client that waits for a job may submit its next one only afterwards."""
-        self._submitted_s = -math.inf
-        self._expects_submission_until_s = -math.inf
 
     async def _commit_submission(self, pending: _PendingOutcome) -> object:
         """Return a submission's result once it is durable. If the ledger is blocked, withdraw its jobs and raise."""
@@ -290,11 +269,8 @@ class SchedulerDriver:
         """Queue an outcome of the scheduler, including that of a restore, to be committed and carried out."""
         pending = _PendingOutcome(outcome, done)
         self._queue.append(pending)
-        now_s = trio.current_time()
         if done is None and is_only_cleanup(outcome):
-            self._wake_scope.deadline = min(self._wake_scope.deadline, now_s + CLEANUP_WAIT_S)
-        elif now_s < self._expects_submission_until_s and only_records_results(outcome):
-            self._wake_scope.deadline = min(self._wake_scope.deadline, now_s + RESULT_WAIT_S)
+            self._wake_scope.deadline = min(self._wake_scope.deadline, trio.current_time() + CLEANUP_WAIT_S)
         else:
             self._wake.set()
         self._timer_scope.deadline = self._due_s()

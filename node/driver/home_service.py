@@ -527,7 +527,6 @@ class HomeService:
                 await self._wait_for_change(job_id)
 
     async def _wait_for_change(self, job_id: int) -> None:
-        self._driver.on_client_waiting()
         await self._waiting[job_id].park()
 
     def changed(self, job_id: int) -> None:

@@ -40,7 +40,6 @@ from scheduler.model.actions import (
     DropIntervention,
     FreezeContainer,
     Intervention,
-    JobChanged,
     Outcome,
     Publish,
     Put,
@@ -58,7 +57,7 @@ from scheduler.model.actions import (
 )
 from scheduler.model.codec import split_items
 from scheduler.model.condition import NODE_PRESSURE
-from scheduler.model.messages import EndedAck, NodeInstances, NodeInstancesAck, ReportAck
+from scheduler.model.messages import NodeInstances, NodeInstancesAck
 from scheduler.model.notice import NoticeKind
 from scheduler.model.task import AllocationId
 
@@ -130,23 +129,6 @@ def is_only_cleanup(outcome: Outcome) -> bool:
     only_deletes = all(isinstance(change, Delete) for change in outcome.changes)
     only_removes = all(isinstance(action, RemoveContainer) for action in outcome.actions)
     return only_deletes and only_removes and not outcome.notices and bool(outcome.actions or not outcome.changes)
-
-
-def only_records_results(outcome: Outcome) -> bool:
-    """Return whether an outcome stores and acknowledges results of tasks, and starts no further work."""
-    if not outcome.changes:
-        return False
-    has_results = False
-    for action in outcome.actions:
-        if isinstance(action, Send):
-            _, others = split_items(action.message, (EndedAck, ReportAck))
-            if others:
-                return False
-            result_acks, _ = split_items(action.message, (EndedAck,))
-            has_results |= bool(result_acks)
-        elif not isinstance(action, JobChanged):
-            return False
-    return has_results
 
 
 def _intervention(action: Action, changes: Sequence[Change]) -> Intervention | None:

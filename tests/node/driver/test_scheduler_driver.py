@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from node.base.errors import LedgerUnreachable, OutcomeUnknown
-from node.driver.driver import BACKLOG_MAX, CHANGES_PER_COMMIT_MAX, RESULT_WAIT_S, WITHDRAWN, SchedulerDriver
+from node.driver.driver import BACKLOG_MAX, CHANGES_PER_COMMIT_MAX, WITHDRAWN, SchedulerDriver
 from node.ledger.protocol import LedgerError, LedgerFull
 from scheduler import Scheduler
 from scheduler.core.commit_order import MESSAGES_MAX
@@ -38,15 +38,11 @@ from scheduler.model.events import (
     Timer,
 )
 from scheduler.model.job import JobSpec
-from scheduler.model.messages import Admit, EndedAck, Stop
+from scheduler.model.messages import Admit
 from scheduler.model.resources import Resources
 from scheduler.model.task import Allocation, AllocationId
-from tests.node.driver.homes import home_of
 from tests.node.ledger.memory_ledger import MemoryLedger
 from tests.node.shell import SPEC, CountingLedger, Node, running
-
-RESULT_ROW = Put("meta", "result", b"row")
-RESULT_ACK = Send("n2", *encode([EndedAck((AllocationId(1001, 0, 1),))]))
 
 
 async def test_job_id_is_returned_only_after_commit(autojump_clock: trio.abc.Clock) -> None:
@@ -90,51 +86,6 @@ async def test_removal_of_a_container_shares_the_next_commit_or_follows_alone(
         await trio.sleep(0.001 if has_successor else 0.1)
         assert ledger.commits == [1 + has_successor]
         assert node.of(RemoveContainer) == [removal]
-
-
-async def submit_with_pauses(node: Node, *pauses_s: float) -> int:
-    """Submit a job before each pause, and return the last job's ID."""
-    await trio.sleep(10.2)
-    for pause_s in pauses_s:
-        job_id = await node.submit()
-        await trio.sleep(pause_s)
-    return job_id
-
-
-@pytest.mark.parametrize("has_successor", [True, False])
-async def test_result_shares_the_commit_of_an_expected_submission_or_follows_alone(
-    autojump_clock: trio.abc.Clock, has_successor: bool
-) -> None:
-    ledger = CountingLedger()
-    async with running(ledger) as node:
-        await submit_with_pauses(node, 0.03, 0.01)
-        ledger.commits.clear()
-        node.effects.enqueue(Outcome([RESULT_ROW], [RESULT_ACK]))
-        await trio.sleep(0.01)
-        assert RESULT_ACK not in node.done
-        if has_successor:
-            await node.submit()
-        else:
-            await trio.sleep(RESULT_WAIT_S)
-        assert (ledger.commits[0] > 1) is has_successor
-        assert RESULT_ROW.key in ledger.durable["meta"]
-        assert RESULT_ACK in node.done
-
-
-@pytest.mark.parametrize("reason", ["slow submissions", "no further submission", "waiting client", "further work"])
-async def test_result_is_otherwise_committed_at_once(autojump_clock: trio.abc.Clock, reason: str) -> None:
-    async with running(CountingLedger()) as node:
-        gap_s = 0.2 if reason == "slow submissions" else 0.03
-        idle_s = 0.2 if reason == "no further submission" else 0.01
-        job_id = await submit_with_pauses(node, gap_s, idle_s)
-        outcome = Outcome([RESULT_ROW], [RESULT_ACK])
-        if reason == "waiting client":
-            await home_of(node).wait(job_id, 0.001)
-        if reason == "further work":
-            outcome.actions.append(Send("n3", *encode([Stop(AllocationId(1001, 1, 1), "cancelled")])))
-        node.effects.enqueue(outcome)
-        await trio.sleep(0.001)
-        assert RESULT_ACK in node.done
 
 
 async def test_ledger_failure_suppresses_actions_and_stops_agent(autojump_clock: trio.abc.Clock) -> None:
