@@ -1,11 +1,13 @@
 """Measure the calls of idle simulated agents, and the CPU time that one short job costs all of them, by cluster size.
 
-    python -m benchmarks.site.job_cost [--nodes 10 100] [--users 100] [--jobs 200]
+    python -m benchmarks.site.job_cost [--nodes 10 100] [--users 100] [--jobs 400]
 
 The cluster is highly available. One user has 16 long tasks on every node. The benchmark measures one minute without
 submissions, and one minute of a steady stream of one-second jobs, which the users submit in turn. The difference is the
 cost of the jobs. A minute covers whole periods of the agents' frequent timers, so both measurements have the same
 background work. The figures include the simulated network and disks, so compare them only with each other.
+
+A shared machine's speed can drift by more than the jobs cost, so all CPU times are scaled to the first period's speed.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from unittest.mock import patch
 
 import trio
 
-from benchmarks.site.loop_meter import LoopMeter
+from benchmarks.site.loop_meter import LoopMeter, SpeedMeter
 from tests.simulation.cluster import IMAGE, Cluster, HostSpec, preload, simulate
 from tests.simulation.support.traffic import Traffic, counting_traffic
 
@@ -40,6 +42,12 @@ class Period(NamedTuple):
     """The CPU time of all agents, by the name of the trio task."""
     traffic: Traffic
     started_jobs: int
+    machine_speed: float
+
+    def at_speed(self, machine_speed: float) -> Period:
+        factor = self.machine_speed / machine_speed
+        cpu_s = Counter({name: seconds * factor for name, seconds in self.cpu_s.items()})
+        return self._replace(cpu_s=cpu_s, machine_speed=machine_speed)
 
 
 async def submit(cluster: Cluster, user: int, seconds: int, **options: object) -> None:
@@ -68,12 +76,15 @@ async def fill(cluster: Cluster, nodes: int) -> None:
 
 async def measure_period(cluster: Cluster) -> Period:
     meter = LoopMeter()
+    speed = SpeedMeter()
     runs_before = len(cluster.runs())
     trio.lowlevel.add_instrument(meter)
+    trio.lowlevel.add_instrument(speed)
     with counting_traffic() as traffic:
         await trio.sleep(PERIOD_S)
     trio.lowlevel.remove_instrument(meter)
-    return Period(meter.task_cpu_s, traffic, len(cluster.runs()) - runs_before)
+    trio.lowlevel.remove_instrument(speed)
+    return Period(meter.task_cpu_s, traffic, len(cluster.runs()) - runs_before, speed.mean())
 
 
 async def submit_forever(cluster: Cluster, options: argparse.Namespace) -> None:
@@ -106,16 +117,21 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int, nargs="+", default=[10, 100])
     parser.add_argument("--users", type=int, default=100)
-    parser.add_argument("--jobs", type=int, default=200, help="Jobs per minute.")
+    parser.add_argument("--jobs", type=int, default=400, help="Jobs per minute.")
     options = parser.parse_args()
     _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     preload()
     gc.disable()  # A collection would charge all agents' objects to one period.
     costs_ms = []
+    first_speed = 0.0
     for nodes in options.nodes:
         with patch("tests.simulation.reachability.HOSTS_MAX", 0):  # This check would slow only the small clusters.
             idle, busy = simulate(1, partial(measure, nodes, options))
+        first_speed = first_speed or idle.machine_speed
+        print("machine speed:", *(f"{period.machine_speed / first_speed:.2f}" for period in (idle, busy)))
+        idle = idle.at_speed(first_speed)
+        busy = busy.at_speed(first_speed)
         cpu_s = busy.cpu_s.copy()
         cpu_s.subtract(idle.cpu_s)
         costs_ms.append(1000 * cpu_s.total() / busy.started_jobs)

@@ -6,11 +6,14 @@ from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from statistics import fmean
 from time import thread_time  # Bound before the simulation replaces the clocks.
 
 import trio
 
 from tests.simulation.edges.process import CURRENT
+
+SPEED_INTERVAL_S = 0.02
 
 
 @dataclass(frozen=True, order=True)
@@ -25,6 +28,28 @@ class Pause:
 class Phase:
     cpu_s: Counter[str] = field(default_factory=Counter)
     longest: Pause = Pause()
+
+
+class SpeedMeter(trio.abc.Instrument):
+    """Times a fixed computation at equal intervals of CPU time, between the steps of tasks."""
+
+    def __init__(self) -> None:
+        self._speeds: list[float] = []
+        self._due_s = 0.0
+
+    def after_io_wait(self, timeout: float) -> None:
+        began_s = thread_time()
+        if began_s < self._due_s:
+            return
+        pauses = [Pause(number * 7 % 11, f"n{number}") for number in range(300)]
+        pauses.sort()
+        ended_s = thread_time()
+        self._speeds.append(1 / (ended_s - began_s))
+        self._due_s = ended_s + SPEED_INTERVAL_S
+
+    def mean(self) -> float:
+        """Return the number of computations per CPU second."""
+        return fmean(self._speeds)
 
 
 class LoopMeter(trio.abc.Instrument):
