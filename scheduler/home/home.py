@@ -305,7 +305,7 @@ class Home(Component):
     def on_settings(self, fx: Effects) -> None:
         self._changed.update(dict.fromkeys(job.id for job in self.meters.on_settings(fx)))
         self.quotas.on_settings()
-        for job, spec in restored_shapes(self._job_policy, self._jobs.values()):
+        for job, spec in restored_shapes(self._job_policy, self._view, self._jobs.values()):
             self._replace_spec(fx, job, spec)
         self._review_unfinished(fx)
         self.reserved_nodes.reconcile(fx)

@@ -144,7 +144,7 @@ async def _admit_change(
         queued = change.old if change.source is Source.EDIT else None
         spec, partition_warnings = await admit_partitions(request, spec, queued)
         warnings += partition_warnings
-    if change.source is Source.DEFINITION and kind in (Work.JOB, Work.SCHEDULE):
+    if change.source is Source.DEFINITION and kind in (Work.JOB, Work.RERUN, Work.SCHEDULE):
         spec = context.services.jobs.machine.with_settled_layout(request.owner, spec)
     spec, check_warnings = run_checks(request, replace(change, new=spec))
     warnings += check_warnings

@@ -226,3 +226,15 @@ def test_pending_job_shows_the_nodes_that_it_needs(shell: Shell) -> None:
     for tasks, nodes in ((10, "2"), (8, "1")):
         ana.output(f"scontrol update job={job} NumTasks={tasks}")
         assert ana.output(f"squeue -h -o %D -j {job}") == nodes
+
+
+@with_shell
+def test_rerun_shows_the_nodes_that_its_new_memory_needs(shell: Shell) -> None:
+    ana = start(shell, compatible=True)
+    job = ana.output("sbatch --parsable --hold -n8 --mem-per-cpu=8G --wrap true")
+    assert ana.output("squeue -h -t pending -o %D") != "1"
+    ana.output(f"scancel {job}")
+    ana.output("sbatch -N3 -n3 -c4 --wrap true")
+    shell.advance(3)
+    ana.output(f"fofoca job rerun {job} --memory 8G")
+    assert ana.output("squeue -h -t pending -o %D") == "1"
