@@ -36,6 +36,8 @@ TRUNCATED_HEADER = "x-fofoca-truncated"
 """The submission time up to which a response without pages omits archived jobs."""
 RISKS_HEADER = "x-fofoca-risks"
 """The response header that lists the codes of the risks that the response warns about."""
+WARNINGS_HEADER = "x-fofoca-warnings"
+"""The response header that has the warnings as a JSON array, if the body is an array and so has no field for them."""
 JSON = {"Content-Type": "application/json"}
 BYTES = {"Content-Type": "application/octet-stream"}
 
@@ -66,9 +68,10 @@ class ApiResponse(NamedTuple, Generic[Decoded]):
     def risk_warnings(self) -> list[str]:
         """Return the warnings about data that the request may have lost or put at risk. They are the last ones."""
         codes = self.headers.get(RISKS_HEADER)
+        warnings: list[str] = json.loads(self.headers.get(WARNINGS_HEADER, "[]"))
         if not codes:
-            return []
-        warnings: list[str] = json.loads(self.body)["warnings"]
+            return warnings
+        warnings = json.loads(self.body)["warnings"]
         risk_count = len(codes.split(","))
         return warnings[-risk_count:]
 

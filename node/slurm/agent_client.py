@@ -39,6 +39,7 @@ PAUSE_S = 0.2
 HOME_UNREACHABLE = "urn:fofoca:problem:node-unreachable"
 MISSING = "x-fofoca-missing"
 HISTORY = "x-fofoca-history"
+WARNINGS = "x-fofoca-warnings"
 TRUNCATED = "x-fofoca-truncated"
 NEXT_AFTER = "x-next-after"
 JOBS_PER_PAGE = 2_000
@@ -343,6 +344,8 @@ class AgentClient(DocumentApi):
             if not isinstance(problem, dict):
                 problem = {"title": f"HTTP status {status}"}
             raise ApiProblem(status, problem)
+        for warning in json.loads(headers.get(WARNINGS, "[]")):
+            warn(f"warning: {warning}")
         return response
 
     def _on_headers(self, headers: Mapping[str, str]) -> None:

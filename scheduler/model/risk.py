@@ -31,6 +31,7 @@ class RiskCode(enum.StrEnum):
     EXISTING_FILES = "existing-files"
     CHANGED_IMAGE = "changed-image"
     SPLIT_KEYS = "split-keys"
+    UNENFORCED_LIMIT = "unenforced-limit"
 
 
 class Risk(NamedTuple):

@@ -26,7 +26,7 @@ from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.job import format_constraint
 from scheduler.model.notice import NoticeKind
 from scheduler.model.risk import Risk, RiskCode
-from scheduler.model.settings import Partition, Setting
+from scheduler.model.settings import Account, Partition, Setting
 
 SERVICES_NAMED_MAX = 10
 _decode = msgspec.json.Decoder(dict[str, Any]).decode
@@ -178,6 +178,10 @@ async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> l
         decisions[name] = partial(decide, name, change)
     if decisions:
         await _commit(context, decisions)
+    # Every release has accepted this field and none has enforced it, so it can be neither refused nor enforced.
+    if any(isinstance(value, Account) and value.jobs_max for value in values.values()):
+        danger = "jobs_max has no effect on an account. Set it to 0, and use submitted_jobs_max."
+        context.risks.append(Risk(RiskCode.UNENFORCED_LIMIT, danger))
     return [document(name, value) for name, value in values.items() if value is not None]
 
 

@@ -13,7 +13,14 @@ import msgspec
 from starlette.types import ASGIApp, Message, Receive, Scope
 
 from fofoca.api import Request
-from fofoca.transport.agents import CONSENT_HEADER, HISTORY_HEADER, RISKS_HEADER, ApiResponse, problem_of
+from fofoca.transport.agents import (
+    CONSENT_HEADER,
+    HISTORY_HEADER,
+    RISKS_HEADER,
+    WARNINGS_HEADER,
+    ApiResponse,
+    problem_of,
+)
 from node.api.framework.request import DELEGATED, FORWARDED, FORWARDED_HOST_USER, REQUEST_KEY
 from node.base.errors import NotFound
 from node.base.security.tokens import Principal, Role
@@ -22,7 +29,7 @@ from node.operations.runner import Caller
 PREFIX = "/v1/"
 FORWARDED_HEADERS = (
     *(b"content-type", b"retry-after", b"allow", b"x-fofoca-missing", RISKS_HEADER.encode(), HISTORY_HEADER.encode()),
-    *(b"x-next-offset", b"x-ended", b"x-attempt", b"x-newest-attempt", b"x-size", b"x-gaps"),
+    *(b"x-next-offset", b"x-ended", b"x-attempt", b"x-newest-attempt", b"x-size", b"x-gaps", WARNINGS_HEADER.encode()),
 )
 
 

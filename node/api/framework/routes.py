@@ -8,6 +8,7 @@ through keyword-only parameters (`providers.py`).
 
 from __future__ import annotations
 
+import json
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
@@ -20,7 +21,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
-from fofoca.transport.agents import RISKS_HEADER
+from fofoca.transport.agents import RISKS_HEADER, WARNINGS_HEADER
 from node.api.framework import http_caching, parameters, problems
 from node.api.framework.parameters import Parameter
 from node.api.framework.providers import Providers
@@ -103,7 +104,9 @@ class Route:
         else:
             response = await self.at(context, handle_locally)
         if not isinstance(response, Response):
-            if context.risks:
+            if context.risks and isinstance(response, list):
+                context.headers[WARNINGS_HEADER] = json.dumps([risk.warning for risk in context.risks])
+            elif context.risks:
                 response = _with_warnings(response, context.risks)
                 context.headers[RISKS_HEADER] = ",".join(risk.code for risk in context.risks)
             response = Response(msgspec.json.encode(response), status_code=self.status, media_type="application/json")

@@ -116,6 +116,23 @@ def test_setting_that_strands_a_service_names_it(shell: Shell) -> None:
 
 
 @with_shell
+def test_several_settings_that_strand_a_service_name_it(shell: Shell) -> None:
+    shell.start_cluster(HOSTS)
+    shell.ok(*deploy("stranded", "stranded"))
+    change = {"kind": "partition", "name": "short", "fields": {"time_limit_max_s": 600, "default": True}}
+    response = shell.api().request("PATCH", "/v1/settings", {"changes": [change]})
+    assert [setting["name"] for setting in response.json()] == ["short"]
+    assert "/stranded" in response.risk_warnings()[0]
+
+
+@with_shell
+def test_account_limit_without_effect_names_its_replacement(shell: Shell) -> None:
+    shell.start_cluster(HOSTS)
+    assert "submitted_jobs_max" in shell.ok("settings", "set", "account/physics", "jobs_max=5").err
+    assert not shell.ok("settings", "set", "account/physics", "jobs_max=0").err
+
+
+@with_shell
 def test_one_writer_can_become_three_readers(shell: Shell) -> None:
     shell.start_cluster(HOSTS)
     shell.ok(*deploy("readers", "readers", "--stop-grace", "10"))
