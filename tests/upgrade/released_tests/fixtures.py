@@ -32,6 +32,9 @@ class Edit(NamedTuple):
 EDITS = {
     "a346c97": (
         Edit("tests/end_to_end/test_container_reuse.py", "warm_containers.PREFIX", "warm_containers.WARM_PREFIX"),
+        # test_host_users.py leaves a file with this name. The release ran the two files in different parts.
+        Edit("tests/end_to_end/slurm/test_imported_preemption.py", "-e go ]", "-e end ]"),
+        Edit("tests/end_to_end/slurm/test_imported_preemption.py", 'write("go"', 'write("end"'),
         # The drain dialog now starts in its field for a reason.
         Edit(
             "tests/end_to_end/browser.py",
