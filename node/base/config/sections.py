@@ -361,7 +361,8 @@ class FilesSection(
         "name. `owner-at=3` does the same, but the third path component names the owner, as in POOL/SHELF/USER/home. "
         "Without either option, all users can access all directories, except that a path below `homes` must contain "
         "the user's name. `owners=ana+bob` restricts the root to those users. "
-        "`ids=FIRST[-LAST]` sets the ids on disk that appear as 0, 1, ... in containers (default 0-65535).",
+        "`ids=FIRST[-LAST]` sets the ids on disk that appear as 0, 1, ... in containers (default 0-65535). "
+        "The name `own` is reserved for user volumes.",
         trade_off="With `rw` and id 0 on disk, containers can create setuid-root files. "
         "Such a root is offered only if it is closed to local users (mode 0700) or mounted nosuid.",
         unset="no volumes",

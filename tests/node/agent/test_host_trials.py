@@ -5,8 +5,9 @@ import subprocess
 
 import pytest
 
-from node.agent.host_trials import try_etcd, try_network_rules, try_volume
+from node.agent.host_trials import run_trials, try_etcd, try_network_rules, try_volume
 from node.base.config.agent import AgentConfig
+from node.base.config.sections import FilesSection
 from node.base.host.mounts import mount_calls
 from node.base.host.preflight.host_view import HostView
 from node.network import rules
@@ -42,3 +43,10 @@ def test_volumes_on_a_file_system_without_idmapped_mounts_are_reported(tmp_path)
         assert f"cannot idmap {volumes}" in try_volume(host).found
     finally:
         mount_calls.detach(volumes)
+
+
+@pytest.mark.parametrize(("name", "severities"), [("own", ["warning"]), ("mine", [])])
+def test_volume_root_that_hides_user_volumes_is_a_warning(tmp_path, name, severities):
+    config = AgentConfig(files=FilesSection(volumes={name: str(tmp_path)}))
+    findings = run_trials(HostView(root=tmp_path), config)
+    assert [finding.severity for finding in findings if finding.name == "volume roots"] == severities
