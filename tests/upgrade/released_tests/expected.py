@@ -87,6 +87,9 @@ _NEEDS_CHECKOUT = "It builds a package from its own checkout, which contains onl
 OMITTED = {
     "tests/end_to_end/test_debian_package.py": _NEEDS_CHECKOUT,
     "tests/end_to_end/test_pip_install.py": _NEEDS_CHECKOUT,
+    "tests/end_to_end/test_package_upgrade.py": (
+        "It would run the current agent beside the release's predecessor, but a rolling upgrade cannot skip a release."
+    ),
 }
 """The files that run only if the command line names them."""
 
