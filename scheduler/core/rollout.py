@@ -78,6 +78,8 @@ class RolloutGoal:
     """Whether the user has requested `in_place`."""
     stuck_s: float = 0.0
     """The time since an instance last became ready, or 0 if there is no version to roll back to."""
+    exceeded_limit: str = ""
+    """A limit that one new instance exceeds on its own, so that stopping an old instance cannot help."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,7 +122,7 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
     needs_capacity = stuck and not leaving
     needs_old_stopped = goal.in_place and missing > start
     blocked = needs_capacity or needs_old_stopped
-    if surplus or not blocked:
+    if surplus or not blocked or goal.exceeded_limit:
         to_evict = []
     else:
         to_evict = pick_surplus([instance for instance in serving if instance.frees_capacity], spare)
@@ -130,6 +132,8 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
         activity = ""
     elif not stop and len(new) > goal.replicas:
         activity = "waiting to see which instances continue after the return of their node"
+    elif goal.exceeded_limit and needs_old_stopped and not (start or stop):
+        activity = f"waiting to start version {goal.version}: {goal.exceeded_limit}"
     else:
         activity = _describe_step(goal, start, stop, starting, to_evict, leaving or old)
     return RolloutStep(start=start, stop=tuple(instance.job for instance in stop), done=done, activity=activity)
@@ -159,7 +163,8 @@ def _abort_reason(goal: RolloutGoal, new: Sequence[RolloutInstance]) -> str:
     if goal.stuck_s and displaced:
         return f"{displaced[0].why or 'an instance exited'}; other jobs then took its capacity"
     if goal.stuck_s >= STUCK_S:
-        reason = next((f": {instance.why}" for instance in new if not instance.ready and instance.why), "")
+        causes = [*(instance.why for instance in new if not instance.ready), goal.exceeded_limit]
+        reason = next((f": {cause}" for cause in causes if cause), "")
         return f"no further instance became ready for {STUCK_S / 60:g} minutes{reason}"
     return next((instance.why for instance in new if instance.unschedulable), "")
 

@@ -54,6 +54,7 @@ from scheduler.services.instance_spec import (
     spread_over,
 )
 from scheduler.services.instances import InstanceTable
+from scheduler.services.limits import exceeded_limit
 from scheduler.services.moves import InstanceMoves
 from scheduler.services.observation import ServiceObserver
 from scheduler.services.restart_spread import choose_restart_nodes, needs_restart_node, update_ledger_wait
@@ -467,6 +468,7 @@ class ServiceController(Component):
         if reached > progress.reached:
             progress.reached = reached
             progress.reached_s = fx.now
+        has_old = any(instance.version != service.version or instance.must_replace for instance in instances)
         goal = RolloutGoal(
             version=service.version,
             replicas=_replicas_now(service, in_place=shares_files),
@@ -477,6 +479,7 @@ class ServiceController(Component):
             in_place=in_place,
             stop_first=stop_first,
             stuck_s=fx.now - progress.reached_s if service.proven else 0.0,
+            exceeded_limit=exceeded_limit(self._job_policy, service, self._wall.unix_s(fx.now)) if has_old else "",
         )
         step = self._step_after_fetch(service, goal, instances, fx.now - progress.reached_s)
         if not (step.start and fx.now < progress.pause_until_s):  # During the pause, the reason for it stays visible.

@@ -44,6 +44,7 @@ from scheduler.model.spec_size import OBJECT_BYTES_MAX, SERVICE_BYTES_MAX, check
 from scheduler.services.controller import ServiceController, conflicting_versions, emit_service_event
 from scheduler.services.global_mode import ignored_replicas, replicas_for_request
 from scheduler.services.instance_spec import instance_spec, share_files, shared_node_warnings
+from scheduler.services.limits import exceeded_limit
 from scheduler.services.projects import (
     alias_conflicts,
     belongs_to_other_project,
@@ -206,6 +207,9 @@ class ServiceRequests(Component):
                 self._check_instances(service, service, unix_s)
             except SchedulerError as error:
                 reasons[service.key] = error.expected if isinstance(error, InvalidSpec) else str(error)
+                continue
+            if limit := exceeded_limit(self._job_policy, service, unix_s):
+                reasons[service.key] = f"For each instance, {limit}"
         return reasons
 
     def growth(self, key: str, spec: JobSpec, replicas: int | None) -> Draws:
