@@ -117,12 +117,12 @@ def _click_option(row: Option, show_default: bool = True) -> Callable[..., Any]:
         is_flag=value.form in ("flag", "cancel"),
         default=() if value.many else None,
         multiple=value.many,
-        callback=_warn_about_bare_time if row.name == "time" else None,
+        callback=warn_about_bare_time if row.name == "time" else None,
         help=row.help + default,
     )
 
 
-def _warn_about_bare_time(context: click.Context, _option: click.Parameter, text: str | None) -> str | None:
+def warn_about_bare_time(context: click.Context, _option: click.Parameter, text: str | None) -> str | None:
     if context.resilient_parsing or not text:
         return text
     if text.isdecimal() and 0 < float(text) <= DOUBTFUL_TIME_MAX_S:

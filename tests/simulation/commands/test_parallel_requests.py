@@ -236,5 +236,5 @@ def test_rerun_shows_the_nodes_that_its_new_memory_needs(shell: Shell) -> None:
     ana.output(f"scancel {job}")
     ana.output("sbatch -N3 -n3 -c4 --wrap true")
     shell.advance(3)
-    ana.output(f"fofoca job rerun {job} --memory 8G")
+    assert "is in seconds" in ana.run(f"fofoca job rerun {job} --memory 8G --time 30").err
     assert ana.output("squeue -h -t pending -o %D") == "1"
