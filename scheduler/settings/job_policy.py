@@ -274,6 +274,8 @@ class JobPolicy:
             advice = f"Use one of your accounts: {own_accounts}."
         else:
             advice = "You belong to no account. Ask an operator to add you to one."
+        if not requested and user is not None and user.account:
+            advice += f" {name} is your default account in the setting user/{owner}."
         code = NOT_A_MEMBER if name in accounts else ""
         raise InvalidSpec("queueing.account", name, advice, code=code)
 
