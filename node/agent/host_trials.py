@@ -88,14 +88,15 @@ def _load_rules_in_new_namespace(settings: NetworkSettings) -> None:
 def try_volume(host: HostView, configured: Iterable[VolumeRoot] = ()) -> Finding:
     """Check that user volumes and the configured ones can be mounted with a container's IDs."""
     user_volumes = DataDirectory(Path(host.data_directory)).user_volumes
-    errors = [root.unavailable_reason() or root.mapping_error() for root in configured]
+    reasons = {root.name: root.unavailable_reason() or root.mapping_error() for root in configured}
+    errors: list[str | None] = [f"{name}: {reason}" for name, reason in reasons.items() if reason]
     try:
         errors.append(idmap_error(host.nearest_existing(str(user_volumes))))
     except (MountError, OSError) as error:
         errors.append(str(error))
     state = "; ".join(filter(None, errors))
     meaning = "this node does not offer the volumes there, so their jobs need another node"
-    fix = "use a kernel with idmapped mounts, and a directory on ext4, xfs, btrfs or tmpfs (Linux 6.3)"
+    fix = "use an existing directory on ext4, xfs, btrfs or tmpfs (Linux 6.3), and a kernel with idmapped mounts"
     return finding(
         name="test volume",
         state=state or "mounts",

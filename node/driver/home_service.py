@@ -29,6 +29,7 @@ from node.images.exchange import ImageExchange
 from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
 from node.volumes import implied
+from node.volumes.names import ambiguous_names, resolve_names
 from node.volumes.project_plan import plan_together
 from node.volumes.user_volumes import UserVolumes
 from scheduler import Scheduler
@@ -407,7 +408,13 @@ class HomeService:
     def _with_user_volumes(self, spec: JobSpec) -> JobSpec:
         if self._volumes is None or not spec.files.volumes:
             return spec
-        return implied.with_root_volume(self._volumes.resolve_names(self.machine, spec))
+        return implied.with_root_volume(resolve_names(self.machine, spec))
+
+    def volume_name_warnings(self, owner: str, spec: JobSpec) -> list[str]:
+        if self._volumes is None or not spec.files.volumes:
+            return []
+        registry = self._volumes.registry
+        return list(ambiguous_names(self.machine, spec, lambda name: bool(registry.node_of(owner, name))))
 
     async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[str]:
         """Return a warning for each subdirectory that a job mounts and its user volume does not have."""

@@ -18,11 +18,9 @@ import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from itertools import chain
 from pathlib import Path
 
 import trio
-from msgspec.structs import replace
 
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
@@ -37,12 +35,13 @@ from node.base.errors import (
     VolumeUnavailable,
 )
 from node.base.host.mounts.directory_quota import create_with_quota, rename_in_place
-from node.base.host.mounts.volumes import NAME, VolumeError
+from node.base.host.mounts.volumes import VolumeError
 from node.peers.method import NOTHING, TEXT, Method, flag, msgpack
 from node.peers.rpc import Peers, call_all
 from node.store.kinds import version_of
 from node.volumes import directories, staging, subdirectories
 from node.volumes.destinations import awaited_demand, candidates, is_reachable_host, votes
+from node.volumes.names import user_volume_nodes
 from node.volumes.quotas import PER_OWNER_DIVISOR, VolumeQuota, VolumeQuotas, quota_refusal
 from node.volumes.registry import UserVolume, VolumeRegistry
 from scheduler.model.events import VolumesMoved
@@ -50,7 +49,7 @@ from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobSpec
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.settings import AnySetting, Safety
-from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, VOLUME_UNAVAILABLE, Volume
+from scheduler.model.spec.files import VOLUME_UNAVAILABLE
 from scheduler.model.task import Allocation
 from scheduler.scheduler import Scheduler
 from scheduler.settings.job_policy import NODE
@@ -117,21 +116,6 @@ class UserVolumes:
 
     # --- Jobs that use volumes
 
-    @staticmethod
-    def resolve_names(machine: Scheduler, spec: JobSpec) -> JobSpec:
-        """Return `spec` with the volumes that no operator defined rewritten as user volumes. May raise InvalidValue."""
-        offered = set(chain.from_iterable(_offers(machine).values()))
-        if PERSONAL_VOLUMES_ROOT not in offered or all(volume.name in offered for volume in spec.files.volumes):
-            return spec
-        project = spec.project
-        volumes = []
-        for volume in spec.files.volumes:
-            if volume.name in offered:
-                volumes.append(volume)
-            else:
-                volumes.append(_as_user_volume(volume, project))
-        return replace(spec, files=replace(spec.files, volumes=tuple(volumes)))
-
     async def plan(self, machine: Scheduler, owner: str, spec: JobSpec, planned: Mapping[str, str]) -> dict[str, str]:
         """Choose a node for each new volume of a spec that `resolve_names` returned. Nothing is created.
 
@@ -139,7 +123,7 @@ class UserVolumes:
         the job. Raises InvalidValue, InvalidSpec, Conflict or Busy if the volumes cannot be created.
         """
         names = spec.files.personal_volumes
-        if not names or not _providers(machine):
+        if not names or not user_volume_nodes(machine):
             return {}
         if "" in names:
             raise InvalidValue("files.volumes.folder", "", "Specify the name of a volume, such as own/data.")
@@ -337,7 +321,7 @@ class UserVolumes:
         """Return the node to which a volume is imported or moved. Raises Conflict if no node can store it."""
         assert self._machine is not None, "`follow` is called before requests are served"
         stored = {volume.name: volume.node for volume in self.registry.of(owner)}
-        providers = _providers(self._machine)
+        providers = user_volume_nodes(self._machine)
         reason = "no schedulable node has a volume quota and meets the constraints of the services that mount it"
         now = trio.current_time()
         awaited = awaited_demand(self._machine, self.registry.node_of, now)
@@ -385,7 +369,7 @@ class UserVolumes:
         if self._machine is None:
             return []
         reachable = {node.name for node in self._machine.nodes() if is_reachable_host(node)}
-        return [node for node in _providers(self._machine) if node in reachable]
+        return [node for node in user_volume_nodes(self._machine) if node in reachable]
 
     async def register_here(self, owner: str, name: str) -> str:
         """Assign a volume to this node unless it exists, and return its node."""
@@ -393,7 +377,7 @@ class UserVolumes:
 
     async def _claim(self, owner: str, name: str, node: str) -> str:
         """Assign a new volume to `node` unless it has been assigned meanwhile, and return its node."""
-        providers = _providers(self._machine) if self._machine is not None else []
+        providers = user_volume_nodes(self._machine) if self._machine is not None else []
         claim = VolumeClaim(f"{owner}/{name}", self._peers.name, providers)
         while (arbiter := claim.recipient) not in ("", self._peers.name):
             proposed = self.registry.next_entry(owner, name, node, time.time())
@@ -651,19 +635,6 @@ def _locations(entries: Sequence[UserVolume]) -> VolumesMoved:
     return VolumesMoved({entry.key: entry.node for entry in entries}, moved_from)
 
 
-def _offers(machine: Scheduler) -> dict[str, set[str]]:
-    """Return the names of the volumes that each node offers."""
-    reports = (node.report for node in machine.nodes())
-    return {
-        report.node: set(dict(report.labels).get("volumes", "").split(",")) for report in reports if report is not None
-    }
-
-
-def _providers(machine: Scheduler) -> list[str]:
-    """Return the nodes that can store users' volumes."""
-    return sorted(node for node, names in _offers(machine).items() if PERSONAL_VOLUMES_ROOT in names)
-
-
 @contextmanager
 def _as_unavailable() -> Iterator[None]:
     """Turn a refusal into VolumeUnavailable, so that the task waits instead of failing."""
@@ -678,15 +649,3 @@ def _describe_missing(entry: UserVolume) -> str:
         f"{entry.name} is missing on {entry.node}; mount or restore its disk, "
         f"or give up its data with `fofoca volume rm --lost {entry.name}`"
     )
-
-
-def _as_user_volume(volume: Volume, project: str) -> Volume:
-    """Return a volume as a subdirectory of the user's volumes, prefixed with its Compose project.
-
-    May raise InvalidValue.
-    """
-    if NAME.fullmatch(volume.name) is None:
-        expected = "Use 1 to 32 lowercase letters, digits, underscores or hyphens, such as data."
-        raise InvalidValue("files.volumes.name", volume.name, expected)
-    name = f"{project}_{volume.name}" if project else volume.name
-    return replace(volume, name=PERSONAL_VOLUMES_ROOT, folder="/".join(filter(None, (name, volume.folder))))

@@ -226,7 +226,8 @@ def _has(label: str, value: str) -> Constraint:
 def _describe_missing_grant(label: str, value: str) -> str:
     text = f"{MISSING_GRANTS[label]} {value}"
     if label == "volumes-writable" and value != PERSONAL_VOLUMES_ROOT:
-        text += " (to create it, submit again after `fofoca settings set volumes/all size_max=100G`)"
+        text += " (to create it, submit again after `fofoca settings set volumes/all size_max=100G`,"
+        text += " or add :ro if it is a read-only host volume)"
     return text
 
 

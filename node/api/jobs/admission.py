@@ -96,6 +96,8 @@ async def admit(
             starting_specs = defined_specs
         wait_reasons += await _check_subdirectories(context, request.owner, starting_specs, dry_run=dry_run)
         warnings += image_warnings(context.services, starting_specs)
+        for spec in starting_specs:
+            warnings += context.services.jobs.volume_name_warnings(request.owner, spec)
 
     async with _host_names(request, changes, is_plan=is_plan) as ingress_warnings:
         with _as_invalid_value():

@@ -293,6 +293,9 @@ class FakeJobs:
     def warnings(self, owner: str, spec: JobSpec) -> Sequence[str]:
         return self.would_wait
 
+    def volume_name_warnings(self, owner: str, spec: JobSpec) -> list[str]:
+        return []
+
     async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[str]:
         return []
 

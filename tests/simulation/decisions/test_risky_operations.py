@@ -232,3 +232,51 @@ def test_project_is_checked_as_a_whole_against_the_limit_on_unfinished_jobs(shel
     finally:
         shell(*compose, "down")
         shell("settings", "remove", "qos/normal")
+
+
+@with_shell
+def test_update_keeps_the_old_instance_while_a_limit_forbids_the_new_one(shell: Shell) -> None:
+    shell.start_cluster(HOSTS)
+    shell.ok("settings", "set", "account/physics", "shares=1")
+    shell.ok(*deploy("writer", "data", "--account", "physics"))
+    shell.ok("service", "deploy", "web", "--image", "busybox", "--account", "physics", "--", "sleep", "1000")
+    changed = shell.ok("settings", "set", "account/physics", "job_resources_max=memory=8M")
+    for name in ("web", "writer"):
+        shell.api().request("POST", f"/v1/services/{name}/restart", {})
+        shell.advance(20)
+        status = shell.ok("service", "show", name)
+        instances = shell.ok("service", "show", name, "--json").json["instances"]
+        assert [instance["version"] for instance in instances if instance["state"] == "running"] == [1]
+        assert "limit of account physics" in status.out
+        assert f"/{name}" in changed.err
+
+    shell.ok("settings", "set", "account/physics", "job_resources_max=memory=8G")
+    shell.advance(30)
+    for name in ("web", "writer"):
+        assert "version 2, healthy" in shell.ok("service", "show", name).out
+
+
+@with_shell
+def test_name_of_both_a_host_volume_and_a_user_volume_gives_a_warning(shell: Shell) -> None:
+    roots = {"data": "/usr", "absent": "/does/not/exist"}
+    shell.start_cluster([HostSpec(config={"files": {"own_volumes_bytes": 4 << 30, "volumes": roots}})])
+
+    def warnings(name: str) -> str:
+        return shell.ok("submit", "--image", "busybox", "--volume", f"{name}:/d:ro", "--", "true").err
+
+    assert not warnings("data")
+    assert not warnings("own/data")
+    assert "write own/data" in warnings("data")
+    assert "host volume absent is unavailable on n1" in warnings("absent")
+    assert not warnings("own/absent")
+    for name in roots:
+        options = "--plan", "--image", "busybox", "--volume", f"{name}:/d:ro"
+        assert f"write own/{name}" in shell.ok("service", "deploy", name, *options, "--", "sleep", "1000").err
+
+
+@with_shell
+def test_refusal_names_a_mistyped_default_account(shell: Shell) -> None:
+    shell.start_cluster(HOSTS)
+    shell.ok("settings", "set", "account/physics", "shares=1")
+    shell.ok("settings", "set", "user/ana", "account=phyiscs")
+    assert "default account in the setting user/ana" in shell.login("ana").run("fofoca submit -- true").err

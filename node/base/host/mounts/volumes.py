@@ -32,6 +32,8 @@ IDS_MAX = 65_536
 LARGE_ID_ON_DISK = 65_533
 """The id under which a volume of container ids stores the files of a host user whose uid or gid exceeds 16 bits."""
 PARTS_MAX = 16
+UNAVAILABLE_LABEL = "volumes-unavailable"
+"""The node label that lists the configured roots that the node cannot offer."""
 HOMES = "homes"
 """The name of the root that holds the home directories of sites' users."""
 SHARED_HOMES = f"{HOMES}:shared"

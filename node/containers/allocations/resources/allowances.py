@@ -19,7 +19,7 @@ from node.base.config.sections import FilesSection as FilesSettings
 from node.base.config.sections import SecuritySection as SecuritySettings
 from node.base.errors import DiskFull, InvalidConfig, NodeError
 from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
-from node.base.host.mounts.volumes import SHARED_HOMES, VolumeRoot, read_roots
+from node.base.host.mounts.volumes import SHARED_HOMES, UNAVAILABLE_LABEL, VolumeRoot, read_roots
 from node.containers.runtime.spec import ROOT_MOUNT, Feature, FileMounts, Privileges, VolumeMount
 from scheduler.model.formatting import format_size
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, ROOT_TARGET
@@ -53,6 +53,8 @@ class Allowances(msgspec.Struct, frozen=True):
     """A directory on the disk that containers write to."""
     own_by_settings: bool = False
     """Whether user volumes are offered only if the cluster's settings give them a quota."""
+    configured_volumes: tuple[str, ...] = ()
+    """The names in `files.volumes`, including those that are not usable."""
 
     def files(self, allocation: Allocation, secrets: Path | None) -> FileMounts:
         """Return a container's mounts other than its root file system. Raises NotAllowed for a forbidden volume."""
@@ -131,6 +133,7 @@ class Allowances(msgspec.Struct, frozen=True):
         supported: dict[str, Iterator[str]] = {
             "volumes": chain(roots, (SHARED_HOMES for root in roots.values() if root.shares_homes)),
             "volumes-writable": (name for name, root in roots.items() if root.writable),
+            UNAVAILABLE_LABEL: (name for name in self.configured_volumes if name not in self.volumes),
             "files": _file_abilities(features),
             "seccomp": (name for name in self.seccomp if "seccomp" in features),
             "capabilities": (name for name in self.capabilities - CAPABILITIES_DEFAULT if "capabilities" in features),
@@ -195,6 +198,7 @@ def read_allowances(
         )
     return Allowances(
         volumes=usable,
+        configured_volumes=tuple(files.volumes),
         seccomp=_profiles(security.seccomp_directory),
         capabilities=CAPABILITIES_DEFAULT | frozenset(security.capabilities),
         selinux_context=security.selinux_context,
