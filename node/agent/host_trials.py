@@ -23,7 +23,6 @@ from node.network.bridges import NetworkError
 from node.network.container_network import ContainerNetwork
 from node.network.local_networks import NetworkSettings
 from node.network.nftables import Nftables
-from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 
 CLONE_NEWNET = 0x40000000
 
@@ -34,10 +33,9 @@ def run_trials(host: HostView, config: AgentConfig) -> Iterator[Finding]:
         volume_roots = read_roots(config.files.volumes).values()
         yield try_volume(host, volume_roots)
         yield from selinux.check_policy(host, volume_roots)
-    if PERSONAL_VOLUMES_ROOT in config.files.volumes:
-        state = f"one has the reserved name {PERSONAL_VOLUMES_ROOT}"
+    if conflict := config.files.name_conflict():
         meaning = "tasks mount it instead of this node's user volumes, or stay pending"
-        yield Finding("volume roots", Severity.WARNING, state, meaning, "rename it in files.volumes")
+        yield Finding("volume roots", Severity.WARNING, conflict, meaning, "rename it")
     if config.is_diskless():
         meaning = "a reboot erases this node's volumes and logs, and without high availability also its job records"
         fix = "enable high availability with three hosts that have disks, or put node.data_dir on a disk"

@@ -11,6 +11,7 @@ from node.base.errors import InvalidConfig
 from node.base.host.mounts.volumes import read_roots
 from scheduler.model.config import POLICY_CHOICES, POLICY_PATTERN
 from scheduler.model.job_id import NODE_NUMBER_MAX
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.spec.security import CAPABILITIES
 
 NAME = r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
@@ -406,6 +407,12 @@ class FilesSection(
     def __post_init__(self) -> None:
         super().__post_init__()
         read_roots(self.volumes)  # raises if a root is invalid
+
+    def name_conflict(self) -> str | None:
+        """Describe a root with the reserved name. Released configurations may have one, so it is not an error."""
+        if PERSONAL_VOLUMES_ROOT not in self.volumes:
+            return None
+        return f"the root {PERSONAL_VOLUMES_ROOT} in files.volumes hides the user volumes"
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -28,7 +28,6 @@ def agent(path: Path, check: bool, first_start: Path | None) -> None:
         return
     from node.base.config import agent as config
     from node.base.security.keys import is_placeholder
-    from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 
     settings = config.load(path)
     if settings.key_file is not None and not is_placeholder(settings.key_file):  # An image must not get a key.
@@ -38,7 +37,6 @@ def agent(path: Path, check: bool, first_start: Path | None) -> None:
         from node.api.framework.tls import server_context
 
         server_context(settings.api.tls_cert, settings.api.tls_key or "")
-    if PERSONAL_VOLUMES_ROOT in settings.files.volumes:
-        warning = f"the root {PERSONAL_VOLUMES_ROOT} in files.volumes hides the user volumes, so rename it"
-        click.echo(f"fofoca: warning: {warning}", err=True)
+    if conflict := settings.files.name_conflict():
+        click.echo(f"fofoca: warning: {conflict}, so rename it", err=True)
     print(f"{path} is valid: node {settings.node_name} of cluster {settings.cluster.name}")

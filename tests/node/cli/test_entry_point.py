@@ -217,3 +217,12 @@ def test_agent_starts_through_fast_path(tmp_path: Path) -> None:
     assert find_quick_command(started) is not None
     for more in (["--check"], ["--help"], ["--first-start"], ["--first-start", "a", "b"]):
         assert find_quick_command([*started, *more]) is None
+
+
+@pytest.mark.parametrize(("name", "warns"), [("own", True), ("mine", False)])
+def test_agent_check_warns_about_a_root_that_hides_user_volumes(fofoca, tmp_path, name, warns):
+    config = tmp_path / "agent.toml"
+    config.write_text(f'[files.volumes]\n{name} = "/srv/data"\n')
+    result = fofoca("agent", "--check", "--config", str(config))
+    assert result.code == 0, result.err
+    assert ("hides the user volumes" in result.err) == warns

@@ -171,8 +171,8 @@ def read_allowances(
     InvalidConfig for invalid settings.
     """
     roots = read_roots(files.volumes)
-    if PERSONAL_VOLUMES_ROOT in roots:  # Released configurations may have this name, so the agent must still start.
-        log.warning("a root in files.volumes hides the user volumes, so rename it", volume=PERSONAL_VOLUMES_ROOT)
+    if conflict := files.name_conflict():
+        log.warning("a volume root needs another name", why=conflict)
     # `fofoca settings` can add a quota at any time.
     unconfigured = PERSONAL_VOLUMES_ROOT not in roots and not files.own_volumes_bytes
     if user_volumes is not None:
