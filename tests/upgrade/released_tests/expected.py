@@ -65,6 +65,8 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
         Difference("end_to_end/test_console_actions.py::test_job_that_blocks", "label=Unschedulable]", _NEW_PAGES),
         Difference(f"{_CONSOLE}::test_console_shows_cluster", 'querySelector(".why")', _NEW_PAGES),
         Difference(f"{_CONSOLE}::test_overview_of_200_nodes", "7 problems found", _NEW_PAGES),
+        # The new table of failures can load before or after the test reads the page's first caption.
+        Difference(f"{_CONSOLE}::test_failed_array_shows", 'querySelector("caption")', _NEW_PAGES),
         Difference(f"{_CONSOLE}::test_failed_array_shows", "'Failures' != 'Last failure'", _NEW_PAGES),
         Difference(f"{_CONSOLE}::test_scheduler_page_of_1000_nodes", "nodes left", _NEW_PAGES),
         Difference(f"{_CONSOLE}::test_pending_job_is_shown_as_card", 'includes("cpu is short")', _NEW_PAGES),
