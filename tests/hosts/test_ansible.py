@@ -97,7 +97,7 @@ def test_batch_script_runs_in_the_partition_of_a_label(hosts: list[Host], pool: 
 
 def test_rpm_host_passes_host_check(rpm_host: Host) -> None:
     assert rpm_host.run("stat -f -c %T /var/lib/fofoca") == "xfs\n"
-    findings = {load["name"]: load["severity"] for load in json.loads(rpm_host.run("fofoca node check --json"))}
+    findings = {row["name"]: row["severity"] for row in json.loads(rpm_host.run("fofoca node check --json"))}
     passed = {name for name, severity in findings.items() if severity == "ok"}
     assert passed >= {"test container", "test volume", "network rules", "managed etcd", "image layers"}
     assert passed >= {"firewall, input", "firewall, forward", "firewall, nodes"}

@@ -93,7 +93,7 @@ def test_host_boots_like_a_real_one(host: Host) -> None:
 
 
 def test_default_host_passes_host_check(host: Host) -> None:
-    findings = {load["name"]: load["severity"] for load in json.loads(host.run("fofoca node check --json"))}
+    findings = {row["name"]: row["severity"] for row in json.loads(host.run("fofoca node check --json"))}
     assert findings["test container"] == findings["locked memory"] == "ok"
     assert "error" not in findings.values()
     assert list(findings.values()).count("note") <= 4
