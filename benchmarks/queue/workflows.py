@@ -28,6 +28,7 @@ import statistics
 import sys
 import time
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import suppress
 from pathlib import Path
 
@@ -42,6 +43,7 @@ CPUS = 16
 WARM_UP_JOBS = 20
 SETTLE_S = 1.0
 """The time that the servers get to clean up after the last job."""
+REAP_EVERY_S = 0.2
 PR_SET_CHILD_SUBREAPER = 36
 SBATCH_LOOP = """
 cd "$(mktemp -d -p "$1")"
@@ -109,7 +111,11 @@ def measure(
     command = ["sh", "-ec", script, "sh", str(directory), str(options.jobs), options.snakemake]
     time.sleep(SETTLE_S)
     before = cpu_times_s(agent_processes)
-    took_s = statistics.median(steps.times_ms(run, options.rounds, command)) / 1000
+    with ThreadPoolExecutor(1) as thread:
+        rounds = thread.submit(steps.times_ms, run, options.rounds, command)
+        while wait([rounds], REAP_EVERY_S).not_done:
+            reap_detached()
+    took_s = statistics.median(rounds.result()) / 1000
     time.sleep(SETTLE_S)
     row = {"seconds": took_s, "jobs_per_s": options.jobs / took_s}
     for part, after_s in cpu_times_s(agent_processes).items():
@@ -117,11 +123,17 @@ def measure(
     return row
 
 
+def reap_detached() -> None:
+    """Reap the adopted processes that have exited. Slurm scans /proc for each job, so zombies would slow it down."""
+    for child in psutil.Process().children():
+        with suppress(ProcessLookupError, ChildProcessError):  # The measured command has just ended.
+            if os.getsid(child.pid) != os.getsid(0):  # That command's exit code must reach its caller.
+                os.waitpid(child.pid, os.WNOHANG)
+
+
 def cpu_times_s(agent_processes: Sequence[psutil.Process]) -> Row:
     """Return the CPU time so far of this program's descendants, including those that have exited, and its parts."""
-    with suppress(ChildProcessError):
-        while os.waitpid(-1, os.WNOHANG) != (0, 0):
-            pass
+    reap_detached()
     reaped = os.times()
     totals = {"processes": reaped.children_user + reaped.children_system, "machine": host_cpu_s()}
     if agent_processes:
