@@ -46,6 +46,7 @@ GOSSIP_TIMES = (
     ("60 agents detect a host failure", "host failure"),
     ("60 agents receive a changed tag", "tag"),
 )
+COMPARISON_COUNT = len((*RATES, SBATCH_LOOP, *LATENCIES, *GOSSIP_TIMES))
 
 
 def run(command: str, *more: str) -> dict[str, Any]:
@@ -93,7 +94,7 @@ def main() -> None:
     for comparison in comparisons(options.hyperqueue):
         print(f"{comparison.title:48}{comparison.ratio:6.2f} x   {comparison.figures}", flush=True)
         measured.append(comparison)
-    if not options.chart and len(measured) < len(RATES) + len(LATENCIES) + len(GOSSIP_TIMES):
+    if not options.chart and len(measured) < COMPARISON_COUNT:
         raise SystemExit("The chart was not redrawn, because it needs HyperQueue, Slurm and Serf. Use --chart FILE.")
     chart = options.chart or CHART
     chart.write_text(draw(measured, hardware))
