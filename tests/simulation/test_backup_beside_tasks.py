@@ -7,8 +7,10 @@ import random
 import pytest
 import trio
 
+from node.backup.volumes import capture as capture_module
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
 from tests.simulation.edges.programs import SimulatedView
+from tests.simulation.support.backups import Volume
 
 FILES = {"volumes": [{"name": "own", "folder": "data", "target": "/data"}]}
 CAPTURE_S = 0.5
@@ -58,3 +60,31 @@ async def test_backup_succeeds_beside_a_backlog_of_short_tasks(cluster, monkeypa
     await trio.sleep(90)
     assert list(running().values()) == [False]
     assert len(cluster.runs()) == 151
+
+
+@pytest.mark.parametrize(("code", "task_s", "succeeds"), [(137, 15, True), (137, 3600, False), (1, 15, False)])
+@simulated
+async def test_before_command_runs_again_only_if_its_task_killed_it(cluster, monkeypatch, code, task_s, succeeds):
+    volume = await Volume.create(cluster, 3)
+    await volume.back_up("old")
+    job = {"image": IMAGE, "files": FILES, "cpu_milli": 100, "memory_bytes": 32 << 20}
+    for seconds in (task_s, 3600):
+        await as_owner(cluster, "POST", "/v1/jobs", {**job, "argv": ["sleep", str(seconds)]})
+    await trio.sleep(5)
+    codes = iter([code, 0])
+    run_program = capture_module.run_program
+
+    async def run_command(command, *arguments, **options):
+        if command[-1] != "dump":
+            return await run_program(command, *arguments, **options)
+        # On a busy host, the command dies seconds before the agent observes the task's exit.
+        return next(codes), b"", ""
+
+    monkeypatch.setattr(capture_module, "run_program", run_command)
+    await volume.request("PATCH", "/v1/volumes/data/backups", {"before": "dump"})
+    error = await volume.transfer(kind="backup")
+    if succeeds:
+        assert error == ""
+        assert list(codes) == []
+    else:
+        assert f"exit code {code}" in error

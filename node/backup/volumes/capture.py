@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import signal
 import tempfile
 import time
 from collections.abc import Awaitable, Callable
@@ -40,6 +41,8 @@ BEFORE_S_MAX = 600.0
 FREEZE_ATTEMPTS = 3
 BEFORE_ATTEMPTS = 5
 RETRY_S = 1.0
+TASK_EXIT_S_MAX = 30.0
+"""The time that a busy host gets to finish a container whose processes have been killed."""
 FICLONE = 0x40049409
 
 T = TypeVar("T")
@@ -49,6 +52,10 @@ log = logs.get("backups")
 
 class PauseTooLong(Conflict):
     """A backup has frozen tasks for the longest permitted time, so it must not be retried soon."""
+
+
+class _CommandKilled(Conflict):
+    """The --before command died of SIGKILL, as it does when its task exits."""
 
 
 class Stored(NamedTuple):
@@ -95,8 +102,9 @@ class Capture:
                 failure = Conflict(f"the --before command cannot run in task {container}: {error}")
                 await trio.sleep(RETRY_S)
             except Conflict as error:
-                await trio.sleep(RETRY_S)  # The command dies before the agent observes the task's exit.
-                if self._pauses.may_write(container):
+                # The command dies before the agent observes the task's exit.
+                timeout_s = TASK_EXIT_S_MAX if isinstance(error, _CommandKilled) else RETRY_S
+                if not await self._exits_within(container, timeout_s):
                     raise
                 failure = Conflict(f"{error}. That task has exited")
                 was_interrupted = True
@@ -104,6 +112,12 @@ class Capture:
                 return
         assert failure is not None
         raise failure
+
+    async def _exits_within(self, container: str, timeout_s: float) -> bool:
+        with trio.move_on_after(timeout_s):
+            while self._pauses.may_write(container):  # noqa: ASYNC110
+                await trio.sleep(RETRY_S)
+        return not self._pauses.may_write(container)
 
     async def _run_in(self, container: str, command: str) -> None:
         """Run a command in a task. Raises ContainerError if it cannot be entered, and Conflict if the command fails."""
@@ -115,9 +129,9 @@ class Capture:
                 [*attach.command, "sh", "-c", command], dict(attach.env), captures=False
             )
         if code:
-            raise Conflict(
-                f"the --before command failed in task {container}: {summarize(errors) or f'exit code {code}'}"
-            )
+            error_type = _CommandKilled if code in (128 + signal.SIGKILL, -signal.SIGKILL) else Conflict
+            reason = summarize(errors) or f"exit code {code}"
+            raise error_type(f"the --before command failed in task {container}: {reason}")
 
     def _containers(self, entry: UserVolume) -> list[str]:
         """Return the tasks that can change a volume, oldest first."""
