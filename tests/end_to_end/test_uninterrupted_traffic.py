@@ -31,8 +31,13 @@ OUTAGE_S = 40
 AFTERMATH_S = 15
 """Covers the settling of a new agent's instance table, and the clients' timeout."""
 BLOCK_ETCD = """table inet outage {
-  chain input { type filter hook input priority -50; iifname != lo tcp dport 7947-7948 drop; }
+  chain input {
+    type filter hook input priority -50
+    iifname != lo tcp dport 7947-7948 drop
+    iifname != lo tcp sport 7947-7948 drop
+  }
 }"""
+"""Raft's messages travel in HTTP responses, so etcd can still commit for a moment if only requests are dropped."""
 
 
 class Traffic:
