@@ -44,6 +44,12 @@ def show(lab: CommandLine) -> dict[str, Any]:
     return service
 
 
+def wait_for_routes(load: Load, nodes: set[str], version: int) -> None:
+    """Nodes update their routes independently, so a fast rollout can end before a request reaches its version."""
+    text = f"version {version}"
+    eventually(f"{nodes} respond with {text}", lambda: all(load.latest_response(node) == text for node in nodes))
+
+
 def test_concurrent_changes_through_different_nodes_all_take_effect(lab: CommandLine) -> None:
     def on_each_node(*words: str, last: list[str]) -> None:
         commands = [("lab", "exec", f"n{n}", "--", "fofoca", *words, argument) for n, argument in enumerate(last, 1)]
@@ -78,16 +84,19 @@ def test_no_request_fails_during_rollout_rollback_drain_and_controller_loss(lab:
     assert deploy(lab, 1)[0] == 0
     first = show(lab)
     assert (first["name"], first["version"], first["state"]) == ("web", 1, "healthy")
-    assert {instance["node"] for instance in first["instances"]} == {"n1", "n2", "n3"}
+    nodes = {instance["node"] for instance in first["instances"]}
+    assert nodes == {"n1", "n2", "n3"}
     assert {instance["version"] for instance in first["instances"]} == {1}
 
     with Load(lab, ("n1", "n2", "n3")) as load:
         assert deploy(lab, 2)[0] == 0
+        wait_for_routes(load, nodes, 2)
         assert {instance["version"] for instance in show(lab)["instances"]} == {2}
         code, stderr = deploy(lab, 3, "exit 3")
         assert (code, "exit code 3" in stderr, show(lab)["version"]) == (1, True, 2)
         lab.ok("service", "rollback", "web")
         assert show(lab)["version"] == 1
+        wait_for_routes(load, nodes, 1)
 
         controller = first["keeper"]
         drained = next(node for node in ("n2", "n3") if node != controller)
@@ -102,6 +111,7 @@ def test_no_request_fails_during_rollout_rollback_drain_and_controller_loss(lab:
         lab.ok("lab", "kill", controller)
         eventually("another node keeps it", lambda: show(lab)["keeper"] != controller)
         assert deploy(lab, 4)[0] == 0
+        wait_for_routes(load, nodes - {controller}, 4)
         results = load.stop()
     assert (results["bad"], results["statuses"]) == ([], [200])
     assert results["seen"] == ["version 1", "version 2", "version 4"]
