@@ -20,6 +20,7 @@ from node.cli.options.forms import read
 from node.cli.options.job import DASHES, command_line_rows, parameter
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.command_support.risk_prompt import TERMINAL
 from node.command_support.umask import current_umask
 from scheduler.model.job_name import job_name
 from scheduler.model.option_row import SAME_OPTION, Option
@@ -30,6 +31,8 @@ ENVIRONMENT = "environment"
 """The value form shared by the options that together set the environment variables."""
 MULTI_FIELD_OPTIONS = frozenset(row.name for row in OPTIONS if row.value == SAME_OPTION)
 """Options that set more than one field."""
+DOUBTFUL_TIME_MAX_S = 60
+"""The largest time limit without a unit that probably means minutes, as it does in Slurm."""
 
 
 @overload
@@ -207,6 +210,8 @@ def fields_of(options: Mapping[str, Any], rows: Iterable[Option]) -> dict[str, A
         if value in (None, ()) or row.value.form == ENVIRONMENT:
             continue
         parsed = read(row.value.form, value, row.name)
+        if row.name == "time":
+            _warn_about_bare_time(str(value).strip(), parsed)
         parent, _, last = row.field.rpartition(".")
         if row.name in MULTI_FIELD_OPTIONS:
             _set_fields(body, parent, parsed)
@@ -215,6 +220,12 @@ def fields_of(options: Mapping[str, Any], rows: Iterable[Option]) -> dict[str, A
         else:
             _set_fields(body, parent, {last: parsed})
     return body
+
+
+def _warn_about_bare_time(text: str, seconds: float) -> None:
+    has_no_unit = text.replace(".", "").isdecimal()
+    if has_no_unit and 0 < seconds <= DOUBTFUL_TIME_MAX_S:
+        TERMINAL.warn(f"The time limit {text} is in seconds. Write {text}m for minutes, or {text}s for seconds.")
 
 
 def _set_fields(body: dict[str, Any], path: str, fields: Mapping[str, Any]) -> None:

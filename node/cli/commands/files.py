@@ -14,7 +14,6 @@ from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from node.cli import job_body, output
 from node.cli.arguments import FINISHED_JOB_ID, READ_JOB_TASKS, JobTasks
-from node.cli.options.job import warn_about_bare_time
 from node.cli.progress import transfer_progress
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
@@ -63,13 +62,7 @@ def download(job: JobTasks, directory: str, as_json: bool) -> None:
     "the cluster's policy has rerun_new_ids, and otherwise --new-ids.",
 )
 @click.option("--memory", metavar="SIZE", help="Request this memory for each task, or for each node of a script.")
-@click.option(
-    "--time",
-    "time_limit",
-    metavar="TIME",
-    callback=warn_about_bare_time,
-    help="Use this time limit, such as 90m or 2h.",
-)
+@click.option("--time", "time_limit", metavar="TIME", help="Use this time limit, such as 90m or 2h.")
 @click.option("--json", "as_json", is_flag=True, help="Print the new job IDs by name.")
 @connect.connection_options
 def rerun(

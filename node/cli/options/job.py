@@ -13,7 +13,6 @@ from typing import Any
 
 import click
 
-from node.cli import output
 from node.cli.names import IMAGE, PARTITION
 from scheduler.model.option_row import SAME_OPTION, Option, Value
 from scheduler.model.options import GROUPS, OPTIONS, SERVICE_OPTIONS
@@ -36,8 +35,6 @@ TAGGED_IMAGE = re.compile(r"[a-z0-9][\w./@-]*(:\w[\w./@-]*){1,3}", re.ASCII)
 """Matches an image with a tag, a digest or a registry's port. Other images look like commands."""
 NAME = "workload_name"
 """The key of the context's `meta` under which `NamedJobCommand` stores the name."""
-DOUBTFUL_TIME_MAX_S = 60
-"""The largest `--time` without a unit that probably means minutes, as it does in Slurm."""
 SUBMISSION_OPTIONS = (
     click.option("--gpus", metavar="[TYPE:]N", help="Number of GPUs for each task, such as 2 or a100:2."),
     click.option("--args", is_flag=True, help="Pass the arguments after -- to the image's entrypoint."),
@@ -117,18 +114,8 @@ def _click_option(row: Option, show_default: bool = True) -> Callable[..., Any]:
         is_flag=value.form in ("flag", "cancel"),
         default=() if value.many else None,
         multiple=value.many,
-        callback=warn_about_bare_time if row.name == "time" else None,
         help=row.help + default,
     )
-
-
-def warn_about_bare_time(context: click.Context, _option: click.Parameter, text: str | None) -> str | None:
-    if context.resilient_parsing or not text:
-        return text
-    if text.isdecimal() and 0 < float(text) <= DOUBTFUL_TIME_MAX_S:
-        warning = f"--time {text} is in seconds. Write {text}m for minutes, or {text}s to avoid this warning."
-        output.print_warnings({"warnings": [warning]})
-    return text
 
 
 def _type(value: Value) -> Any:

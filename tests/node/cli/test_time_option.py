@@ -6,6 +6,12 @@ import pytest
 
 from node.cli.job_body import body_of
 from node.cli.options.job import JobCommand, options
+from node.command_support.risk_prompt import TERMINAL
+
+
+@pytest.fixture(autouse=True)
+def no_earlier_warnings(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(TERMINAL, "printed", set())
 
 
 def parse_options(*arguments: str) -> dict[str, object]:
@@ -14,16 +20,16 @@ def parse_options(*arguments: str) -> dict[str, object]:
     return command.make_context("submit", list(arguments)).params
 
 
-@pytest.mark.parametrize("seconds", [1, 30, 60])
-def test_small_bare_time_warns_once_and_stays_in_seconds(seconds: int, capsys: pytest.CaptureFixture[str]) -> None:
+@pytest.mark.parametrize("seconds", [0.5, 1, 1.5, 30, 60])
+def test_small_bare_time_warns_once_and_stays_in_seconds(seconds: float, capsys: pytest.CaptureFixture[str]) -> None:
     body = body_of((), parse_options("--strict", "--time", str(seconds)))
     printed = capsys.readouterr()
     assert body["time_limit_s"] == seconds
     assert printed.out == ""
-    assert printed.err.count(f"--time {seconds} is in seconds. Write {seconds}m for minutes") == 1
+    assert printed.err.count(f"time limit {seconds} is in seconds. Write {seconds}m for minutes") == 1
 
 
-@pytest.mark.parametrize("text", ["30s", "1m", "0:00:30", "0.5", "0", "61", "", "²"])
+@pytest.mark.parametrize("text", ["30s", "1m", "0:00:30", "0.5s", "0", "61", "60.5"])
 def test_other_times_do_not_warn(text: str, capsys: pytest.CaptureFixture[str]) -> None:
-    assert parse_options("--time", text)["time"] == text
+    assert "time_limit_s" in body_of((), parse_options("--time", text))
     assert capsys.readouterr().err == ""
