@@ -135,6 +135,7 @@ class NewWorkCheck:
         """Raise an error if the disk is full or the ledger is unreachable."""
         ledger_error = self._ledger_error()
         if ledger_error is not None:
-            raise ledger_error
+            error_type = type(ledger_error)
+            raise error_type(f"{ledger_error} Nothing was changed. Try again later, or use another node.")
         if not self._fault:  # A failover agent stores its jobs only in etcd, and has no reserved disk space.
             self._disk.require()
