@@ -20,7 +20,8 @@ from contextlib import suppress
 Snapshot = dict[str, list[str]]
 
 VOLATILE_SYSCTLS = re.compile(
-    r"kernel/(ns_last_pid|tainted|random|perf_event_max_sample_rate|perf_cpu_time_max_percent|hung_task_warnings)$"
+    r"kernel/(ns_last_pid|tainted|random|perf_event_max_sample_rate|perf_cpu_time_max_percent)$"
+    r"|kernel/hung_task_(warnings|detect_count)$"
     r"|vm/(stat_refresh|drop_caches|compact_memory|\w+_reserve_kbytes)$|fs/(binfmt_misc|nfs)$|sunrpc$|dev$"
     r"|net/(ipv4/tcp_fastopen_key|netfilter/nf_log)$"
 )
