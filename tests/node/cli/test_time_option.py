@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from node.base.errors import InvalidValue
 from node.cli.job_body import body_of
 from node.cli.options.job import JobCommand, options
 from node.command_support.risk_prompt import TERMINAL
@@ -32,4 +33,11 @@ def test_small_bare_time_warns_once_and_stays_in_seconds(seconds: float, capsys:
 @pytest.mark.parametrize("text", ["30s", "1m", "0:00:30", "0.5s", "0", "61", "60.5"])
 def test_other_times_do_not_warn(text: str, capsys: pytest.CaptureFixture[str]) -> None:
     assert "time_limit_s" in body_of((), parse_options("--time", text))
+    assert capsys.readouterr().err == ""
+
+
+@pytest.mark.parametrize("text", ["", "²"])
+def test_invalid_times_are_refused_without_a_warning(text: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with pytest.raises(InvalidValue):
+        body_of((), parse_options("--time", text))
     assert capsys.readouterr().err == ""
