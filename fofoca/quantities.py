@@ -64,10 +64,14 @@ def parse_size(text: str, field: str = "memory") -> int:
     return size_bytes
 
 
+def has_no_unit(text: str) -> bool:
+    return _BARE.fullmatch(text) is not None
+
+
 def parse_duration(text: str, field: str = "time") -> float:
     """Parse a duration into seconds. Units can be combined, as in `1h30m`."""
     trimmed = _bounded(text)
-    if _BARE.fullmatch(trimmed):
+    if has_no_unit(trimmed):
         seconds = Fraction(trimmed)
     elif re.fullmatch(rf"(?:{_DURATION.pattern})+", trimmed, re.ASCII):
         seconds = Fraction(0)

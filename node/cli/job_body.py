@@ -12,6 +12,7 @@ import click
 
 from fofoca.documents import ForecastDocument, SubmittedDocument
 from fofoca.job_syntax import apply_implied_options
+from fofoca.quantities import has_no_unit
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import resolve_shorthands, with_gpus
 from node.cli.arguments import with_option_names
@@ -223,8 +224,7 @@ def fields_of(options: Mapping[str, Any], rows: Iterable[Option]) -> dict[str, A
 
 
 def _warn_about_bare_time(text: str, seconds: float) -> None:
-    has_no_unit = text.replace(".", "").isdecimal()
-    if has_no_unit and 0 < seconds <= DOUBTFUL_TIME_MAX_S:
+    if has_no_unit(text) and 0 < seconds <= DOUBTFUL_TIME_MAX_S:
         TERMINAL.warn(f"The time limit {text} is in seconds. Write {text}m for minutes, or {text}s for seconds.")
 
 

@@ -17,7 +17,7 @@ from fofoca.documents import AmountsDocument
 from node.base.plain_text import printable
 from node.base.terminal.streams import verbatim
 from node.command_support.exit_codes import CommandError
-from node.command_support.risk_prompt import TERMINAL
+from node.command_support.risk_prompt import TERMINAL, print_warning
 
 _COLOURS = {
     "succeeded": "32", "alive": "32", "running": "36", "pending": "33", "suspect": "33",
@@ -226,11 +226,10 @@ def print_history_notes(headers: Mapping[str, str], advice: str = "") -> None:
 
 
 def print_warnings(response: WithWarnings) -> None:
-    """Flush stdout, then print the warnings in a job or service response on stderr."""
+    """Print the warnings in a job or service response."""
     for text in response.get("warnings", ()):
         if text in TERMINAL.printed:
             continue
-        sys.stdout.flush()
         # Agents keep this wording, because released Slurm commands parse it.
         reworded = text.replace("it waits until ", "the job will stay pending until ", 1)
-        print(f"fofoca: warning: {printable(reworded)}", file=sys.stderr)
+        print_warning(reworded)

@@ -20,6 +20,12 @@ if TYPE_CHECKING:
 ANSWER_BYTES_MAX = 4096
 
 
+def print_warning(warning: str) -> None:
+    """Print a warning on stderr, after any output that is still buffered."""
+    sys.stdout.flush()
+    print(f"fofoca: warning: {printable(warning)}", file=sys.stderr)
+
+
 class TerminalPrompt:
     """Prints questions and warnings on stderr, and reads answers from the terminal."""
 
@@ -68,8 +74,7 @@ class TerminalPrompt:
     def warn(self, warning: str) -> None:
         if warning not in self.printed:
             self.printed.add(warning)
-            sys.stdout.flush()
-            print(f"fofoca: warning: {printable(warning)}", file=sys.stderr)
+            print_warning(warning)
 
     def check_risks(self, *risks: Risk, refuse: bool) -> None:
         """Warn, ask or refuse in a command that works without an agent. `refuse` is the operator's setting.
