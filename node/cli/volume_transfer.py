@@ -22,6 +22,7 @@ from node.cli.progress import progress_line
 from node.command_support import connect
 from node.command_support.exec_session import RETRY_S_MAX, RETRY_TIMEOUT_S, UNREACHABLE_STATUSES
 from node.command_support.exit_codes import TASK_FAILED, TEMPORARY_FAILURE, CommandError
+from node.command_support.risk_prompt import print_warning
 
 CHUNK_BYTES = 1 << 20
 KEEPALIVE_S = 15.0
@@ -134,7 +135,7 @@ def started(name: str, owner: str | None, body: TransferBody) -> Iterator[Transf
             except ClientError as error:
                 print(f"fofoca: Cannot cancel the transfer, which expires in a minute: {error}", file=sys.stderr)
     for warning in transfer.status["warnings"]:
-        print(f"fofoca: warning: {name}: {printable(warning)}", file=sys.stderr)
+        print_warning(f"{name}: {warning}")
 
 
 def _keep_alive(agents: Agents, transfer: Transfer, done: threading.Event) -> None:

@@ -13,6 +13,7 @@ from node.base.plain_text import printable
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
+from node.command_support.risk_prompt import print_warning
 
 
 @click.group()
@@ -81,10 +82,8 @@ def suspend(name: str, as_json: bool) -> None:
     """
     status = _change(name, "suspend", as_json=as_json)
     if not describe_workloads(status["workloads"]):
-        print(
-            f"fofoca: warning: {printable(name)} has no workloads. If the name is misspelled, undo the suspension with "
-            f"`fofoca user resume {printable(name)}`.",
-            file=sys.stderr,
+        print_warning(
+            f"{name} has no workloads. If the name is misspelled, undo the suspension with `fofoca user resume {name}`."
         )
 
 

@@ -19,7 +19,7 @@ from node.cli.names import NODE
 from node.cli.operating import evaluate
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
-from node.command_support.risk_prompt import TERMINAL
+from node.command_support.risk_prompt import TERMINAL, print_warning
 from node.operations import volumes
 from scheduler.model.risk import RiskCode
 from scheduler.model.system_container import container_of, describe_volume, root_volume_name
@@ -112,7 +112,7 @@ def _refuse_container_roots(names: tuple[str, ...], owner: str | None) -> None:
 
 def _ignore_image(_context: click.Context, _option: click.Parameter, image: str | None) -> None:
     if image:
-        _warn("--image has no effect, because the agent transfers the files itself.")
+        print_warning("--image has no effect, because the agent transfers the files itself.")
 
 
 IMAGE = click.option("--image", hidden=True, expose_value=False, callback=_ignore_image, help="Has no effect.")
@@ -146,7 +146,7 @@ def export(name: str, file: Path | None, owner: str | None) -> None:
 
 def _export(name: str, owner: str | None, write: Callable[[bytes], int]) -> None:
     if users := wait_for_stopping_tasks(name, owner):
-        _warn(f"The volume {name} is in use by {users}. If its files change, the archive may be inconsistent.")
+        print_warning(f"The volume {name} is in use by {users}. If its files change, the archive may be inconsistent.")
     with volume_transfer.started(name, owner, {"kind": "export"}) as transfer:
         transfer.receive(write)
 
@@ -219,10 +219,10 @@ def move(names: tuple[str, ...], node: str, owner: str | None) -> None:
         mounted = service.get("volumes", ())
         elsewhere = [volume for volume in mounted if nodes.get(volume, node) != node]
         if elsewhere and set(names) & set(mounted):
-            _warn(f"{service['name']} cannot start until you also move {', '.join(elsewhere)} to {node}.")
+            print_warning(f"{service['name']} cannot start until you also move {', '.join(elsewhere)} to {node}.")
     for container in sorted(set(map(container_of, names)) - {""}):
         if len({location for volume, location in nodes.items() if container_of(volume) == container}) > 1:
-            _warn(
+            print_warning(
                 f"The container {container} cannot be restored from its snapshots on other nodes. Run `fofoca "
                 f"container move {container} {node}` to move them all."
             )
@@ -275,7 +275,3 @@ def volume_nodes(owner: str | None = None) -> dict[str, str]:
 def volumes_by_name(owner: str | None) -> dict[str, VolumeDocument]:
     """Return the volumes that a user has. The default user is the caller."""
     return evaluate(volumes.volumes_of(owner))
-
-
-def _warn(text: str) -> None:
-    print(f"fofoca: warning: {text}", file=sys.stderr)

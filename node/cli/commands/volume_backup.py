@@ -26,6 +26,7 @@ from node.cli.names import NODE
 from node.cli.operating import evaluate, operate
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.command_support.risk_prompt import print_warning
 from node.operations.volumes import run_transfer
 from scheduler.model.formatting import format_duration
 
@@ -95,7 +96,7 @@ def set_(
         policy = connect.agents().update_volume_backups(name, body, owner=owner).json()
     if keep and "h" not in keep:
         advice = f"To retain the recent backups too, use --keep 24h,{keep}."
-        click.echo(f"fofoca: warning: Each backup now deletes the earlier ones of the same day. {advice}", err=True)
+        print_warning(f"Each backup now deletes the earlier ones of the same day. {advice}")
     return policy
 
 
