@@ -4,7 +4,7 @@ Each release has a number, and an agent supports its own number and the previous
 which only rises. While the active version is `PREVIOUS`, agents of the previous release can be members, and an operator
 can roll back. An agent must then send and store only what the previous release can read.
 
-A gate names the number of the version that introduced its feature, as in `version.allows(8)`. It must not name
+A gate names the number of the version that introduced its feature, as in `version.allows(9)`. It must not name
 `CURRENT`, which would turn the feature off again during every later upgrade.
 
 `cluster/version.py` decides when the active version rises.
@@ -14,7 +14,16 @@ from __future__ import annotations
 
 from scheduler.model.errors import OperationNotAllowed
 
-RELEASES = {1: "cec102d", 2: "c555c3f", 3: "496f168", 4: "cf70c6c", 5: "2ca7c2c", 6: "ca3f6de", 7: "a346c97"}
+RELEASES = {
+    1: "cec102d",
+    2: "c555c3f",
+    3: "496f168",
+    4: "cf70c6c",
+    5: "2ca7c2c",
+    6: "ca3f6de",
+    7: "a346c97",
+    8: "f9d69a1",
+}
 """The commit of each earlier release, by cluster version."""
 PREVIOUS = max(RELEASES)
 CURRENT = PREVIOUS + 1

@@ -16,6 +16,7 @@ COMMITS = (
     "2ca7c2ca1592876105bc47048a681b51d7dada39",
     "ca3f6de24e7e056bdaa1f485e8fad878595db63f",
     "a346c97ea3bf21f7d9e6dabeeebdf2c71d3b0336",
+    "f9d69a104e642cf2bb277e3aa2c16b59e29b485d",
 )
 """The released commits, oldest first. docs/operations/upgrade.md lists them too."""
 PREVIOUS = COMMITS[-1]
