@@ -19,6 +19,7 @@ from scheduler.home.home import Home
 from scheduler.home.partition_reasons import with_other_partitions
 from scheduler.model.cluster_version import CURRENT, ActiveVersion
 from scheduler.model.config import SchedulerConfig
+from scheduler.model.encoding import Encoder
 from scheduler.model.job import State
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.diagnosis import NO_RESERVED_NODES, DiagnosisCache
@@ -57,6 +58,7 @@ class Components:
         """Receives a bug in the explanation of a job. An agent logs it and continues, and a simulation fails."""
         self.is_ledger_copy = False
         self.version = ActiveVersion(version)
+        self.encoder = Encoder(self.version)
         self.node = node
         self.config = config
         self.timers = Timers()

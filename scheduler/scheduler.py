@@ -64,6 +64,7 @@ class Scheduler(Queries):
     ) -> None:
         super().__init__(Components(config, node, number, boot_epoch, version), seed)
         self.node = node
+        self.encoder = self._parts.encoder
         self.counts = dict.fromkeys(Count, 0)
         self._events = self._event_handlers()
         self._messages = self._message_handlers()
@@ -96,7 +97,7 @@ class Scheduler(Queries):
 
         Call this once, before `handle`.
         """
-        fx = Effects(now)
+        fx = Effects(now, self.encoder)
         parts = self._parts
         parts.leader.epoch_seen = parts.executor.reporter.epoch = get_meta_number(rows, "epoch")
         parts.clock.sync(now, unix_s)
@@ -120,7 +121,7 @@ class Scheduler(Queries):
         Raises SchedulerError without changing any state if the event is rejected. A change of a cluster object is
         applied at once. To commit it to the store first, use `propose`.
         """
-        fx = Effects(now)
+        fx = Effects(now, self.encoder)
         timers = self._parts.timers
         self._parts.clock.sync(now, getattr(event, "unix_s", 0.0))
         answer = self._events[type(event)](fx, event)
@@ -140,7 +141,7 @@ class Scheduler(Queries):
 
         Return the event that applies it, and the object that the store must commit first, if anything changes.
         """
-        fx = Effects(now)
+        fx = Effects(now, self.encoder)
         self._parts.clock.sync(now, getattr(event, "unix_s", 0.0))
         proposal = self._events[type(event)](fx, event)
         if proposal.entry is not None:

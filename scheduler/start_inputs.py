@@ -14,6 +14,7 @@ from scheduler.home.deadlines import TOO_LATE
 from scheduler.home.jobs import Job
 from scheduler.home.singletons import singleton_name
 from scheduler.model.config import PLACEMENT_POLICIES
+from scheduler.model.encoding import Encoder
 from scheduler.model.job import ArrayRange, JobKind, JobSpec, OnLost, PendingReason
 from scheduler.model.job_warning import WarningCode
 from scheduler.model.resources import NOTHING, Resources
@@ -65,7 +66,7 @@ class StartInputs:
                 batch = JobBatch()
                 for job in jobs:
                     if not job.finished:
-                        batch.active.append(_active_job(job, now, unix_s))
+                        batch.active.append(_active_job(job, now, unix_s, self._parts.encoder))
                     if job.tasks and history_jobs < HISTORY_JOBS:
                         runs = past_runs(job)
                         batch.past.extend(runs)
@@ -78,11 +79,11 @@ class StartInputs:
         for job_id in ids:
             job = self._parts.home.jobs.get(job_id)
             if job is not None and owner in (None, job.record.owner) and _startable_count(job):
-                revisions[job_id] = _revision(job, shape_of(job.planning_spec))
+                revisions[job_id] = _revision(job, shape_of(job.planning_spec, self._parts.encoder))
         return revisions
 
 
-def shape_of(spec: JobSpec) -> bytes:
+def shape_of(spec: JobSpec, encoder: Encoder) -> bytes:
     """Return `ActiveJob.shape`."""
     reduced = replace(
         spec,
@@ -98,7 +99,7 @@ def shape_of(spec: JobSpec) -> bytes:
         files=replace(spec.files, secrets=()) if spec.files.secrets else spec.files,
         queueing=replace(spec.queueing, after=(), begin_unix_s=0.0, hold=False),
     )
-    return _encode(reduced)
+    return encoder.encode(reduced)
 
 
 def past_runs(job: Job) -> list[PastRun]:
@@ -124,8 +125,8 @@ def past_runs(job: Job) -> list[PastRun]:
     return runs
 
 
-def _active_job(job: Job, now: float, unix_s: float) -> ActiveJob:
-    shape = shape_of(job.planning_spec)
+def _active_job(job: Job, now: float, unix_s: float, encoder: Encoder) -> ActiveJob:
+    shape = shape_of(job.planning_spec, encoder)
     startable = _startable_count(job)
     is_stuck = bool(job.held_waiting) or not all(map(_passes_by_itself, job.pending_reasons))
     range_slots = sum(bound.slots for bound in job.ranges.values())

@@ -13,6 +13,7 @@ from scheduler.home.archived import FinishedJob
 from scheduler.home.jobs import Job
 from scheduler.home.retention import BATCH_JOBS
 from scheduler.home.usage import interval_usage
+from scheduler.model.encoding import UNCONVERTED
 from scheduler.model.job import JobRecord, JobSpec, State
 from scheduler.model.job_id import make_job_id
 from scheduler.model.resources import Resources
@@ -64,7 +65,7 @@ def generate(directory: Path, jobs: int, complete_jobs: int, number: int, start_
             parts = []
             for first in range(offset + 1, offset + SEGMENT_JOBS, BATCH_JOBS):
                 batch = [finished_job(first + step, number, start_unix_s, rng) for step in range(BATCH_JOBS)]
-                parts.append(segment_file.store(directory, segment_file.build(batch, start_unix_s)))
+                parts.append(segment_file.store(directory, segment_file.build(batch, start_unix_s, UNCONVERTED)))
             content = segment_file.merge(parts, HOME, start_unix_s)
             for part in parts:
                 part.unlink()

@@ -19,6 +19,7 @@ from statistics import fmean, median
 from typing import NamedTuple
 
 from benchmarks.traces import TRACES_DIRECTORY, require_trace
+from scheduler.model.encoding import UNCONVERTED
 from scheduler.model.job import JobSpec
 from scheduler.model.report import Report
 from scheduler.model.resources import WHOLE, Resources
@@ -120,7 +121,7 @@ def _active_job(work: Workload, job: int, now_s: float, start_s: float | None) -
         id=job,
         owner=f"u{work.users[job]}",
         name="",
-        shape=shape_of(JobSpec(name="", argv=(), request=request, time_limit_s=limit_s)),
+        shape=shape_of(JobSpec(name="", argv=(), request=request, time_limit_s=limit_s), UNCONVERTED),
         waited_s=now_s - work.submit_s[job],
         runs=() if start_s is None else (CurrentRun({NODE: request}, now_s - start_s, limit_s),),
         waiting=int(start_s is None),

@@ -75,10 +75,11 @@ from node.network.remote.task_names import serve_locations
 from node.operations.runner import Send
 from node.peers.events.log import EventSink
 from node.peers.gossip import DISKLESS_KEY, HOST_ID_KEY, STATE_NAMES, WAITING_KEY, GossipService
-from scheduler.core.records import ALLOCATIONS, META, AllocationRecord, encode_allocation, read_table
+from scheduler.core.records import ALLOCATIONS, META, AllocationRecord, read_table
 from scheduler.executor.draining import DRAIN_KEY
 from scheduler.home.job_ids import last_sequence
 from scheduler.model.actions import Delete, Put
+from scheduler.model.encoding import Encoder
 from scheduler.model.events import HomeHeldUntil, SetAccepting
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.task import Allocation
@@ -91,7 +92,7 @@ log = logs.get("agent")
 
 
 async def reconcile_allocations(
-    rows: Content, containers: Iterable[Allocation], ledger: Ledger, *, replaced: bool
+    rows: Content, containers: Iterable[Allocation], ledger: Ledger, encoder: Encoder, *, replaced: bool
 ) -> Content:
     """Reconcile the ledger's allocations with the containers on this host, and return the updated rows.
 
@@ -101,7 +102,7 @@ async def reconcile_allocations(
     host. Those allocations are dropped, and are neither started nor reported as finished.
     """
     records = read_table(rows, ALLOCATIONS, AllocationRecord)
-    on_host = {str(allocation.id): encode_allocation(AllocationRecord(allocation)) for allocation in containers}
+    on_host = {str(allocation.id): encoder.encode(AllocationRecord(allocation)) for allocation in containers}
     unrecorded = {key: value for key, value in on_host.items() if key not in records}
     absent = [key for key, record in records.items() if replaced and record.result is None and key not in on_host]
     if not unrecorded and not absent:
@@ -366,9 +367,9 @@ class Agent:
         runner = parts.runner
         ranges = await runner.ranges.recover(restarted=self._boot.has_rebooted() or identity.directory_replaced)
         rows = await reconcile_allocations(
-            rows, await runner.find_allocations(), ledger, replaced=identity.directory_replaced
+            rows, await runner.find_allocations(), ledger, scheduler.encoder, replaced=identity.directory_replaced
         )
-        rows = await parts.handlers.interventions.recover(rows, ledger)
+        rows = await parts.handlers.interventions.recover(rows, ledger, scheduler.encoder)
         # A large ledger takes longer than its lease lasts. Unless the lease is renewed meanwhile, the next node takes
         # over, and so on forever. Nothing else uses the scheduler yet.
         driver.enqueue(await trio.to_thread.run_sync(scheduler.restore, trio.current_time(), time.time(), rows))

@@ -106,6 +106,7 @@ from node.volumes.registry import VolumeRegistry
 from node.volumes.transfers import VolumeTransfers
 from node.volumes.user_volumes import UserVolumes
 from scheduler import Scheduler, SchedulerConfig
+from scheduler.model.encoding import Encoder
 from scheduler.model.events import Drain
 
 LEFT_GRACE_S = 600.0
@@ -192,7 +193,7 @@ class Assembly:
         network = await open_configured(self._config, runtime, self._directory.root)
         inventory = self.containers.inventory(runtime, devices.instances)
         gossip = GossipService(self.gossip_settings())
-        peers = Peers(self._name, body_cipher(self._name, gossip.key_ring))
+        peers = Peers(self._name, body_cipher(self._name, gossip.key_ring), encoder=Encoder(self.version))
         members = Members(self._name, gossip, peers, self.api_address, HomeRegistry(self._directory.homes))
         events = await self._events(peers, members)
         gossip.subscribe(members.on_member, members.on_state)

@@ -115,7 +115,7 @@ class Archiver:
         for finished in jobs:
             by_number[home_number(finished.job.id)].append(finished)
         for group in by_number.values():
-            content = await trio.to_thread.run_sync(segment_file.build, group, time.time())
+            content = await trio.to_thread.run_sync(segment_file.build, group, time.time(), self._machine.encoder)
             await self._publish(content)
 
     async def _merge(self, home: str) -> None:

@@ -11,6 +11,7 @@ from node.ledger.protocol import Content, Ledger
 from scheduler.core.commit_order import recover_interventions
 from scheduler.core.records import ALLOCATIONS
 from scheduler.model.actions import DropIntervention, Intervention, SaveIntervention
+from scheduler.model.encoding import Encoder
 
 log = logs.get("effects")
 
@@ -33,7 +34,7 @@ class InterventionFile:
         self._interventions.pop(action.intervention, None)
         self._write()
 
-    async def recover(self, rows: Content, ledger: Ledger) -> Content:
+    async def recover(self, rows: Content, ledger: Ledger, encoder: Encoder) -> Content:
         """Move the previous agent's interventions to the ledger, and return the updated rows."""
         try:
             interventions = msgspec.json.decode(self._path.read_bytes(), type=list[Intervention])
@@ -42,7 +43,7 @@ class InterventionFile:
         except (OSError, msgspec.DecodeError) as error:
             log.warning("cannot read why containers were stopped or frozen", path=str(self._path), why=str(error))
             interventions = []
-        changes = recover_interventions(rows, interventions)
+        changes = recover_interventions(rows, interventions, encoder)
         if changes:
             await ledger.commit(changes)
         self._write()

@@ -24,6 +24,7 @@ from node.base.host.durable_file import sync_directory, write_durably
 from scheduler.home.archived import FinishedJob, decode_jobs, encode_job, last_id
 from scheduler.home.jobs import Job
 from scheduler.job_list import EVERY_JOB, JobFilter
+from scheduler.model.encoding import Encoder
 from scheduler.model.environment import base_of
 
 BLOCK_BYTES = 64 << 10
@@ -122,16 +123,16 @@ def store(directory: Path, content: bytes) -> Path:
     return path
 
 
-def build(jobs: Sequence[FinishedJob], unix_s: float) -> bytes:
+def build(jobs: Sequence[FinishedJob], unix_s: float, encoder: Encoder) -> bytes:
     """Return the content of a segment. The jobs must have the same home and node number."""
     with closing(_create(jobs[0].home, unix_s)) as database:
-        for number, (members, block) in enumerate(_blocks(jobs), 1):
+        for number, (members, block) in enumerate(_blocks(jobs, encoder), 1):
             database.executemany(_INSERT_JOB, (_index_row(job, number) for job in members))
             database.execute(_INSERT_BLOCK, (zlib.compress(msgspec.msgpack.encode(block)),))
         return _serialize(database)
 
 
-def _blocks(jobs: Sequence[FinishedJob]) -> Iterator[tuple[list[Job], Block]]:
+def _blocks(jobs: Sequence[FinishedJob], encoder: Encoder) -> Iterator[tuple[list[Job], Block]]:
     members: list[Job] = []
     block: Block = {}
     size_bytes = 0
@@ -147,7 +148,7 @@ def _blocks(jobs: Sequence[FinishedJob]) -> Iterator[tuple[list[Job], Block]]:
             block[base.key] = base.encode()
             size_bytes += base.size_bytes
         members.append(finished.job)
-        block[finished.job.id] = encode_job(finished)
+        block[finished.job.id] = encode_job(finished, encoder)
         size_bytes += len(block[finished.job.id])
     yield members, block
 

@@ -9,6 +9,9 @@ from typing import Any, Generic, TypeVar, overload
 
 import msgspec
 
+from scheduler.model.migrations import upgrade
+from scheduler.model.spec_converter import contains_specs
+
 T = TypeVar("T")
 Request = TypeVar("Request")
 Response = TypeVar("Response")
@@ -42,7 +45,15 @@ def msgpack(kind: Any) -> Codec[Any]:
     def decoder() -> msgspec.msgpack.Decoder[Any]:
         return msgspec.msgpack.Decoder(kind)
 
-    return Codec(msgspec.msgpack.encode, lambda data: decoder().decode(data))
+    @cache
+    def has_specs() -> bool:
+        return contains_specs(kind)
+
+    def decode(data: bytes) -> Any:
+        value = decoder().decode(data)
+        return upgrade(value) if has_specs() else value
+
+    return Codec(msgspec.msgpack.encode, decode)
 
 
 def optional(codec: Codec[T]) -> Codec[T | None]:

@@ -43,6 +43,7 @@ from node.base.errors import (
 from node.peers.connections import ConnectionPool
 from node.peers.method import Method, Request, Response
 from node.peers.state_digest import StateDigest
+from scheduler.model.encoding import UNCONVERTED, Encoder
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed, Overloaded
 from scheduler.model.timeline import HomeIndex, Timeline
 
@@ -118,8 +119,15 @@ _decode_response = msgspec.msgpack.Decoder(_Response).decode
 class Peers:
     """The RPC client, method table and address book of one node."""
 
-    def __init__(self, name: str, cipher: BodyCipher | PlainBodies, connections: ConnectionPool | None = None) -> None:
+    def __init__(
+        self,
+        name: str,
+        cipher: BodyCipher | PlainBodies,
+        connections: ConnectionPool | None = None,
+        encoder: Encoder = UNCONVERTED,
+    ) -> None:
         self.name = name
+        self._encoder = encoder
         self._cipher = cipher
         self._connections = connections or ConnectionPool()
         self._addresses: dict[str, str] = {}
@@ -181,7 +189,8 @@ class Peers:
         Raises PeerUnreachable if there is no response, PeerRefused if the node rejects the call or its response is
         malformed, and Busy if too many calls to it are pending.
         """
-        response = await self._call_encoded(node, method.name, method.request.encode(request), timeout_s)
+        payload = method.request.encode(self._encoder.convert(request))
+        response = await self._call_encoded(node, method.name, payload, timeout_s)
         try:
             return method.response.decode(response)
         except (ValueError, msgspec.DecodeError) as error:
@@ -249,7 +258,8 @@ class Peers:
                 request = method.request.decode(payload)
             except ValueError as error:
                 raise msgspec.DecodeError(str(error)) from None
-            return method.response.encode(await handler(sender, request))
+            response = await handler(sender, request)
+            return method.response.encode(self._encoder.convert(response))
 
         assert method.name not in self._methods, method.name
         self._methods[method.name] = handle_encoded

@@ -31,7 +31,7 @@ from collections.abc import Hashable, Iterable, Sequence
 import msgspec
 from msgspec.structs import replace
 
-from scheduler.core.records import ALLOCATIONS, AllocationRecord, Rows, encode_allocation, read_table
+from scheduler.core.records import ALLOCATIONS, AllocationRecord, Rows, read_table
 from scheduler.model.actions import (
     Action,
     CapMemory,
@@ -57,6 +57,7 @@ from scheduler.model.actions import (
 )
 from scheduler.model.codec import split_items
 from scheduler.model.condition import NODE_PRESSURE
+from scheduler.model.encoding import Encoder
 from scheduler.model.messages import NodeInstances, NodeInstancesAck
 from scheduler.model.notice import NoticeKind
 from scheduler.model.task import AllocationId
@@ -143,7 +144,7 @@ def _intervention(action: Action, changes: Sequence[Change]) -> Intervention | N
     return None
 
 
-def recover_interventions(rows: Rows, interventions: Iterable[Intervention]) -> list[Put]:
+def recover_interventions(rows: Rows, interventions: Iterable[Intervention], encoder: Encoder) -> list[Put]:
     """Return the changes that add the previous agent's uncommitted interventions to the ledger's `rows`."""
     records = read_table(rows, ALLOCATIONS, AllocationRecord)
     changes = []
@@ -157,7 +158,7 @@ def recover_interventions(rows: Rows, interventions: Iterable[Intervention]) -> 
                 sent_away=record.sent_away or intervention.eviction_reason,
                 frozen_for=record.frozen_for or intervention.frozen_for,
             )
-            changes.append(Put(ALLOCATIONS, key, encode_allocation(records[key])))
+            changes.append(Put(ALLOCATIONS, key, encoder.encode(records[key])))
     return changes
 
 

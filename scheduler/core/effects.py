@@ -6,15 +6,12 @@ changes to the same object emit the final value just before `outcome` is called.
 
 from __future__ import annotations
 
-import msgspec
-
 from scheduler.core.counts import Count
 from scheduler.model.actions import Action, Change, Delete, JobChanged, Outcome, Put, Send
 from scheduler.model.codec import encode
+from scheduler.model.encoding import UNCONVERTED, Encoder
 from scheduler.model.messages import Item
 from scheduler.model.notice import Notice
-
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class Effects:
@@ -23,8 +20,9 @@ class Effects:
     `now` is the node's monotonic clock in seconds.
     """
 
-    def __init__(self, now: float) -> None:
+    def __init__(self, now: float, encoder: Encoder = UNCONVERTED) -> None:
         self.now = now
+        self.encoder = encoder
         self.answer: object = None
         self.report_only = False
         """Whether the event only delivered another node's report."""
@@ -44,7 +42,7 @@ class Effects:
 
     def row(self, record: object) -> bytes:
         """Encode a record for `put`."""
-        return _encode(record)
+        return self.encoder.encode(record)
 
     def put(self, table: str, key: str, value: bytes) -> None:
         """Store a row. If a row is changed several times, the last change wins."""
@@ -74,5 +72,5 @@ class Effects:
     def outcome(self) -> Outcome:
         actions = [*self._actions, *(JobChanged(job) for job in self._jobs)]
         for to, items in self._outbox.items():
-            actions.extend(Send(to, message) for message in encode(items))
+            actions.extend(Send(to, message) for message in encode(items, encoder=self.encoder))
         return Outcome(list(self._changes.values()), actions, self.answer, self._notices)

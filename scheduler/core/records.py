@@ -42,6 +42,7 @@ from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
 from scheduler.model.condition import FreezeTotals, FrozenFor
+from scheduler.model.encoding import Encoder
 from scheduler.model.environment import Base, EnvironmentReference, SharedEnvironment
 from scheduler.model.job import JobRecord
 from scheduler.model.migrations import upgrade, upgrade_job_row
@@ -96,23 +97,21 @@ class AllocationRecord(msgspec.Struct, frozen=True, gc=False):
     """If set, the allocation's spec is incomplete, and the complete one has this key in `ALLOCATION_SPECS`."""
 
 
-_encoder = msgspec.msgpack.Encoder()
-
-
 def put_job(fx: Effects, record: JobRecord) -> int:
     """Write a job's row and return its size in bytes."""
-    row = encode_job_row(record)
+    row = encode_job_row(record, fx.encoder)
     fx.put(JOBS, str(record.id), row)
     return len(row)
 
 
-def encode_job_row(record: JobRecord) -> bytes:
+def encode_job_row(record: JobRecord, encoder: Encoder) -> bytes:
     """Encode a job's record without the variables that the base of its environment has."""
+    record = encoder.convert(record)  # This can change the variables.
     environment = record.spec.env
     if isinstance(environment, SharedEnvironment):
         reference = EnvironmentReference(environment.base.key, environment.pieces)
         record = replace(record, spec=replace(record.spec, env=()), environment=reference)
-    return _encoder.encode(record)
+    return encoder.encode(record)
 
 
 def read_jobs(rows: Rows) -> Iterator[JobRecord]:
@@ -135,7 +134,7 @@ def read_jobs(rows: Rows) -> Iterator[JobRecord]:
 
 
 def put_task(fx: Effects, job: int, index: int, record: TaskRecord) -> None:
-    fx.put(TASKS, f"{job}.{index}", _encoder.encode(record))
+    fx.put(TASKS, f"{job}.{index}", fx.row(record))
 
 
 def delete_task(fx: Effects, job: int, index: int) -> None:
@@ -144,10 +143,6 @@ def delete_task(fx: Effects, job: int, index: int) -> None:
 
 def put_allocation(fx: Effects, record: AllocationRecord) -> None:
     fx.put(ALLOCATIONS, str(record.allocation.id), fx.row(record))
-
-
-def encode_allocation(record: AllocationRecord) -> bytes:
-    return _encoder.encode(record)
 
 
 def delete_allocation(fx: Effects, id_: AllocationId) -> None:

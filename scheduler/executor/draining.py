@@ -159,7 +159,7 @@ class DrainState(NodePart):
     def _write(self, fx: Effects) -> None:
         reporter = self._reporter
         row = DrainRecord(reporter.accepting, reporter.draining, self._deadline_unix_s, reporter.cordon_reason)
-        fx.put(META, DRAIN_KEY, msgspec.msgpack.encode(row))
+        fx.put(META, DRAIN_KEY, fx.row(row))
 
     def _send_pending(self, fx: Effects, home: str, ids: list[AllocationId]) -> None:
         deadline = self._deadline_unix_s

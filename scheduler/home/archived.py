@@ -13,6 +13,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import ENVIRONMENTS, JOBS, META, Rows, encode_job_row, read_jobs
 from scheduler.home.aliases import component_ids
 from scheduler.home.jobs import Job
+from scheduler.model.encoding import Encoder
 from scheduler.model.events import Event
 from scheduler.model.job import JobRecord, JobSpec
 from scheduler.model.job_id import home_number, make_job_id, split_job_id
@@ -59,7 +60,6 @@ class _Stored(msgspec.Struct, frozen=True, array_like=True):
     first_start_unix_s: float
 
 
-_encode = msgspec.msgpack.encode
 _decode_stored = msgspec.msgpack.Decoder(_Stored).decode
 _decode_task = msgspec.msgpack.Decoder(TaskRecord).decode
 
@@ -74,7 +74,7 @@ def lacks_secrets(spec: JobSpec) -> bool:
     return not all(secret.sealed for secret in files.secrets) or not all(config.sealed for config in files.configs)
 
 
-def encode_job(finished: FinishedJob) -> bytes:
+def encode_job(finished: FinishedJob, encoder: Encoder) -> bytes:
     """Encode a job for the archive, without its environment's base. Secrets and configs keep only their names."""
     record = finished.job.record
     if has_secrets(record.spec):
@@ -82,8 +82,10 @@ def encode_job(finished: FinishedJob) -> bytes:
         secrets = tuple(replace(secret, content=b"", sealed=b"") for secret in files.secrets)
         configs = tuple(replace(config, content=b"", sealed=b"") for config in files.configs)
         record = replace(record, spec=replace(record.spec, files=replace(files, secrets=secrets, configs=configs)))
-    tasks = {index: _encode(task) for index, task in finished.job.tasks.items()}
-    return _encode(_Stored(encode_job_row(record), tasks, finished.usage, finished.job.first_start_unix_s))
+    tasks = {index: encoder.encode(task) for index, task in finished.job.tasks.items()}
+    return encoder.encode(
+        _Stored(encode_job_row(record, encoder), tasks, finished.usage, finished.job.first_start_unix_s)
+    )
 
 
 def decode_jobs(home: str, encoded: Iterable[bytes], bases: Mapping[str, bytes]) -> list[FinishedJob]:
@@ -127,7 +129,7 @@ def submission_hash(spec: JobSpec) -> int:
 
 
 def _hash(value: object) -> int:
-    return int.from_bytes(hashlib.blake2b(_encode(value), digest_size=8).digest())
+    return int.from_bytes(hashlib.blake2b(msgspec.msgpack.encode(value), digest_size=8).digest())
 
 
 class ArchivedKeys:
@@ -162,7 +164,7 @@ class ArchivedKeys:
         newest = max(self._batches, default=0) + 1
         self._batches[newest] = list(batch)
         self._jobs |= batch
-        fx.put(META, f"{KEYS_PREFIX}{newest}", _encode(batch))
+        fx.put(META, f"{KEYS_PREFIX}{newest}", fx.row(batch))
         for number in sorted(self._batches):
             if len(self._jobs) - len(self._batches[number]) < self._count:
                 break

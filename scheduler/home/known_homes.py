@@ -111,4 +111,4 @@ class KnownHomes(Component):
     def _put(self, fx: Effects, number: int, home: KnownHome) -> None:
         self._homes[number] = home
         self._numbers[home.node] = number
-        fx.put(META, f"{HOME}{number}", msgspec.msgpack.encode(home))
+        fx.put(META, f"{HOME}{number}", fx.row(home))

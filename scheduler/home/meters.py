@@ -56,7 +56,6 @@ class Meter(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 _UNSTARTED = Meter(started_unix_s=0.0)
-_encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Meter).decode
 
 
@@ -122,7 +121,7 @@ class Meters(Component):
         is_local = job.tasks[id_.index].node == self._me
         if is_local and self._settings.policy.batch_lost_grace_s and id_ not in self._stored:
             self._stored.add(id_)
-            fx.put(META, f"{METER}{id_}", _encode(self._live[id_]))
+            fx.put(META, f"{METER}{id_}", fx.row(self._live[id_]))
 
     def _add_time_before_restart(self, job: Job, id_: AllocationId) -> None:
         started_unix_s = job.started_unix_s.get(id_.index) or self._live[id_].started_unix_s
@@ -180,7 +179,7 @@ class Meters(Component):
         meter = self._live[id_]
         meter = self._count(fx, job, id_, meter, self.held_s(fx.now, job, id_), result=None, attempts=0)
         self._set_stored(job, id_, replace(meter, request=request or meter.request))
-        fx.put(META, f"{METER}{id_}", _encode(self._live[id_]))
+        fx.put(META, f"{METER}{id_}", fx.row(self._live[id_]))
         return job
 
     def _set_stored(self, job: Job, id_: AllocationId, meter: Meter) -> None:
@@ -263,7 +262,7 @@ class Meters(Component):
         """Write the meter of an attempt that was given up to the ledger."""
         if id_ not in self._stored:
             self._stored.add(id_)
-            fx.put(META, f"{METER}{id_}", _encode(self._awaited[id_.job][id_]))
+            fx.put(META, f"{METER}{id_}", fx.row(self._awaited[id_.job][id_]))
 
     def reinstated(self, fx: Effects, job: Job, id_: AllocationId) -> None:
         """Reopen the meter of an attempt that was given up, so that the attempt and its time are counted once."""
@@ -274,7 +273,7 @@ class Meters(Component):
             self._count(fx, job, id_, meter, meter.counted_s, result=None, attempts=-1)
         if meter.started_unix_s:
             self._set_stored(job, id_, replace(meter, is_withdrawn=False))
-            fx.put(META, f"{METER}{id_}", _encode(self._live[id_]))
+            fx.put(META, f"{METER}{id_}", fx.row(self._live[id_]))
         else:
             self._forget(fx, id_)
 

@@ -359,7 +359,7 @@ class HomeRanges(HomeComponent):
         record = RangeRecord(
             bound.id, bound.node, bound.boot_epoch, bound.slots, tuple(index_ranges(sorted(bound.left))), bound.terms
         )
-        fx.put(META, f"{RANGE}{bound.id}", msgspec.msgpack.encode(record))
+        fx.put(META, f"{RANGE}{bound.id}", fx.row(record))
 
     def _drop(self, fx: Effects, job: Job, bound: BoundRange) -> None:
         del self._bound[bound.id], job.ranges[bound.id]

@@ -124,9 +124,6 @@ class JobUsage(msgspec.Struct, frozen=True):
     used: UsageTotals
 
 
-_encode = msgspec.msgpack.Encoder().encode
-
-
 def _job_key(job_id: int, former_account: str | None) -> str:
     return f"{_JOB}/{job_id}" + ("" if former_account is None else f"/{former_account}")
 
@@ -173,7 +170,7 @@ class UsageCounters:
     def _add_to_job(self, fx: Effects, job_id: int, account: str | None, used: UsageTotals) -> None:
         totals = self._jobs.setdefault(job_id, {})
         totals[account] = totals.get(account, UsageTotals()) + used
-        fx.put(USAGE, _job_key(job_id, account), _encode(totals[account]))
+        fx.put(USAGE, _job_key(job_id, account), fx.row(totals[account]))
 
     def rows(self) -> list[UsageRow]:
         return daily_rows(self._days.items())
@@ -230,7 +227,7 @@ class UsageCounters:
         if key not in self._days:
             self._drop_days_before(fx, key.day - RETENTION_DAYS)
         self._days[key] = self._days.get(key, UsageTotals()) + used
-        fx.put(USAGE, key.encode(), _encode(self._days[key]))
+        fx.put(USAGE, key.encode(), fx.row(self._days[key]))
         former_account = None if payer.account == job.spec.queueing.account else payer.account
         self._add_to_job(fx, job.id, former_account, used)
         self.changes += 1

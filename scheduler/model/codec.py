@@ -9,6 +9,7 @@ from typing import Annotated
 
 import msgspec
 
+from scheduler.model.encoding import UNCONVERTED, Encoder
 from scheduler.model.errors import BadMessage
 from scheduler.model.messages import Admit, BindRange, Item
 from scheduler.model.migrations import upgrade
@@ -22,34 +23,33 @@ ITEMS_MAX = 4096
 _HEADER_BYTES_MAX = 8
 """An upper bound on the size of a MessagePack array's header."""
 
-_encoder = msgspec.msgpack.Encoder()
 _ITEMS_WITH_SPECS = frozenset(filter(contains_specs, Item.__subclasses__()))
 _any_item = reduce(or_, Item.__subclasses__())  # the union of all item types
 _decoder = msgspec.msgpack.Decoder(Annotated[tuple[_any_item, ...], msgspec.Meta(max_length=ITEMS_MAX)])  # type: ignore[valid-type]
 
 
-def encode(items: Iterable[Item], size_max: int = MESSAGE_BYTES_MAX) -> Iterator[bytes]:
+def encode(items: Iterable[Item], size_max: int = MESSAGE_BYTES_MAX, encoder: Encoder = UNCONVERTED) -> Iterator[bytes]:
     """Yield messages that together contain all items, in order.
 
     A message exceeds `size_max` bytes only if it consists of a single item that does.
     """
     if isinstance(items, list) and 0 < len(items) <= ITEMS_MAX:
-        message = _encoder.encode(items)
+        message = encoder.encode(items)
         if len(message) <= size_max or len(items) == 1:
             yield message
             return
     batch: list[msgspec.Raw] = []
     size = _HEADER_BYTES_MAX
     for item in items:
-        raw = _encoder.encode(item)
+        raw = encoder.encode(item)
         if batch and (size + len(raw) > size_max or len(batch) == ITEMS_MAX):
-            yield _encoder.encode(batch)
+            yield encoder.encode(batch)
             batch = []
             size = _HEADER_BYTES_MAX
         batch.append(msgspec.Raw(raw))
         size += len(raw)
     if batch:
-        yield _encoder.encode(batch)
+        yield encoder.encode(batch)
 
 
 def decode(message: bytes, size_max: int = ITEM_BYTES_MAX) -> tuple[Item, ...]:
@@ -72,7 +72,7 @@ def _decode_as_sent(message: bytes, size_max: int) -> tuple[Item, ...]:
 
 def split_items(message: bytes, types: tuple[type[Item], ...]) -> tuple[list[bytes], list[bytes]]:
     """Split a message into messages with the items of `types`, and messages with all other items."""
-    tags = (_encoder.encode(item_type.__struct_config__.tag) for item_type in types)
+    tags = (UNCONVERTED.encode(item_type.__struct_config__.tag) for item_type in types)
     if not any(tag in message for tag in tags):  # This saves decoding most messages.
         return [], [message]
     items = _decode_as_sent(message, len(message))

@@ -181,6 +181,11 @@ def upgrade_spec(spec: JobSpec, is_service: bool) -> JobSpec:
     return spec
 
 
+def spec_for_previous_release(spec: JobSpec) -> JobSpec:
+    """Reverse the migrations that the previous release lacks. `encoding.Encoder` calls this during an upgrade."""
+    return spec
+
+
 def upgrade_constraint(constraint: Constraint) -> Constraint:
     """Return a constraint of any release in the current form."""
     label = constraint.label

@@ -337,7 +337,7 @@ class ScheduleController(Component):
                 return False
         if old != vote:
             self._votes[key] = vote
-            fx.put(META, VOTE + key, msgspec.msgpack.encode(vote))
+            fx.put(META, VOTE + key, fx.row(vote))
         return True
 
     def _reconcile(self, fx: Effects, key: str) -> None:

@@ -7,8 +7,6 @@ comes next.
 
 from __future__ import annotations
 
-import msgspec
-
 from scheduler.core.effects import Effects
 from scheduler.core.records import SITES
 from scheduler.model.actions import FreezeSiteTask, MoveSite, ProbeSite, ThawSiteTask
@@ -36,8 +34,6 @@ WRITE_DELAY_S = 0.05
 
 Requests do not wait for it, because a repeated thaw after a restart is harmless.
 """
-
-_encode = msgspec.msgpack.Encoder().encode
 
 
 class SiteSteps(Component):
@@ -182,7 +178,7 @@ class SiteSteps(Component):
         self._timers.set(key, max(due_s, state.busy_until_s))
 
     def write(self, fx: Effects, state: SiteState) -> None:
-        fx.put(SITES, state.site.key, _encode(state.record()))
+        fx.put(SITES, state.site.key, fx.row(state.record()))
 
     def node(self, state: SiteState) -> str:
         job = self._jobs.get(state.job)

@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from cluster.store.repair import Sync
 from scheduler import Scheduler
 from scheduler.core.commit_order import CommitOrder
-from scheduler.core.records import ALLOCATIONS, TABLES, AllocationRecord, encode_allocation, read_table
+from scheduler.core.records import ALLOCATIONS, TABLES, AllocationRecord, read_table
 from scheduler.executor.clock_check import SKEW_MAX_S
 from scheduler.model.actions import (
     Action,
@@ -42,6 +42,7 @@ from scheduler.model.actions import (
     UpdateContainer,
 )
 from scheduler.model.condition import AWAITING_GANG, NO_CONDITION, Condition
+from scheduler.model.encoding import UNCONVERTED
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import (
     ContainerCondition,
@@ -203,7 +204,7 @@ class Host:
         for id_, container in self.containers.items():
             if container.untracked:
                 container.untracked = False
-                self.disk[ALLOCATIONS].setdefault(str(id_), encode_allocation(AllocationRecord(container.allocation)))
+                self.disk[ALLOCATIONS].setdefault(str(id_), UNCONVERTED.encode(AllocationRecord(container.allocation)))
         rows = {table: dict(entries) for table, entries in self.disk.items()}
         self._enqueue(self.agent.restore(self.clock(), self.unix(), rows))
         for event in range_events:

@@ -21,10 +21,10 @@ from scheduler.core.records import (
     META,
     TIMELINES,
     AllocationRecord,
-    encode_allocation,
 )
 from scheduler.home.job_ids import last_sequence
 from scheduler.model.actions import Change, Put
+from scheduler.model.encoding import UNCONVERTED
 from scheduler.model.events import BeginTimeline
 from scheduler.model.job_id import split_job_id
 from scheduler.model.task import Allocation, AllocationId
@@ -162,6 +162,6 @@ class HostLedger:
         host.commits.clear()
         for id_, container in host.containers.items():
             if str(id_) not in host.disk[ALLOCATIONS]:
-                row = encode_allocation(AllocationRecord(container.allocation))
+                row = UNCONVERTED.encode(AllocationRecord(container.allocation))
                 host.disk[ALLOCATIONS][str(id_)] = row
         host.world.ledger_replaced(host)

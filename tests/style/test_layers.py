@@ -226,4 +226,4 @@ def test_agent_does_not_reach_into_the_scheduler() -> None:
 def test_scheduler_exposes_none_of_its_components() -> None:
     machine = Scheduler(SchedulerConfig(), "n1", 1, 1, 0)
     data = {name for name, value in vars(machine).items() if not callable(value)}
-    assert data - PRIVATE_STATE == {"config", "counts", "node", "object_tables"}
+    assert data - PRIVATE_STATE == {"config", "counts", "encoder", "node", "object_tables"}

@@ -8,7 +8,8 @@ from __future__ import annotations
 import pytest
 
 from node.agent.agent import reconcile_allocations
-from scheduler.core.records import ALLOCATIONS, AllocationRecord, encode_allocation
+from scheduler.core.records import ALLOCATIONS, AllocationRecord
+from scheduler.model.encoding import UNCONVERTED
 from scheduler.model.task import Allocation, AllocationId, Result
 from tests.node.ledger.memory_ledger import MemoryLedger
 from tests.node.shell import SPEC
@@ -21,8 +22,8 @@ async def test_copied_ledger_neither_starts_nor_stops_containers_of_another_host
     replaced: bool, left: set[int]
 ) -> None:
     records = (AllocationRecord(HERE), AllocationRecord(ELSEWHERE), AllocationRecord(ENDED, Result(exit_code=0)))
-    rows = {ALLOCATIONS: {str(record.allocation.id): encode_allocation(record) for record in records}}
+    rows = {ALLOCATIONS: {str(record.allocation.id): UNCONVERTED.encode(record) for record in records}}
     ledger = MemoryLedger(rows)
-    remaining = await reconcile_allocations(rows, [LOST, HERE], ledger, replaced=replaced)
+    remaining = await reconcile_allocations(rows, [LOST, HERE], ledger, UNCONVERTED, replaced=replaced)
     assert remaining[ALLOCATIONS].keys() == {f"{job}.0.1" for job in left}
     assert (await ledger.load())[ALLOCATIONS].keys() == remaining[ALLOCATIONS].keys()
