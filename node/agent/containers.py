@@ -79,6 +79,7 @@ OUTPUTS_MAX = 20_000
 OUTPUT_BYTES_MAX = 4 << 30
 SCRIPT_TIMEOUT_S = 10.0
 OWNERS_MAX = 4_000
+"""The number of users who can have containers on one node at the same time."""
 SAMPLES_PER_STEP_MIN = 5
 """The minimum number of usage samples per task in one step of overcommit learning."""
 
@@ -219,7 +220,9 @@ class NodeContainers:
     def ranges(self) -> UserRanges:
         """The host user id ranges of each owner's containers. Raises HostError if their file is damaged."""
         first_user_id = self._config.runtime.first_user_id
-        return UserRanges(self._directory.root / "user_ranges.json", first_user_id, OWNERS_MAX)
+        directory = self._directory
+        owned_files = (directory.containers, directory.work, directory.layers)
+        return UserRanges(directory.root / "user_ranges.json", first_user_id, OWNERS_MAX, owned_files)
 
     @property
     def tasks_socket(self) -> Path:

@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from node.base.host.cgroups import values
+from node.base.host.mounts.idmap import RECENT_RANGES_MAX
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc.cgroup_joiner import CgroupJoiner
 from node.containers.runtime.lxc.runtime import LxcRuntime
@@ -383,6 +384,22 @@ async def test_image_is_mounted_once_per_id_range(lxc_runtime: LxcRuntime, busyb
     ]
     assert len(mounts) == 2
     assert all(" ro," in line for line in mounts)
+
+
+async def test_only_recent_and_starting_owners_keep_image_mounts(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    owners = [
+        spec(busybox_image, name=f"1.{number}.1", user_base=300_000 + number * 65536, argv=("sleep", "600"))
+        for number in range(RECENT_RANGES_MAX + 3)
+    ]
+    waiting, oldest, *_ = owners
+    await lxc_runtime.prepare(waiting)
+    for owner in owners[1:]:
+        await lxc_runtime.prepare(owner)
+        await lxc_runtime.start(owner)
+    assert len(list((lxc_runtime._root.parent / "mounts").iterdir())) == RECENT_RANGES_MAX + 1
+    await lxc_runtime.start(waiting)
+    root = Path(f"/proc/{lxc_runtime.access.first_process(oldest.name)}/root")
+    assert (root / "bin" / "busybox").stat().st_uid == oldest.user_base
 
 
 async def test_thaw_succeeds_if_the_container_exits_at_once(lxc_runtime: LxcRuntime, busybox_image: Path, monkeypatch):

@@ -21,6 +21,7 @@ import trio
 
 from node.base import logs
 from node.base.errors import NodeError
+from node.base.host.user_ranges import HOST_SUFFIX
 from node.containers.allocations.container_spec import (
     NoCommand,
     allocation_of,
@@ -108,6 +109,9 @@ class AllocationRunner:
         self._recovered: dict[AllocationId, RecoveredContainer] = {}
         self._images: dict[str, tuple[str, ...]] = {}
         self._removing: set[str] = set()
+        self._exited_owners: dict[str, str] = {}
+        """The owner of each container that has exited and is not yet removed."""
+        services.ranges.active_owners = self._active_owners
         self.credentials = services.credentials
         self.logs = LogReader(services.runtime, services.output, self._running)
         self.conditions = Conditions(post, self._live.__contains__)
@@ -116,6 +120,10 @@ class AllocationRunner:
             services.runtime, post, self._live.__contains__, self.conditions.set_frozen, nursery, self._apply_time_limit
         )
         self.ranges = RangeRunner(services, self._spec, self._adopt, self._remove_soon, post, nursery)
+
+    def _active_owners(self) -> list[str]:
+        live_owners = (live.allocation.owner for live in self._live.values())
+        return [*live_owners, *self._exited_owners.values(), *self.ranges.owners()]
 
     def _adopt(self, spec: ContainerSpec) -> None:
         """Track a task that has left its range. The following `start` call finds it already running."""
@@ -325,6 +333,7 @@ class AllocationRunner:
             await hooks.epilog(live.allocation, self._services.devices.gpu_numbers(str(id)), outcome)
         self._exited.add(id)
         self._releasing.add(id)
+        self._exited_owners[str(id)] = live.allocation.owner
         del self._live[id]
         self.logs.forget(id)
         self.conditions.forget(id)
@@ -587,7 +596,7 @@ class AllocationRunner:
         owner_base = await ranges.base(allocation.owner)
         if spec.image != HOST_IMAGE:
             return owner_base
-        return await ranges.base(f"{allocation.owner}+host")
+        return await ranges.base(allocation.owner + HOST_SUFFIX)
 
     async def _start(self, live: _LiveContainer, spec: ContainerSpec) -> None:
         runtime = self._services.runtime
@@ -685,6 +694,7 @@ class AllocationRunner:
             removed = await self._try_remove(name)
         await self._services.work.remove(name)
         self._removing.discard(name)
+        self._exited_owners.pop(name, None)
         if self._services.network is not None:
             self._services.network.detach(name)
         await self._services.limiter.ended(name)

@@ -1,8 +1,9 @@
 """Idmapped mounts, which make files appear to be owned by a range of host ids instead of their ids on disk.
 
 The kernel takes an id mapping in the form of a user namespace, which `IdMaps` creates and caches. `IdmappedMounts`
-keeps one read-only mount for each pair of image directory and id range, shared by all containers of that range. The
-mounts live in the agent's mount namespace, and `ensure` recreates a missing one.
+has one read-only mount for each pair of image directory and id range, shared by all containers of that range. The
+mounts live in the agent's mount namespace, and `ensure` recreates a missing one. Each container's start copies that
+namespace, so only the mounts of starting containers and of the most recent ranges are kept.
 """
 
 from __future__ import annotations
@@ -36,6 +37,8 @@ __all__ = [
 ]
 
 CACHE_SIZE_MAX = 64
+RECENT_RANGES_MAX = 8
+"""The number of id ranges whose image mounts are kept for their next containers."""
 NOBODY = 65_534
 GAPS_MAX = 64
 RUNS_MAX = 128
@@ -189,30 +192,70 @@ class IdMaps:
 
 
 class IdmappedMounts:
-    """Idmapped mounts below one directory, created on demand."""
+    """Idmapped mounts below one directory, created on demand. All methods are thread-safe.
+
+    A container needs its mounts only until it has started, because its overlay then has its own references.
+    """
 
     def __init__(self, directory: Path, width: int) -> None:
         self._directory = directory
         self._width = width
         self._maps = IdMaps(cache_size=0)  # each mapping is needed only once per image
+        self._recent: OrderedDict[int, None] = OrderedDict()
+        """The first ids of the ranges whose mounts may be used without `_mounting`, in order of their last use."""
+        self._starting: dict[str, int] = {}
+        """The first id of each container that has not started yet."""
+        self._recent_lock = threading.Lock()
+        self._mounting = threading.Lock()
 
     def path(self, source: Path, first_id: int) -> Path:
         status = source.stat()
         return self._directory / f"{status.st_dev:x}-{status.st_ino:x}-{first_id}"
 
-    def ensure(self, source: Path, first_id: int) -> Path:
-        """Return the mount of `source` for the range that starts at `first_id`.
+    def is_recent(self, first_id: int) -> bool:
+        """Return whether the mounts that were created for a range still exist."""
+        return first_id in self._recent
+
+    def ensure(self, source: Path, first_id: int, container: str) -> Path:
+        """Return the mount of `source` for the range that starts at `first_id`. It stays until `started(container)`.
 
         This call blocks for a few milliseconds if it has to create the mount. Raises MountError or FileNotFoundError.
         """
         target = self.path(source, first_id)
-        if not is_mounted(target, source):
-            target.mkdir(parents=True, exist_ok=True)
-            target.parent.chmod(0o711)  # override the umask: containers' root users must traverse it
-            with closing_fd(os.open(source, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
-                attributes = mount_calls.RDONLY | mount_calls.NODEV
-                self._maps.attach(descriptor, str(source), target, attributes, range_mapping(first_id, self._width))
+        with self._recent_lock:
+            self._starting[container] = first_id
+            if first_id in self._recent and is_mounted(target, source):
+                self._recent.move_to_end(first_id)
+                return target
+        with self._mounting:
+            if not is_mounted(target, source):
+                self._mount(source, target, first_id)
+            self._keep_recent(first_id)
         return target
+
+    def _mount(self, source: Path, target: Path, first_id: int) -> None:
+        target.mkdir(parents=True, exist_ok=True)
+        target.parent.chmod(0o711)  # override the umask: containers' root users must traverse it
+        with closing_fd(os.open(source, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
+            attributes = mount_calls.RDONLY | mount_calls.NODEV
+            self._maps.attach(descriptor, str(source), target, attributes, range_mapping(first_id, self._width))
+
+    def _keep_recent(self, first_id: int) -> None:
+        """Record the use of a range, and unmount the images of the older ones."""
+        with self._recent_lock:
+            self._recent[first_id] = None
+            needed = set(self._starting.values())
+            unneeded = [older for older in list(self._recent)[:-RECENT_RANGES_MAX] if older not in needed]
+            for older in unneeded:
+                del self._recent[older]
+        for older in unneeded:
+            for target in self._directory.glob(f"*-{older}"):
+                _remove(target)
+
+    def started(self, container: str) -> None:
+        """Record that a container has started or was removed, so that it no longer needs its mounts."""
+        with self._recent_lock:
+            self._starting.pop(container, None)
 
     def release(self, source: Path) -> None:
         """Unmount all mounts of `source`. Running containers keep their own references."""
@@ -221,6 +264,7 @@ class IdmappedMounts:
             _remove(target)
 
     def release_all(self) -> None:
+        self._recent.clear()
         for target in self._directory.glob("*"):
             _remove(target)
         with suppress(OSError):

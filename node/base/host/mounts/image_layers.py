@@ -116,14 +116,21 @@ def _mount_idmapped(image: Path, mapped: Path) -> None:
 class ShiftedCopies:
     """Copies of images with shifted file owners, for hosts whose overlayfs does not support idmapped layers.
 
-    Each owner gets one copy of each image, created on demand. Calls must not be concurrent.
+    Each id range gets one copy of each image, created on demand. A copy is expensive and running containers need it, so
+    it stays until the image is removed. Calls of `ensure` and `release` must not be concurrent.
     """
 
     def __init__(self, directory: Path, width: int) -> None:
         self._directory = directory
         self._width = width
 
-    def ensure(self, source: Path, first_id: int) -> Path:
+    def is_recent(self, _first_id: int) -> bool:
+        return True
+
+    def started(self, _container: str) -> None:
+        """Do nothing, because a running container still needs its copies."""
+
+    def ensure(self, source: Path, first_id: int, _container: str) -> Path:
         status = source.stat()
         target = self._directory / f"{_key(status)}-{status.st_ctime_ns:x}-{first_id}"
         if not target.exists():

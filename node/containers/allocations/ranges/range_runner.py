@@ -152,6 +152,9 @@ class RangeRunner:
         self._runs[work.id] = run
         self._nursery.start_soon(self._run, run)
 
+    def owners(self) -> set[str]:
+        return {run.journal.work.owner for run in self._runs.values()}
+
     def shorten(self, id_: RangeId, keep: int) -> None:
         run = self._runs.get(id_)
         if run is not None and keep < run.keep:

@@ -143,7 +143,8 @@ class ContainerFilesystems:
         """Return whether the container's plan is cached and its setup only writes a few small files."""
         plan = self._plans.get(_plan_key(spec))
         needs_extra_setup = spec.files.root_bytes or spec.files.root_volume or spec.session is not None or spec.script
-        if plan is None or needs_extra_setup:
+        needs_mounts = spec.user_base and not self.images.is_recent(spec.user_base)
+        if plan is None or needs_extra_setup or needs_mounts:
             return False
         return not (plan.staged or plan.over_image or plan.files or plan.volume_files)
 
@@ -154,6 +155,7 @@ class ContainerFilesystems:
     def clear(self, name: str) -> None:
         """Unmount all of a container's mounts. This call is idempotent. The caller removes the directory."""
         self._sized_layers.pop(name, None)
+        self.images.started(name)
         self.staging.release(name)
         self.staging.release(_host_tree(name))
 
@@ -352,7 +354,7 @@ class ContainerFilesystems:
         if not spec.user_base:
             return root
         with nullcontext() if is_known else self._mounting:
-            return self.images.ensure(root, spec.user_base)
+            return self.images.ensure(root, spec.user_base, spec.name)
 
     def _base_paths(self, spec: ContainerSpec, lowers: tuple[Path, ...], joins: bool) -> LxcPaths:
         shared = self._shared

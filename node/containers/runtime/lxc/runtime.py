@@ -349,6 +349,7 @@ class LxcRuntime(Runtime):
         self._reap_prewarm_processes()
         if self._warm.runner_pid_of(spec.name):
             return
+        self._filesystems.images.started(spec.name)
         if spec.host_folders is not None:  # the container has its own references by now
             await trio.to_thread.run_sync(self._filesystems.started, spec.name)
         await super()._check_started(spec, directory)
@@ -381,6 +382,8 @@ class LxcRuntime(Runtime):
         leftovers |= {lock.name.removeprefix(".") for lock in self._locks.glob(".*")}
         for name in leftovers - {entry.name for entry in self._root.iterdir()}:
             self._clean(name)
+        if self._filesystems.has_idmapped_layers:
+            self._filesystems.images.release_all()  # Running containers have their own references.
         return containers
 
     def allow_devices(self, rules: Sequence[str]) -> None:

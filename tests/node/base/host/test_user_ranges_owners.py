@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
@@ -9,6 +10,9 @@ import trio
 
 from node.base.host.errors import HostError
 from node.base.host.user_ranges import RANGE_WIDTH, RangesExhausted, RangeTaken, UserRanges
+
+FAR_ID = 1_500_000_000
+"""The start of ranges that no container on this machine uses."""
 
 
 async def test_owner_ranges_are_disjoint_and_survive_restart(tmp_path: Path) -> None:
@@ -36,10 +40,52 @@ async def test_concurrent_owners_get_distinct_ranges(tmp_path: Path) -> None:
 
 async def test_range_exhaustion_rejects_only_new_owners(tmp_path: Path) -> None:
     ranges = UserRanges(tmp_path / "ranges.json", 100_000, 1)
+    ranges.active_owners = lambda: ["ann"]
     base = await ranges.base("ann")
     with pytest.raises(RangesExhausted, match="All 1 user id ranges"):
         await ranges.base("bob")
     assert await ranges.base("ann") == base
+
+
+async def test_node_serves_more_owners_than_it_has_ranges(tmp_path: Path) -> None:
+    ranges = UserRanges(tmp_path / "ranges.json", FAR_ID, 4)
+    ranges.active_owners = lambda: ["ann"]
+    await ranges.reserve([FAR_ID])
+    taken = {FAR_ID, await ranges.base("ann"), await ranges.base("ann+host")}
+    (free,) = {await ranges.base(f"customer{number}") for number in range(5)}
+    assert free not in taken
+    assert await UserRanges(tmp_path / "ranges.json", FAR_ID, 4).base("customer4") == free
+
+
+async def test_range_is_not_reused_while_a_process_has_it(tmp_path: Path) -> None:
+    ranges = UserRanges(tmp_path / "ranges.json", os.getuid(), 1)
+    await ranges.base("ann")
+    with pytest.raises(RangesExhausted):
+        await ranges.base("bob")
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+async def test_range_is_reused_only_after_its_files_are_removed(tmp_path: Path) -> None:
+    layer = tmp_path / "containers" / "1.0.1" / "fs"
+    layer.mkdir(parents=True)
+    ranges = UserRanges(tmp_path / "ranges.json", FAR_ID, 1, [tmp_path / "containers", tmp_path / "absent"])
+    os.chown(layer, await ranges.base("ann") + 33, -1)
+    with pytest.raises(RangesExhausted):
+        await ranges.base("bob")
+    layer.rmdir()
+    assert await ranges.base("bob") == FAR_ID
+
+
+async def test_range_that_is_requested_during_the_search_is_not_reused(tmp_path: Path) -> None:
+    class SlowSearch(UserRanges):
+        def _used_slots(self) -> set[int]:
+            trio.from_thread.run(self.base, "ann")
+            return super()._used_slots()
+
+    ranges = SlowSearch(tmp_path / "ranges.json", FAR_ID, 1)
+    await ranges.base("ann")
+    with pytest.raises(RangesExhausted):
+        await ranges.base("bob")
 
 
 async def test_range_is_not_assigned_if_it_cannot_be_persisted(tmp_path: Path) -> None:
