@@ -338,6 +338,7 @@ class ExecBody(TypedDict):
     task: NotRequired[int]
     idle_s: NotRequired[int]
     user: NotRequired[str]
+    port: NotRequired[int]
 
 class ExpectedStartDocument(TypedDict):
     job: int

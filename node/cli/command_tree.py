@@ -102,7 +102,7 @@ class Root(click.Group):
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         for title, entries in SECTIONS.items():
-            cells = [f"{name:<11}{entry.summary:<27}" for name, entry in entries.items()]
+            cells = [f"{name:<13}{entry.summary:<26}" for name, entry in entries.items()]
             with formatter.section(title):
                 for left, right in zip_longest(cells[::2], cells[1::2], fillvalue=""):
                     formatter.write(f"  {left} {right}".rstrip() + "\n")

@@ -71,7 +71,10 @@ names the right node.
 
 
 class ExecBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A request to run a command in a task or to copy files. `user` is a USER[:GROUP] of the task's image."""
+    """A request to run a command in a task, to copy files, or to connect to the task's TCP `port`.
+
+    `user` is a USER[:GROUP] of the task's image.
+    """
 
     argv: tuple[str, ...] = ()
     copy: str = ""
@@ -82,6 +85,7 @@ class ExecBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     task: int = 0
     idle_s: int = IDLE_S
     user: str = ""
+    port: int = 0
 
 
 class ControlBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -177,8 +181,11 @@ async def execute(context: RequestContext, body: ExecBody) -> SessionDocument:
         columns=body.columns,
         idle_s=body.idle_s,
         user=body.user,
+        port=body.port,
     )
     check(exec_request)
+    if body.port:
+        context.services.jobs.machine.version.require(9, "port forwarding")
     requested_id = job_id(context.path("id"))
     services = context.services
     caller = context.principal

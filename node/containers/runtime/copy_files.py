@@ -15,7 +15,6 @@ container. Users and groups are therefore handled only by number.
 """
 
 import contextlib
-import ctypes
 import errno
 import os
 import stat
@@ -29,37 +28,9 @@ if __name__ == "__main__":  # With -I and -S, the path contains only the standar
 from fofoca.tar.extraction import copy_into, decode_path, rename_top
 from fofoca.tar.members import ArchiveMember, EntryKind, NotATar, TarError
 from fofoca.tar.reader import TarReader
+from node.containers.runtime.join_namespaces import join
 
-CLONE_NEWNS = 0x00020000
-CLONE_NEWUSER = 0x10000000
-PR_SET_DUMPABLE = 4
-PR_SET_PDEATHSIG = 1
-SIGKILL = 9
 BLOCK_BYTES = 64 * 1024
-
-
-def enter(pid: int, group: str, ids: str) -> None:
-    """Join a container's user and mount namespaces, and switch to one of its users."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    libc.prctl(PR_SET_PDEATHSIG, SIGKILL, 0, 0, 0)
-    sys.path.clear()
-    namespaces = [(os.open(f"/proc/{pid}/ns/{name}", os.O_RDONLY), kind) for name, kind in KINDS]
-    with open(f"/proc/{pid}/cgroup") as file:
-        if group not in file.read():
-            raise ProcessLookupError("the container has exited")
-    for descriptor, kind in namespaces:
-        current = os.stat(f"/proc/self/ns/{'user' if kind == CLONE_NEWUSER else 'mnt'}")
-        if os.fstat(descriptor).st_ino != current.st_ino and libc.setns(descriptor, kind) < 0:
-            raise OSError(ctypes.get_errno(), "cannot join the container")
-        os.close(descriptor)
-    uid, gid, *groups = map(int, ids.split(":"))
-    os.setgroups(groups)
-    os.setresgid(gid, gid, gid)
-    os.setresuid(uid, uid, uid)
-    libc.prctl(PR_SET_DUMPABLE, 0, 0, 0, 0)
-
-
-KINDS = (("user", CLONE_NEWUSER), ("mnt", CLONE_NEWNS))
 
 
 def get(path: str) -> None:
@@ -150,7 +121,7 @@ def main(arguments: list[str]) -> int:
         if pid:
             group = arguments.pop(0)
             ids = arguments.pop(0)
-            enter(pid, group, ids)
+            join(pid, group, ids, ("user", "mnt"))
         operation = {"get": get, "put": put}[arguments[0]]
         operation(path=arguments[1])
         sys.stdout.buffer.flush()

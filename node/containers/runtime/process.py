@@ -28,7 +28,7 @@ from node.containers.runtime.errors import EnterError
 from node.containers.runtime.index import ContainerIndex
 from node.containers.runtime.meter import Meter, UsageSum
 from node.containers.runtime.output import ContainerOutput
-from node.containers.runtime.protocol import AttachCommand, TotalUsage, Usage
+from node.containers.runtime.protocol import RELAY_HELPER, AttachCommand, TotalUsage, Usage
 from node.containers.runtime.runtime import Runtime, run_inline
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec, Feature
 from node.containers.runtime.updates import LimitUpdates
@@ -83,7 +83,8 @@ class _PlainAccess(ProcessAccess):
         if not supervisors or spec is None:
             raise EnterError(name, "it is not running")
         script = (sys.executable, "-I", "-S", enter_process.__file__)
-        return AttachCommand((*script, str(supervisors.pop()), spec.workdir or "/"), files=())
+        relay = (sys.executable, "-I", "-S", str(RELAY_HELPER))
+        return AttachCommand((*script, str(supervisors.pop()), spec.workdir or "/"), files=(), relay=relay)
 
 
 class _ProcessMeter(Meter):

@@ -33,6 +33,8 @@ class AttachCommand:
     node/containers/runtime/copy_files.py).
     """
     env: tuple[tuple[str, str], ...] = ()
+    relay: tuple[str, ...] = ()
+    """The prefix for a port number, which connects stdin and stdout to that port (see `relay_port.py`)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -134,6 +136,7 @@ class LogChunk:
 
 
 COPY_HELPER = Path(__file__).with_name("copy_files.py")
+RELAY_HELPER = Path(__file__).with_name("relay_port.py")
 
 
 class Throttler(Protocol):

@@ -40,6 +40,8 @@ class ExecRequest(msgspec.Struct, frozen=True, array_like=True):
     idle_s: int = IDLE_S
     user: str = ""
     """The USER[:GROUP] of the image that runs the command, or "" for the task's user."""
+    port: int = 0
+    """The TCP port of the task to which the session connects instead of running a command, or 0."""
 
 
 class ExecSession(msgspec.Struct):

@@ -47,6 +47,7 @@ REAP_INTERVAL_S = 5.0
 USER_LENGTH_MAX = 100
 ARGV_BYTES_MAX = 1 << 20
 SIZE_MAX = 10_000
+PORT_MAX = 65_535
 
 log = logs.get("sessions")
 
@@ -120,8 +121,13 @@ class ExecSessions:
         self._check_limits(user)  # other sessions may have opened during the user's lookup
         if request.copy:
             arguments = [*attach.files, request.copy, request.path]
+            action = f"{request.copy} {request.path}"
+        elif request.port:
+            arguments = [*attach.relay, str(request.port)]
+            action = f"port {request.port}"
         else:
             arguments = [*attach.command, *request.argv]
+            action = " ".join(request.argv)[:200]
         token = (access or NO_ACCESS_TOKEN) + secrets.token_hex(16)[ACCESS_LENGTH:]
         session = ExecSession(user, container, request.idle_s, trio.current_time())
         self._sessions[token] = session
@@ -130,7 +136,6 @@ class ExecSessions:
         except BaseException:
             del self._sessions[token]
             raise
-        action = f"{request.copy} {request.path}" if request.copy else " ".join(request.argv)[:200]
         log.info("exec session opened", user=user, container=container, what=action, tty=request.tty)
         return token
 
@@ -234,7 +239,10 @@ def check(request: ExecRequest) -> None:
             "",
             f"The arguments must not contain NUL characters, and can have at most {ARGV_BYTES_MAX:,} bytes in total.",
         )
-    if request.copy:
+    if request.port:
+        if not 1 <= request.port <= PORT_MAX or request.argv or request.copy or request.tty or request.user:
+            raise InvalidValue("port", request.port, f"Use 1 to {PORT_MAX}, without argv, copy, tty and user.")
+    elif request.copy:
         if request.copy not in ("get", "put"):
             raise InvalidValue("copy", request.copy, "Use 'get' or 'put'.")
         if not request.path.startswith("/"):

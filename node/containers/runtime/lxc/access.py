@@ -20,7 +20,7 @@ from node.containers.runtime.lxc.launch import is_native
 from node.containers.runtime.lxc.parts import LxcParts
 from node.containers.runtime.lxc.paths import CONTAINER_GROUP
 from node.containers.runtime.lxc.supplementary_groups import groups_prefix, with_groups_launcher
-from node.containers.runtime.protocol import COPY_HELPER, AttachCommand, AttachUser
+from node.containers.runtime.protocol import COPY_HELPER, RELAY_HELPER, AttachCommand, AttachUser
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec
 
 
@@ -98,19 +98,15 @@ class LxcAccess(ProcessAccess):
             command = [*self._program, "--with"] if variables else []
         command += [*variables, *self._attach, "-n", container, *selinux.attach_options(spec)]
         command += ["-f", str(directory.path / "config"), "-o", str(directory.path / "lxc.log"), "-l", "ERROR"]
-        copy_command = (
-            sys.executable,
-            "-I",
-            "-S",
-            str(COPY_HELPER),
-            str(init_pid),
-            f"{self._cgroups.root}/{container}/",
-        )
+        ids = "0:0"
         if spec.session is not None:
             ids = ":".join(map(str, (spec.session.uid, spec.session.gid, *spec.session.groups)))
-            return AttachCommand(
-                (*command, "--clear-env", "--", launcher.PROGRAM, "enter", launcher.SESSION_FILE), (*copy_command, ids)
-            )
+        target = (str(init_pid), f"{self._cgroups.root}/{container}/", ids)
+        files = (sys.executable, "-I", "-S", str(COPY_HELPER), *target)
+        relay = (sys.executable, "-I", "-S", str(RELAY_HELPER), *target)
+        if spec.session is not None:
+            command += ["--clear-env", "--", launcher.PROGRAM, "enter", launcher.SESSION_FILE]
+            return AttachCommand(tuple(command), files, relay=relay)
         uid, gid = with_groups_launcher(spec).user
         command += ["--clear-env", "-u", str(uid), "-g", str(gid)]
         environment = {"PATH": DEFAULT_PATH}
@@ -119,7 +115,7 @@ class LxcAccess(ProcessAccess):
         environment.update(spec.env)
         for key, value in environment.items():
             command += ["-v", f"{key}={value}"]
-        return AttachCommand((*command, "--", *groups_prefix(spec)), (*copy_command, "0:0"))
+        return AttachCommand((*command, "--", *groups_prefix(spec)), files, relay=relay)
 
 
 def is_command(pid: int) -> bool:
