@@ -161,7 +161,16 @@ def create(
     elif invitation is not None:
         _print_invitation(invitation)
     else:
-        click.echo("Then run `fofoca cluster invite` to add more hosts.")
+        _print_manual_steps(hosts, alone)
+
+
+def _print_manual_steps(hosts: int, alone: bool) -> None:
+    """Print the steps that `create` performs by itself if it can start the agent."""
+    click.echo("Then run these commands to import a first image and to add more hosts:\n")
+    click.echo("    fofoca image busybox")
+    if alone:
+        click.echo("    fofoca cluster enable-ha --off")
+    click.echo(f"    fofoca cluster invite --hosts {hosts}")
 
 
 @cluster.command("remove", short_help="Remove hosts that are permanently gone.")
@@ -285,6 +294,9 @@ def join(
             message = protection.enable_ha_if_undecided(connect.agents())
             if message:
                 click.echo(message, err=as_json)
+        else:
+            advice = "When the agents of three hosts are running, enable high availability: fofoca cluster enable-ha"
+            click.echo(advice, err=as_json)
     else:
         is_running = host_start.report_unchanged(path, config, _requested(name, address, network), as_json)
     if as_json:

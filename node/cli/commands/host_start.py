@@ -180,10 +180,4 @@ def configure_first_host(
         login_profile=previous.host.is_login,
     )
     host_setup.write(path, previous, name, address, welcome)
-    if previous.limits.strict_defaults:  # Scripts for released versions expect a cluster without these restrictions.
-        click.echo(
-            "The cluster starts without strict defaults for regular users. To use them, set limits.strict_defaults = "
-            f"true in {path}, restart the agent, and then invite other hosts with `fofoca cluster invite`.",
-            err=True,
-        )
     return pool
