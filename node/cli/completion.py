@@ -1,4 +1,4 @@
-"""Shell completion for `--option=value` arguments.
+"""Shell completion for file names and `--option=value` arguments.
 
 bash splits `--image=bu` into three words, while zsh and fish pass it as one. click needs the line as it was typed. Each
 shell needs exactly the text that it will replace: the part after the equals sign for bash, and the whole word for zsh
@@ -10,12 +10,15 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable
 
+import click
 from click.shell_completion import (
     BashComplete,
     CompletionItem,
     FishComplete,
     ShellComplete,
     ZshComplete,
+    _resolve_context,
+    _resolve_incomplete,
     add_completion_class,
     split_arg_string,
 )
@@ -26,11 +29,20 @@ class _WholeWords(ShellComplete):
 
     def get_completions(self, args: list[str], incomplete: str) -> list[CompletionItem]:
         option, sign, _ = incomplete.partition("=")
-        items = super().get_completions(args, incomplete)
+        context = _resolve_context(self.cli, self.ctx_args, self.prog_name, args)
+        target, value = _resolve_incomplete(context, args, incomplete)
+        items = target.shell_complete(context, value)
+        if not items and _is_free_text(target):
+            items = [CompletionItem(value, type="file")]
         if self.whole and sign and option.startswith("--"):
             for item in items:
                 item.value = f"{option}={item.value}"
         return items
+
+
+def _is_free_text(target: click.Command | click.Parameter) -> bool:
+    """Return whether a parameter takes any text. A shell completes file names there, as it does by default."""
+    return isinstance(target, click.Parameter) and target.type in (click.STRING, click.UNPROCESSED)
 
 
 class _Bash(_WholeWords, BashComplete):

@@ -80,16 +80,19 @@ def _describe_usage_error(error: click.UsageError, args: Sequence[str]) -> str:
     command = typed_options.find_command(program, args)
     options = {name for parameter in command.params for name in parameter.opts}
     see_help = f"See `{path} --help`."
+    if advice := suggestions.ADVICE.get(" ".join(args[:2])):
+        return advice
     if isinstance(error, click.NoSuchOption):
         problem = f"Unknown option {error.option_name}"
         equivalent = suggestions.for_option(error.option_name, options)
         if "--help-all" in options:
             see_help = f"See `{path} --help-all`."
-        similar = error.possibilities[0] if error.possibilities else ""
+        similar = suggestions.closest(error.option_name, options)
     elif isinstance(error, click.NoSuchCommand):
         problem = f"Unknown command {error.command_name!r}"
         equivalent = suggestions.for_command(args)
-        similar = f"`{path} {error.possibilities[0]}`" if error.possibilities else ""
+        closest = suggestions.closest(error.command_name, error.possibilities or ())
+        similar = f"`{path} {closest}`" if closest else ""
     elif type(error) is click.BadParameter and isinstance(error.param, click.Option):
         name = typed_options.typed_name(error.param, args) or error.param.opts[0]
         return f"{name}: {error.message.rstrip('.')}. {see_help}"

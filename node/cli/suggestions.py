@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 COMMANDS = {
     "list": "fofoca job ls", "get": "fofoca job ls", "describe": "fofoca job show", "delete": "fofoca job cancel",
@@ -32,8 +32,36 @@ JOB_OPTIONS = {
     "-u": "--user", "--suspend": "`fofoca schedule pause`",
     "--rm": "the command without it: a task's files are always removed with the task",
     "--cpus": "--cpu to reserve cores, or --limit-cpu to limit them",
+    "--privileged": "--cap-add or --device for what the task needs: Fofoca has no privileged containers",
+    "--test-only": "`fofoca submit --test-only`", "--dry-run": "`fofoca submit --test-only`",
+    "--every": "`fofoca submit --every`", "--file": "`fofoca submit --file`",
+    "--wait": "the command without it: `fofoca run` and `fofoca service deploy` wait by default",
+    "--each": "--each-line or --each-row", "--from-json": "--each-row with a CSV file",
 }  # fmt: skip
 """Hints for commands that create a job. Each value completes the sentence "Use ..."."""
+LARGER_LAB = "A running lab cannot get more nodes. Run `fofoca lab down`, and then `fofoca lab up --nodes N`."
+NEW_HOST = f"To add a host, run `fofoca cluster invite`, and then run the printed command on that host. {LARGER_LAB}"
+ADVICE = {
+    **dict.fromkeys(("node add", "node create", "node join", "cluster add", "cluster add-node"), NEW_HOST),
+    **dict.fromkeys(("lab add", "lab add-node", "lab join", "lab scale", "lab resize"), LARGER_LAB),
+}
+"""Messages that replace the usage errors of commands that users guess."""
+SIMILARITY_MIN = 0.7
+
+
+def closest(word: str, candidates: Iterable[str]) -> str:
+    """Return the command or option of which `word` is probably a misspelling or an abbreviation, or else "".
+
+    Dashes do not count, because they would make all short names look similar.
+    """
+    from difflib import get_close_matches  # slow to import
+
+    by_name = {candidate.lstrip("-"): candidate for candidate in candidates}
+    name = word.lstrip("-")
+    matches = get_close_matches(name, by_name, n=1, cutoff=SIMILARITY_MIN)
+    if not matches and len(name) > 2:
+        matches = sorted(candidate for candidate in by_name if candidate.startswith(name))
+    return by_name[matches[0]] if matches else ""
 
 
 def for_command(args: Sequence[str]) -> str:

@@ -167,7 +167,7 @@ def _refuse_second_lab() -> None:
     if lab is not None and any(state.is_on(node) for node in lab.nodes):
         raise LabMisuse(
             f"A lab is already running ({', '.join(node.name for node in lab.nodes)}). "
-            "Remove it with `fofoca lab down`."
+            "To change its nodes or options, remove it with `fofoca lab down` first."
         )
 
 

@@ -60,7 +60,8 @@ def test_lab_up_refuses_second_lab_and_down_is_idempotent(fofoca: CommandLine) -
     refused = fofoca("lab", "up")
     assert (refused.code, refused.err) == (
         2,
-        "fofoca: A lab is already running (n1). Remove it with `fofoca lab down`.\n",
+        "fofoca: A lab is already running (n1). "
+        "To change its nodes or options, remove it with `fofoca lab down` first.\n",
     )
     fofoca.ok("lab", "down")
     assert lab_leftovers(fofoca.lab) == []

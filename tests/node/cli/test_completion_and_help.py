@@ -58,6 +58,30 @@ def test_option_value_is_completed_after_equals_sign(agent, monkeypatch, shell, 
     assert get_completion_class(shell)(program, {}, "fofoca", "_FOFOCA_COMPLETE").complete() == answer
 
 
+@pytest.mark.parametrize("words", ["submit an", "run python3 an", "submit --upload an", "sim run an"])
+def test_file_names_are_completed(monkeypatch, words):
+    monkeypatch.setenv("COMP_WORDS", f"fofoca {words}")
+    monkeypatch.setenv("COMP_CWORD", str(len(words.split())))
+    completion.register()
+    assert get_completion_class("bash")(program, {}, "fofoca", "_FOFOCA_COMPLETE").complete() == "file,an"
+
+
+@pytest.mark.parametrize(
+    ("words", "hint"),
+    [
+        ("run --privileged true", "Use --cap-add"),
+        ("run --test-only true", "Use `fofoca submit --test-only`"),
+        ("run --wiht true", "--wiht. See"),
+        ("node add n4", "run `fofoca cluster invite`"),
+        ("lab add n4", "`fofoca lab up --nodes N`"),
+    ],
+)
+def test_guessed_command_gets_a_true_hint_or_none(fofoca, words, hint):
+    answer = fofoca(*words.split())
+    assert answer.code == 2
+    assert hint in answer.err
+
+
 def test_completion_without_agent_is_empty_and_silent(monkeypatch, capsys):
     def no_agent(_node_api=None):
         raise AgentUnreachable("http://127.0.0.1:8642", "refused")
@@ -107,7 +131,7 @@ def test_help_is_short_and_help_all_has_the_other_options(fofoca, command):
 WITHOUT_JSON = """
 service.diff service.export
 compose.down compose.exec compose.logs compose.run compose.start compose.stop compose.up
-run logs exec cp top history lab.exec lab.console lab.log lab.demo image.export completion version
+run logs exec port-forward cp top history lab.exec lab.console lab.log lab.demo image.export completion version
 files.rm cancel hold release requeue freeze thaw schedule.pause schedule.resume schedule.run schedule.rm
 service.rm site.rm site.sleep site.wake image.rm cordon uncordon drain reserve
 settings.set settings.load settings.remove registry.allow registry.login registry.rm
