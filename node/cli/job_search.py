@@ -68,13 +68,23 @@ def _print_unknown_names(agents: Agents, filters: dict[str, Any]) -> None:
 
 
 def print_matches(
-    agents: Agents, query: dict[str, Any], count: int | None, *, sort: str | None, as_json: bool, wide: bool
+    agents: Agents,
+    query: dict[str, Any],
+    count: int | None,
+    *,
+    sort: str | None,
+    as_json: bool,
+    wide: bool,
+    quiet: bool = False,
 ) -> None:
     response = search(agents, **query, sort=sort, count=min(count or COUNT_MAX, COUNT_MAX))
     found = response.json()
     width = table_width(wide)
     if as_json:
         output.print_json(found["jobs"])
+    elif quiet:
+        for job in found["jobs"]:
+            print(job["id"])
     elif width is None or table_width(wide=False) is None:
         output.print_table(HEAD, (job_row(job, whole=wide) for job in found["jobs"]))
     else:

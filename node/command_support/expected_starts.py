@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import TYPE_CHECKING
 
 from fofoca.errors import AgentUnreachable, ApiProblem
@@ -12,16 +13,26 @@ if TYPE_CHECKING:
     from fofoca.transport.agents import Agents
 
 NOTABLE_AGE_S = 300.0
+POLL_INTERVAL_S = 0.25
 TIMEOUT_S = 1.0
 """A command does without the forecast if the queue leader does not respond in this time."""
 
 
-def describe_expected_start(agents: Agents, job_id: int) -> str:
-    """Return a phrase such as `in about 1h30m (likely 30m to 3h)`, or "" if the job has no forecast."""
-    try:
-        forecast = agents.get_queue_starts(ids=str(job_id), read_timeout_s=TIMEOUT_S).json()
-    except (ApiProblem, AgentUnreachable):  # The forecast is optional, and release 0.7 has none.
-        return ""
+def describe_expected_start(agents: Agents, job_id: int, wait_s: float = 0.0) -> str:
+    """Return a phrase such as `in about 1h30m (likely 30m to 3h)`, or "" if the job has no forecast.
+
+    If the forecast is being calculated and will probably be ready within `wait_s`, this waits for it.
+    """
+    deadline_s = time.monotonic() + wait_s
+    while True:
+        try:
+            forecast = agents.get_queue_starts(ids=str(job_id), read_timeout_s=TIMEOUT_S).json()
+        except (ApiProblem, AgentUnreachable):  # The forecast is optional, and release 0.7 has none.
+            return ""
+        refresh_in_s = forecast["refresh_in_s"]
+        if forecast["jobs"] or refresh_in_s is None or time.monotonic() + refresh_in_s >= deadline_s:
+            break
+        time.sleep(POLL_INTERVAL_S)
     if not forecast["jobs"]:
         return describe_progress(forecast)
     text = _describe(forecast["jobs"][0])

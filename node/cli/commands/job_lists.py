@@ -62,10 +62,11 @@ SEARCH_STATES = frozenset({"waiting", "unschedulable"})
 @click.option(
     "--count-by", type=click.Choice(COUNT_KEYS), metavar="KEY", help=f"Count by one of: {', '.join(COUNT_KEYS)}."
 )
+@click.option("--quiet", "-q", is_flag=True, help="Print only the IDs.")
 @wide_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
-def jobs(last: int | None, count_by: str | None, wide: bool, as_json: bool, **options: Any) -> None:
+def jobs(last: int | None, count_by: str | None, quiet: bool, wide: bool, as_json: bool, **options: Any) -> None:
     """List your jobs. Operators see the jobs of all users. Home nodes whose jobs are missing are named on stderr.
 
     On a terminal, running and pending jobs come first, followed by the 15 jobs that finished most recently.
@@ -78,16 +79,18 @@ def jobs(last: int | None, count_by: str | None, wide: bool, as_json: bool, **op
         raise click.UsageError("--count-by lists no jobs. Omit --last, --sort and --reverse.")
     if last and "reverse" in given and "sort" not in given:
         raise click.UsageError("--last with --reverse is ambiguous. Select the order with --sort.")
+    if quiet and (count_by or as_json):
+        raise click.UsageError("--quiet cannot be combined with --count-by or --json.")
     agents = connect.agents()
     if count_by:
         print_counts(agents, _query(given), count_by, as_json=as_json)
-    elif given.keys() <= LIST_FILTERS and SEARCH_STATES.isdisjoint(given.get("state", "").split(",")):
+    elif not quiet and given.keys() <= LIST_FILTERS and SEARCH_STATES.isdisjoint(given.get("state", "").split(",")):
         print_jobs(agents, as_json=as_json, wide=wide, **given, order="newest" if last else None, limit=last)
     else:
         sort = given.pop("sort", None)
         if last and not sort:
             given["reverse"] = True
-        print_matches(agents, _query(given), last, sort=sort, as_json=as_json, wide=wide)
+        print_matches(agents, _query(given), last, sort=sort, as_json=as_json, wide=wide, quiet=quiet)
 
 
 def _query(given: dict[str, Any]) -> dict[str, Any]:

@@ -19,13 +19,15 @@ from node.base.notation.task_ranges import format_ranges
 from node.base.plain_text import printable
 from node.cli import output
 from node.cli.arguments import JOB_TASKS, READ_JOB_TASKS, JobTasks
-from node.cli.bulk import change_each
+from node.cli.bulk import change_each, for_each, raise_if_failed
 from node.cli.compact_table import table_width, wide_option
 from node.cli.explanation import cause_lines, conclusion_lines, place_lines
 from node.cli.job_failures import FAILED_STATES, failure_group_lines, fetch_failures
+from node.cli.job_names import UNFINISHED
 from node.cli.job_size import describe_layouts, describe_size
 from node.cli.summaries import ROWS_MAX, job_summary
 from node.command_support import connect
+from node.command_support.exit_codes import TEMPORARY_FAILURE, CommandError
 from node.command_support.expected_starts import describe_expected_start
 from node.command_support.job_actions import JobResult
 from node.command_support.task_pages import fetch_full_job, tasks_from
@@ -39,27 +41,39 @@ WITHOUT_HOME = (404, 409)
 TASKS_SHOWN_MAX = 1000
 TEXT_SHOWN_MAX = 400
 TASKS_EXPLAINED_MAX = 20
-ESTIMATE_BASIS = (
-    "based on the time limits of running tasks (tasks without a limit count as `scheduler.estimate_s`, one hour by "
-    "default)"
-)
+FORECAST_WAIT_S = 3.0
+OPTIONAL_COLUMNS = ("HEALTH", "PEAK")
 
 
-@click.command(short_help="Show a job and its tasks.")
-@click.argument("job", type=READ_JOB_TASKS, metavar="ID[.TASKS]")
+@click.command(short_help="Show jobs and their tasks.")
+@click.argument("jobs", nargs=-1, required=True, type=READ_JOB_TASKS, metavar="ID[.TASKS]...")
 @wide_option
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON. Several IDs give a list.")
 @connect.connection_options
-def job(job: JobTasks, wide: bool, as_json: bool) -> None:
-    """Show a job, its last failure, and the node and result of each task.
+def job(jobs: tuple[JobTasks, ...], wide: bool, as_json: bool) -> None:
+    """Show jobs, with the last failure of each, and the node and result of each task.
 
     Failed tasks are grouped by cause and listed first. Their indexes are printed in the form that `--array` accepts.
     A terminal gets a summary with the tasks' real usage, and 20 tasks unless you select some or add --wide.
     """
     agents = connect.agents()
     if as_json:
-        output.print_json(fetch_full_job(agents, job.selector))
+        documents = [fetch_full_job(agents, job.selector) for job in jobs]
+        output.print_json(documents if len(jobs) > 1 else documents[0])
         return
+
+    def show(position: int) -> None:
+        if position:
+            print()
+        _print_job(agents, jobs[position], wide)
+
+    if len(jobs) == 1:
+        show(0)
+    else:
+        for_each(range(len(jobs)), show)
+
+
+def _print_job(agents: Agents, job: JobTasks, wide: bool) -> None:
     if job.tasks:
         response = fetch_full_job(agents, job.selector)
     else:
@@ -89,7 +103,7 @@ def job(job: JobTasks, wide: bool, as_json: bool) -> None:
         running = _tasks_in(("running",), agents, job, response)
         others = (task for task in tasks if task["state"] not in (*FAILED_STATES, "running"))
         shown = list(islice(chain(failed, running, others), ROWS_MAX))
-    output.print_table(*_task_table(shown))
+    output.print_table(*_task_table(shown, on_terminal))
     if count > len(shown):
         print(f"... and {count - len(shown)} more (--json shows all)")
     _print_evictions(shown)
@@ -193,19 +207,38 @@ def _print_explanation(response: ExplanationDocument) -> None:
         print(f"  task {task_label(task['index'])}: {printable(task['reason'])}")
     if len(tasks) > TASKS_EXPLAINED_MAX:
         print(f"  ... and more tasks (`fofoca job show {response['id']}` shows them)")
+    if start := _describe_start(response):
+        print(f"  expected start: {start}")
+
+
+def _describe_start(response: ExplanationDocument) -> str:
+    """Return one estimate of a job's start, or "". The forecast is preferred, because it uses real run times."""
+    if response.get("unschedulable"):
+        return ""
+    forecast = ""
+    if response.get("pending_tasks"):
+        forecast = describe_expected_start(connect.agents(), response["id"], wait_s=FORECAST_WAIT_S)
     start_in_s = response.get("start_in_s")
-    if start_in_s is not None:
-        print(f"  expected to start in about {output.duration(start_in_s)}, {ESTIMATE_BASIS}")
-    if response.get("pending_tasks") and (start := describe_expected_start(connect.agents(), response["id"])):
-        print(f"  expected start, from a simulation of the queue: {start}")
+    if forecast or start_in_s is None:
+        return forecast
+    return f"in about {output.duration(start_in_s)}, or sooner if running tasks finish early"
 
 
 @click.command(short_help="Cancel jobs and stop their running tasks.")
-@click.argument("ids", nargs=-1, required=True, type=JOB_TASKS, metavar="ID[.TASKS]...")
+@click.argument("ids", nargs=-1, type=JOB_TASKS, metavar="ID[.TASKS]...")
+@click.option("--all", "-a", "all_jobs", is_flag=True, help="Cancel all your unfinished jobs, except services.")
 @connect.connection_options
-def cancel(ids: tuple[JobTasks, ...]) -> None:
-    """Cancel jobs or array tasks (12001.0-24,30). Pending tasks never start, and running tasks are stopped."""
+def cancel(ids: tuple[JobTasks, ...], all_jobs: bool) -> None:
+    """Cancel jobs or array tasks (12001.0-24,30). Pending tasks never start, and running tasks are stopped.
+
+    --all applies only to your own jobs, even if you are an operator. Schedules continue to start new runs.
+    """
+    if bool(ids) == all_jobs:
+        raise click.UsageError("Specify either job IDs or --all.", click.get_current_context())
     agents = connect.agents()
+    if all_jobs:
+        _cancel_all(agents)
+        return
 
     def report(job: JobTasks, result: JobResult) -> bool:
         if isinstance(result, ApiProblem):
@@ -219,6 +252,19 @@ def cancel(ids: tuple[JobTasks, ...]) -> None:
         return not had_finished
 
     change_each(agents, "cancel", ids, report)
+
+
+def _cancel_all(agents: Agents) -> None:
+    response = agents.list_jobs(owner=agents.get_identity().json()["user"], state=UNFINISHED)
+    ids = [job["id"] for job in response.json() if job["asked"].get("kind") != "service"]
+    # The newest go first. Otherwise a cancellation could start a job that depends on it, or that waits behind it.
+    change_each(agents, "cancel", [JobTasks(id_) for id_ in sorted(ids, reverse=True)], raise_if_failed)
+    print("Cancelled 1 job." if len(ids) == 1 else f"Cancelled {len(ids):,} jobs.")
+    if response.missing:
+        raise CommandError(
+            f"No response from {response.missing}, so the jobs submitted there were not cancelled. Try again later.",
+            TEMPORARY_FAILURE,
+        )
 
 
 def _stop_orphans(agents: Agents, job: int) -> bool:
@@ -247,8 +293,8 @@ def failure_lines(failure: FailureDocument) -> list[str]:
     return [printable(summary), *(f"  {printable(line)}" for line in failure["last_lines"].splitlines())]
 
 
-def _task_table(tasks: list[TaskDocument]) -> tuple[list[str], list[list[Any]]]:
-    """Return the header and rows of the task table. The HEALTH and PEAK columns are omitted if they are empty."""
+def _task_table(tasks: list[TaskDocument], on_terminal: bool) -> tuple[list[str], list[list[Any]]]:
+    """Return the header and rows of the task table. A terminal gets no empty columns, but scripts rely on some."""
     columns: dict[str, list[object]] = {
         "TASK": [task_label(task["index"]) for task in tasks],
         "STATE": ["frozen" if task.get("frozen") else task["state"] for task in tasks],
@@ -261,7 +307,8 @@ def _task_table(tasks: list[TaskDocument]) -> tuple[list[str], list[list[Any]]]:
         "PORTS": [_ports(task) for task in tasks],
         "REASON": [_reason(task) for task in tasks],
     }
-    head = [name for name, cells in columns.items() if name not in ("HEALTH", "PEAK") or any(cells)]
+    optional = (*OPTIONAL_COLUMNS, "ADDRESSES", "PORTS", "REASON") if on_terminal else OPTIONAL_COLUMNS
+    head = [name for name, cells in columns.items() if name not in optional or any(cells)]
     return head, [list(row) for row in zip(*(columns[name] for name in head), strict=True)]
 
 

@@ -202,7 +202,7 @@ def test_explain_prints_each_reason_and_position_once(fofoca: Callable[..., Any]
         f"1001 pending: 1 task waiting: {short}",
         "  position 2 of 5 in the queue of leader n1",
     )
-    assert "about 59m, based on the time limits of running tasks" in start
+    assert start == "  expected start: in about 59m, or sooner if running tasks finish early"
 
 
 @pytest.mark.parametrize(
