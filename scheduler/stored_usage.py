@@ -7,16 +7,27 @@ usage counts once even if the host returns, is renamed or is replaced by a host 
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from math import inf
+
+import msgspec
 
 from scheduler.components import Components
 from scheduler.core.effects import Effects
-from scheduler.home.usage import DAY_S, RETENTION_DAYS, UsageKey, UsageRow, charges_s, daily_rows
+from scheduler.core.steps import SteppedWork, Steps
+from scheduler.home.usage import (
+    ALL_DAYS,
+    DAY_S,
+    RETENTION_DAYS,
+    UsageRow,
+    count_charges,
+    daily_rows,
+)
+from scheduler.home.usage_days import Day, DaySums, UsageSum, rows_of
 from scheduler.model.events import CollectUsage, UsageStored
 from scheduler.model.resources import Resources
 from scheduler.model.timeline import Timeline
-from scheduler.model.usage import UsageDay, UsageTotals
+from scheduler.model.usage import UsageDay, UsageTotals, encode_rows
 
 KIND = "usage"
 """The name of the table in the cluster store. Its keys are LEDGER/DAY."""
@@ -28,10 +39,23 @@ def _ids(timelines: Iterable[Timeline]) -> tuple[str, ...]:
 
 def merged(stored: UsageDay | None, new: UsageDay) -> UsageDay:
     """Return a day's totals with the greater value of each row, so that a delayed write cannot lower them."""
-    rows = dict(stored.rows) if stored is not None else {}
-    for key, used in new.rows.items():
-        rows[key] = max(used, rows.get(key, used), key=lambda totals: (totals.attempts, totals.cpu_ms, totals.run_ms))
-    return UsageDay(new.timelines, rows)
+    if stored is None or stored.encoded_rows == new.encoded_rows:
+        return new
+    stored_rows = stored.rows()
+    rows = new.rows()
+    higher = {
+        key: used
+        for key, used in stored_rows.items()
+        if key not in rows or (used != rows[key] and _rank(used) > _rank(rows[key]))
+    }
+    rows |= higher
+    if rows == stored_rows and new.timelines == stored.timelines:
+        return stored
+    return UsageDay(new.timelines, msgspec.Raw(encode_rows(rows))) if higher else new
+
+
+def _rank(totals: UsageTotals) -> tuple[int, int, int]:
+    return totals.attempts, totals.cpu_ms, totals.run_ms
 
 
 class StoredUsage:
@@ -42,12 +66,15 @@ class StoredUsage:
         self._days: dict[str, dict[int, UsageDay]] = {}
         self._timelines: dict[str, set[str]] = {}
         """The timelines of each ledger."""
+        self._sums: dict[str, DaySums] = {}
         self._counted: set[str] = set()
         """The ledgers that the queue leader counts from the store."""
         self._epoch = 0
         self._must_check = self._must_recount = False
         self._spent: dict[str, Resources] = {}
         self._spent_until_s = -inf
+        self._spent_recount = SteppedWork(parts.timers, parts.clock, "spent_recount", self._count_spent)
+        self._absent_recount = SteppedWork(parts.timers, parts.clock, "absent_recount", self._count_absent)
         parts.job_policy.spent_budgets = self._spent_budgets
         parts.timers.handle(stored_usage=lambda _fx: self.recount())
 
@@ -64,34 +91,25 @@ class StoredUsage:
             if not days:
                 del self._days[ledger]
                 self._timelines.pop(ledger, None)
+                self._sums.pop(ledger, None)
             if ledger in self._counted:
                 self.recount()
 
     # --- Writing
 
-    def on_collect(self, _fx: Effects, _event: CollectUsage) -> dict[str, UsageDay]:
-        home = self._parts.home
-        days = home.usage.changed_days
-        if not days:
-            return {}
-        home.usage.changed_days = set()
-        changed = ((key, used) for key, used in home.usage.items() if key.day in days)
-        return self.copies(home.job_ids.timelines, changed)
+    def on_collect(self, _fx: Effects, _event: CollectUsage) -> dict[int, Day]:
+        return self._parts.home.usage.take_changed_days()
 
-    def copies(
-        self, timelines: Iterable[Timeline], totals: Iterable[tuple[UsageKey, UsageTotals]]
-    ) -> dict[str, UsageDay]:
-        """Return the entries that the store lacks of a ledger's daily totals, by their keys in the store."""
+    def copies(self, timelines: Iterable[Timeline], days: Mapping[int, Day]) -> dict[str, UsageDay]:
+        """Return the entries for a ledger's days that differ from those in the store, by their keys in the store."""
         ids = _ids(timelines)
         if not ids:
             return {}
         matching_ledgers = (name for name, stored_ids in self._timelines.items() if not stored_ids.isdisjoint(ids))
         ledger = min(matching_ledgers, default=ids[0])
-        days: dict[int, UsageDay] = {}
-        for key, used in totals:
-            days.setdefault(key.day, UsageDay(ids, {})).rows[key.encode()] = used
         stored = self._days.get(ledger, {})
-        return {f"{ledger}/{day}": new for day, new in days.items() if merged(stored.get(day), new) != stored.get(day)}
+        copies = {number: UsageDay(ids, msgspec.Raw(encode_rows(day.rows()))) for number, day in days.items()}
+        return {f"{ledger}/{number}": copy for number, copy in copies.items() if copy != stored.get(number)}
 
     def expired(self, unix_s: float) -> list[str]:
         """Return the keys of the entries that are older than the retention period."""
@@ -100,19 +118,27 @@ class StoredUsage:
 
     # --- Reading
 
-    def rows_without(self, homes: Collection[str]) -> list[UsageRow]:
-        """Return the daily usage of all ledgers except the current ledgers of `homes`."""
-        return daily_rows(self._totals(self._ledgers_without(homes)))
+    def rows_without(self, homes: Collection[str], days: range = ALL_DAYS, user: str = "") -> list[UsageRow]:
+        """Return the daily usage of all ledgers except the current ledgers of `homes`, for one user or for all.
+
+        This can take long, and may be called in a thread.
+        """
+        ledgers = [self._days.get(ledger, {}).copy() for ledger in sorted(self._ledgers_without(homes))]
+        selected = (day for ledger in ledgers for number, day in ledger.items() if number in days)
+        return daily_rows(rows_of(selected, user))
 
     def _ledgers_without(self, homes: Iterable[str]) -> set[str]:
         served = {timeline.id for home in homes for timeline in self._parts.view.timelines(home)}
-        return {ledger for ledger, ids in self._timelines.items() if served.isdisjoint(ids)}
+        return {ledger for ledger, ids in self._timelines.copy().items() if served.isdisjoint(ids)}
 
-    def _totals(self, ledgers: Collection[str]) -> Iterator[tuple[UsageKey, UsageTotals]]:
-        rows: Iterable[Mapping[str, UsageTotals]] = (
-            day.rows for ledger in sorted(ledgers) for day in self._days[ledger].values()
-        )
-        return ((UsageKey.decode(key), used) for table in rows for key, used in table.items())
+    def _sums_of(self, ledgers: Collection[str]) -> Steps[list[UsageSum]]:
+        parts = self._parts
+        sums: list[UsageSum] = []
+        for ledger in sorted(ledgers):
+            if ledger in self._days:  # Its last day can expire between two steps.
+                day_sums = self._sums.setdefault(ledger, DaySums(parts.job_policy.settings))
+                sums += yield from day_sums.sums(self._days[ledger], parts.clock.unix_s(parts.clock.now))
+        return sums
 
     # --- Budgets and fair share
 
@@ -125,13 +151,17 @@ class StoredUsage:
         self._spent_until_s = -inf
 
     def _spent_budgets(self) -> Mapping[str, Resources]:
-        """Return the spent part of each budget over all ledgers. The sums are cached, because they read every row."""
+        """Return the spent part of each budget over all ledgers. The sums can be one recount old."""
         parts = self._parts
         now = parts.job_policy.wall.now
         if now >= self._spent_until_s:
-            self._spent = dict(parts.home.quotas.spent_budgets(self._totals(self._days)))
             self._spent_until_s = now + parts.config.usage_interval_s
+            self._spent_recount.start()
         return self._spent
+
+    def _count_spent(self) -> Steps[None]:
+        sums = yield from self._sums_of(self._days)
+        self._spent = yield from self._parts.home.quotas.spent_budgets(sums)
 
     def flush(self, fx: Effects) -> None:
         """Give the queue leader the usage of the ledgers whose homes do not report to it."""
@@ -150,7 +180,13 @@ class StoredUsage:
         self._must_check = False
         self._must_recount = False
         if is_outdated:
-            totals = list(self._totals(absent))
-            charges = charges_s(parts.job_policy.settings, totals, parts.clock.unix_s(fx.now))
-            leader.set_absent_usage(parts.home.quotas.spent_budgets(totals), charges)
+            self._absent_recount.start()
             parts.timers.set(("stored_usage", None), fx.now + parts.config.usage_interval_s)
+
+    def _count_absent(self) -> Steps[None]:
+        parts = self._parts
+        sums = yield from self._sums_of(self._counted)
+        spent = yield from parts.home.quotas.spent_budgets(sums)
+        charges = yield from count_charges(parts.job_policy.settings, sums, parts.clock.unix_s(parts.clock.now))
+        if parts.leader.leading:
+            parts.leader.set_absent_usage(tuple(spent.items()), charges)

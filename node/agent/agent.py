@@ -21,6 +21,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import cache, partial
 from math import inf
 from pathlib import Path
+from typing import cast
 
 import trio
 
@@ -75,7 +76,7 @@ from node.network.remote.task_names import serve_locations
 from node.operations.runner import Send
 from node.peers.events.log import EventSink
 from node.peers.gossip import DISKLESS_KEY, HOST_ID_KEY, STATE_NAMES, WAITING_KEY, GossipService
-from scheduler.core.records import ALLOCATIONS, META, AllocationRecord, read_table
+from scheduler.core.records import ALLOCATIONS, META, USAGE, AllocationRecord, read_table
 from scheduler.executor.draining import DRAIN_KEY
 from scheduler.home.job_ids import last_sequence
 from scheduler.model.actions import Delete, Put
@@ -89,6 +90,14 @@ FINAL_RESPONSE_GRACE_S = 1.0
 """Time that a failover agent gets to finish its open requests once it is no longer needed."""
 
 log = logs.get("agent")
+
+
+def _free_usage_rows(rows: Content) -> None:
+    """Empty the loaded usage table, which can have millions of rows. Freeing it at once would block all threads."""
+    table = cast("dict[str, bytes]", rows.get(USAGE, {}))
+    while table:
+        table.popitem()
+    table.clear()  # Only this frees the hash table.
 
 
 async def reconcile_allocations(
@@ -373,6 +382,7 @@ class Agent:
         # A large ledger takes longer than its lease lasts. Unless the lease is renewed meanwhile, the next node takes
         # over, and so on forever. Nothing else uses the scheduler yet.
         driver.enqueue(await trio.to_thread.run_sync(scheduler.restore, trio.current_time(), time.time(), rows))
+        await trio.to_thread.run_sync(_free_usage_rows, rows)
         # Post these first, or a home node could query the ranges and get the response that they are unknown.
         for event in ranges:
             driver.post(event)

@@ -10,6 +10,8 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import cast
 
+import trio
+
 from cluster.store.replica import Record
 from node.base.aligned_sleep import aligned_sleep
 from node.driver.driver import SchedulerDriver
@@ -17,17 +19,22 @@ from node.ledger.protocol import Content
 from node.store.maintenance import decodable
 from node.store.store import Store
 from node.store.tables import Kind, Table
-from scheduler.core.records import USAGE, read_table
+from scheduler.core.steps import STEP_INTERVAL_S
 from scheduler.home.job_ids import stored_timelines
-from scheduler.home.usage import UsageKey
+from scheduler.home.usage import read_days
+from scheduler.home.usage_days import Day
 from scheduler.model.events import CollectUsage, UsageStored
-from scheduler.model.usage import UsageDay, UsageTotals
+from scheduler.model.usage import UsageDay
 from scheduler.stored_usage import KIND, merged
 
 USAGE_DAYS = Kind(KIND, UsageDay)
 INTERVAL_S = 5.0
 COPIES_PER_S_MAX = 2.0
 """The rate at which all homes of a large cluster together may write copies."""
+BYTES_PER_S_MAX = 10_000
+"""The mean rate at which one home writes the copy of the current day, which grows with the number of users."""
+LARGE_DAY_BYTES = 50_000
+"""A larger day is copied in steps, between which the agent serves requests."""
 
 
 def without_copies_of(ledgers: Iterable[Content], records: Sequence[Record]) -> list[Record]:
@@ -51,6 +58,7 @@ class UsageCopies:
         self._driver = driver
         self._machine = driver.machine
         self._latest_keys: list[str] = []
+        self._latest_bytes = 0
 
     def follow(self) -> None:
         self._table.subscribe(lambda changes: self._driver.post(UsageStored(changes)))
@@ -58,7 +66,8 @@ class UsageCopies:
     async def run(self) -> None:
         """Copy changed totals and delete expired copies, until cancelled."""
         while True:
-            await aligned_sleep(max(INTERVAL_S, self._machine.alive_count / COPIES_PER_S_MAX))
+            cluster_interval_s = self._machine.alive_count / COPIES_PER_S_MAX
+            await aligned_sleep(max(INTERVAL_S, cluster_interval_s, self._latest_bytes // BYTES_PER_S_MAX))
             if await self._copy_changes():
                 for key in self._machine.expired_usage_copies(time.time()):
                     self._table.offer_soon(key, None)
@@ -73,18 +82,28 @@ class UsageCopies:
 
     async def copy_ledger(self, rows: Content) -> None:
         """Copy the totals in another home's ledger. Raises the errors of `Store.commit`."""
-        totals = read_table(rows, USAGE, UsageTotals).items()
-        daily = ((UsageKey.decode(key), used) for key, used in totals if not key.startswith("job/"))
-        for key, day in self._machine.usage_copies(stored_timelines(rows), daily).items():
-            await self._table.update(key, partial(merged, new=day))
+        for number, day in (await trio.to_thread.run_sync(read_days, rows)).items():
+            for key, copy in self._machine.usage_copies(stored_timelines(rows), {number: day}).items():
+                await self._table.update(key, partial(merged, new=copy))
+            await trio.lowlevel.checkpoint()
 
     async def _copy_changes(self) -> bool:
         """Copy the days whose totals have changed, and return whether there were any."""
-        copies = cast("dict[str, UsageDay]", self._driver.apply(CollectUsage()).answer)
-        if not copies:
+        days = cast("dict[int, Day]", self._driver.apply(CollectUsage()).answer)
+        if not days:
             return False
         await self._driver.flush()  # A copy must not be ahead of the ledger.
-        for key, day in copies.items():
-            self._table.offer_soon(key, merged(self._table.get(key), day))
-        self._latest_keys = list(copies)
+        keys = []
+        for number in sorted(days, reverse=True):
+            for key, copy in self._machine.usage_copies(self._machine.timelines, {number: days[number]}).items():
+                keys.append(key)
+                await self._offer(key, copy)
+            await trio.sleep(STEP_INTERVAL_S if len(days) > 1 else 0)
+        self._latest_keys = keys or self._latest_keys
         return True
+
+    async def _offer(self, key: str, copy: UsageDay) -> None:
+        self._latest_bytes = len(copy.encoded_rows)
+        if self._latest_bytes > LARGE_DAY_BYTES:
+            await trio.sleep(STEP_INTERVAL_S)
+        self._table.offer_soon(key, merged(self._table.get(key), copy))

@@ -43,6 +43,7 @@ from scheduler.model.settings import SettingEntry
 from scheduler.model.site import SiteRecord
 from scheduler.model.task import TaskRecord
 
+WRONG_KEY = "its key does not match its contents"
 AGENT_TABLE = "agent"
 NUMBER_KEY = "number"
 LONG_NUMBER_KEY = "long_number"
@@ -118,6 +119,9 @@ def _table_error(rows: Content, table: str, shared_keys: Container[str]) -> str:
         if table == TASKS:  # There can be a million, so they are decoded job by job.
             deque(read_tasks_by_job(rows), maxlen=0)  # Consume the iterator only for its errors.
             return ""
+        if table == USAGE:  # There can be millions.
+            deque(map(msgspec.msgpack.Decoder(kind).decode, rows.get(USAGE, {}).values()), maxlen=0)
+            return "" if all(has_own_key(key, None) for key in rows.get(USAGE, ())) else WRONG_KEY
         records: dict[str, Any] = read_table(rows, table, kind)
         referenced_keys = map(_shared_key, records.values())
         if any(key and key not in shared_keys for key in referenced_keys):
@@ -126,7 +130,7 @@ def _table_error(rows: Content, table: str, shared_keys: Container[str]) -> str:
             return ""
     except (msgspec.DecodeError, ValueError) as error:  # ValueError: invalid UTF-8 or non-numeric keys
         return str(error)
-    return "its key does not match its contents"
+    return WRONG_KEY
 
 
 def _shared_key(record: object) -> str:

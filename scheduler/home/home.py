@@ -618,10 +618,9 @@ class Home(Component):
     def send_charges(self, fx: Effects) -> None:
         """Send this home's fair-share usage to the queue leader, if it is reachable, and schedule the next report."""
         self._changed.update(dict.fromkeys(job.id for job in self.meters.close_long_intervals(fx)))
-        self.quotas.recount_budgets()
+        self.usage.drop_expired(fx)
+        self.quotas.recount()
         self._renew_default_times(fx)
-        if self._view.alive(self._view.leader):
-            self.usage.send_charges(fx, self._view.leader)
         self._timers.set(("charges", None), fx.now + self._config.usage_interval_s)
 
     def flush(self, fx: Effects) -> None:

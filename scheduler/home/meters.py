@@ -322,7 +322,10 @@ class Meters(Component):
         return sum(requests, NOTHING), counted_s
 
     def _open_intervals(self) -> Iterator[tuple[Job, Payer, UsageTotals]]:
-        for id_, meter in self._live.items():
+        for id_ in list(self._live):  # Other events can happen between two intervals.
+            meter = self._live.get(id_)
+            if meter is None:
+                continue
             job = self._jobs[id_.job]
             length_s = self.held_s(self._wall.now, job, id_) - meter.counted_s
             payer = _payer(job, id_, meter)

@@ -8,19 +8,20 @@ from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
 from scheduler.core.retransmit import Retransmitter
+from scheduler.core.steps import SteppedWork, Steps, complete, in_steps
 from scheduler.home.jobs import Job
 from scheduler.home.meters import Meters
-from scheduler.home.usage import UsageCounters, UsageKey, UsageTotals
+from scheduler.home.usage import Charges, UsageCounters, UsageKey, UsageTotals
+from scheduler.home.usage_days import UsageSum
 from scheduler.model.allocated import member_request
 from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.errors import LimitExceeded, OwnerOverloaded
 from scheduler.model.job import JobSpec
-from scheduler.model.messages import BATCH_MAX, Draws, QuotaReturned, QuotaUsage
+from scheduler.model.messages import BATCH_MAX, Draws, QuotaReturned, QuotaUsage, UsageCharges
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.service import Service
 from scheduler.model.task import AllocationId
 from scheduler.model.task_range import occupancy_s
-from scheduler.settings.associations import charged_account, usage_reset_unix_s
 from scheduler.settings.exclusive_jobs import ExclusiveJobs
 from scheduler.settings.inherited import with_terms
 from scheduler.settings.licence_releases import LicenceReleases
@@ -44,6 +45,8 @@ from scheduler.settings.quotas import (
 )
 from scheduler.settings.shared import Component, Shared
 from scheduler.settings.store import ClusterSettings
+
+BUDGETS_PER_STEP = 100
 
 
 def describe_exhausted(settings: ClusterSettings, quota: str, dimension: str) -> str:
@@ -74,6 +77,9 @@ class QuotaReporter(Component):
         self._demands: dict[int, Draws] = {}
         self._services: dict[str, tuple[Service, Draws]] = {}
         self._spent: dict[str, Resources] = {}
+        self._recount = SteppedWork(self._timers, self._wall, "usage_recount", self._recount_usage)
+        self._are_charges_due = False
+        self._unsent_charges: Charges = {}
         self._sums: dict[str, Resources] = {}
         self._licences = LicenceReleases()
         self._exited: dict[int, list[AllocationId]] = {}
@@ -181,7 +187,7 @@ class QuotaReporter(Component):
             self._replace(old, used)
 
     def on_settings(self) -> None:
-        self.recount_budgets()
+        self._recount.start()
         for key, (service, _) in list(self._services.items()):
             self.update_service(key, service)
 
@@ -273,28 +279,58 @@ class QuotaReporter(Component):
     # --- Budgets
 
     def recount_budgets(self) -> None:
-        """Recompute the spent part of each budget, because past usage decays and the settings may have changed."""
-        spent = dict(self.spent_budgets(self._counters.items()))
-        old, self._spent = self._spent, spent
-        self._replace(
-            [(name, amount) for name, amount in old.items() if spent.get(name) != amount],
-            [(name, amount) for name, amount in spent.items() if old.get(name) != amount],
-        )
+        """Compute the spent part of each budget at once. A restored home must not report less than it has spent."""
+        complete(self._recount_usage())
 
-    def spent_budgets(self, totals: Iterable[tuple[UsageKey, UsageTotals]]) -> Draws:
-        """Return the part of each budget that daily totals have spent."""
-        if not has_budgets(self._settings):
-            return ()
-        return sum_draws(self._budget_draws(*row) for row in totals)
+    def recount(self) -> None:
+        """Begin to compute the fair-share usage and the spent budgets again, because past usage decays."""
+        self._are_charges_due = True
+        self._recount.start()
+
+    def _recount_usage(self) -> Steps[None]:
+        now = self._wall.now
+        before = self._spent.copy()
+        are_charges_due, self._are_charges_due = self._are_charges_due, False
+        if not (are_charges_due or before or has_budgets(self._settings)):
+            return
+        sums = yield from self._counters.sums(now)
+        after = yield from self.spent_budgets(sums)
+
+        def correct(names: list[str]) -> None:
+            """Apply differences, which preserves the usage that was counted since the first step."""
+            for name in names:
+                if before.get(name) != after.get(name):
+                    self._add_spent(name, after.get(name, NOTHING) - before.get(name, NOTHING))
+                if name not in after and self._spent[name] == NOTHING:
+                    del self._spent[name]
+
+        yield from in_steps(before | after, BUDGETS_PER_STEP, correct)
+        if are_charges_due:
+            self._unsent_charges = yield from self._counters.count_charges(now, sums)
+
+    def spent_budgets(self, sums: Iterable[UsageSum]) -> Steps[dict[str, Resources]]:
+        """Return the part of each budget that sums of daily totals have spent."""
+        spent: dict[str, Resources] = {}
+
+        def add(batch: list[UsageSum]) -> None:
+            for name, amount in sum_draws(map(self._budget_draws, batch)):
+                spent[name] = spent.get(name, NOTHING) + amount
+
+        if has_budgets(self._settings):
+            yield from in_steps(sums, BUDGETS_PER_STEP, add)
+        return spent
 
     def _spend(self, key: UsageKey, used: UsageTotals) -> None:
         if has_budgets(self._settings):
-            draws = self._budget_draws(key, used)
-            self._spent |= {name: self._spent.get(name, NOTHING) + amount for name, amount in draws}
-            self._replace((), draws)
+            for name, amount in self._budget_draws(UsageSum(key, used, used)):
+                self._add_spent(name, amount)
 
-    def _budget_draws(self, key: UsageKey, used: UsageTotals) -> Draws:
-        return budget_draws(self._settings, key, used, self._wall.unix_s(self._wall.now))
+    def _add_spent(self, name: str, amount: Resources) -> None:
+        self._spent[name] = self._spent.get(name, NOTHING) + amount
+        self._replace((), [(name, amount)])
+
+    def _budget_draws(self, usage: UsageSum) -> Draws:
+        return budget_draws(self._settings, usage.key, usage.used, self._wall.unix_s(self._wall.now), usage.decayed)
 
     # --- Reports to the leader
 
@@ -323,10 +359,19 @@ class QuotaReporter(Component):
         self._usage.resend_all(node)
 
     def flush(self, fx: Effects) -> None:
+        if self._unsent_charges:
+            self._send_charges(fx)
         self._usage.flush(fx)
         while self._returned:
             fx.send(self._view.leader, QuotaReturned(tuple(self._returned[:BATCH_MAX])))
             del self._returned[:BATCH_MAX]
+
+    def _send_charges(self, fx: Effects) -> None:
+        """Send the queue leader the fair-share usage of the `BATCH_MAX` (account, user) pairs that used the most."""
+        charges, self._unsent_charges = self._unsent_charges, {}
+        if self._view.alive(self._view.leader):
+            largest = sorted(charges, key=charges.__getitem__, reverse=True)[:BATCH_MAX]
+            fx.send(self._view.leader, UsageCharges(tuple((*owner, charges[owner]) for owner in largest)))
 
     def _mark_changed(self, name: str) -> None:
         self._unacknowledged[name] = 0
@@ -341,13 +386,15 @@ class QuotaReporter(Component):
             fx.send(leader, QuotaUsage(name, self._boot_epoch, self._unacknowledged[name], self._sums[name], releases))
 
 
-def budget_draws(settings: ClusterSettings, key: UsageKey, used: UsageTotals, unix_s: float) -> Draws:
-    """Return the part of each budget that one row of daily totals has spent, as of `unix_s`."""
+def budget_draws(
+    settings: ClusterSettings, key: UsageKey, used: UsageTotals, unix_s: float, decayed: UsageTotals | None = None
+) -> Draws:
+    """Return the part of each budget that a row or a `UsageSum` of daily totals has spent, as of `unix_s`."""
     draws = list[tuple[str, Resources]]()
     decay = key.decay(unix_s, settings.ranking.half_life_s)
     is_lost = key.has_lost_account(settings)
     heir = key.heir(settings) if is_lost else ""
-    reset_s = usage_reset_unix_s(settings, key.user, charged_account(settings, key.user, heir or key.account))
+    reset_s = key.reset_unix_s(settings)
     for name, limits in quotas_of(settings, key.user, heir or key.account, key.qos).items():
         value = quota_setting(settings, name)
         is_inherited = bool(heir) and name.startswith("account/")
@@ -358,7 +405,8 @@ def budget_draws(settings: ClusterSettings, key: UsageKey, used: UsageTotals, un
         counted_since_s = value.usage_reset_unix_s if name.startswith("qos/") else reset_s
         if key.start_unix_s >= counted_since_s:
             weight = (decay if value.budget_decays else 1.0) * usage_factor(settings, key.qos)
-            spent = {dimension + MINUTES: round(weight * amount) for dimension, amount in used.budget_amounts().items()}
+            amounts = (decayed if value.budget_decays and decayed else used).budget_amounts()
+            spent = {dimension + MINUTES: round(weight * amount) for dimension, amount in amounts.items()}
             limited = {dimension: spent[dimension] for dimension in spent if dimension in limits}
             draws.append((name, as_resources(limited)))
     return tuple(draws)

@@ -11,18 +11,22 @@ when they are read, and the stored counters do not.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import NamedTuple
+from itertools import chain
 
 import msgspec
 
 from scheduler.core.clock import WallClock
 from scheduler.core.effects import Effects
-from scheduler.core.records import USAGE, Rows, read_table
+from scheduler.core.records import USAGE, Rows
+from scheduler.core.steps import Steps, complete, in_steps
 from scheduler.home.jobs import Job
+from scheduler.home.usage_days import DAY_S as DAY_S
+from scheduler.home.usage_days import KEYS_PER_STEP, CompressedDay, Day, DaySums, OpenDay, UsageSum, rows_of
+from scheduler.home.usage_days import UsageKey as UsageKey
 from scheduler.model.allocated import occupied
 from scheduler.model.job import FormerTerms, JobSpec
-from scheduler.model.messages import BATCH_MAX, UsageCharges
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
 from scheduler.model.settings import Account
 from scheduler.model.spec.queueing import Queueing
@@ -33,75 +37,15 @@ from scheduler.settings.billing import rate_milli
 from scheduler.settings.quotas import usage_factor
 from scheduler.settings.store import ClusterSettings
 
-DAY_S = 86_400
 RETENTION_DAYS = 400
 _JOB = "job"
-_DEFINED = "defined"
+EXPIRED_AT_ONCE_MAX = 1_000
+"""This bounds the size of one commit. The other expired rows are deleted by the following calls."""
+ALL_DAYS = range(1 << 32)
+Charges = dict[tuple[str, str], float]
+"""Fair-share usage in billing seconds, by the charged account and the user."""
 Payer = Queueing | FormerTerms
 """The account, partition and QOS to which usage is charged."""
-
-
-class UsageKey(NamedTuple):
-    """Identifies a row of daily totals. `day` counts from 1970-01-01."""
-
-    day: int
-    account: str
-    user: str
-    qos: str = ""
-    since_unix_s: int = 0
-    """The time of a usage reset on that day, which starts a new row. It is 0 for the day's first row."""
-    was_defined: bool = False
-    """Whether an operator had defined the account. Any other name is a label for the user's default account."""
-    parents: tuple[str, ...] = ()
-    """The accounts above it at that time, nearest first. They keep its usage if it is deleted."""
-
-    def heir(self, settings: ClusterSettings) -> str:
-        """Return the nearest account above a deleted one that still exists, or ""."""
-        return next((parent for parent in self.parents if settings.get(Account, parent) is not None), "")
-
-    def has_lost_account(self, settings: ClusterSettings) -> bool:
-        """Return whether the account was deleted, or the user has one now but had none. It must not inherit this."""
-        if not self.account:
-            return bool(charged_account(settings, self.user, ""))
-        return self.was_defined and settings.get(Account, self.account) is None
-
-    @property
-    def start_unix_s(self) -> int:
-        return self.since_unix_s or self.day * DAY_S
-
-    def decay(self, unix_s: float, half_life_s: float) -> float:
-        """Return the weight of the row's usage at a given time."""
-        midday_unix_s = (self.day + 0.5) * DAY_S
-        age_s = max(0.0, unix_s - midday_unix_s)
-        return float(0.5 ** (age_s / half_life_s))
-
-    def encode(self) -> str:
-        text = f"{self.day}/{self.account}/{self.user}"
-        if self.qos or self.since_unix_s or self.was_defined:
-            text += f"\t{self.qos}\t{self.since_unix_s}"
-        if self.was_defined:
-            text += "\t" + ",".join((_DEFINED, *self.parents))
-        return text
-
-    @classmethod
-    def decode(cls, text: str) -> UsageKey:
-        day, _, rest = text.partition("/")
-        account, _, rest = rest.partition("/")
-        before, _, last = rest.rpartition("\t")
-        marker, *parents = last.split(",")
-        was_defined = rest.count("\t") >= 3 and marker == _DEFINED
-        if was_defined:
-            rest = before
-        user, qos, since = rest.rsplit("\t", 2) if rest.count("\t") >= 2 else (rest, "", "0")
-        return cls(
-            day=int(day),
-            account=account,
-            user=user,
-            qos=qos,
-            since_unix_s=int(since),
-            was_defined=was_defined,
-            parents=tuple(parents) if was_defined else (),
-        )
 
 
 class UsageRow(msgspec.Struct, frozen=True):
@@ -124,6 +68,9 @@ class JobUsage(msgspec.Struct, frozen=True):
     used: UsageTotals
 
 
+_decode_totals = msgspec.msgpack.Decoder(UsageTotals).decode
+
+
 def _job_key(job_id: int, former_account: str | None) -> str:
     return f"{_JOB}/{job_id}" + ("" if former_account is None else f"/{former_account}")
 
@@ -134,26 +81,28 @@ class UsageCounters:
         self._settings = settings
         self.on_counted: Callable[[UsageKey, UsageTotals], None] = lambda _key, _used: None
         """Called with each increment of the daily totals."""
-        self._days: dict[UsageKey, UsageTotals] = {}
+        self.days: dict[int, Day] = {}
+        self._sums = DaySums(settings)
+        self._first_retained_day = 0
+        self._expired_keys: list[str] = []
         self._jobs: dict[int, dict[str | None, UsageTotals]] = {}
         """Each job's usage by account. None stands for its current account."""
         self.open_intervals: Callable[[], Iterable[tuple[Job, Payer, UsageTotals]]] = tuple
-        self.changes = 0
-        self.changed_days: set[int] = set()
+        self._changed_days: set[int] = set()
         """The days whose totals have changed since they were last copied to the cluster store."""
 
     def restore(self, fx: Effects, rows: Rows, jobs: Mapping[int, Job]) -> None:
         """Load the counters from the ledger. Delete those of unknown jobs, which a repaired ledger may have lost."""
-        for key, used in read_table(rows, USAGE, UsageTotals).items():
-            first, _, rest = key.partition("/")
-            job_id, is_former, account = rest.partition("/")
-            if first == _JOB and int(job_id) not in jobs:
-                fx.delete(USAGE, key)
-            elif first == _JOB:
-                self._jobs.setdefault(int(job_id), {})[account if is_former else None] = used
+        for key, row in rows.get(USAGE, {}).items():
+            if not key.startswith(_JOB):
+                continue
+            job_id, is_former, account = key.removeprefix(f"{_JOB}/").partition("/")
+            if int(job_id) in jobs:
+                self._jobs.setdefault(int(job_id), {})[account if is_former else None] = _decode_totals(row)
             else:
-                self._days[UsageKey.decode(key)] = used
-        self.changed_days = {key.day for key in self._days}
+                fx.delete(USAGE, key)
+        self.days = read_days(rows)
+        self._changed_days = set(self.days)
 
     def drop(self, fx: Effects, job_id: int) -> None:
         """Delete the totals of a dropped job. The daily totals remain."""
@@ -172,15 +121,23 @@ class UsageCounters:
         totals[account] = totals.get(account, UsageTotals()) + used
         fx.put(USAGE, _job_key(job_id, account), fx.row(totals[account]))
 
-    def rows(self) -> list[UsageRow]:
-        return daily_rows(self._days.items())
+    def rows(self, days: range = ALL_DAYS, user: str = "") -> list[UsageRow]:
+        """Return the daily usage of one user or of all. This can take long, and may be called in a thread."""
+        return daily_rows(rows_of((day for number, day in self.days.copy().items() if number in days), user))
 
-    def items(self) -> Iterable[tuple[UsageKey, UsageTotals]]:
-        return self._days.items()
+    def take_changed_days(self) -> dict[int, Day]:
+        """Return the present totals of the days that have changed since the last call."""
+        numbers, self._changed_days = self._changed_days, set()
+        days = ((number, self.days[number]) for number in numbers if number in self.days)
+        return {number: OpenDay(day.rows()) if isinstance(day, OpenDay) else day for number, day in days}
 
-    def _with_open_intervals(self) -> Iterator[tuple[UsageKey, UsageTotals]]:
-        yield from self._days.items()
-        yield from ((self._key(self._clock.now, job, payer), used) for job, payer, used in self.open_intervals())
+    def sums(self, now: float) -> Steps[list[UsageSum]]:
+        """Return the sums of the daily totals as they are at the first step."""
+        unix_s = self._clock.unix_s(now)
+        for number, day in self.days.items():
+            if number < unix_s // DAY_S and isinstance(day, OpenDay):
+                self.days[number] = CompressedDay.of(day.totals)
+        return self._sums.sums(self.days, unix_s)
 
     def of_job(self, job: Job) -> tuple[tuple[str, UsageTotals], ...]:
         """Return a job's usage by account."""
@@ -191,14 +148,13 @@ class UsageCounters:
         for job_id in self._jobs:
             yield from job_usage(jobs[job_id], self.of_job(jobs[job_id]))
 
-    def charges_s(self, now: float) -> dict[tuple[str, str], float]:
-        return charges_s(self._settings, self._with_open_intervals(), self._clock.unix_s(now))
+    def charges_s(self, now: float) -> Charges:
+        return complete(self.count_charges(now, complete(self.sums(now))))
 
-    def send_charges(self, fx: Effects, leader: str) -> None:
-        """Send the queue leader the fair-share usage of the `BATCH_MAX` (account, user) pairs that used the most."""
-        charges = sorted(self.charges_s(fx.now).items(), key=lambda charge: -charge[1])[:BATCH_MAX]
-        if charges:
-            fx.send(leader, UsageCharges(tuple((*key, charge_s) for key, charge_s in charges)))
+    def count_charges(self, now: float, sums: Iterable[UsageSum]) -> Steps[Charges]:
+        """Return the fair-share usage of some sums and of the open intervals."""
+        open_sums = (UsageSum(self._key(now, job, payer), used, used) for job, payer, used in self.open_intervals())
+        return count_charges(self._settings, chain(sums, open_sums), self._clock.unix_s(now))
 
     def _key(self, now: float, job: Job, payer: Payer) -> UsageKey:
         day = int(self._clock.unix_s(now) // DAY_S)
@@ -224,20 +180,42 @@ class UsageCounters:
 
     def add(self, fx: Effects, job: Job, payer: Payer, used: UsageTotals) -> None:
         key = self._key(fx.now, job, payer)
-        if key not in self._days:
-            self._drop_days_before(fx, key.day - RETENTION_DAYS)
-        self._days[key] = self._days.get(key, UsageTotals()) + used
-        fx.put(USAGE, key.encode(), fx.row(self._days[key]))
+        totals = self._open_day(fx, key.day).totals
+        text = key.encode()
+        totals[text] = totals.get(text, UsageTotals()) + used
+        fx.put(USAGE, text, fx.row(totals[text]))
         former_account = None if payer.account == job.spec.queueing.account else payer.account
         self._add_to_job(fx, job.id, former_account, used)
-        self.changes += 1
-        self.changed_days.add(key.day)
+        self._changed_days.add(key.day)
         self.on_counted(key, used)
 
-    def _drop_days_before(self, fx: Effects, before: int) -> None:
-        for key in [key for key in self._days if key.day < before]:
-            del self._days[key]
-            fx.delete(USAGE, key.encode())
+    def _open_day(self, fx: Effects, number: int) -> OpenDay:
+        day = self.days.get(number)
+        if not isinstance(day, OpenDay):
+            day = self.days[number] = OpenDay(day.rows() if day is not None else {})
+            self._first_retained_day = number - RETENTION_DAYS
+            self.drop_expired(fx)
+        return day
+
+    def drop_expired(self, fx: Effects) -> None:
+        """Delete some of the rows that are older than the retention period."""
+        while len(self._expired_keys) < EXPIRED_AT_ONCE_MAX and self.days and min(self.days) < self._first_retained_day:
+            self._expired_keys += self.days.pop(min(self.days)).rows()
+        for key in self._expired_keys[:EXPIRED_AT_ONCE_MAX]:
+            fx.delete(USAGE, key)
+        del self._expired_keys[:EXPIRED_AT_ONCE_MAX]
+
+
+def read_days(rows: Rows) -> dict[int, Day]:
+    """Return the daily totals in a ledger, by day."""
+    table = rows.get(USAGE, {})
+    keys_by_day: defaultdict[str, list[str]] = defaultdict(list)
+    for key in table:
+        keys_by_day[key[: key.index("/")]].append(key)
+    keys_by_day.pop(_JOB, None)
+    return {
+        int(day): CompressedDay.of({key: msgspec.Raw(table[key]) for key in keys}) for day, keys in keys_by_day.items()
+    }
 
 
 def job_usage(job: Job, by_account: Iterable[tuple[str, UsageTotals]]) -> list[JobUsage]:
@@ -255,11 +233,21 @@ def daily_rows(totals: Iterable[tuple[UsageKey, UsageTotals]]) -> list[UsageRow]
     return [UsageRow(day, account, user, used, parents[account]) for (day, account, user), used in sorted(sums.items())]
 
 
-def charges_s(
-    settings: ClusterSettings, totals: Iterable[tuple[UsageKey, UsageTotals]], unix_s: float
-) -> dict[tuple[str, str], float]:
-    """Return the decayed fair-share usage in billing seconds, by the charged account and the user."""
-    charges: dict[tuple[str, str], float] = {}
+def count_charges(settings: ClusterSettings, sums: Iterable[UsageSum], unix_s: float) -> Steps[Charges]:
+    """Return the decayed fair-share usage of sums of daily totals."""
+    charges: Charges = {}
+
+    def add(batch: list[UsageSum]) -> None:
+        for owner, charge_s in charges_s(settings, ((key, decayed) for key, _, decayed in batch), unix_s).items():
+            charges[owner] = charges.get(owner, 0.0) + charge_s
+
+    yield from in_steps(sums, KEYS_PER_STEP, add)
+    return charges
+
+
+def charges_s(settings: ClusterSettings, totals: Iterable[tuple[UsageKey, UsageTotals]], unix_s: float) -> Charges:
+    """Return the decayed fair-share usage of rows."""
+    charges: Charges = {}
     for key, used in totals:
         is_lost = key.has_lost_account(settings)
         account = key.heir(settings) if is_lost else key.account

@@ -266,7 +266,7 @@ class UsageStored(Event, frozen=True, gc=False):
 
 
 class CollectUsage(Event, frozen=True, gc=False):
-    """Request the entries for the cluster store of the days whose totals have changed since the last request."""
+    """Request the days whose usage totals have changed since the last request."""
 
 
 class RunClaimsEnabled(Event, frozen=True, gc=False):

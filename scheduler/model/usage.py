@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from operator import add
 
 import msgspec
@@ -39,10 +40,25 @@ class UsageTotals(msgspec.Struct, frozen=True, array_like=True, omit_defaults=Tr
         return {"cpu": self.core_ms, "memory": self.memory_mib_s, BILLING: self.charged_ms, **extra}
 
 
+DayRows = dict[str, UsageTotals]
+"""The totals of one day, by their keys in the ledger."""
+decode_rows = msgspec.msgpack.Decoder(DayRows).decode
+
+
+def encode_rows(rows: Mapping[str, UsageTotals | msgspec.Raw]) -> bytes:
+    return msgspec.msgpack.encode(rows)
+
+
 class UsageDay(msgspec.Struct, frozen=True):
     """The copy of one ledger's totals for one day."""
 
     timelines: tuple[str, ...]
     """The IDs of the ledger's timelines, which identify the ledger."""
-    rows: dict[str, UsageTotals]
-    """The totals by their keys in the ledger."""
+    encoded_rows: msgspec.Raw = msgspec.field(name="rows")
+    """`DayRows`. Every node has the copies of all ledgers, which would take ten times the memory as objects."""
+
+    def __post_init__(self) -> None:
+        self.rows()  # The store reports an invalid copy only if its decoding fails.
+
+    def rows(self) -> DayRows:
+        return decode_rows(self.encoded_rows)

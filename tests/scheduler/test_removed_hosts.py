@@ -158,7 +158,7 @@ def test_instances_of_a_removed_home_are_replaced_without_downtime():
 
 def copy_usage(cluster: Cluster, name: str) -> dict:
     agent = cluster.agent(name)
-    copies = agent.usage_copies(agent.timelines, agent._parts.home.usage.items())
+    copies = agent.usage_copies(agent.timelines, agent._parts.home.usage.days)
     post_to_all(cluster, UsageStored(copies))
     return copies
 

@@ -16,6 +16,7 @@ from node.cli.sim.size import size
 from node.cli.sim.sweep import sweep
 from scheduler.core.clock import WallClock
 from scheduler.home.usage import UsageCounters, UsageKey, UsageTotals
+from scheduler.home.usage_days import OpenDay
 from scheduler.model.job import Constraint
 from scheduler.model.settings import (
     Account,
@@ -150,7 +151,8 @@ def test_simulated_fair_share_usage_is_proportional_to_usage_reported_by_home_no
         now += 1
         charges.stop(now, owner, core_s)
         key = UsageKey(int((begin + now) // 86_400), *owner)
-        counters._days[key] = counters._days.get(key, UsageTotals()) + UsageTotals(charged_ms=core_s * 1000)
+        totals = counters.days.setdefault(key.day, OpenDay({})).totals
+        totals[key.encode()] = totals.get(key.encode(), UsageTotals()) + UsageTotals(charged_ms=core_s * 1000)
         reported |= {(account, user): charge for account, user, charge in charges.changed(now)}
         homes = counters.charges_s(now)
         assert shares(reported) == pytest.approx(shares(homes))

@@ -7,10 +7,13 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from collections.abc import Callable
 from datetime import UTC, date, datetime, timedelta
+from functools import partial
 from typing import Any
 
 import msgspec
+import trio
 
 from node.api.framework import node_documents
 from node.api.framework.archived_jobs import add_note, note_unread_ledgers
@@ -72,7 +75,7 @@ async def show(context: RequestContext) -> list[UsageDocument]:
     if by_job:
         rows = _rows_by_job(context, machine.usage_of_jobs())
     else:
-        rows = _rows_by_day(context, machine.usage(), first_day, last_day)
+        rows = await _rows_by_day(context, machine.usage, first_day, last_day)
     if context.forwarded:
         return rows
     rows += await collect_from_all(context, UsageDocument)
@@ -80,7 +83,7 @@ async def show(context: RequestContext) -> list[UsageDocument]:
     responded = states.keys() - context.missing
     context.missing = [name for name in context.missing if states.get(name, "left") != "left"]
     if not by_job:
-        rows += _rows_by_day(context, machine.usage_without(responded), first_day, last_day)
+        rows += await _rows_by_day(context, partial(machine.usage_without, responded), first_day, last_day)
         _note_expired_days(context, first_day)
     else:
         recorded = context.services.recorded
@@ -91,7 +94,7 @@ async def show(context: RequestContext) -> list[UsageDocument]:
                 rows += _rows_by_job(context, jobs.machine.usage_of_jobs())
         async for finished in newest_archived(context, {row.job for row in rows}):
             rows += _rows_by_job(context, job_usage(finished.job, finished.usage))
-    return sum_rows(rows)
+    return await trio.to_thread.run_sync(sum_rows, rows)
 
 
 def _note_expired_days(context: RequestContext, first: int) -> None:
@@ -121,7 +124,15 @@ def sum_rows(rows: list[UsageDocument]) -> list[UsageDocument]:
     return [sums[key] for key in sorted(sums)]
 
 
-def _rows_by_day(context: RequestContext, rows: list[UsageRow], first: int, last: int) -> list[UsageDocument]:
+async def _rows_by_day(
+    context: RequestContext, read: Callable[[range, str], list[UsageRow]], first: int, last: int
+) -> list[UsageDocument]:
+    """Read the daily totals that the caller may see. There can be millions, so this uses a thread."""
+    user = "" if context.principal.operator else context.principal.name
+    return await trio.to_thread.run_sync(lambda: _documents(context, read(range(first, last + 1), user)))
+
+
+def _documents(context: RequestContext, rows: list[UsageRow]) -> list[UsageDocument]:
     return [
         UsageDocument(
             day=(EPOCH + timedelta(days=row.day)).isoformat(),
@@ -131,7 +142,7 @@ def _rows_by_day(context: RequestContext, rows: list[UsageRow], first: int, last
             **_counters(row.used),
         )
         for row in rows
-        if first <= row.day <= last and _may_see(context, row.user)
+        if _may_see(context, row.user)
     ]
 
 

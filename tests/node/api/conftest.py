@@ -247,10 +247,10 @@ class FakeJobs:
     def settings(self) -> Sequence[tuple[str, AnySetting]]:
         return sorted(self.stored_settings.items())
 
-    def usage(self) -> Sequence[UsageRow]:
-        return self.used
+    def usage(self, days, user) -> Sequence[UsageRow]:
+        return [row for row in self.used if row.day in days]
 
-    def usage_without(self, homes) -> Sequence[UsageRow]:
+    def usage_without(self, homes, days, user) -> Sequence[UsageRow]:
         return []
 
     def held_tasks(self) -> Sequence[HeldTask]:
