@@ -42,7 +42,7 @@ TASKS_SHOWN_MAX = 1000
 TEXT_SHOWN_MAX = 400
 TASKS_EXPLAINED_MAX = 20
 FORECAST_WAIT_S = 3.0
-OPTIONAL_COLUMNS = ("HEALTH", "PEAK")
+OPTIONAL_COLUMNS = ("HEALTH", "PEAK", "ROW")
 
 
 @click.command(short_help="Show jobs and their tasks.")
@@ -306,6 +306,7 @@ def _task_table(tasks: list[TaskDocument], on_terminal: bool) -> tuple[list[str]
         "ADDRESSES": [" ".join(task.get("addresses", ())) for task in tasks],
         "PORTS": [_ports(task) for task in tasks],
         "REASON": [_reason(task) for task in tasks],
+        "ROW": [_row(task) for task in tasks],
     }
     optional = (*OPTIONAL_COLUMNS, "ADDRESSES", "PORTS", "REASON") if on_terminal else OPTIONAL_COLUMNS
     head = [name for name, cells in columns.items() if name not in optional or any(cells)]
@@ -317,6 +318,14 @@ def _peak(task: TaskDocument) -> str:
     result = task.get("result")
     peak_bytes = result.get("memory_peak_bytes") if result else 0
     return output.size(peak_bytes) if peak_bytes else ""
+
+
+def _row(task: TaskDocument) -> str:
+    """Format the task's line or row of the job's file."""
+    row = task.get("row", {})
+    if list(row) == ["line"]:
+        return row["line"]
+    return " ".join(f"{column}={shlex.quote(value)}" for column, value in row.items())
 
 
 def _ports(task: TaskDocument) -> str:

@@ -53,6 +53,12 @@ def _error_file(text: str, name: str) -> str:
     return text
 
 
+def _rows(path: str, name: str) -> dict[str, Any]:
+    from node.cli.options.rows import read_rows  # csv is slow to import
+
+    return read_rows(path, name)
+
+
 READERS: Mapping[str, Reader] = {
     "text": lambda value, _: value,
     "image": lambda value, _: value,
@@ -73,6 +79,8 @@ READERS: Mapping[str, Reader] = {
     "error-file": _error_file,
     "open-mode": lambda text, _: text == "append",
     "words": _words,
+    "lines": _rows,
+    "rows": _rows,
     "http": value_syntax.parse_http_check,
     "statuses": value_syntax.parse_statuses,
     "scratch": lambda text, _: value_syntax.parse_scratch(text),
