@@ -961,6 +961,7 @@ class PartialTaskDocument(TypedDict, total=False):
     time_limit_s: ReadOnly[float | None]
     asked: ReadOnly[TermsDocument]
     resize: ReadOnly[ResizeDocument]
+    row: ReadOnly[dict[str, str]]
     evictions: ReadOnly[list[str]]
     layout: ReadOnly[list[NodeShareDocument]]
     result: ReadOnly[ResultDocument | None]
@@ -1534,6 +1535,7 @@ class TaskDocument(TypedDict):
     time_limit_s: NotRequired[float | None]
     asked: NotRequired[TermsDocument]
     resize: NotRequired[ResizeDocument]
+    row: NotRequired[dict[str, str]]
     evictions: NotRequired[list[str]]
     layout: NotRequired[list[NodeShareDocument]]
     result: ResultDocument | None

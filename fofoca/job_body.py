@@ -36,6 +36,8 @@ def job_body(command: Command, options: Mapping[str, Any]) -> dict[str, Any]:
     if command:
         words = ["sh", "-c", command] if isinstance(command, str) else _words(command)
         body = {"argv": words, "name": job_name(os.path.basename(words[0]))}
+    if options.get("each_line") is not None and options.get("each_row") is not None:
+        raise InvalidArgument("each_row", "...", "Use either `each_line=` or `each_row=`, not both.")
     for keyword, value in _with_gpus(options).items():
         if keyword != "fields":
             body = merged(body, _fields_of(keyword, value))
@@ -152,6 +154,20 @@ def _array(value: str | int | Iterable[int], keyword: str) -> str:
     return ",".join(parts)
 
 
+def _lines(lines: Iterable[object], keyword: str) -> dict[str, Any]:
+    if isinstance(lines, str):
+        raise InvalidArgument(keyword, lines, "Use a list of values, such as `Path(FILE).read_text().splitlines()`.")
+    return _rows(({"line": line} for line in lines), keyword)
+
+
+def _rows(rows: Iterable[Mapping[str, object]], keyword: str) -> dict[str, Any]:
+    table = list(rows)
+    if not table or any(not isinstance(row, Mapping) or row.keys() != table[0].keys() for row in table):
+        raise InvalidArgument(keyword, "...", "Use at least one row. Rows are dictionaries with the same keys.")
+    columns = list(table[0])
+    return {"columns": columns, "values": [[str(row[column]) for column in columns] for row in table]}
+
+
 def _files(key: str, parse: Callable[[str], Any]) -> Callable[[Any, str], list[Any]]:
     """Return a converter for contents by name, or for a list of values in the command line's syntax."""
 
@@ -251,6 +267,8 @@ _CONVERTERS: Mapping[str, Callable[[Any, str], Any]] = {
     ),
     "dependencies": _dependencies,
     "environment": _environment,
+    "lines": _lines,
+    "rows": _rows,
     "counts": _counts(typed=False),
     "typed-counts": _counts(typed=True),
     "secret": _files("name", content_syntax.parse_secret),

@@ -16,6 +16,8 @@ class JobOptions(TypedDict, total=False):
     cpu: float | str
     memory: int | str
     array: str | int | Sequence[int]
+    each_row: Sequence[Mapping[str, object]]
+    each_line: Sequence[str | PathLike[str]]
     time: float | str
     env: Mapping[str, str]
     priority: int
@@ -156,6 +158,8 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "cpu": ("cpu_milli", "cores", False),
     "memory": ("memory_bytes", "size", False),
     "array": ("array", "text", False),
+    "each_row": ("rows", "rows", False),
+    "each_line": ("rows", "lines", False),
     "time": ("time_limit_s", "time", False),
     "env": ("env", "environment", True),
     "priority": ("priority", "number", False),

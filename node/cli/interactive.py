@@ -36,8 +36,8 @@ def check(options: dict[str, Any], command: Sequence[str]) -> None:
         raise CommandError("No command to run. Add the command after --, for example `-- sh`.")
     if options["args"] and not options["image"]:
         raise CommandError("--args passes arguments to an image's entrypoint. Add --image IMAGE.")
-    for name, option in (("array", "--array"), ("nodes", "--nodes")):
-        if options[name]:
+    for option in ("--array", "--each-line", "--each-row", "--nodes"):
+        if options[option.removeprefix("--").replace("-", "_")]:
             raise CommandError(
                 f"Cannot use {option} with a terminal or standard input: an interactive job has only one task."
             )

@@ -242,6 +242,10 @@ def _adjust_dependent_fields(options: Mapping[str, Any], body: dict[str, Any]) -
     if http and "port" not in http:
         name = "health-host" if "host" in http else "health-status"
         raise InvalidValue(name, options[parameter(name)], "This option requires --health-http.")
+    if "rows" in body:
+        from node.cli.options.rows import check_options
+
+        check_options(options, body["rows"]["columns"])
     if "script" in body:
         body["script"] = {"directory": os.getcwd(), "umask": current_umask(), **body["script"]}
 

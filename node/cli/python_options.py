@@ -34,6 +34,8 @@ TYPES_BY_FORM = {
     **dict.fromkeys(("counts", "typed-counts"), "Mapping[str, int] | Sequence[str]"),
     **dict.fromkeys(("secret", "config"), "Mapping[str, str | bytes] | Sequence[str]"),
     **dict.fromkeys(("words", "occasions", "capability", "host"), "Sequence[str]"),
+    "lines": "Sequence[str | PathLike[str]]",
+    "rows": "Sequence[Mapping[str, object]]",
     "number": "int",
     "size": "int | str",
     "moment": "float | datetime | str",

@@ -322,7 +322,7 @@ class Attempts(Component):
             boot_epoch = self._jobs[id_.job].tasks[id_.index].boot_epoch
             limit_s = self._jobs[id_.job].record.time_limit_of(id_.index, id_.attempt)
             job = self._jobs[id_.job]
-            element = job.spec.element_of(id_.index) if job.gangs is not None else 0
+            element = job.spec.element_of(id_.index) if job.spec.differs_by_element else 0
             variant = element, job.tasks[id_.index].terms
             group = (id_.job, boot_epoch, self._options.get(id_, DEFAULT_OPTIONS), limit_s, variant)
             groups.setdefault(group, []).append((id_.index, id_.attempt))

@@ -23,6 +23,7 @@ from scheduler.home.lifecycle import FINAL, LIVE, Phase, phase_of, state_of
 from scheduler.home.task_records import PACKED_TASKS_MIN, PackedRecords
 from scheduler.home.untried import UntriedTasks
 from scheduler.model.allocated import member_spec, task_request, task_spec
+from scheduler.model.array_rows import with_own_row
 from scheduler.model.condition import NO_CONDITION, Condition
 from scheduler.model.environment import base_of
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
@@ -285,6 +286,7 @@ class Job:
 
     def spec_for_node(self, index: int, spec: JobSpec) -> JobSpec:
         """Return the job's current or updated spec as it applies to a live task."""
+        spec = with_own_row(spec, index)
         if self.gangs is None:
             return task_spec(spec, index)
         return member_spec(spec, self.task(index).layout[0], self.layout(index))

@@ -269,7 +269,7 @@ class JobUpdates(Component):
                 limit_s = update.spec.time_limit_s
             else:
                 limit_s = current_s
-            element = update.spec.element_of(id_.index) if update.spec.has_layouts else 0
+            element = update.spec.element_of(id_.index) if update.spec.differs_by_element else 0
             terms = _updated_terms(self._jobs[job_id], update, id_)
             by_node.setdefault((node, limit_s, terms, element), []).append((id_.index, id_.attempt))
         for (node, limit_s, terms, _), tasks in by_node.items():

@@ -32,6 +32,7 @@ from scheduler.model.spec.networking import HOST_NETWORK, Networking
 from scheduler.model.spec.notify import Notify
 from scheduler.model.spec.placement import Placement
 from scheduler.model.spec.queueing import Queueing
+from scheduler.model.spec.rows import Rows
 from scheduler.model.spec.script import Script
 from scheduler.model.spec.security import Security
 from scheduler.model.spec.service import ServiceMember
@@ -213,6 +214,7 @@ class JobParts(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, kw_onl
     queueing: Queueing = Queueing()
     placement: Placement = Placement()
     script: Script | None = None
+    rows: Rows | None = None
     reuse: bool = False
     """Whether tasks on the same node may run one after another in one container."""
     notify: Notify = Notify()
@@ -322,6 +324,11 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
     def has_layouts(self) -> bool:
         """Whether each attempt records its layout and creates its members, as in flexible gangs and arrays of gangs."""
         return self.gang is not None and (self.array is not None or self.gang.is_flexible)
+
+    @property
+    def differs_by_element(self) -> bool:
+        """Whether nodes need a separate spec for each element of an array."""
+        return self.has_layouts or self.rows is not None
 
     def indices(self) -> Sequence[int]:
         """Return the indices of the tasks that exist from the start. With `has_layouts`, they all have rank 0."""

@@ -48,6 +48,13 @@ GENERAL = (
         "Run a job array with one task per index. Examples: 0-9, 1-9:2 (step 2), 1-5,7 or 0-99%10 (at most 10 at a "
         "time).",
            "The syntax is `FIRST-LAST[:STEP][%MAX_RUNNING]`, or a comma-separated list.", common=True, fast=TEMPLATE),
+    Option("each-row", "rows", Value("rows", "FILE"),
+        "Run a task for each row of a CSV file. {COLUMN} in the command becomes the row's value.",
+           "See [Parameter sweeps](../guides/sweeps.md).", since=9),
+    Option("each-line", "rows", Value("lines", "FILE"),
+        "Run a task for each line of a file. {} in the command becomes the line.", since=9),
+    Option("", "rows.columns", API_ONLY, "Names of the columns.", since=9),
+    Option("", "rows.values", API_ONLY, "Rows, as lists of strings. Task N gets row N, counting from 1.", since=9),
     Option("time", "time_limit_s", TIME,
         "Time limit for each task, such as 60s, 5m or 1h30m. Tasks that run longer are stopped.", live=True,
         common=True, fast=TEMPLATE),

@@ -38,6 +38,7 @@ _NOUNS = {
     "files.secrets": "secrets",
     "files.configs": "config files",
     "files.inputs": "inputs",
+    "rows.values": "rows",
     "queueing.after": "dependencies",
     "array.listed": "array indices",
     "origin.array.listed": "array indices",

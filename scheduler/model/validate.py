@@ -12,6 +12,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from scheduler.model.array_rows import check_rows
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import MAX_TASKS_PER_JOB, ArrayRange, Constraint, JobKind, JobSpec, OnLost, Operator
 from scheduler.model.ranges import union_ranges
@@ -70,6 +71,7 @@ def validate(spec: JobSpec, known: JobSpec | None = None) -> int:
         _check_constraints(spec.constraints)
         _check_parts(spec)
         _check_project(spec)
+    check_rows(spec)
     return check_size(spec)
 
 

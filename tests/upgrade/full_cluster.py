@@ -59,6 +59,7 @@ BASE_SETTINGS: dict[str, Body] = {
 OPTION_EXAMPLES: list[Body] = [
     {"argv": [], "script": {"text": "#!/bin/sh\ntrue\n"}},
     {"argv": [], "arguments": ["true"]},
+    {"rows": {"columns": ["rate"], "values": [["3"], ["5"]]}},
     {"array": "0-3", "network": "none", "reuse": True},
     {"cpu_milli": 1000, "limits": {"exclusive_cores": 1}},
     {"gang": {"nodes": 2, "within": "rack"}},

@@ -238,6 +238,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `asked`: the `account`, `partition` and `qos` of a running task, if the job was updated after it had started.
     - `evictions`: descriptions of the recent attempts that a node stopped for lack of a resource, if there are any.
     - `resize`: the current size of a running task that was resized.
+    - `row`: the task's values by column, if the job has `rows`. Lists of jobs omit it.
     - `layout`: for rank 0 of a flexible gang or of a gang in an array, the nodes of the attempt in rank order.
     """
 
@@ -263,6 +264,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
     asked: TermsDocument | msgspec.UnsetType = msgspec.UNSET
     resize: Resize | msgspec.UnsetType = msgspec.UNSET
+    row: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     evictions: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     layout: tuple[NodeShareDocument, ...] | msgspec.UnsetType = msgspec.UNSET
     result: ResultDocument | None = None

@@ -20,7 +20,7 @@ from node.api.schema.syntax import parse_array, parse_constraints
 from node.base.errors import InvalidValue
 from node.images.errors import ImageError
 from node.images.reference import check_reference
-from scheduler.model.job import JobParts, JobSpec
+from scheduler.model.job import ArrayRange, JobParts, JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.gang import ONE_GPU, Gang, GangAmount
@@ -128,7 +128,7 @@ def job_spec(job: JobBody, prefix: str, escaped: bool = True) -> JobSpec:
             ),
             limit=Resources(job.limit.cpu_milli, job.limit.memory_bytes),
             env=tuple(sorted(job.env.items())),
-            array=parse_array(job.array) if job.array is not None else None,
+            array=_array_of(job),
             constraints=tuple(constraint for text in job.constraints for constraint in parse_constraints(text)),
             arguments=job.arguments,
             **{name: getattr(job, name) for name in JobParts.__struct_fields__},
@@ -140,6 +140,13 @@ def job_spec(job: JobBody, prefix: str, escaped: bool = True) -> JobSpec:
         if not prefix:
             raise
         raise error.for_field(prefix + error.field) from None
+
+
+def _array_of(job: JobBody) -> ArrayRange | None:
+    """Return a job's array. With a table, it has all rows by default, and `%N` alone limits the running tasks."""
+    if job.rows is not None and (job.array or "%").startswith("%"):
+        return parse_array(f"1-{len(job.rows.values) or 1}{job.array or ''}")
+    return parse_array(job.array) if job.array is not None else None
 
 
 def _with_implied_amounts(gang: Gang, job: JobBody) -> Gang:

@@ -185,7 +185,7 @@ def job(view: JobView, warnings: list[str]) -> JobDocument:
         JobDocument,
         view,
         counts={state.value: count for state, count in view.counts.items() if count},
-        tasks=[_task(task, view.id, view.spec) for task in view.tasks],
+        tasks=[_with_row(_task(task, view.id, view.spec), view.spec) for task in view.tasks],
         priority=view.spec.priority,
         asked=requested,
         own_constraints=own_constraints if imposed else msgspec.UNSET,
@@ -193,6 +193,12 @@ def job(view: JobView, warnings: list[str]) -> JobDocument:
         last_failure=_failure(view.last_failure),
         warnings=warnings or msgspec.UNSET,
     )
+
+
+def _with_row(task: TaskDocument, spec: JobSpec) -> TaskDocument:
+    if spec.rows is None:
+        return task
+    return msgspec.structs.replace(task, row=spec.rows.of_task(spec.element_of(task.index)))
 
 
 def _failure(failure: Failure | None) -> FailureDocument | None:

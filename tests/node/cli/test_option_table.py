@@ -16,11 +16,13 @@ from scheduler.model.options import OPTIONS, SERVICE_OPTIONS, option_for_field
 from scheduler.model.spec.gang import Gang, GangAmount
 from scheduler.model.spec.health import Health, HttpCheck, ImageHealth
 from scheduler.model.spec.life import Life
+from scheduler.model.spec.rows import Rows
 from scheduler.model.spec.script import Script
 
 WHOLE = JobBody(
     gang=Gang(per_task=GangAmount()),
     script=Script(),
+    rows=Rows(),
     life=Life(health=Health(http=HttpCheck(80)), image_health=ImageHealth()),
 )
 
