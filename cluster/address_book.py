@@ -15,7 +15,7 @@ instances, and the peer *guards* them: it lets only their owner's containers sen
 acknowledged an instance, the check is *delegated*, and the instance accepts the peer's whole pool until it exits.
 
 Published ports and the gateway connect from the peer's host address, which every container trusts. The fence of a
-former instance's address therefore applies to that host too.
+former instance's address therefore applies to that host too, for as long as `backend_fences.py` reports a stale route.
 
 After each event, the caller must apply `take_changes` and store the affected peer before it sends a listing or starts
 a container.
@@ -23,7 +23,7 @@ a container.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from ipaddress import ip_address, ip_network
 from math import inf
@@ -154,8 +154,18 @@ class _Local(NamedTuple):
 class AddressBook:
     """One node's local tasks, the listings of its peers, and the firewall entries that follow from them."""
 
-    def __init__(self, pools: tuple[str, ...], version: int, saved: Mapping[str, Peer]) -> None:
-        """`version` should exceed the versions of all earlier agents of this node."""
+    def __init__(
+        self,
+        pools: tuple[str, ...],
+        version: int,
+        saved: Mapping[str, Peer],
+        stale_addresses: Callable[[str], Iterable[str]] = lambda _node: (),
+    ) -> None:
+        """`version` should exceed the versions of all earlier agents of this node.
+
+        `stale_addresses` returns the local addresses to which a peer may still route a former instance's service.
+        """
+        self._stale_addresses = stale_addresses
         self.peers = dict(saved)
         self.revision = 0
         """Counts the changes of local and remote tasks."""
@@ -240,6 +250,16 @@ class AddressBook:
         nodes = sorted(self._misrouting_peers)
         self._misrouting_peers.clear()
         return nodes
+
+    def update_misrouted(self, nodes: Iterable[str]) -> None:
+        """Apply a change of the stale addresses of these peers, or of the use of such an address."""
+        for node in nodes:
+            if node in self.peers:
+                self._update_entries(node)
+
+    def misrouted_addresses(self, node: str) -> list[str]:
+        """Return the addresses of local containers to which a peer may route another service."""
+        return [address for address in self._stale_addresses(node) if address in self._owner_at]
 
     def enable_delegation(self) -> None:
         """Begin to delegate. Call this once no peer can be rolled back to release 0.7, which guards nothing."""
@@ -488,6 +508,8 @@ class AddressBook:
         misattributed = (address for address in peer.disclosed if self._is_misattributed(peer, address))
         for address in misattributed:
             entries |= _fence(peer, address)
+        for address in self.misrouted_addresses(node):
+            entries |= _host_fence(peer, address)
         self._set_entries(node, entries)
 
     def _set_entries(self, node: str, entries: set[Entry]) -> None:
@@ -506,9 +528,13 @@ def _fence(peer: Peer, address: str) -> set[Entry]:
     entries: set[Entry] = {Fenced(peer.mark, address)}
     if address in peer.disclosed_services:
         entries.add(Retired(peer.mark, address))
-        if peer.host and (":" in peer.host) == (":" in address):
-            entries.add(Misrouted(peer.host, address))
+        entries |= _host_fence(peer, address)
     return entries
+
+
+def _host_fence(peer: Peer, address: str) -> set[Entry]:
+    has_same_family = (":" in peer.host) == (":" in address)
+    return {Misrouted(peer.host, address)} if peer.host and has_same_family else set()
 
 
 def _drop_replaced_disclosures(peer: Peer, acknowledged: int, common_owners: set[str]) -> None:

@@ -34,6 +34,7 @@ from node.network.services.service_addresses import POOL, POOL6, POOL_SIZE_MIN
 from node.peers.gossip import GossipService
 from node.peers.rpc import Peers
 from scheduler import Scheduler
+from scheduler.model.service import service_key
 from scheduler.model.task import AllocationId
 
 DELEGATION_SINCE = 8
@@ -154,7 +155,7 @@ async def join_cluster(
     for attachment in network.attachments().values():
         spec = machine.local_spec(AllocationId.parse(attachment.name))
         if spec is not None and spec.service is not None:
-            network.mark_service(attachment)
+            network.mark_service(attachment, service_key(attachment.owner, spec.service.name))
     exchanges = Exchanges(network, peers, nursery)
     address = gossip.address[0]
     peer_networks = PeerNetworks(network, peers, exchanges, gossip.set_state, address, boot_epoch=gossip.boot_epoch)

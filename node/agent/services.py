@@ -12,6 +12,7 @@ import trio
 from node.agent import dns
 from node.agent.separation import Separation
 from node.base import logs
+from node.base.errors import Busy
 from node.driver.driver import SchedulerDriver
 from node.driver.service_control import ServiceControl
 from node.network import known_cluster
@@ -78,6 +79,22 @@ class NodeServices:
             self._separation.on_service_changed()
         self._wake.set()
 
+    def update_routes(self) -> None:
+        self._wake.set()
+
+    async def routed_announcements(self, node: str) -> list[NodeInstances]:
+        """Return a node's announcements by which this node routes, or would route after a reboot. Raises Busy."""
+        saved = self._saved_instances
+        if saved is None or self._network is None:
+            self._wake.set()
+            raise Busy("This node has not updated its routes since its agent started.")
+        try:
+            await trio.to_thread.run_sync(known_cluster.sync_routes, self._network.directory)
+        except OSError as error:
+            raise Busy(f"This node cannot save its routes: {error}") from error
+        announcements = (*saved, *self._machine.last_announcements())
+        return [announcement for sender, announcement in announcements if sender == node]
+
     async def run(self) -> None:
         """Route the ports and addresses of services to their ready instances, until cancelled."""
         if self._network is None or self._separation is None:
@@ -99,9 +116,12 @@ class NodeServices:
             served = self._machine.served()
             if served is None:
                 continue
+            announcements = self._machine.last_announcements()
             for key, step in network.service_addresses.displaced.items():
                 self._post(PinServiceAddress(key, step))
-            routes = self._without_busy_ports(routes_of(served, self._node), network.gateways)
+            backend_ports = network.backend_ports()
+            routes = {key: route for key, route in routes_of(served, self._node).items() if key not in backend_ports}
+            routes = self._without_busy_ports(routes, network.gateways)
             loopback.update_routes(routes)
             loopback_only_ports = loopback_ports(served)
             routes = {key: route for key, route in routes.items() if key not in loopback_only_ports}
@@ -118,11 +138,11 @@ class NodeServices:
                 log.error("cannot route service ports and addresses to their instances", why=str(error))
                 self._wake.set()
                 await trio.sleep(RETRY_S)
-            await self._save_instances(network.directory)
+            else:
+                await self._save_instances(network.directory, announcements)
             await trio.sleep(DEBOUNCE_S)
 
-    async def _save_instances(self, directory: Path) -> None:
-        announcements = self._machine.last_announcements()
+    async def _save_instances(self, directory: Path, announcements: list[tuple[str, NodeInstances]]) -> None:
         if announcements == self._saved_instances:
             return
         try:

@@ -19,6 +19,7 @@ import trio
 from msgspec.structs import replace as replace_fields
 
 from cluster.address_book import AddressBook, TaskAddresses
+from cluster.backend_fences import Target
 from node.base import logs
 from node.network import rules
 from node.network.bridges import NetworkError, has_ipv6, mac_address
@@ -31,13 +32,17 @@ from node.network.packet_queue import PacketQueue
 from node.network.pools import QUARANTINE_S, AddressPool, AddressRange, PortKey, PortPool
 from node.network.records import Attachment, AttachmentRecords, Interface, PublishedPort
 from node.network.saved_peers import SavedPeers
+from node.network.services.saved_fences import SavedFences, port_purpose
 from node.network.services.service_addresses import AddressRoutes, ServiceAddresses
 from node.network.services.service_ports import Backend, Routes
 from scheduler.model.gang_members import first_ranks, gang_element
+from scheduler.model.service import service_key
 from scheduler.model.spec.networking import HOST_NETWORK, SHARED, Networking, Publish
 from scheduler.model.task import NO_ENDPOINT, Allocation, AllocationId, Endpoint
 
 ADDRESS_POLL_S = 0.5
+PORT_BLOCK = 100
+"""The position in the range of picked ports is stored once for this many ports, rounded up."""
 SAVED_STATE_TTL_S = 60.0
 """How long after startup the agent also uses the saved cluster state, while gossip converges."""
 
@@ -80,13 +85,16 @@ class ContainerNetwork:
             for name, (_, range_) in settings.networks.items()
         }
         keys = [port.key for attachment in attachments for port in attachment.ports]
-        self._ports = PortPool(settings.published, settings.dynamic_ports, keys)
+        self.fences = SavedFences(directory, self._records.attachments)
+        self._ports = PortPool(settings.published, settings.dynamic_ports, keys, self.fences.state.next_port)
         self._exited: set[str] = set()
         self._service_instances: set[str] = set()
         self._saved_peers = SavedPeers(directory / "peers")
-        self.book = AddressBook(tuple(self.local_pools), time.time_ns(), self._saved_peers.load())
+        peers = self._saved_peers.load()
+        self.book = AddressBook(tuple(self.local_pools), time.time_ns(), peers, self.fences.stale_addresses)
         for attachment in attachments:
             self._enter_in_book(attachment)
+        self.book.update_misrouted(peers)
         self._gang_nodes: set[str] = set()
         self._firewall = Firewall(
             settings,
@@ -164,6 +172,14 @@ class ContainerNetwork:
             self._notify_subscribers()
         self.before_start(allocation)
         return self._spec(allocation, attachment)
+
+    async def save_backends(self, allocation: Allocation) -> None:
+        """Make the record of an attached container's address and ports durable, if other nodes will route to them.
+
+        Call this before the container starts. Raises OSError.
+        """
+        if allocation.spec.service is not None or allocation.spec.networking.publish:
+            await self.fences.save()
 
     def attach_all(self, allocations: Sequence[Allocation], owner_mark: int) -> list[NetworkSpec]:
         """Set up the networks of one or more new containers of a job with one change of the rules.
@@ -247,6 +263,7 @@ class ContainerNetwork:
         self._exited.add(name)
         if not attachment.ports:
             return
+        self.fences.release(name)
         self._records.shrink(msgspec.structs.replace(attachment, ports=()))
         self._ports.release(port.key for port in attachment.ports)
         self._firewall.remove_rules(name, rules.unpublish_ports(self.table, attachment))
@@ -291,6 +308,16 @@ class ContainerNetwork:
         for node in nodes:
             self._saved_peers.store(node, self.book.peers.get(node))
         self._firewall.apply_book_changes()
+
+    def update_fences(self, nodes: Iterable[str]) -> None:
+        """Apply these hosts' confirmations to the firewall. Raises NetworkError on failure."""
+        self.book.update_misrouted(nodes)
+        self._firewall.apply_book_changes()
+
+    def backend_ports(self) -> set[PortKey]:
+        """Return the host ports that are reserved for the current and former instances of services."""
+        held = (target for purposes in self.fences.state.held.values() for target in purposes)
+        return {target for target in held if not isinstance(target, str)}.union(self.fences.reserved_ports())
 
     def open_packet_queue(self) -> None:
         """Open `packet_queue` and enforce fences from now on, if the kernel supports that. Idempotent."""
@@ -392,11 +419,10 @@ class ContainerNetwork:
                 busy_ports = listening_ports()
             else:
                 busy_ports = frozenset[PortKey]()
+            member = allocation.spec.service
+            service = service_key(allocation.owner, member.name) if member is not None else ""
             for published in (*requested.publish, *self._service_ports(allocation)):
-                port = self._ports.allocate(
-                    published.protocol.value, published.host_port, busy_ports, self._firewall.routes
-                )
-                ports += (PublishedPort(published.protocol.value, port, published.port),)
+                ports += (self._allocate_port(published, busy_ports, service),)
             attachment = Attachment(
                 name=name,
                 owner=allocation.owner,
@@ -414,7 +440,12 @@ class ContainerNetwork:
                 internal=requested.internal,
             )
             self._records.put(attachment)
-            self._enter_in_book(attachment, is_service=allocation.spec.service is not None)
+            is_fenced = not self.fences.state.fences.keys().isdisjoint(attachment.addresses)
+            self._enter_in_book(attachment, is_service=bool(service))
+            if service:
+                self.mark_service(attachment, service)
+            if is_fenced:
+                self.book.update_misrouted(self.book.peers)
             self._gang_nodes.update(allocation.gang_nodes)
             if add_rules:
                 self._firewall.add_rules(attachment)
@@ -424,17 +455,33 @@ class ContainerNetwork:
             raise
         return attachment
 
+    def _allocate_port(self, published: Publish, busy_ports: Iterable[PortKey], service: str) -> PublishedPort:
+        protocol = published.protocol.value
+        fenced = self.fences.reserved_ports()
+        purpose = port_purpose(service, published.port)
+        position = self._ports.position
+        port = self._ports.allocate(protocol, published.host_port, busy_ports, self._firewall.routes, fenced, purpose)
+        if self._ports.position != position:
+            # Gateways and other clients may still use the ports that were picked before a reboot.
+            self.fences.state.next_port = (self._ports.position // PORT_BLOCK + 1) * PORT_BLOCK
+        return PublishedPort(protocol, port, published.port)
+
     def _enter_in_book(self, attachment: Attachment, *, is_service: bool = False) -> None:
         """Add or update an attachment's tasks. A service's instance counts as long-running from its start."""
         ids = map(AllocationId.parse, attachment.containers)
         tasks = tuple(TaskAddresses(attachment.owner, id_.job, id_.index, attachment.addresses) for id_ in ids)
         started_s = -inf if is_service else time.monotonic()
         self.book.attach(attachment.name, attachment.owner_mark, tasks, started_s)
-        if is_service:
-            self.mark_service(attachment)
 
-    def mark_service(self, attachment: Attachment) -> None:
-        """Let the owner's future tasks on other nodes connect to an instance without this agent's help."""
+    def mark_service(self, attachment: Attachment, service: str) -> None:
+        """Record that other nodes route the service with this key to a container.
+
+        The owner's future tasks on those nodes can then connect to it without this agent's help.
+        """
+        purposes: dict[Target, str] = {port.key: port_purpose(service, port.port) for port in attachment.ports}
+        if self._settings.routed:
+            purposes.update(dict.fromkeys(attachment.addresses, service))
+        self.fences.hold(attachment.name, purposes)
         self._service_instances.add(attachment.name)
         if not attachment.open:  # A guard would shut out the other users.
             self.book.mark_service(attachment.name)
@@ -461,7 +508,7 @@ class ContainerNetwork:
             raise NetworkError(f"This node has no network {network!r}.")
         pool = self._pools[network]
         host_interface = host_end(f"{self._settings.cgroup_root}/{link_owner}", index)
-        address = pool.allocate(name, time.time())
+        address = pool.allocate(name, time.time(), self._firewall.routed_addresses)
         # The next container with this address gets the same MAC address, so its neighbours' caches stay valid.
         mac = mac or mac_address(f"{address}/{network}")
         active_attachments = (
@@ -482,6 +529,7 @@ class ContainerNetwork:
     def _forget(self, name: str) -> None:
         if name in self._service_instances:
             self._retire_service(name)
+        self.fences.release(name)
         for pool in self._pools.values():
             pool.release(name, time.time())
         attachment = self._records.attachments.get(name)

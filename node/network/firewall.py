@@ -57,6 +57,7 @@ class Firewall:
         """The backends that have established UDP flows, but receive no new ones."""
         self._ingress = known_cluster.read_ingress(directory)
         self._saved_cluster, self.routes, self._addresses = known_cluster.read(directory)
+        self.routed_addresses = _routed_addresses(self.routes, self._addresses)
         self._saved_until_s = time.monotonic() + saved_state_ttl_s
         self._context = rules.RuleContext(
             table=f"fofoca_{hashlib.sha256(str(directory).encode()).hexdigest()[:10]}",
@@ -237,6 +238,7 @@ class Firewall:
             with self._rules_lock:
                 self._rule_loader.run(rules.services_changed(self._context, before, after))
                 self.routes, self._addresses = after
+                self.routed_addresses = _routed_addresses(*after)
             self.enable_hairpins()
             new_udp = udp_backends(routes)
             self._redirect_udp({port: backends for port, backends in new_udp.items() if port not in old_udp})
@@ -282,6 +284,12 @@ class Firewall:
             attachment = self._records.find_by_address(address)
             if attachment is not None:
                 enable_hairpin(attachment.interfaces[0].host_end)
+
+
+def _routed_addresses(routes: Routes, addresses: AddressRoutes) -> set[str]:
+    backends = [backend for route in routes.values() for backend in route.four]
+    backends += (backend for route in addresses.values() for backend in route.backends)
+    return {address for address, _ in backends}
 
 
 def _flow_backends(routes: Routes, addresses: AddressRoutes) -> set[Backend]:

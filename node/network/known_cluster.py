@@ -8,11 +8,13 @@ trust.
 from __future__ import annotations
 
 import os
+from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
 import msgspec
 
+from node.base.host.durable_file import sync_directory
 from node.network.pools import PortKey
 from node.network.remote.status import NetworkStatus
 from node.network.rules import IngressAccess
@@ -107,6 +109,14 @@ def read_instances(directory: Path) -> list[tuple[str, NodeInstances]] | None:
 
 def write_instances(directory: Path, announcements: list[tuple[str, NodeInstances]]) -> None:
     _replace(directory, INSTANCES_FILE, msgspec.json.encode(announcements))
+
+
+def sync_routes(directory: Path) -> None:
+    """Make the saved routes and instances durable, so that no older ones return after a power cut. Raises OSError."""
+    for name in (ROUTES_FILE, ADDRESSES_FILE, INSTANCES_FILE):
+        with suppress(FileNotFoundError), (directory / name).open("rb") as file:
+            os.fsync(file.fileno())
+    sync_directory(directory)
 
 
 def _replace(directory: Path, name: str, content: bytes) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
 from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_network
+from types import MappingProxyType
 from typing import NamedTuple
 
 from node.network.bridges import NetworkError, PoolExhausted
@@ -79,10 +80,13 @@ class AddressPool:
         self._taken = set(self._held.values()) | {int(range_.network[1])}
         self._next = max((*self._held.values(), *self._quarantined), default=int(range_.network[1])) + 1
 
-    def allocate(self, name: str, now_s: float) -> str:
-        """Allocate an address for `name`, or return its existing one. Raises PoolExhausted if none is free."""
+    def allocate(self, name: str, now_s: float, routed: Collection[str] = ()) -> str:
+        """Allocate an address for `name`, or return its existing one. Raises PoolExhausted if none is free.
+
+        `routed` lists the addresses to which this node still routes a service, for example after a reboot.
+        """
         if name not in self._held:
-            address = self._find_free(now_s)
+            address = self._find_free(now_s, routed)
             self._held[name] = address
             self._taken.add(address)
             self._quarantined.pop(address, None)
@@ -105,17 +109,19 @@ class AddressPool:
         host_count = self.range.network.num_addresses - 2  # without the network and broadcast addresses
         return max(0, host_count - len(self._taken) - quarantined_count)
 
-    def _find_free(self, now_s: float) -> int:
+    def _find_free(self, now_s: float, routed: Collection[str]) -> int:
         first = int(self.range.network[1])
         host_count = self.range.network.num_addresses - 2
         for step in range(host_count):
             candidate = first + (self._next - first + step) % host_count
-            if candidate not in self._taken and self._quarantined.get(candidate, now_s) <= now_s:
+            is_free = candidate not in self._taken and self._quarantined.get(candidate, now_s) <= now_s
+            if is_free and str(IPv4Address(candidate)) not in routed:
                 return candidate
         earliest_released = min(self._quarantined, key=self._quarantined.__getitem__, default=None)
         if (
             earliest_released is not None
             and self._quarantined[earliest_released] - now_s <= QUARANTINE_S - QUARANTINE_MIN_S
+            and str(IPv4Address(earliest_released)) not in routed
         ):
             return earliest_released
         quarantined = sum(until_s > now_s for until_s in self._quarantined.values())
@@ -133,25 +139,33 @@ PortKey = tuple[str, int]
 
 
 class PortPool:
-    def __init__(self, allowed: range, dynamic: range, held: Iterable[PortKey]) -> None:
+    def __init__(self, allowed: range, dynamic: range, held: Iterable[PortKey], position: int = 0) -> None:
         """`allowed` holds the ports that users may request.
 
-        `dynamic` holds the ports that the node assigns automatically.
+        `dynamic` holds the ports that the node assigns automatically, starting at `position`.
         """
         self._allowed = allowed
         self._dynamic = dynamic
         self._held = set(held)
-        self._next = 0
+        self.position = position
 
     def allocate(
-        self, protocol: str, wanted: int, in_use: Iterable[PortKey] = (), services: Collection[PortKey] = ()
+        self,
+        protocol: str,
+        wanted: int,
+        in_use: Iterable[PortKey] = (),
+        services: Collection[PortKey] = (),
+        fenced: Mapping[PortKey, str] = MappingProxyType({}),
+        purpose: str | None = None,
     ) -> int:
         """Allocate the port `wanted`, or a dynamic port if `wanted` is 0. Raises NetworkError if that is impossible.
 
         `in_use` lists the ports on which the host listens. `services` lists the ports of services, which are reserved
-        on every node.
+        on every node. `fenced` has the ports to which other nodes may still route, each with its purpose. Only a
+        request with the same `purpose` gets such a port, and prefers it, so that a crash loop cannot exhaust the pool.
         """
         busy = self._held | set(in_use) | set(services)
+        inherited = [key for key in fenced if fenced[key] == purpose and key[0] == protocol and key not in busy]
         if wanted:
             if wanted not in self._allowed:
                 bounds = f"{self._allowed.start} to {self._allowed.stop - 1}"
@@ -160,11 +174,15 @@ class PortPool:
                 raise PoolExhausted(f"Port {wanted}/{protocol} is in use by another task on this node.")
             if (protocol, wanted) in services:
                 raise PoolExhausted(f"Port {wanted}/{protocol} is reserved for a service on all nodes.")
+            if (protocol, wanted) in fenced:
+                raise PoolExhausted(f"Port {wanted}/{protocol} is reserved while nodes may route a service to it.")
             if (protocol, wanted) in busy:  # a host program may never release it
                 raise NetworkError(f"Port {wanted}/{protocol} is in use by a program on this node's host.")
             port = wanted
+        elif inherited:
+            _, port = inherited[0]
         else:
-            port = self._pick(protocol, busy)
+            port = self._pick(protocol, busy.union(fenced))
         self._held.add((protocol, port))
         return port
 
@@ -176,9 +194,9 @@ class PortPool:
         container.
         """
         for step in range(len(self._dynamic)):
-            port = self._dynamic[(self._next + step) % len(self._dynamic)]
+            port = self._dynamic[(self.position + step) % len(self._dynamic)]
             if (protocol, port) not in busy:
-                self._next = port - self._dynamic.start + 1
+                self.position = port - self._dynamic.start + 1
                 return port
         bounds = f"{self._dynamic.start} to {self._dynamic.stop - 1}"
         raise PoolExhausted(f"No {protocol} port in the range {bounds} is free on this node.")

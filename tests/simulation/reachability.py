@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from typing import TYPE_CHECKING, NamedTuple
 
+from tests.simulation.published_ports import PublishedPorts
 from tests.simulation.task_network import address
 
 if TYPE_CHECKING:
@@ -28,6 +29,7 @@ class Reachability:
         self._cluster = cluster
         self._paths: list[Path] = []
         self._is_due = False
+        self.ports = PublishedPorts(cluster)
         self.opened_unix_s: dict[Path, float] = {}
         self.lost_unix_s: dict[Path, float] = {}
         """When each path first stopped working, although both containers ran and no other replica took over."""
@@ -41,6 +43,7 @@ class Reachability:
     def _compare(self) -> None:
         self._is_due = False
         unix_s = self._cluster.clock.unix_s()
+        self.ports.compare(unix_s)
         runs = self._watched_runs()
         paths = []
         for client, server in itertools.permutations(runs, 2):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from node.agent.features.wiring import Wiring
 from node.agent.parts import BaseParts, SchedulerParts
+from node.agent.route_checks import RouteChecks
 from node.gateway.ingress.caddy_process import CaddyProcess
 from node.gateway.ingress.container_access import ContainerAccess
 from node.gateway.ingress.controller import IngressController
@@ -15,6 +16,8 @@ from node.operations.rebalancer import Rebalancer
 
 def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
     wiring.nursery.start_soon(parts.services.run)
+    if base.network is not None:
+        wiring.nursery.start_soon(RouteChecks(base.network, parts.services, base.peers, parts.hosts, base.version).run)
     wiring.api.add(SiteDirectory, parts.sites.directory)
     wiring.api.add(Catalogue, parts.sites.catalogue)
     wiring.api.add(IngressDirectory, parts.ingress)

@@ -6,6 +6,7 @@ import math
 from collections.abc import Iterator
 
 from tests.simulation.checks.registry import Evidence, Verdict, check, check_of, verdict
+from tests.simulation.purposeful.connections import LAST_PORT
 from tests.simulation.reachability import Path
 
 SERVICE_CHANGES = r"(POST|PATCH|DELETE) /v1/(services|projects).*|(PUT|POST) /v1/(projects|users).*"
@@ -28,6 +29,24 @@ def _is_intended(evidence: Evidence, path: Path, unix_s: float) -> bool:
             return True
         requests += evidence.history.unrefused(SERVICE_CHANGES)
     return any(request.sent_unix_s <= unix_s for request in requests)
+
+
+@check
+def ports_lead_only_to_their_services(evidence: Evidence) -> Iterator[Verdict]:
+    ports = evidence.cluster.reachability.ports
+    for unix_s, host, port, run in ports.misrouted:
+        yield unix_s, f"port {port} of {host} leads to {run}"
+    if ports.route_count:
+        yield None
+
+
+@check_of("backends")
+def ports_recover(evidence: Evidence) -> Iterator[Verdict]:
+    """The workload deploys the service `last` after all faults, when every fence must have been lifted."""
+    unix_s = evidence.history.plan_end_unix_s
+    working = evidence.cluster.reachability.ports.working
+    for host in evidence.machines:
+        yield verdict((host, LAST_PORT) in working, unix_s, f"port {LAST_PORT} of {host} never worked")
 
 
 @check_of("connections")

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 SETS = ("owner4", "peers4", "cleared4", "fenced4", "guarded4", "retired4", "delegated4", "separated4", "misrouted4")
 _COMMAND = re.compile(rf"^(add|delete) element inet \w+ ({'|'.join(SETS)}) {{ (.+?)(?: : (\d+))? }}$", re.MULTILINE)
 _SERVICE_CHAIN = re.compile(r"^(?:flush chain|add rule) inet \w+ addresses_(\w+)(.*)$", re.MULTILINE)
+_PORT_CHAIN = re.compile(r"^(?:flush chain|add rule) inet \w+ services_tcp_+(\d+)(.*)$", re.MULTILINE)
+_TASK_PORT = re.compile(r"^(add|delete) element inet \w+ published4 { tcp \. (\d+) : ([\d.]+)", re.MULTILINE)
 
 
 class Firewall:
@@ -35,6 +37,10 @@ class Firewall:
         self.on_change = on_change
         self.backends: dict[str, list[str]] = {}
         """The instances' addresses for each service address."""
+        self.service_ports: dict[int, list[tuple[str, int]]] = {}
+        """The backends of each TCP port that a service publishes."""
+        self.task_ports: dict[int, str] = {}
+        """The address of the local container behind each TCP port."""
         self._routes: dict[str, str] = {}
         self.queue: Queue | None = None
         self._sets: dict[str, dict[str, str]] = {name: {} for name in SETS}
@@ -53,10 +59,20 @@ class Firewall:
             self._sets = {name: {} for name in SETS}
             self._has_fences = "chain enforce" in script
             self.backends = {}
+            self.service_ports = {}
+            self.task_ports = {}
         for command in _COMMAND.findall(script):
             self._change(*command)
         for chain, rule in _SERVICE_CHAIN.findall(script):
             self.backends[chain.replace("_", ".")] = re.findall(r" : ([\d.]+)", rule)
+        for port, rule in _PORT_CHAIN.findall(script):
+            backends = re.findall(r" : ([\d.]+) \. (\d+)", rule)
+            self.service_ports[int(port)] = [(address, int(target_port)) for address, target_port in backends]
+        for action, port, address in _TASK_PORT.findall(script):
+            if action == "add":
+                self.task_ports[int(port)] = address
+            else:
+                self.task_ports.pop(int(port), None)
 
     def change_routes(self, lines: list[str]) -> None:
         self.on_change()

@@ -43,6 +43,7 @@ FIXED_SEEDS = {
     failures.memory: 1,
     failures.maintenance: 1,
     connections.connections: 1,
+    connections.backends: 2,
     controllers.rollouts: 2,
     controllers.schedules: 2,
 }
