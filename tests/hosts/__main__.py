@@ -10,7 +10,7 @@ import os
 import sys
 
 from tests.hosts.images import RELEASES, BuildError, Image
-from tests.hosts.machines import HOSTS_MAX, Host, Site, on_each
+from tests.hosts.machines import CGROUP_V1, HOSTS_MAX, Host, Site, on_each
 
 
 def parser() -> argparse.ArgumentParser:
@@ -24,6 +24,7 @@ def parser() -> argparse.ArgumentParser:
     up.add_argument("--debian", choices=RELEASES, default="13")
     up.add_argument("--bare", action="store_true", help="only copy the package to /root")
     up.add_argument("--checkout", action="store_true", help="give n1 the working tree in /root/fofoca")
+    up.add_argument("--cgroup-v1", action="store_true", help="boot with cgroup v1, which requires --debian 12")
     run = commands.add_parser("run", help="run a shell command on a host, or open a shell")
     run.add_argument("--user", default="root")
     run.add_argument("host")
@@ -49,7 +50,10 @@ def main() -> None:
         image.disk()
         image.package()
     elif options.action == "up":
-        hosts = site.up(options.debian, options.hosts, checkout=options.checkout)
+        if options.cgroup_v1 and options.debian != "12":
+            sys.exit("--cgroup-v1 requires --debian 12, because later kernels have no v1 memory controller.")
+        kernel_options = CGROUP_V1 if options.cgroup_v1 else ""
+        hosts = site.up(options.debian, options.hosts, checkout=options.checkout, kernel_options=kernel_options)
         package = site.image.package()
         on_each(hosts, lambda host: host.upload_package(package) if options.bare else host.install(package))
     elif not site.hosts:

@@ -29,6 +29,8 @@ USER = "ana@corp.example"
 KERNEL_OPTIONS = "console=ttyS0 root=/dev/vda rw panic=-1 nokaslr no_timer_check mitigations=off norandmaps"
 """The last two options make the emulation faster, because QEMU then discards its translated code less often."""
 LIKE_ENTERPRISE_LINUX = "psi=0 apparmor=0"
+CGROUP_V1 = "systemd.unified_cgroup_hierarchy=0"
+"""Only Debian 12 can boot with this option. The kernel of Debian 13 has no v1 memory controller."""
 WITHOUT_CMPXCHG16B = "clearcpuid=cx16"
 """QEMU 7.2 corrupts the flags register in this instruction, which makes the kernel's allocator panic now and then."""
 CPU = "SandyBridge"
@@ -79,7 +81,9 @@ class Site:
         running = next((host for host in self.hosts if host.is_connected), None)
         return running.run("date --utc +%FT%T").strip() if running else "utc"
 
-    def up(self, release: str, count: int, *, checkout: bool = False, variant: str = "full") -> list[Host]:
+    def up(
+        self, release: str, count: int, *, checkout: bool = False, variant: str = "full", kernel_options: str = ""
+    ) -> list[Host]:
         """Replace the site with new hosts that have no Fofoca package, and boot them.
 
         With `checkout`, n1 also gets the working tree in /root/fofoca, as it is after `make setup`.
@@ -88,6 +92,7 @@ class Site:
         base = Image(release, variant).disk()
         self.directory.mkdir(parents=True)
         (self.directory / "release").write_text(f"{release} {variant}")
+        (self.directory / "kernel-options").write_text(kernel_options)
         os.link(base, self.directory / "base")  # a later rebuild of the image must not affect running hosts
         self._create_network(count)
         for number in range(1, count + 1):
@@ -145,6 +150,7 @@ class Host:
         # A guest's core spins while it waits for the other. If cores are scarce, one thread therefore runs both.
         threads = "multi" if 4 * len(self._site.hosts) <= (os.cpu_count() or 1) else "single"
         options = f"{KERNEL_OPTIONS} {WITHOUT_CMPXCHG16B} {SLOW_CLOCK} systemd.hostname={self.name}"
+        options += f" {(self._site.directory / 'kernel-options').read_text()}"
         if (self._site.image.variant, self.name) == ("minimal", "n3"):
             options += f" {LIKE_ENTERPRISE_LINUX}"
         if self._site.image.variant == "selinux":
