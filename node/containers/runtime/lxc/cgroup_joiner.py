@@ -80,10 +80,11 @@ class CgroupJoiner:
         """Return whether the library moves this container into its cgroups.
 
         It does not for a container that shares a network. On Linux 5.15 and older, LXC's first process would then lack
-        the permission to join.
+        the permission to join. Neither does it for a system container, which operators also enter with a plain
+        `lxc-attach`. That command stays within the container's limits only if LXC manages the groups.
         """
         shares_network = spec.host_network or (spec.network is not None and spec.network.group)
-        return self._library is not None and not (spec.within or shares_network)
+        return self._library is not None and not (spec.within or shares_network or spec.files.root_volume)
 
     def creates_groups(self, spec: ContainerSpec) -> bool:
         """Return whether the supervisor can create all cgroups. Otherwise the groups with limits must already exist."""
