@@ -59,6 +59,7 @@ TYPES = {
     stat.S_IFBLK: tarfile.BLKTYPE,
 }
 
+Converter = Callable[[tarfile.TarInfo], bool]
 warnings: Counter[str] = Counter()
 
 
@@ -81,10 +82,13 @@ def confine(directory: str) -> None:
         raise OSError(ctypes.get_errno(), "cannot drop capabilities")
 
 
-def pack(output: IO[bytes]) -> None:
-    """Write the current directory as a POSIX tar archive, with GNU tar's extensions for holes and attributes."""
+def pack(output: IO[bytes], directory: str = ".", convert: Converter = lambda entry: True) -> None:
+    """Write a directory as a POSIX tar archive, with GNU tar's extensions for holes and attributes.
+
+    `convert` may change each member's header, and returns False to omit the member.
+    """
     links: dict[tuple[int, int], str] = {}
-    pending = ["."]
+    pending = [directory]
     size = 0
     while pending:
         path = pending.pop()
@@ -93,7 +97,7 @@ def pack(output: IO[bytes]) -> None:
             if stat.S_ISDIR(status.st_mode):
                 pending += [f"{path}/{name}" for name in sorted(os.listdir(path), reverse=True)]
             if stat.S_IFMT(status.st_mode) in TYPES:  # tar cannot represent sockets
-                size += sum(map(output.write, _member(path, status, links)))
+                size += sum(map(output.write, _member(path, status, links, convert)))
         except FileNotFoundError:  # raised before any part of the member is written
             warnings["files that were deleted during the export are omitted"] += 1
     end_marker_bytes = 2 * tarfile.BLOCKSIZE
@@ -102,7 +106,9 @@ def pack(output: IO[bytes]) -> None:
     output.flush()
 
 
-def _member(path: str, status: os.stat_result, links: dict[tuple[int, int], str]) -> Iterator[bytes]:
+def _member(
+    path: str, status: os.stat_result, links: dict[tuple[int, int], str], convert: Converter
+) -> Iterator[bytes]:
     entry = tarfile.TarInfo(path)
     entry.type = TYPES[stat.S_IFMT(status.st_mode)]
     entry.mode = stat.S_IMODE(status.st_mode)
@@ -124,6 +130,8 @@ def _member(path: str, status: os.stat_result, links: dict[tuple[int, int], str]
         entry.linkname = links[inode]
     elif entry.issym():
         entry.linkname = os.readlink(path)
+    if not convert(entry):
+        return
     if entry.isreg():
         with open(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb", buffering=0) as file:
             yield from _regular_file(entry, file.fileno(), status.st_size)

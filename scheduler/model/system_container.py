@@ -5,6 +5,8 @@ from __future__ import annotations
 _PREFIX = "container."
 ROOT_LAYER = "rootfs"
 """The directory of a root volume that holds the changes to the image. LXC uses `work` beside it."""
+EMPTY_IMAGE = "fofoca-empty"
+"""The image of containers whose volume holds their whole root file system. Agents create it on demand."""
 POWEROFF_EXIT_CODE = 251
 """The exit code with which a system container stops, instead of being restarted."""
 

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import tarfile
+from collections.abc import AsyncIterator
+
 import msgspec
 
 from node.api.framework.parameters import OF_USER, OWNER, Parameter, check_path_name
@@ -9,11 +12,12 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.api.operations.tracking import OperationDocument, evaluate, start
 from node.api.workloads.service_routes import ServiceBody, owner_and_name
+from node.images.exchange import ImageExchange
 from node.operations import containers
 from node.operations.containers import Container
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.service import service_key
-from scheduler.model.system_container import root_volume_name
+from scheduler.model.system_container import EMPTY_IMAGE, root_volume_name
 from scheduler.services.shared_volumes import shared_volume_risks
 
 
@@ -63,7 +67,7 @@ async def show(context: RequestContext) -> Container:
 
 
 @route("PUT /v1/containers/{name}", OF_USER, _CLEAN, status=202)
-async def create(context: RequestContext, body: ServiceBody) -> OperationDocument:
+async def create(context: RequestContext, body: ServiceBody, *, images: ImageExchange) -> OperationDocument:
     """Create a stopped system container. Without a command, it runs the image's /sbin/init."""
     (owner, name) = owner_and_name(context)
     body_fields = msgspec.json.decode(await context.body())
@@ -71,7 +75,16 @@ async def create(context: RequestContext, body: ServiceBody) -> OperationDocumen
     clean = context.flag("clean")
     if not clean:
         _check_existing_files(context, owner, name)
+    if definition.get("image") == EMPTY_IMAGE and f"{EMPTY_IMAGE}:latest" not in images.imported_names():
+        await images.put(EMPTY_IMAGE, "latest", _empty_archive())
     return await start(context, "creation", name, containers.plan_creation(name, owner, definition, clean=clean))
+
+
+async def _empty_archive() -> AsyncIterator[bytes]:
+    directory = tarfile.TarInfo("etc")
+    directory.type = tarfile.DIRTYPE
+    directory.mode = 0o755
+    yield directory.tobuf().ljust(tarfile.RECORDSIZE, b"\0")
 
 
 def _check_existing_files(context: RequestContext, owner: str, name: str) -> None:

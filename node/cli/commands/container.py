@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
+from pathlib import Path
 from typing import Any
 
 import click
@@ -54,11 +55,32 @@ class CreateCommand(job.NamedJobCommand):
 @click.option("--ingress", multiple=True, metavar="HOST[/PATH]:PORT", help="Send HTTPS requests for HOST to PORT.")
 @click.option("--clean", is_flag=True, help="Delete the files and snapshots of an earlier container of this name.")
 @click.option("--keep-files", is_flag=True, help="Use the files in the volume container.NAME without a warning.")
+@click.option(
+    "--lxc-config",
+    type=click.Path(exists=True, path_type=Path),
+    help="Import a stopped LXC container, given by its configuration file or its directory.",
+)
+@click.option(
+    "--rootfs",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="With --lxc-config, copy this root file system instead of lxc.rootfs.path.",
+)
 @connect.connection_options
-def create(command: tuple[str, ...], ingress: tuple[str, ...], clean: bool, keep_files: bool, **given: Any) -> None:
+def create(
+    command: tuple[str, ...],
+    *,
+    clean: bool,
+    keep_files: bool,
+    lxc_config: Path | None,
+    rootfs: Path | None,
+    **given: Any,
+) -> None:
     """Create a container, and choose its node. The options are those of `submit`.
 
     Without a command, the container runs the image's /sbin/init.
+
+    With --lxc-config, the container gets the files, limits, mounts and host name of an LXC container. Each line that
+    cannot be applied is printed as a warning. Other options override the configuration.
     """
     context = click.get_current_context()
     name = context.meta[job.NAME]
@@ -68,10 +90,26 @@ def create(command: tuple[str, ...], ingress: tuple[str, ...], clean: bool, keep
         raise click.UsageError("Specify either --clean or --keep-files.", context)
     if keep_files:
         TERMINAL.accepted.add(RiskCode.EXISTING_FILES)
-    body = job_body.body_of(command, given) | {"name": name}
-    if ingress:
-        body["deploy"] = {**body.get("deploy", {}), "ingress": list(ingress)}
     job_body.reject_empty_values(context, given)
+    if lxc_config is None:
+        if rootfs is not None:
+            raise click.UsageError("--rootfs requires --lxc-config.", context)
+        _create(name, command, given, clean=clean)
+        return
+    if keep_files or given["image"]:
+        raise click.UsageError("--lxc-config supplies the container's files. Omit --image and --keep-files.", context)
+    from node.cli.lxc_import.importer import LxcImport  # slow to import
+
+    source = LxcImport(name, lxc_config, rootfs, command, given)
+    source.review(strict=given["strict"], clean=clean)
+    _create(name, source.command, source.options, clean=clean)
+    source.upload()
+
+
+def _create(name: str, command: tuple[str, ...], given: dict[str, Any], *, clean: bool) -> None:
+    body = job_body.body_of(command, given) | {"name": name}
+    if given["ingress"]:
+        body["deploy"] = {**body.get("deploy", {}), "ingress": list(given["ingress"])}
     with job_body.errors_with_option_names():
         try:
             operate(API.create_container(name, body, clean="yes" if clean else None))

@@ -1,0 +1,1 @@
+"""Create a system container from an existing LXC container. Only `fofoca container create` imports this package."""

@@ -1,0 +1,189 @@
+"""Complete the options of a new system container from an LXC configuration, and upload its files.
+
+The whole root file system goes into the container's volume, over an empty image. The files are therefore private to
+their owner, and backups, moves and deletions include all of them.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from collections.abc import Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from pathlib import Path
+from tarfile import TarInfo
+from typing import IO, Any
+
+from fofoca.routes import API
+from node.base.plain_text import printable
+from node.cli import volume_transfer
+from node.cli.lxc_import.config_file import read_config
+from node.cli.lxc_import.file_owners import IdRange, ranges_on_disk, unshift
+from node.cli.lxc_import.mounts import Mounts
+from node.cli.lxc_import.translation import root_directory, translate
+from node.cli.lxc_import.values import Unsupported
+from node.cli.operating import evaluate, operate
+from node.cli.options.forms import read
+from node.command_support.exit_codes import CommandError
+from node.command_support.risk_prompt import print_warning
+from node.images.stack import locate, real_path
+from node.operations.containers import INIT
+from node.operations.volumes import DeleteVolume, volumes_of
+from node.volumes import archive_worker
+from scheduler.model.formatting import abbreviate_list
+from scheduler.model.system_container import EMPTY_IMAGE, ROOT_LAYER, root_volume_name
+
+GENERATED_FILES = ("etc/hostname", "etc/resolv.conf")
+"""Fofoca generates these files unless the root has them, and the former host's name server would not respond."""
+
+
+class LxcImport:
+    """The import of one container. Nothing changes before `upload`. Methods raise CommandError.
+
+    `command` and `typed` are the arguments of the command line, which override the configuration.
+    """
+
+    def __init__(
+        self, name: str, config: Path, root: Path | None, command: tuple[str, ...], typed: Mapping[str, Any]
+    ) -> None:
+        self._name = name
+        config = config / "config" if config.is_dir() else config
+        typed_mounts = (
+            mount for option in ("volume", "tmpfs", "config") for mount in read(option, typed[option], option)
+        )
+        mounts = Mounts(name, {mount["target"] for mount in typed_mounts})
+        self._translation = translate(read_config(config), mounts)
+        self._sources = mounts.sources
+        self._root = root or self._configured_root(config)
+        self.command = command or self._translation.command
+        self._translated = self._translation.options | mounts.options()
+        try:
+            self._ranges = ranges_on_disk(self._root, self._translation.id_ranges)
+            self._translated["systemd"] = self._boots_systemd()
+        except OSError as error:
+            raise _unreadable(error) from None
+        self.options = {**typed, "image": EMPTY_IMAGE}
+        for option, value in self._translated.items():
+            self.options[option] = _merge(value, typed[option])
+        self._typed = typed
+
+    def _configured_root(self, config: Path) -> Path:
+        line = self._translation.root
+        advice = "Mount or unpack the root file system, and add --rootfs DIRECTORY."
+        if line is None:
+            raise CommandError(f"{config} has no lxc.rootfs.path. {advice}")
+        try:
+            return root_directory(line)
+        except Unsupported as error:
+            raise CommandError(f"{line}. Cannot read the root: {error}. {advice}") from None
+
+    def _boots_systemd(self) -> bool:
+        program = self.command[0] if self.command else INIT
+        os.listdir(self._root)  # An unreadable root must not look like an empty one.
+        if program.startswith("/") and locate((self._root,), program) is None:
+            raise CommandError(
+                f"{self._root} has no {program}. Mount the root file system, or specify its directory with --rootfs. "
+                "To run another program, add it after --."
+            )
+        return os.path.basename(real_path((self._root,), program) or "") == "systemd"
+
+    def review(self, *, strict: bool, clean: bool) -> None:
+        """Print what the configuration becomes. Refuse the import if it would write into an existing volume."""
+        warnings = self._translation.warnings
+        if not self.options["memory"]:
+            warnings = [*warnings, "The configuration has no memory limit, so the default applies. Add --memory SIZE."]
+        for warning in warnings:
+            print_warning(warning)
+        if strict and warnings:
+            raise CommandError(f"Cannot create {self._name} with --strict, because of the warnings above.")
+        existing = evaluate(volumes_of(None))
+        for volume in (*self._sources, *(() if clean else (root_volume_name(self._name),))):
+            if volume in existing:
+                raise CommandError(
+                    f"Cannot create {self._name}: the volume {volume} exists. Delete it, or choose another name."
+                )
+        print(printable(f"{self._name}: translated to {shlex.join(self._translated_words())}"), file=sys.stderr)
+
+    def _translated_words(self) -> Iterator[str]:
+        for option, value in self._translated.items():
+            flag = "--" + option.replace("_", "-")
+            if isinstance(value, list):
+                for item in value if option != "env" else ():  # Variables can contain passwords.
+                    yield from (flag, item)
+            elif value and not self._typed[option]:
+                yield from (flag,) if value is True else (flag, str(value))
+
+    def upload(self) -> None:
+        """Copy the files into the volumes of the new container. If that fails, remove the container and the volumes."""
+        try:
+            _upload(self._root, root_volume_name(self._name), ROOT_LAYER, self._ranges)
+            for volume, source in self._sources.items():
+                _upload(source, volume, ".", self._ranges)
+        except BaseException:
+            print(f"{self._name}: removing the container, because its files are incomplete", file=sys.stderr)
+            operate(API.remove_container(self._name))
+            for volume in self._sources:
+                evaluate(DeleteVolume(volume, quiet=True).perform({}))
+            raise
+        print(printable(f"{self._name}: imported {self._root}"))
+
+
+def _merge(translated: object, typed: Any) -> object:
+    """Return an option's value. Repeatable options add up, and a typed NAME=VALUE replaces that of the same name."""
+    if not isinstance(translated, list):
+        return typed or translated or None
+    typed_names = {item.partition("=")[0] for item in typed}
+    return (*dict.fromkeys(item for item in translated if item.partition("=")[0] not in typed_names), *typed)
+
+
+def _upload(directory: Path, volume: str, prefix: str, ranges: Sequence[IdRange]) -> None:
+    """Stream a directory into the subdirectory `prefix` of a new volume."""
+    reader, writer = os.pipe()
+    with ThreadPoolExecutor(1) as threads, open(reader, "rb") as archive:
+        packing = threads.submit(_pack, directory, open(writer, "wb"), prefix, ranges)  # noqa: SIM115
+
+        def read_archive(size: int) -> bytes:
+            chunk = archive.read(size)
+            if len(chunk) < size:
+                packing.result()  # A failure must cancel the transfer before it ends.
+            return chunk
+
+        with volume_transfer.started(volume, None, {"kind": "import", "node": ""}) as transfer:
+            transfer.send(read_archive)
+    if unmapped := packing.result():
+        print_warning(
+            f"These files have owners outside lxc.idmap, and now belong to nobody: {abbreviate_list(unmapped, 3)}"
+        )
+
+
+def _pack(directory: Path, output: IO[bytes], prefix: str, ranges: Sequence[IdRange]) -> list[str]:
+    """Write a directory as an archive, and return the files whose owners are outside the ranges."""
+    top = os.path.join(os.path.realpath(directory), ".")
+    unmapped = []
+
+    def convert(entry: TarInfo) -> bool:
+        path = entry.name.removeprefix(top)
+        if entry.ischr() or entry.isblk() or (prefix == ROOT_LAYER and path[1:] in GENERATED_FILES):
+            return False
+        if not unshift(entry, ranges):
+            unmapped.append(f"{directory}{path}")
+        entry.name = prefix + path
+        if entry.islnk():
+            entry.linkname = prefix + entry.linkname.removeprefix(top)
+        return True
+
+    try:
+        with suppress(BrokenPipeError), output:  # The reader reports why it has stopped.
+            archive_worker.pack(output, top, convert)
+    except OSError as error:
+        raise _unreadable(error) from None
+    if archive_worker.warnings:
+        raise CommandError(f"Cannot copy {directory}: its files are changing. Stop the LXC container first.")
+    return unmapped
+
+
+def _unreadable(error: OSError) -> CommandError:
+    advice = " Run the command as root or under lxc-usernsexec." if isinstance(error, PermissionError) else ""
+    return CommandError(f"Cannot read {error.filename}: {error.strerror}.{advice}")

@@ -1,0 +1,108 @@
+"""Translate the mount entries of an LXC configuration.
+
+A container can run on any node, so it cannot mount this host's directories. Their files are copied into volumes.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Collection
+from pathlib import Path, PurePosixPath
+
+from msgspec.structs import replace
+
+from node.cli.lxc_import.values import Unsupported, format_bytes, parse_bytes
+from scheduler.model.errors import InvalidSpec
+from scheduler.model.spec import files
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Files, Tmpfs, Volume
+
+PROVIDED = {"proc": "/proc", "sysfs": "/sys", "devpts": "/dev/pts", "mqueue": "/dev/mqueue", "devtmpfs": "/dev"}
+SHARED_MEMORY = "/dev/shm"  # noqa: S108
+HOST_SYSTEM = re.compile(r"/((usr/)?(s?bin|lib|lib32|lib64)|usr|etc|var)?|/(dev|proc|sys|run|(usr/)?lib/modules)(/.*)?")
+"""The directories that belong to the host's kernel or operating system, and hold no data of a container."""
+TMPFS_BYTES = 1 << 30
+"""The size of a tmpfs without one. Its files count towards the container's memory limit in any case."""
+
+
+class Mounts:
+    """The mounts of the container `name`. `typed_targets` are those of the command line, which take precedence."""
+
+    def __init__(self, name: str, typed_targets: Collection[str] = ()) -> None:
+        self._name = name
+        self._typed_targets = typed_targets
+        self._files = Files()
+        self.sources: dict[str, Path] = {}
+        """The directory to copy into each volume."""
+
+    def options(self) -> dict[str, object]:
+        """Return the mounts as a user would type them, by parameter name."""
+        mounts = self._files
+        return {
+            "volume": [
+                f"{mount.name}/{mount.folder}:{mount.target}{':ro' * mount.read_only}" for mount in mounts.volumes
+            ],
+            "tmpfs": [f"{mount.target}:{format_bytes(mount.size_bytes)}" for mount in mounts.tmpfs],
+            "shm_size": format_bytes(mounts.shm_bytes) if mounts.shm_bytes else None,
+        }
+
+    def add(self, entry: str, roots: Collection[str]) -> str:
+        """Add a line in the format of fstab, and return a remark or "". Raises Unsupported.
+
+        An absolute target starts with one of `roots`, the host paths of the root file system.
+        """
+        words = [word.replace("\\040", " ") for word in entry.split()]
+        if len(words) < 3:
+            raise Unsupported("the form is SOURCE TARGET TYPE OPTIONS")
+        source, host_target, kind = words[:3]
+        options = words[3].split(",") if words[3:] else []
+        target = _container_path(host_target, roots)
+        if PROVIDED.get(kind) == target or target in self._typed_targets:
+            return ""
+        if "bind" in options or "rbind" in options:
+            return self._add_copy(Path(source), target, read_only="ro" in options)
+        if kind != "tmpfs":
+            raise Unsupported(f"a container cannot mount the type {kind}. Add --volume NAME:{target}")
+        sizes = [parse_bytes(option.removeprefix("size=")) for option in options if option.startswith("size=")]
+        size_bytes = sizes[-1] if sizes else None
+        if target == SHARED_MEMORY:
+            self._accept(replace(self._files, shm_bytes=size_bytes or 0))
+        else:
+            tmpfs = Tmpfs(target=target, size_bytes=size_bytes or TMPFS_BYTES)
+            self._accept(replace(self._files, tmpfs=(*self._files.tmpfs, tmpfs)))
+        return ""
+
+    def _add_copy(self, source: Path, target: str, *, read_only: bool) -> str:
+        if HOST_SYSTEM.fullmatch(os.path.realpath(source)):
+            raise Unsupported("a container cannot mount a node's devices or system directories")
+        if os.path.isfile(source):
+            raise Unsupported(f"it is a single file. Add --config {target}=@{source}")
+        if not source.is_absolute() or not os.path.isdir(source):
+            raise Unsupported(f"this host has no directory {source}. Add --volume NAME:{target}")
+        slug = re.sub(r"[^a-z0-9]+", "-", target.lower()).strip("-")
+        name = f"{self._name}_{slug}"
+        if name in self.sources:
+            name += f"-{len(self.sources)}"
+        volume = Volume(name=PERSONAL_VOLUMES_ROOT, folder=name, target=target, read_only=read_only)
+        self._accept(replace(self._files, volumes=(*self._files.volumes, volume)))
+        self.sources[name] = source
+        return f"The container gets a copy in the volume {name}. To share a volume instead, add --volume NAME:{target}"
+
+    def _accept(self, mounts: Files) -> None:
+        try:
+            files.check(mounts)
+        except InvalidSpec as error:
+            raise Unsupported(f"the mount is not valid. {error.expected}") from None
+        self._files = mounts
+
+
+def _container_path(target: str, roots: Collection[str]) -> str:
+    path = PurePosixPath(os.path.normpath(target))
+    if not path.is_absolute():
+        return os.path.normpath(f"/{path}")
+    for root in roots:
+        if path.is_relative_to(root):
+            return os.path.normpath(f"/{path.relative_to(root)}")
+    if "rootfs" in path.parts:
+        return "/" + "/".join(path.parts[path.parts.index("rootfs") + 1 :])
+    raise Unsupported("its target is outside the root file system, so LXC ignores it too")

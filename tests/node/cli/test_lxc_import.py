@@ -1,0 +1,141 @@
+"""An LXC configuration becomes options and warnings, and an unprivileged root gets the IDs that its container sees."""
+
+from __future__ import annotations
+
+import struct
+from pathlib import Path
+from tarfile import TarInfo
+
+import pytest
+
+from node.cli.lxc_import.config_file import read_config
+from node.cli.lxc_import.file_owners import ACL_ATTRIBUTES, CAPABILITY_ATTRIBUTE, IdRange, unshift
+from node.cli.lxc_import.mounts import Mounts
+from node.cli.lxc_import.translation import Translation, root_directory, translate
+from node.cli.lxc_import.values import Unsupported
+from node.command_support.exit_codes import CommandError
+
+LXC_1 = """
+lxc.include = /usr/share/lxc/config/debian.common.conf
+lxc.utsname = shop
+lxc.network.type = veth
+lxc.network.0.flags = up
+lxc.cgroup.memory.limit_in_bytes = 536870912
+lxc.cgroup.memory.memsw.limit_in_bytes = 512m
+lxc.cgroup.cpu.shares = 2048
+lxc.cgroup.cpu.cfs_quota_us = 25000
+lxc.cgroup.cpu.cfs_period_us = 50000
+lxc.haltsignal = SIGUSR1
+lxc.limit.nofile = 1024:4096
+"""
+LXC_5 = """
+lxc.uts.name = "shop"
+lxc.net.0.type = veth
+lxc.cgroup2.memory.max = 1G
+lxc.cgroup2.memory.max = 512M
+lxc.cgroup2.memory.swap.max = 0
+lxc.cgroup2.cpu.weight = 200
+lxc.cgroup2.cpu.max = 50000 100000
+lxc.signal.halt = 10
+lxc.prlimit.nofile = 1024:4096
+lxc.environment = CLEARED=1
+lxc.environment =
+"""
+
+
+def translated(directory: Path, text: str, encoding: str = "utf-8") -> Translation:
+    (directory / "config").write_text(text, encoding=encoding)
+    return translate(read_config(directory / "config"), Mounts("box", {"/typed"}))
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding"), [(LXC_1, "utf-8"), (LXC_5, "utf-8-sig"), (LXC_5.replace("\n", "\r\n"), "utf-16")]
+)
+def test_old_and_new_keys_give_the_same_options(tmp_path: Path, text: str, encoding: str) -> None:
+    result = translated(tmp_path, text, encoding)
+    assert result.warnings == []
+    assert result.options == {
+        "hostname": "shop",
+        "memory": "512M",
+        "cpu": "200m",
+        "limit_cpu": "500m",
+        "stop_signal": "USR1",
+        "rlimit": ["nofile=1024:4096"],
+    }
+
+
+def test_each_line_that_is_not_applied_is_named(tmp_path: Path) -> None:
+    lines = [
+        "lxc.network.ipv4 = 192.0.2.5/24",
+        "lxc.network.ipv4 = 192.0.2.6/24",
+        "lxc.cgroup.memory.limit_in_bytes = much",
+        "lxc.cgroup.devices.allow = c 10:200 rwm",
+        "lxc.hook.pre-start = /bin/true",
+        "lxc.hook.pre-start = /bin/false",
+        "lxc.unknown = 1",
+        "lxc.unknown = 2",
+        "lxc.sysctl.kernel.shmmax = 1",
+        "lxc.mount.entry = /usr/lib usr/lib none ro,bind 0 0",
+        "lxc.mount.entry = /no/such/directory srv none bind 0 0",
+        "lxc.mount.entry = tmpfs proc/x tmpfs defaults 0 0",
+        "lxc.net.1.type = veth",
+        "memory: 512",
+    ]
+    result = translated(tmp_path, "\n".join(lines))
+    named = [warning.partition(". Not applied: ")[0] for warning in result.warnings]
+    assert named == [f"{tmp_path}/config:{number}: {line}" for number, line in enumerate(lines, 1)]
+    assert result.options == {"cpu": "100m"}
+
+
+def test_mounts_come_from_entries_includes_and_fstab(tmp_path: Path) -> None:
+    for name in ("my data", "conf.d"):
+        (tmp_path / name).mkdir()
+    (tmp_path / "conf.d/shm.conf").write_text("lxc.mount.entry = shm dev/shm tmpfs size=32m 0 0\n")
+    fstab = f"proc proc proc defaults 0 0\n{tmp_path}/my\\040data /var/lib/lxc/box/rootfs/srv/data none ro,bind 0 0\n"
+    (tmp_path / "fstab").write_text(fstab)
+    text = f"""
+        lxc.include = {tmp_path}/conf.d/
+        lxc.mount = /var/lib/lxc/box/fstab
+        lxc.mount.entry = tmpfs cache tmpfs size=8M 0 0
+        lxc.mount.entry = {tmp_path} typed none bind 0 0
+    """
+    mounts = translated(tmp_path, text).mounts
+    assert mounts.options() == {"volume": ["own/box_srv-data:/srv/data:ro"], "tmpfs": ["/cache:8M"], "shm_size": "32M"}
+    assert mounts.sources == {"box_srv-data": tmp_path / "my data"}
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ("lxc.include = config", "must not include itself"),
+        ("lxc.include = /no/such.conf", "config:1: lxc.include = /no/such.conf.*No such file"),
+        ("arch: amd64", "is not an LXC configuration"),
+    ],
+)
+def test_unreadable_configuration_is_refused(tmp_path: Path, text: str, error: str) -> None:
+    with pytest.raises(CommandError, match=error):
+        translated(tmp_path, text)
+
+
+def test_root_of_a_copied_container_is_found_beside_its_configuration(tmp_path: Path) -> None:
+    (tmp_path / "rootfs").mkdir()
+    assert root_directory(translated(tmp_path, "lxc.rootfs.path = dir:/no/such/rootfs").root) == tmp_path / "rootfs"
+    with pytest.raises(Unsupported, match="lvm"):
+        root_directory(translated(tmp_path, "lxc.rootfs.path = lvm:/dev/lxc/box").root)
+
+
+def test_owners_acls_and_capabilities_are_unshifted() -> None:
+    def acl(*entries: tuple[int, int]) -> str:
+        packed = b"".join(struct.pack("<HHI", tag, 4, owner) for tag, owner in entries)
+        return (b"\2\0\0\0" + packed).decode("utf-8", "surrogateescape")
+
+    ranges = IdRange("u", 0, 100_000, 1000), IdRange("u", 1000, 1000, 1), IdRange("g", 0, 200_000, 65_536)
+    entry = TarInfo("file")
+    entry.uid, entry.gid = 1000, 200_033
+    capability = "\1\0\0\3" + "\0" * 16 + "root"
+    entry.pax_headers = {ACL_ATTRIBUTES[0]: acl((2, 100_033), (2, 5), (8, 200_004)), CAPABILITY_ATTRIBUTE: capability}
+    assert unshift(entry, ranges)
+    assert (entry.uid, entry.gid) == (1000, 33)
+    assert entry.pax_headers == {ACL_ATTRIBUTES[0]: acl((2, 33), (8, 4)), CAPABILITY_ATTRIBUTE: "\1\0\0\2" + "\0" * 16}
+    foreign = TarInfo("host's")
+    assert (unshift(foreign, ranges), foreign.uid) == (False, 65_534)
