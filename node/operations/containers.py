@@ -40,7 +40,7 @@ from node.operations.volumes import (
     require_node,
     volumes_of,
 )
-from scheduler.model.formatting import did_you_mean
+from scheduler.model.formatting import did_you_mean, format_size
 from scheduler.model.system_container import container_of, describe_volume, root_volume_name, snapshot_volume_name
 
 INIT = "/sbin/init"
@@ -248,8 +248,17 @@ class AwaitContainer(Step, frozen=True):
             yield result(f"{name}: {goal}")
 
     def _check_volumes(self, status: ServiceDocument) -> Program[None]:
-        """Raise ApiProblem if the container waits for a volume that will not return by itself."""
+        """Raise ApiProblem if the container waits for a volume that is gone or too large."""
+        limit_bytes = status.get("definition", {}).get("files", {}).get("root_bytes")
         for name, volume in (yield from volumes_of(self.owner)).items():
+            size_bytes = volume.get("size_bytes") or 0
+            if name == root_volume_name(self.name) and limit_bytes and size_bytes > limit_bytes:
+                yield API.scale_service(self.name, {"replicas": 0}, owner=self.owner)
+                raise problem(
+                    f"The container {self.name} cannot start: its files take {format_size(size_bytes)}, and its limit "
+                    f"is {format_size(limit_bytes)}. Run `fofoca service deploy {self.name} --root-size SIZE`.",
+                    FAILED,
+                )
             if name in status["volumes"] and (volume.get("lost") or volume.get("missing")):
                 where = "on the removed host" if volume.get("lost") else "missing on"
                 raise problem(

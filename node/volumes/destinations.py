@@ -1,7 +1,8 @@
-"""Choose the node for a volume that is imported or moved, so that the workloads that mount it can still run."""
+"""Choose the node for a volume that is new, imported or moved, so that the workloads that mount it can run."""
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 
@@ -40,7 +41,8 @@ def related(specs: Sequence[JobSpec], volumes: Collection[str], name: str) -> tu
 def awaited_demand(machine: Scheduler, node_of: Callable[[str, str], str], now: float) -> dict[str, Resources]:
     """Return, by node, the requests of the services that can only start there, and that have no placed instance.
 
-    A restore or drain moves several volumes before their services start. The nodes' reports do not show this demand.
+    These are stopped system containers, and services whose volumes a restore or drain has just moved. The nodes'
+    reports do not show this demand.
     """
     demand: dict[str, Resources] = {}
     for view in machine.services("", now):
@@ -99,6 +101,31 @@ def candidates(
     needed = sum((spec.request for spec in specs), NOTHING)
     free = {report.node: report.permitted - report.committed for report in accepting}
     return sorted(nodes, key=lambda node: not fits(needed + awaited.get(node, NOTHING), free[node]))
+
+
+def candidates_for_job(
+    machine: Scheduler, owner: str, spec: JobSpec, now: float, awaited: Mapping[str, Resources]
+) -> list[str]:
+    """Return the nodes for the new volumes of a job, the best first. `awaited` is the result of `awaited_demand`.
+
+    The placement policy's choice stands unless stopped services need that capacity. If no node has capacity for all of
+    them, the one that lacks the least memory comes first.
+    """
+    forecast = machine.forecast(owner, spec, now)
+    permitted = machine.nodes_for_stored_work(machine.validate_for(owner, spec, time.time()))
+    reports = (node.report for node in machine.nodes() if is_reachable_host(node))
+    free = {report.node: report.permitted - report.committed for report in reports if report and report.accepting}
+
+    def rank(node: str) -> tuple[int, int]:
+        if node not in free or node not in permitted:
+            return 3, 0
+        needed = spec.request + awaited.get(node, NOTHING)
+        spare_bytes = free[node].memory_bytes - needed.memory_bytes
+        if fits(needed, free[node]):
+            return 0, -1 if node in forecast.places else spare_bytes
+        return 1 if permitted[node] else 2, -spare_bytes
+
+    return sorted(dict.fromkeys((*forecast.places, *machine.feasible_nodes(owner, spec, now))), key=rank)
 
 
 def votes(machine: Scheduler, owner: str, name: str, stored: Mapping[str, str]) -> dict[str, int]:

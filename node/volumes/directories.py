@@ -103,10 +103,11 @@ async def sizes(directory: Path) -> dict[str, int]:
     paths = await trio.to_thread.run_sync(
         lambda: [*volume_paths(directory), *directory.glob(f"*/{staging.INSTANCE}*")], abandon_on_cancel=True
     )
-    return {f"{path.parent.name}/{path.name}": await _size(path) for path in paths}
+    return {f"{path.parent.name}/{path.name}": await size_of(path) for path in paths}
 
 
-async def _size(path: Path) -> int:
+async def size_of(path: Path) -> int:
+    """Return the disk usage of a volume in bytes, or 0 if it does not exist."""
     # A walk in Python would take the interpreter lock from the event loop once per file.
     command = ["find", "-H", str(path), "-mindepth", "1", "!", "-type", "d", "-printf", "%b %n %D:%i\n"]
     try:

@@ -9,6 +9,7 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from node.base.errors import InvalidValue
+from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobSpec
 from scheduler.model.risk import Risk, RiskCode
@@ -18,7 +19,7 @@ from scheduler.model.spec.user import HOST_IMAGE
 from scheduler.services.projects import untagged
 
 
-def with_root_volume(spec: JobSpec) -> JobSpec:
+def with_root_volume(spec: JobSpec, version: ActiveVersion) -> JobSpec:
     """Return the spec unchanged. Raises InvalidValue if it has a volume at `/` that the job cannot have."""
     roots = [volume for volume in spec.files.volumes if volume.target == ROOT_TARGET]
     if not roots:
@@ -30,11 +31,12 @@ def with_root_volume(spec: JobSpec) -> JobSpec:
         "must be writable. Use --read-only-root instead of :ro": root.read_only,
         "belongs to one task, so the job cannot be an array or a gang": spec.array or spec.gang or spec.reuse,
         "needs an image, and cannot be used by a batch script": spec.image == HOST_IMAGE or spec.user is not None,
-        "is limited by your volume quota. Omit --root-size": spec.files.root_bytes,
     }
     for problem, applies in problems.items():
         if applies:
             raise InvalidValue("files.volumes", root.folder or root.name, f"A volume that is mounted at / {problem}.")
+    if spec.files.root_bytes:
+        version.require(9, "--root-size with a volume at /")
     return spec
 
 

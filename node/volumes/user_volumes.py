@@ -40,10 +40,11 @@ from node.peers.method import NOTHING, TEXT, Method, flag, msgpack
 from node.peers.rpc import Peers, call_all
 from node.store.kinds import version_of
 from node.volumes import directories, staging, subdirectories
-from node.volumes.destinations import awaited_demand, candidates, is_reachable_host, votes
+from node.volumes.destinations import awaited_demand, candidates, candidates_for_job, is_reachable_host, votes
 from node.volumes.names import user_volume_nodes
 from node.volumes.quotas import PER_OWNER_DIVISOR, VolumeQuota, VolumeQuotas, quota_refusal
 from node.volumes.registry import UserVolume, VolumeRegistry
+from node.volumes.root_limits import RootLimits, is_limited
 from scheduler.model.events import VolumesMoved
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobSpec
@@ -97,6 +98,7 @@ class UserVolumes:
         self.sizes: Mapping[str, int] = {}
         """The last measured size of each local volume, by OWNER/NAME."""
         self.directory = directory
+        self.root_limits = RootLimits(directory)
         self._configured = [VolumeQuota(size_bytes_max=bytes_max)] if bytes_max else []
         self._applied_limits: dict[str, int] = {}
         """The file system quota that was last requested for each user."""
@@ -191,6 +193,15 @@ class UserVolumes:
         if names:
             self._check_subdirectories(owner, spec)
             await self.apply_quota(owner)
+            await self._check_root_size(owner, spec)
+
+    async def _check_root_size(self, owner: str, spec: JobSpec) -> None:
+        """Raise VolumeError if a task's root volume exceeds its limit."""
+        if is_limited(spec):
+            key = f"{owner}/{spec.files.root_volume}"
+            size_bytes = await directories.size_of(self.directory / key)
+            self.sizes = {**self.sizes, key: size_bytes}  # `fofoca container start` explains a refusal with it.
+            self.root_limits.admit(spec, size_bytes)
 
     async def apply_quota(self, owner: str) -> None:
         """Make the file system enforce a user's quota, if it can."""
@@ -298,10 +309,9 @@ class UserVolumes:
 
         Return "" if no node could run the job. The volume is then created wherever the job eventually starts.
         """
-        immediate = machine.forecast(owner, spec, trio.current_time()).places
-        return await self.first_with_quota(
-            owner, (*immediate, *machine.feasible_nodes(owner, spec, trio.current_time()))
-        )
+        now = trio.current_time()
+        awaited = awaited_demand(machine, self.registry.node_of, now)
+        return await self.first_with_quota(owner, candidates_for_job(machine, owner, spec, now, awaited))
 
     async def first_with_quota(self, owner: str, nodes: Iterable[str]) -> str:
         """Return the first node with quota for a new volume, or "" if `nodes` is empty. Raises Conflict otherwise."""

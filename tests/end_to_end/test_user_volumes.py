@@ -21,6 +21,7 @@ from pathlib import Path
 import pytest
 
 from node.containers.runtime.factory import lxc_problems
+from node.images.busybox import build_busybox_rootfs
 from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually
 from tests.end_to_end.docker import images
 
@@ -317,6 +318,34 @@ def test_container_keeps_its_files_through_stop_snapshot_and_move(lab: CommandLi
     gil.ok("container", "create", "bad", "--image", "busybox", "--cpu", "100m", "--", "/absent")
     assert "exited after its start" in gil("container", "start", "bad").err
     gil.ok("container", "rm", "bad")
+
+
+def test_unprivileged_lxc_container_is_imported_and_limited(lab: CommandLine, tmp_path: Path) -> None:
+    ida = user(lab, "ida")
+    build_busybox_rootfs(tmp_path / "rootfs")
+    (tmp_path / "www").mkdir()
+    (tmp_path / "www/page").write_text("hello\n")
+    subprocess.run(["chown", "-hR", "200000:200000", tmp_path / "rootfs"], check=True)
+    subprocess.run(["chown", "-hR", "200033:200004", tmp_path / "www"], check=True)
+    (tmp_path / "config").write_text(
+        "lxc.utsname = shop\nlxc.rootfs = /var/lib/lxc/shop/rootfs\nlxc.network.0.ipv4 = 192.0.2.5/24\n"
+        "lxc.id_map = u 0 200000 65536\nlxc.id_map = g 0 200000 65536\nlxc.cgroup.memory.limit_in_bytes = 96M\n"
+        f"lxc.mount.entry = {tmp_path}/www srv/www none bind 0 0\nlxc.init_cmd = /bin/sleep 1d\n"
+    )
+    create = ("container", "create", "shop", "--lxc-config", tmp_path, "--root-size", "16M")
+    assert ida(*create, "--strict").code == 2
+    assert "config:3: lxc.network.0.ipv4 = 192.0.2.5/24. Not applied" in ida.ok(*create).err
+    ida.ok("container", "start", "shop")
+    line = "hostname; cat /srv/www/page; stat -c %u:%g /bin /srv/www/page; cat $(find /sys/fs/cgroup -name memory.max"
+    inside = ida.ok("container", "attach", "shop", "--", "sh", "-c", f"{line} -o -name memory.limit_in_bytes)")
+    assert inside.out.split() == ["shop", "hello", "0:0", "33:4", str(96 << 20)]
+
+    ida("container", "attach", "shop", "--", "sh", "-c", "dd if=/dev/zero of=/large bs=1M count=20; sleep 600")
+    assert "and its limit is 16M" in ida("container", "start", "shop").err
+    ida.ok("service", "deploy", "shop", "--root-size", "64M")
+    ida.ok("container", "start", "shop")
+    ida.ok("container", "rm", "--force", "shop")
+    ida.ok("volume", "rm", "shop_srv-www")
 
 
 @pytest.mark.skipif("systemctl" in images.MISSING, reason="needs systemd")

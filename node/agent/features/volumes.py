@@ -37,6 +37,7 @@ def start(
         await _restore_automatically(base, backups, send)
 
     start_supervised(wiring.nursery, base.volumes.run)
+    start_supervised(wiring.nursery, base.volumes.root_limits.run, parts.driver.machine.allocations, parts.driver.post)
     start_supervised(wiring.nursery, base.instance_volumes.run, parts.driver.machine.allocations)
     wiring.nursery.start_soon(base.volume_transfers.run)
     wiring.host_tasks.extend([backups.run, restore])

@@ -148,7 +148,7 @@ STORAGE = {
     "node.backup.volumes.capture:_can_clone": returning(False),
     "node.backup.volumes.view:open_view": programs.open_view,
     "node.volumes.directories:fingerprint": lambda path: current_host().disk.fingerprint(path),
-    "node.volumes.directories:_size": programs.size_of_files,
+    "node.volumes.directories:size_of": programs.size_of_files,
     "node.volumes.staging:delete": programs.delete,
     "node.volumes.transfer:pack": programs.pack,
     "node.volumes.transfer:unpack": programs.unpack,
