@@ -216,6 +216,7 @@ class Scheduler(Queries):
             events.ResourcesMeasured: executor.on_measured,
             events.MemoryMeasured: executor.on_memory_measured,
             events.DiskMeasured: executor.disk_guard.on_measured,
+            events.RootFilled: executor.disk_guard.on_root_filled,
             events.SetAccepting: executor.drain_state.on_accepting,
             events.Drain: self._on_drain,
             events.SuspendTask: executor.freezer.on_suspend_task,

@@ -19,13 +19,15 @@ from scheduler.core.effects import Effects
 from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.part import NodePart, NodeShared, StopTaskCallback
 from scheduler.model.actions import RemoveContainer
-from scheduler.model.events import DiskMeasured, VolumeGrowth
+from scheduler.model.events import DiskMeasured, RootFilled, VolumeGrowth
 from scheduler.model.resources import format_amount
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Files
 from scheduler.model.task import Allocation, AllocationId
 
 CRITICAL_DIVISOR = 4
 """The disk is about to be full when less than 1/CRITICAL_DIVISOR of the required free space remains."""
+ROOT_GRACE_S = 5.0
+"""The time in which a container with a full root can shut down. It may continue to write meanwhile."""
 
 
 class DiskGuard(NodePart):
@@ -69,6 +71,12 @@ class DiskGuard(NodePart):
         else:
             return
         self._stop(fx, self._allocations[victim], wrote, event)
+
+    def on_root_filled(self, fx: Effects, event: RootFilled) -> None:
+        local = self._allocations.get(event.id)
+        if local is not None and local.live and local.running:
+            local.unhealthy = event.reason
+            self._stop_task(fx, local, event.reason, ROOT_GRACE_S)
 
     def _volume_writers(self, volume: VolumeGrowth, event: DiskMeasured) -> list[LocalAllocation]:
         """Return the live tasks that fill a volume. If several tasks can write to it, their write counters decide."""

@@ -39,6 +39,7 @@ from scheduler.executor.part import NodeShared
 from scheduler.executor.pool_workers import NodePoolWorkers
 from scheduler.executor.preemption import NodePreemption
 from scheduler.executor.preemption_notices import PreemptionNotices
+from scheduler.executor.process_limits import ProcessLimits
 from scheduler.executor.reporting import NodeReporter, ReporterHooks
 from scheduler.executor.sleeping_sites import SleepingSites
 from scheduler.executor.task_health import restarts_when_unhealthy
@@ -146,6 +147,7 @@ class Executor(Component):
         self.memory_guard = MemoryGuard(node, self.freezer, self._evict, self.sleeping_sites)
         self.cpu_guard = CpuGuard(node, self.freezer, self._evict)
         self.disk_guard = DiskGuard(node, self._force_stop)
+        self._process_limits = ProcessLimits(node)
         self.leases = LeaseHolder(shared)
         self.instances = InstanceAnnouncer(shared, self._allocations, service_peers)
         self._timers.handle(allocation_status=self.on_allocation_status_timer, result_expiry=self.on_result_expired)
@@ -224,6 +226,7 @@ class Executor(Component):
         """
         old = self.reporter.measured
         self.reporter.measure(fx.now, event)
+        self._process_limits.on_sample(fx, event.tasks or ())
         overloaded = self.learning.on_measured(fx, event)
         if overloaded is not None and self._config.learn_cpu:
             self.cpu_guard.on_sample(fx, event.tasks or (), overloaded=overloaded)

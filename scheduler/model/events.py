@@ -313,6 +313,8 @@ class TaskUse(msgspec.Struct, frozen=True, gc=False):
     memory_bytes: int
     peak_bytes: int = 0
     """The highest memory usage since the task started, or 0 if it is unknown."""
+    refused_forks: int = 0
+    """How often the task's process limit has prevented a new process or thread since the task started."""
 
     @property
     def wanted_milli(self) -> float:
@@ -360,6 +362,8 @@ class MemoryMeasured(Event, frozen=True, gc=False):
     """Whether a `SwapOut` action is in progress."""
     killed: tuple[tuple[AllocationId, int], ...] = ()
     """The number of processes that the kernel has newly killed in each task that has a temporary cap."""
+    compressible_bytes: int = 0
+    """The part of `swap_free_bytes` that zram or zswap would store compressed in memory."""
 
 
 class VolumeGrowth(NamedTuple):
@@ -388,6 +392,13 @@ class DiskMeasured(Event, frozen=True, gc=False):
     """Each container's part of the latest loss of free space. None means that all usage in `tasks` is new."""
     other_growth: int = 0
     """The part of that loss that no container explains, such as images, volumes and the files of host processes."""
+
+
+class RootFilled(Event, frozen=True, gc=False):
+    """A task's root volume has exceeded the task's `root_bytes`."""
+
+    id: AllocationId
+    reason: str
 
 
 class ContainerStarted(ContainerEvent, frozen=True, gc=False):

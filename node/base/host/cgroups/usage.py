@@ -37,6 +37,12 @@ def read_memory(directory: Path | str, *, unified: bool) -> Memory:
     return Memory(max(0, charged - reclaimable), swapped)
 
 
+def read_statistics(directory: Path) -> dict[str, int]:
+    """Return all fields of a group's memory.stat."""
+    lines = read(directory / "memory.stat", STAT_BYTES).splitlines()
+    return {name: int(value) for name, value in map(str.split, lines)}
+
+
 def _swapped_v2(directory: Path | str) -> int:
     try:
         return int(read(f"{directory}/memory.swap.current", COUNTER_BYTES))
@@ -105,6 +111,17 @@ class Counters:
         if self._pids is None:
             return 0
         return int(self._read(self._pids.mount, group, "pids.current"))
+
+    def refused_forks(self, group: str, child: str) -> int:
+        """Return how often the process limit of a group has prevented a new process in its `child`.
+
+        The count is in the deepest group that has the pids controller. On v2, that can be the parent.
+        """
+        if self._pids is not None:
+            for candidate in (f"{group}/{child}", group):
+                with suppress(FileNotFoundError):
+                    return _field("\n" + self._read(self._pids.mount, candidate, "pids.events"), "max")
+        return 0
 
     def waited_ns(self, group: str) -> int | None:
         """Return the time in which a process waited for a core, or None without pressure stall information (PSI)."""

@@ -8,6 +8,7 @@ from node.base.host.cgroups import PAYLOAD
 from node.base.host.cgroups.memory_pool import MemoryPool
 from node.base.host.inventory import Pressure, read_pressure
 from node.containers.runtime.lxc.parts import LxcParts
+from node.containers.runtime.lxc.paths import CONTAINER_GROUP
 from node.containers.runtime.meter import Meter
 from node.containers.runtime.protocol import TotalUsage, Usage
 
@@ -40,7 +41,8 @@ class CgroupMeter(Meter):
 
     def _sample(self, name: str) -> Usage:
         counters = self._cgroups.counters
-        group = f"{self._warm.container_of(name)}/{PAYLOAD}"
+        container = self._warm.container_of(name)
+        group = f"{container}/{PAYLOAD}"
         pids = counters.pids(group)
         if not pids:
             raise ProcessLookupError(name)
@@ -53,4 +55,6 @@ class CgroupMeter(Meter):
             waited_ns=counters.waited_ns(group),
             swapped_bytes=memory.swapped_bytes,
             peak_bytes=peak_bytes,
+            # A warm container's count includes earlier tasks.
+            refused_forks=counters.refused_forks(group, CONTAINER_GROUP) if container == name else 0,
         )
