@@ -154,7 +154,8 @@ class NodeContainers:
             return None
         total_bytes = base.inventory.allocatable.memory_bytes
         available = (lambda: total_bytes) if self._uses_part_of_host else available_bytes
-        return MemoryWatch(base.runtime.throttler, total_bytes, available, limiter.spec)
+        compresses = self._config.resources.compress_frozen_sites
+        return MemoryWatch(base.runtime.throttler, total_bytes, available, limiter.spec, compresses=compresses)
 
     def disk_watch(self, base: BaseParts, output: OutputStore) -> DiskWatch:
         return DiskWatch(

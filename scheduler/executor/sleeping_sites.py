@@ -83,7 +83,10 @@ class SleepingSites(NodePart):
         deficit = round(FREE_MEMORY_MIN * self._capacity.allocatable.memory_bytes) - memory.free_bytes
         if urgent:
             deficit = max(deficit, 1)
-        if deficit <= 0 or (memory.swapping and not urgent):
+        if memory.swapping and not urgent:
+            return
+        if deficit <= 0:
+            self._compress(fx, memory.compressible_bytes)
             return
         deficit -= sum(self._size(id_) for id_ in self._asleep if not self._allocations[id_].live)
         candidates = [id_ for id_ in self._asleep if self._allocations[id_].live]
@@ -99,6 +102,15 @@ class SleepingSites(NodePart):
             victims = self._take_at_least(candidates, deficit)
         for id_ in victims:
             self._stop(fx, self._allocations[id_], "its memory was reclaimed while it was asleep")
+
+    def _compress(self, fx: Effects, compressible_bytes: int) -> None:
+        """Swap out all sleeping sites for which zram or zswap has space."""
+        if not compressible_bytes:
+            return
+        resident = [id_ for id_, is_swapped in self._asleep.items() if not is_swapped]
+        if chosen := self._take_at_most(resident, compressible_bytes):
+            self._asleep |= dict.fromkeys(chosen, True)
+            fx.act(SwapOut(chosen))
 
     def reclaim_addresses(self, fx: Effects) -> None:
         """Stop the longest-sleeping sites if new containers might otherwise find no free address."""

@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import tempfile
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -18,10 +18,10 @@ import pytest
 import trio
 
 from node.base.host.cgroups import CgroupError, DiskRate, ExtraLimits, HugePageLimit
-from node.base.host.cgroups.memory_pool import read_swap
 from node.base.host.devices.block_devices import whole_disk
 from node.base.host.devices.cdi import Device
 from node.base.host.devices.cores import CorePool, cores_by_memory_node
+from node.base.host.swap import read_swap
 from node.containers.allocations.resources.limit_policy import LimitPolicy
 from node.containers.allocations.resources.limiter import Limiter
 from node.containers.runtime.errors import StartError, UpdateError
@@ -133,13 +133,34 @@ async def test_frozen_container_is_swapped_out_and_resumes_with_its_limits(
     held = squeezer.needed_bytes("1.1.1")
     swap_limit = read_control_file(lxc_runtime, "memory", *swap_files)
     await lxc_runtime.freezer.freeze("1.1.1")
-    assert squeezer.swap_free_bytes() > held > 14 << 20
+    assert squeezer.swap().free_bytes > held > 14 << 20
     squeezer.swap_out("1.1.1")
     assert squeezer.needed_bytes("1.1.1") < held // 4
     assert read_control_file(lxc_runtime, "memory", *swap_files) == swap_limit
     await lxc_runtime.freezer.thaw("1.1.1")
     await lxc_runtime.signal("1.1.1", "USR1", "command")
     assert (await lxc_runtime.wait("1.1.1")).exit_code == 0
+
+
+@pytest.mark.usefixtures("swap")
+async def test_swapped_memory_counts_against_the_limit(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
+    fill = "dd if=/dev/zero bs=1M count=40 of=/tmp/"
+    script = f"trap '{fill}second || exit' USR1; {fill}first; echo full; while :; do sleep 600 & wait; done"
+    limited = spec(busybox_image, None, argv=("sh", "-c", script), memory_bytes=64 << 20, tmpfs_bytes=128 << 20)
+    await start_container(lxc_runtime, limited)
+    await until(lambda: lxc_runtime.output.read_log("1.1.1", "stdout", 0, 100).data)
+    throttler = lxc_runtime.throttler
+    assert throttler is not None
+    await lxc_runtime.freezer.freeze("1.1.1")
+    throttler.swap_out("1.1.1")
+    await lxc_runtime.freezer.thaw("1.1.1")
+    assert not throttler.exceeds_limit(limited)
+    await lxc_runtime.signal("1.1.1", "USR1", "command")
+    if Path("/sys/fs/cgroup/cgroup.controllers").exists():  # On v1, the kernel limits the sum.
+        await until(lambda: throttler.exceeds_limit(limited))
+        with suppress(FileNotFoundError):  # The container can exit before the limit is restored.
+            throttler.enforce_limit(limited)
+    assert (await lxc_runtime.wait("1.1.1")).oom_killed
 
 
 @pytest.mark.parametrize(

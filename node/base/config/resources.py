@@ -59,6 +59,12 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
         "Memory to leave for each free GPU of this node. Jobs without GPUs use it only if no other node has headroom.",
         low=0,
     )
+    compress_frozen_sites: bool = setting(
+        True,
+        "Compress the memory of each frozen site if the host has zram or zswap. Otherwise frozen sites are swapped out "
+        "only when memory is low.",
+        trade_off="The first response of a compressed site is a little slower.",
+    )
     reserve_disk_bytes: int = setting(
         128 << 20,
         "Minimum free space on the data directory's file system. Below it, the node accepts no new jobs or tasks.",

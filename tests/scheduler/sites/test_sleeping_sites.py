@@ -139,6 +139,17 @@ def test_sleeping_sites_are_swapped_out_until_swap_is_full_then_stopped() -> Non
     assert apply_measurement(cluster, MemoryMeasured(180 * MIB, (), swap_free_bytes=8 * MIB)) == ([], jobs[:1])
 
 
+def test_sleeping_sites_are_compressed_once_although_memory_is_free() -> None:
+    cluster, jobs = sleepers(3)
+    assert apply_measurement(cluster, MemoryMeasured(800 * MIB, (), swap_free_bytes=1 << 40)) == ([], [])
+    assert apply_measurement(cluster, MemoryMeasured(800 * MIB, (), compressible_bytes=130 * MIB)) == (jobs[:2], [])
+    assert apply_measurement(cluster, MemoryMeasured(800 * MIB, (), compressible_bytes=1 << 40)) == (jobs[2:], [])
+    assert apply_measurement(cluster, MemoryMeasured(800 * MIB, (), compressible_bytes=1 << 40)) == ([], [])
+    set_frozen(cluster, jobs[0], False)
+    set_frozen(cluster, jobs[0], True)
+    assert apply_measurement(cluster, MemoryMeasured(800 * MIB, (), compressible_bytes=1 << 40)) == (jobs[:1], [])
+
+
 def test_critical_memory_stops_resident_sleeping_sites_without_waiting_for_swap() -> None:
     cluster, jobs = sleepers(4)
     assert apply_measurement(cluster, MemoryMeasured(180 * MIB, (), swap_free_bytes=1 << 40)) == (jobs[:1], [])

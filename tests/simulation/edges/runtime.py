@@ -20,6 +20,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
+from node.base.host.swap import Swap
 from node.containers.allocations.container_spec import allocation_of
 from node.containers.runtime.errors import NO_OTHER_USER, EnterError, StartError
 from node.containers.runtime.protocol import Exit, RecoveredContainer, SignalTarget, Stream, Usage
@@ -325,8 +326,14 @@ class Throttler:
     def oom_kills(self, name: str) -> int:
         return 0
 
-    def swap_free_bytes(self) -> int:
-        return 0
+    def swap(self) -> Swap:
+        return Swap()
+
+    def exceeds_limit(self, spec: ContainerSpec) -> bool:
+        return False
+
+    def enforce_limit(self, spec: ContainerSpec) -> None:
+        """Do nothing, because the host has no swap."""
 
     def cap(self, spec: ContainerSpec, size_bytes: int, *, firm: bool) -> None:
         if run := self._workloads.run_by_name.get(spec.name):

@@ -11,15 +11,16 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
 
 from node.base.host.cgroups.control_files import MEMORY_V1, MEMORY_V2, PAYLOAD_MARGIN_BYTES
 from node.base.host.cgroups.files import read, write
 from node.base.host.cgroups.groups import Cgroups
 from node.base.host.cgroups.layouts import Hierarchy
 from node.base.host.cgroups.limits import Limits
-from node.base.host.cgroups.usage import read_memory
+from node.base.host.cgroups.page_out import page_out
+from node.base.host.cgroups.usage import read_memory, read_statistics
 from node.base.host.cgroups.values import child_groups
+from node.base.host.swap import read_swap
 
 PAGE_BYTES = 4096
 RECLAIM_V2 = "memory.reclaim"
@@ -28,31 +29,10 @@ THROTTLE_DIVISOR = 4
 """On v2, a container is throttled when only 1/THROTTLE_DIVISOR of its headroom remains, so that its cap can be raised
 in time.
 """
-
-
-SWAPS = Path("/proc/swaps")
-DISKS = Path("/sys/block")
-
-
-class Swap(NamedTuple):
-    """The state of the host's swap. `in_memory` is the average number of bytes of RAM that one swapped byte uses."""
-
-    free_bytes: int
-    in_memory: float
-
-
-def read_swap(swaps: Path = SWAPS, disks: Path = DISKS) -> Swap:
-    free_bytes = used_bytes = zram_bytes = 0
-    if swaps.exists():
-        for line in swaps.read_text(errors="replace").splitlines()[1:]:  # The first line is a header.
-            path, _, size_kib, used_kib, _ = line.rsplit(maxsplit=4)
-            free_bytes += (int(size_kib) - int(used_kib)) * 1024
-            used_bytes += int(used_kib) * 1024
-            if path.startswith("/dev/zram"):
-                statistics = (disks / Path(path).name / "mm_stat").read_text().split()
-                zram_bytes += int(statistics[2])  # mem_used_total
-    in_memory = min(1.0, zram_bytes / used_bytes) if used_bytes else 0.0
-    return Swap(free_bytes, in_memory)
+SHARED_BYTES_MIN = 1 << 20
+"""Less memory than this is not worth the page cache that reclaiming a whole group drops."""
+RESIDENT_BYTES_MIN = 16 << 20
+"""The room that `enforce_limit` leaves for LXC's monitor and for the kernel memory that a kill does not free."""
 
 
 class MemoryPool:
@@ -72,32 +52,75 @@ class MemoryPool:
         used, swapped = read_memory(self._root, unified=self._unified)
         return used + (round(swapped * read_swap().in_memory) if swapped else 0)
 
-    def swap_free_bytes(self) -> int:
-        """Return how many bytes `swap_out` could move to swap. On v2 this requires Linux 5.19."""
-        supported = not self._unified or all((self._root / name).exists() for name in (RECLAIM_V2, SWAP_V2))
-        return read_swap().free_bytes if supported else 0
-
     def swap_out(self, name: str) -> None:
-        """Move as much of a frozen container's memory to swap as possible, even if it may not swap while running.
+        """Move a frozen container's memory to swap, even if it may not swap while running. This call blocks.
 
         v1 limits memory and swap together, so no limit needs to change. On v2, the swap limit is raised temporarily.
-        Pages stay in swap after the limit is restored.
+        Pages stay in swap after the limit is restored, so `enforce_limit` must count them.
         """
         group = self._payload(name)
-        if not self._unified:
-            write(group / "memory.force_empty", "1")
-            return
         swap_limits = {
             path / SWAP_V2: read(path / SWAP_V2) for path in (group, *child_groups(group)) if _has_swap(path)
         }
         try:
             for file in swap_limits:
                 write(file, read(group / MEMORY_V2))
-            with suppress(BlockingIOError):  # expected: kernel memory cannot be swapped
-                write(group / RECLAIM_V2, read(group / "memory.current"))
+            for pid in self._cgroups.processes(name):
+                with suppress(ProcessLookupError, FileNotFoundError):  # It has exited.
+                    page_out(pid)
+            self._reclaim_shared_memory(group)
         finally:
             for file, value in swap_limits.items():
                 write(file, value)
+
+    def _reclaim_shared_memory(self, group: Path) -> None:
+        """Swap out tmpfs files and the pages that forked processes share, which needs Linux 5.19 on v2.
+
+        This drops the page cache too. A group that mainly holds programs, which others may be running, is skipped.
+        """
+        stat = read_statistics(group)
+        if self._unified:
+            swappable, mapped = stat["anon"] + stat["shmem"], stat["file_mapped"]
+        else:
+            swappable, mapped = stat["total_rss"] + stat["total_shmem"], stat["total_mapped_file"]
+        if swappable < max(SHARED_BYTES_MIN, mapped):
+            return
+        if not self._unified:
+            write(group / "memory.force_empty", "1")
+        elif (group / RECLAIM_V2).exists():
+            with suppress(BlockingIOError):  # Kernel memory cannot be swapped.
+                write(group / RECLAIM_V2, read(group / "memory.current"))
+
+    def exceeds_limit(self, name: str, limits: Limits) -> bool:
+        """Return whether a container's memory and swap together exceed its limits, which `swap_out` permits on v2."""
+        resident_bytes_max = self._resident_bytes_max(name, limits)
+        return resident_bytes_max is not None and self.needed_bytes(name) > resident_bytes_max
+
+    def enforce_limit(self, name: str, limits: Limits) -> None:
+        """Make the kernel kill a process of a container that `exceeds_limit`. This call blocks.
+
+        The limit is lowered only for a moment, because the container needs room to read its pages back from swap. It is
+        set on the parent group, which no other limit uses.
+        """
+        resident_bytes_max = self._resident_bytes_max(name, limits)
+        if resident_bytes_max is not None:
+            file = self._payload(name).parent / MEMORY_V2
+            try:
+                write(file, _page_aligned(max(resident_bytes_max, RESIDENT_BYTES_MIN)))
+            finally:
+                write(file, "max")
+
+    def _resident_bytes_max(self, name: str, limits: Limits) -> int | None:
+        """Return the memory that a container may use beside its swapped pages, or None if the kernel enforces that."""
+        group = self._payload(name)
+        if not (self._unified and limits.memory_bytes and _has_swap(group)):
+            return None
+        excess_bytes = int(read(group / "memory.swap.current")) - limits.swap_bytes
+        if excess_bytes <= 0:
+            return None
+        stat = read_statistics(group)
+        counted_twice = stat.get("swapcached", 0) + stat.get("zswap", 0)
+        return limits.memory_bytes - excess_bytes + counted_twice
 
     def needed_bytes(self, name: str) -> int:
         return read_memory(self._payload(name), unified=self._unified).used_bytes

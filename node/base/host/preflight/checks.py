@@ -16,6 +16,7 @@ from node.base.host.preflight import lxc_release
 from node.base.host.preflight.host_view import HostView
 from node.base.host.privileges import Privileges
 from node.base.host.selinux import INSTALL_MODULE, SelinuxPolicy
+from node.base.host.swap import read_swap
 
 DISK_FREE_BYTES_MIN = 2 << 30
 FREE_FILES_MIN = 200_000
@@ -479,6 +480,7 @@ def _memory(host: HostView) -> Iterator[Finding]:
         meaning=meaning,
         fix=fix,
     )
+    yield from _compression(host)
     has_pressure = host.text("/proc/pressure/memory") is not None  # With psi=0, some kernels have an unreadable file.
     meaning = "the time that tasks wait for CPU, memory and disk cannot be measured"
     yield finding(
@@ -488,6 +490,32 @@ def _memory(host: HostView) -> Iterator[Finding]:
         severity=Severity.NOTE,
         meaning=meaning,
         fix="add psi=1 to the kernel command line",
+    )
+
+
+def _compression(host: HostView) -> Iterator[Finding]:
+    compressor = read_swap(host.root).compressor
+    package = "zram-generator" if _uses_dnf(host) else "systemd-zram-generator"
+    fix = (
+        f"{_install(host, package)}; printf '[zram0]\\nzram-size = ram\\n' >/etc/systemd/zram-generator.conf; "
+        "systemctl daemon-reload; systemctl restart systemd-zram-setup@zram0"
+    )
+    yield finding(
+        name="memory compression",
+        state=compressor or "none",
+        passed=compressor,
+        severity=Severity.NOTE,
+        meaning="if this host runs sites, zram lets it keep about twice as many of them frozen",
+        fix=fix,
+    )
+    is_merging = host.text("/sys/kernel/mm/ksm/run") == "1"
+    yield finding(
+        name="page merging (KSM)",
+        state="on" if is_merging else "off",
+        passed=not is_merging,
+        severity=Severity.NOTE,
+        meaning="programs that request it share identical pages between users, whose access times can reveal data",
+        fix="echo 2 >/sys/kernel/mm/ksm/run, and disable the service that enabled it, such as ksmtuned",
     )
 
 

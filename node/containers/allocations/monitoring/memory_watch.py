@@ -47,7 +47,7 @@ class MemoryWatch:
     """Monitors one node's memory.
 
     `total_bytes` is the limit for all tasks together. `available_bytes` returns the host's available memory. `spec`
-    returns a running container's current spec.
+    returns a running container's current spec. `compresses` is `resources.compress_frozen_sites`.
     """
 
     def __init__(
@@ -56,7 +56,10 @@ class MemoryWatch:
         total_bytes: int,
         available_bytes: Callable[[], int],
         spec: Callable[[str], ContainerSpec | None],
+        *,
+        compresses: bool = True,
     ) -> None:
+        self._compresses = compresses
         self._throttler = throttler
         self._total_bytes = total_bytes
         self._available_bytes = available_bytes
@@ -165,7 +168,7 @@ class MemoryWatch:
         for id_ in action.ids:
             try:
                 await trio.to_thread.run_sync(self._throttler.swap_out, str(id_), abandon_on_cancel=True)
-            except OSError as error:
+            except (OSError, CgroupError) as error:
                 log.debug("cannot swap out a container", container=str(id_), why=str(error))
         self._swapping -= 1
 
@@ -197,18 +200,26 @@ class MemoryWatch:
                 await self._pause()
             try:
                 tasks.append((id_, self._throttler.needed_bytes(str(id_))))
+                await self._enforce_limit(id_)
             except (OSError, ValueError):
                 continue  # it has just exited
-        swap_free = self._throttler.swap_free_bytes()
+        swap = self._throttler.swap()
         killed = await self._poll_kills()
         return MemoryMeasured(
             free_bytes=max(0, free),
             tasks=tuple(tasks),
             stalled=_stall_fraction(),
-            swap_free_bytes=swap_free,
+            swap_free_bytes=swap.free_bytes,
+            compressible_bytes=swap.compressible_bytes if self._compresses else 0,
             swapping=self._swapping > 0,
             killed=killed,
         )
+
+    async def _enforce_limit(self, id_: AllocationId) -> None:
+        """Count the swapped pages of a site that was frozen earlier against its limit."""
+        spec = self._spec(str(id_))
+        if spec is not None and self._throttler.exceeds_limit(spec):
+            await trio.to_thread.run_sync(self._throttler.enforce_limit, spec, abandon_on_cancel=True)
 
     async def _pause(self) -> None:
         paused_s = time.thread_time()

@@ -12,6 +12,7 @@ from dataclasses import replace
 from node.base import logs
 from node.base.host.cgroups import CgroupError, Cgroups, Limits
 from node.base.host.cgroups.memory_pool import MemoryPool
+from node.base.host.swap import read_swap
 from node.containers.runtime.lxc.limits import group_limits
 from node.containers.runtime.lxc.warm_containers import WarmContainers
 from node.containers.runtime.spec import ContainerSpec
@@ -22,8 +23,8 @@ log = logs.get("runtime")
 class CgroupThrottler:
     """Throttles the containers of one agent.
 
-    All methods except `cap` and `swap_out` take microseconds. They raise OSError or CgroupError if the container no
-    longer exists.
+    All methods except `cap`, `swap_out` and `enforce_limit` take microseconds. They raise OSError or CgroupError if the
+    container no longer exists.
     """
 
     def __init__(self, cgroups: Cgroups, pool: MemoryPool, warm: WarmContainers) -> None:
@@ -34,7 +35,7 @@ class CgroupThrottler:
         """Limits the total memory of all containers."""
         self.used_bytes = pool.used_bytes
         """Returns the containers' total memory that cannot be reclaimed immediately."""
-        self.swap_free_bytes = pool.swap_free_bytes
+        self.swap = read_swap
 
     def needed_bytes(self, name: str) -> int:
         return self._pool.needed_bytes(self._warm.container_of(name))
@@ -51,8 +52,18 @@ class CgroupThrottler:
         self._pool.cap(self._warm.container_of(spec.name), group_limits(spec), size_bytes, firm=firm)
 
     def swap_out(self, name: str) -> None:
-        """Move a frozen container's memory to swap. Pages return on demand."""
-        self._pool.swap_out(self._warm.container_of(name))
+        """Move a container's memory to swap, unless it has been thawed meanwhile. Pages return on demand."""
+        container = self._warm.container_of(name)
+        if self._cgroups.is_frozen(container):
+            self._pool.swap_out(container)
+
+    def exceeds_limit(self, spec: ContainerSpec) -> bool:
+        """Return whether a task's memory exceeds its limit if the pages that `swap_out` moved are counted."""
+        return self._pool.exceeds_limit(self._warm.container_of(spec.name), group_limits(spec))
+
+    def enforce_limit(self, spec: ContainerSpec) -> None:
+        """Make the kernel treat a task that `exceeds_limit` as out of memory."""
+        self._pool.enforce_limit(self._warm.container_of(spec.name), group_limits(spec))
 
     def scale_weight(self, spec: ContainerSpec, permille: int) -> None:
         """Set a container's CPU weight to `permille` thousandths of its normal weight."""

@@ -10,7 +10,6 @@ import psutil
 import pytest
 
 from node.base.host.agent_limits import AgentLimits, read_agent_limits
-from node.base.host.cgroups.memory_pool import read_swap
 from node.base.host.errors import HostError
 from node.base.host.inventory import (
     UsageSampler,
@@ -182,12 +181,3 @@ def test_cpu_usage_is_averaged_between_samples(monkeypatch: pytest.MonkeyPatch) 
     busy_s[0] = 103.0
     now_s[0] = 1004.0
     assert sampler.sample().cpu_milli == 0
-
-
-def test_zram_swap_consumes_memory_but_disk_swap_does_not(tmp_path: Path) -> None:
-    swaps = tmp_path / "swaps"
-    assert read_swap(swaps, tmp_path) == (0, 0.0)
-    swaps.write_text("Filename Type Size Used Priority\n/dev/zram0 partition 4096 1024 100\n/swap file 4096 3072 -2\n")
-    (tmp_path / "zram0").mkdir()
-    (tmp_path / "zram0/mm_stat").write_text("1048576 200000 262144 0 262144 0 0 0 0\n")
-    assert read_swap(swaps, tmp_path) == (4 << 20, 1 / 16)

@@ -21,7 +21,7 @@ FILES = {
     "proc/filesystems": "nodev\tproc\nnodev\toverlay\n",
     "proc/self/mounts": "/dev/sda1 / ext4 rw,relatime 0 0\nlxcfs /var/lib/lxcfs fuse.lxcfs rw 0 0",
     "proc/pressure/memory": "",
-    "proc/swaps": "Filename Type Size Used Priority\n",
+    "proc/swaps": "Filename Type Size Used Priority\n/dev/zram0 partition 1024 0 100\n",
     "sys/fs/cgroup/cgroup.controllers": "cpuset cpu io memory hugetlb pids",
     "sys/module/apparmor/parameters/enabled": "N",
     "sys/fs/selinux/enforce": "1",
@@ -248,6 +248,13 @@ def test_settings_that_apptainer_and_debuggers_need_are_not_reported(host: HostV
     assert failed_checks(host) == before
 
 
+def test_missing_compression_and_page_merging_are_reported(host: HostView) -> None:
+    (host.root / "proc/swaps").write_text("Filename Type Size Used Priority\n")
+    (host.root / "sys/kernel/mm/ksm").mkdir(parents=True)
+    (host.root / "sys/kernel/mm/ksm/run").write_text("1\n")
+    assert {"memory compression", "page merging (KSM)"} <= set(failed_checks(host))
+
+
 def test_unaccounted_swap_is_reported(host: HostView) -> None:
     (host.root / "proc/swaps").write_text("Filename Type Size Used Priority\n/swap file 1 0 -2\n")
     assert "swap" not in failed_checks(host)
@@ -284,7 +291,7 @@ def test_prepare_host_installs_packages_that_check_requires(tmp_path: Path) -> N
     bare = [
         finding
         for finding in checks.check_host(HostView(tmp_path, frozenset()))
-        if finding.name != "kernel crash dumps"
+        if finding.name not in ("kernel crash dumps", "memory compression")
     ]
     fixes = [
         finding.fix.removeprefix("apt-get install ") for finding in bare if finding.fix.startswith("apt-get install ")
