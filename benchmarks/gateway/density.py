@@ -39,7 +39,7 @@ import psutil
 
 from node.lab import cleanup, layout
 
-FOFOCA = str(Path(sys.executable).with_name("fofoca"))
+FOFOCA = shutil.which("fofoca", path=Path(sys.executable).parent) or "fofoca"
 os.environ.setdefault("FOFOCA_LAB", "density")
 IDLE_S = 6.0
 PAGE = (
@@ -199,17 +199,23 @@ def fofoca(*words: str, stdin: str = "") -> str:
     return subprocess.run([FOFOCA, *words], check=True, input=stdin, stdout=subprocess.PIPE, text=True).stdout
 
 
+def php_files(directory: Path) -> tuple[Path, Path]:
+    """Write the application catalogue and the archive of the PHP image, and return their paths."""
+    catalogue = directory / "applications.toml"
+    catalogue.write_text(APPLICATION)
+    root = Path(os.environ.get("DENSITY_ROOTFS", directory / "php.tar"))
+    if not root.exists():  # A file at DENSITY_ROOTFS is built once and reused.
+        subprocess.run(
+            ["mmdebstrap", "--quiet", "--variant=minbase", "--include=php-cli", "bookworm", root], check=True
+        )
+    return catalogue, root
+
+
 @contextmanager
 def php_lab(memory: str) -> Iterator[None]:
     """Run a lab whose first node has a large container network, a PHP image and all sites."""
     with tempfile.TemporaryDirectory() as directory:
-        catalogue = Path(directory) / "applications.toml"
-        root = Path(os.environ.get("DENSITY_ROOTFS", f"{directory}/php.tar"))
-        if not root.exists():  # A file at DENSITY_ROOTFS is built once and reused.
-            subprocess.run(
-                ["mmdebstrap", "--quiet", "--variant=minbase", "--include=php-cli", "bookworm", root], check=True
-            )
-        catalogue.write_text(APPLICATION)
+        catalogue, root = php_files(Path(directory))
         try:
             fofoca("lab", "up", "--nodes", "3", "--memory", memory, "--catalogue", str(catalogue))
             fofoca("lab", "kill", "n1")
@@ -304,6 +310,9 @@ def main() -> None:
     if sys.argv[1:] == ["--client"]:
         sites, plan = json.load(sys.stdin)
         print(json.dumps(visit(sites, plan, request_via_gateway)))
+        return
+    if sys.argv[1:2] == ["--once"]:
+        print(json.dumps([request_via_gateway(site) for site in range(*map(int, sys.argv[2:]))]))
         return
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--trace", type=Path, metavar="FILE")

@@ -152,6 +152,7 @@ def test_purchase_benchmark_runs(tmp_path):
         "queue/aged.py",
         "queue/etcd_memory.py",
         "gateway/density.py",
+        "gateway/frozen.py",
         "overcommit/real_node.py",
         "sim/check_pyss.py",
         "site/idle_agent.py",
