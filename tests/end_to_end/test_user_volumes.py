@@ -344,6 +344,8 @@ def test_unprivileged_lxc_container_is_imported_and_limited(lab: CommandLine, tm
     assert "and its limit is 16M" in ida("container", "start", "shop").err
     ida.ok("service", "deploy", "shop", "--root-size", "64M")
     ida.ok("container", "start", "shop")
+    ida.ok("service", "deploy", "shop", "--pids", "3")
+    assert "its limit of 3 leaves no room" in ida("container", "attach", "shop", "--", "true").err
     ida.ok("container", "rm", "--force", "shop")
     ida.ok("volume", "rm", "shop_srv-www")
 

@@ -36,6 +36,8 @@ class AttachCommand:
     env: tuple[tuple[str, str], ...] = ()
     relay: tuple[str, ...] = ()
     """The prefix for a port number, which connects stdin and stdout to that port (see `relay_port.py`)."""
+    refusal: str = ""
+    """The reason why `command` would fail now, or "". The other prefixes still work."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -125,6 +125,8 @@ class ExecSessions:
         elif request.port:
             arguments = [*attach.relay, str(request.port)]
             action = f"port {request.port}"
+        elif attach.refusal:
+            raise CallerError(f"Cannot run a command in task {container}: {attach.refusal}.")
         else:
             arguments = [*attach.command, *request.argv]
             action = " ".join(request.argv)[:200]

@@ -20,8 +20,12 @@ from node.containers.runtime.lxc.launch import is_native
 from node.containers.runtime.lxc.parts import LxcParts
 from node.containers.runtime.lxc.paths import CONTAINER_GROUP
 from node.containers.runtime.lxc.supplementary_groups import groups_prefix, with_groups_launcher
+from node.containers.runtime.lxc.warm_containers import pids_with_runner
 from node.containers.runtime.protocol import COPY_HELPER, RELAY_HELPER, AttachCommand, AttachUser
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec
+
+ATTACH_PROCESSES = 2
+"""lxc-attach has an intermediate process in the container while it starts the command."""
 
 
 class LxcAccess(ProcessAccess):
@@ -104,9 +108,10 @@ class LxcAccess(ProcessAccess):
         target = (str(init_pid), f"{self._cgroups.root}/{container}/", ids)
         files = (sys.executable, "-I", "-S", str(COPY_HELPER), *target)
         relay = (sys.executable, "-I", "-S", str(RELAY_HELPER), *target)
+        refusal = self._process_limit_refusal(container, spec)
         if spec.session is not None:
             command += ["--clear-env", "--", launcher.PROGRAM, "enter", launcher.SESSION_FILE]
-            return AttachCommand(tuple(command), files, relay=relay)
+            return AttachCommand(tuple(command), files, relay=relay, refusal=refusal)
         uid, gid = with_groups_launcher(spec).user
         command += ["--clear-env", "-u", str(uid), "-g", str(gid)]
         environment = {"PATH": DEFAULT_PATH}
@@ -115,7 +120,20 @@ class LxcAccess(ProcessAccess):
         environment.update(spec.env)
         for key, value in environment.items():
             command += ["-v", f"{key}={value}"]
-        return AttachCommand((*command, "--", *groups_prefix(spec)), files, relay=relay)
+        return AttachCommand((*command, "--", *groups_prefix(spec)), files, relay=relay, refusal=refusal)
+
+    def _process_limit_refusal(self, container: str, spec: ContainerSpec) -> str:
+        try:
+            count = self._cgroups.counters.pids(f"{container}/{PAYLOAD}")
+        except OSError:  # It has just exited, which lxc-attach reports.
+            return ""
+        limit = pids_with_runner(spec) if container != spec.name else spec.pids_max
+        if not limit or count + ATTACH_PROCESSES <= limit:
+            return ""
+        return (
+            f"it has {count} processes and threads, and its limit of {spec.pids_max} leaves no room for another "
+            "command. Raise the limit with `fofoca job update JOB --pids N`, or restart the task"
+        )
 
 
 def is_command(pid: int) -> bool:
