@@ -30,7 +30,7 @@ CPU_MILLI_MIN = 10
 DEFAULT_WEIGHTS = {"cpu.shares": 1024, "cpu.weight": 100}
 PERIOD_US = 100_000
 SINGLE_KEYS = re.compile(
-    r"uts\.name|rootfs\.path|init\.cmd|signal\.halt|(prlimit|sysctl|cgroup2?\.(memory|cpu|pids)).*"
+    r"uts\.name|rootfs\.path|init\.cmd|signal\.halt|net\.\d+\.type|(prlimit|sysctl|cgroup2?\.(memory|cpu|pids)).*"
 )
 """The translated keys whose last line counts. The lines of other keys add up. An empty value clears any key."""
 PROVIDED = re.compile(
@@ -229,7 +229,9 @@ class _Translator:
     def _network_type(self, line: Line) -> None:
         if line.value != "empty":
             raise Unsupported(_reason(line.key))
-        self._options["network"] = "none"
+        types = {value for key, value in self._values.items() if re.fullmatch(r"net\.\d+\.type", key)}
+        if types == {"empty"}:
+            self._options["network"] = "none"
 
     def _size(self, option: str, line: Line) -> None:
         if size_bytes := parse_bytes(line.value):

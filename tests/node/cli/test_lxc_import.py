@@ -30,6 +30,7 @@ lxc.limit.nofile = 1024:4096
 """
 LXC_5 = """
 lxc.uts.name = "shop"
+lxc.net.0.type = empty
 lxc.net.0.type = veth
 lxc.cgroup2.memory.max = 1G
 lxc.cgroup2.memory.max = 512M
