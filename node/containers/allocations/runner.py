@@ -536,6 +536,7 @@ class AllocationRunner:
             started_s = time.monotonic()
             if services.network is not None and (network_spec := services.network.attach(live.allocation, owner_mark)):
                 spec = replace(spec, network=network_spec)
+                await services.network.save_backends(live.allocation)
             try:
                 await self._start(live, spec)
             except ContainerError:
