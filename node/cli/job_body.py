@@ -21,6 +21,7 @@ from node.cli.options.forms import read
 from node.cli.options.job import DASHES, command_line_rows, parameter
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.command_support.released_agents import send_with_sizing
 from node.command_support.risk_prompt import TERMINAL
 from node.command_support.umask import current_umask
 from scheduler.model.job_name import job_name
@@ -57,7 +58,8 @@ def submit_job(
         if pip:
             body = _with_packages(body, pip, has_image=bool(options["image"]))
         try:
-            return connect.agents().submit_job(body, **query, strict=1 if options["strict"] else None).json()
+            strict = 1 if options["strict"] else None
+            return send_with_sizing(lambda job: connect.agents().submit_job(job, **query, strict=strict), body).json()
         except ApiProblem as problem:
             reason = problem.document.get("expected")
             if reason and command and problem.document.get("field") == "image" and not options["image"]:
@@ -155,21 +157,13 @@ def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]
         typed.get("script", {}),
         bool(options.get("strict")),
         partition=typed.get("queueing", {}).get("partition", ""),
-        has_memory="memory_bytes" in typed,
+        memory_bytes=typed.get("memory_bytes"),
+        is_exclusive=typed.get("queueing", {}).get("exclusive", False),
         has_size=not typed.keys().isdisjoint(("cpu_milli", "extra", "gang", "limit", "limits")),
     )
-    if "memory_bytes" in typed:
-        _correct_memory_variables(body["env"], typed["memory_bytes"], typed.get("cpu_milli", body["cpu_milli"]))
     for name, value in typed.items():
         body[name] = {**body.get(name, {}), **value} if isinstance(value, dict) else value
     return body
-
-
-def _correct_memory_variables(env: dict[str, str], memory_bytes: int, cpu_milli: int) -> None:
-    """Replace the memory of a script's directives in its variables, by which srun and many scripts size their work."""
-    megabytes = memory_bytes >> 20
-    amounts = {"SLURM_MEM_PER_NODE": megabytes, "SLURM_MEM_PER_CPU": megabytes // max(1, cpu_milli // 1000)}
-    env.update({name: str(amount) for name, amount in amounts.items() if name in env})
 
 
 def body_of(command: tuple[str, ...], options: Mapping[str, Any]) -> dict[str, Any]:

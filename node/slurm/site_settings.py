@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, cast
 
 from fofoca.documents import PartitionDocument, PolicyDocument
 from fofoca.routes import DocumentApi
+from node.command_support.released_agents import send_with_sizing
 
 DEFAULT_PARTITION = "all"
 """The partition name that is shown when no partition is configured."""
@@ -32,7 +33,7 @@ class Site(DocumentApi):
         self._send_request = send_request
 
     def request(self, method: str, path: str, body: Any = None) -> object:
-        return self._send_request(method, path, body)
+        return send_with_sizing(partial(self._send_request, method, path), body)
 
     @cached_property
     def slurm_compatible(self) -> bool:

@@ -130,7 +130,7 @@ def read_jobs(rows: Rows) -> Iterator[JobRecord]:
             yield record
         else:
             spec = replace(record.spec, env=expand(record.environment))
-            yield replace(record, spec=spec, environment=msgspec.UNSET)
+            yield upgrade(replace(record, spec=spec, environment=msgspec.UNSET))  # Migrations read the variables.
 
 
 def put_task(fx: Effects, job: int, index: int, record: TaskRecord) -> None:

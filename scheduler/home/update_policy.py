@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from scheduler.home.jobs import Job
 from scheduler.home.partition_choice import fit_time_limit
 from scheduler.home.quota_reporter import QuotaReporter
@@ -10,9 +12,11 @@ from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
+from scheduler.model.resources import EXCLUSIVE_CORES
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.requirements import requirements
 from scheduler.settings.fixed_layouts import spread_if_too_large, with_needed_nodes
+from scheduler.settings.imposed_constraints import without_reserved_nodes
 from scheduler.settings.inherited import with_terms
 from scheduler.settings.job_policy import JobPolicy
 
@@ -24,10 +28,14 @@ def permitted_update(
     owner = job.record.owner
     old = job.spec
     new = event.spec
+    _check_waits(job, event)
     if (new.queueing.account, new.queueing.qos) != (old.queueing.account, old.queueing.qos):
         if job.slots:
             raise OperationNotAllowed(f"Cannot change the account or QOS of job {job.id}: it is running.")
         new = policy.change_account(owner, new, old)
+    if new.queueing.reservation != old.queueing.reservation:
+        unreserved = without_reserved_nodes(replace(new, queueing=old.queueing))
+        new = policy.with_reservation(owner, replace(new, constraints=unreserved.constraints))
     if not event.operator and (new.request, new.gang) != (old.request, old.gang):
         policy.check_resized(owner, new)
         live_terms = filter(None, (job.tasks[index].terms for index in job.live))
@@ -35,7 +43,11 @@ def permitted_update(
             policy.check_resized(owner, with_terms(new, AttemptTerms(partition)))
     if new.queueing.partition != old.queueing.partition:
         new = policy.change_partition(owner, new, old.queueing.partition)
-    may_not_fit = (new.request, new.queueing.partition) != (old.request, old.queueing.partition)
+    may_not_fit = (new.request, new.constraints, new.queueing.partition) != (
+        old.request,
+        old.constraints,
+        old.queueing.partition,
+    )
     if may_not_fit and not (job.tasks or job.ranges) and policy.version.allows(8):
         new = spread_if_too_large(new, view)
     if new.gang is not None and (may_not_fit or new.gang != old.gang):
@@ -51,3 +63,16 @@ def permitted_update(
     quotas.check_growth(job, new)
     quotas.check_unfinished(quotas.move_growth(job, new))
     return new
+
+
+def _check_waits(job: Job, event: UpdateJob) -> None:
+    """Raise OperationNotAllowed for a change that the job's running tasks could not follow."""
+    old = job.spec
+    new = event.spec
+    changed_extra = {name for name, _ in set(new.request.extra) ^ set(old.request.extra)} - {EXCLUSIVE_CORES}
+    if job.slots and (changed_extra or new.queueing.reservation != old.queueing.reservation):
+        raise OperationNotAllowed(
+            f"Cannot change the GPUs, custom resources or reservation of job {job.id}: it is running."
+        )
+    if new.constraints != old.constraints and (event.tasks or not job.waiting):
+        raise OperationNotAllowed(f"Cannot change the constraints of job {job.id}: this needs a whole, waiting job.")

@@ -12,18 +12,20 @@ from scheduler.model.job import JobSpec
 from scheduler.model.resources import WHOLE, Resources
 from scheduler.model.shape import Layout, NodeShare
 from scheduler.model.spec.gang import Gang
+from scheduler.model.spec.sizing import MemoryUnit
 
 GPU = "gpu"
+_WHOLE_NODE_NAMES = {MemoryUnit.CORE: "cores", MemoryUnit.NODE: "cores-only"}
 
 
 def whole_node(spec: JobSpec) -> str:
-    """Return which resources of its nodes an exclusive job gets, as inferred from its Slurm variables."""
-    names = {name for name, _ in spec.env}
-    if "SLURM_CPUS_ON_NODE" in names:
+    """Return which resources of its nodes an exclusive job gets. The API shows these names."""
+    sizing = spec.sizing
+    if sizing is None:
+        return "all"
+    if sizing.only_memory:
         return "memory"
-    if "SLURM_MEM_PER_CPU" in names:
-        return "cores"
-    return "cores-only" if "SLURM_MEM_PER_NODE" in names else "all"
+    return _WHOLE_NODE_NAMES.get(sizing.memory_per, "all")
 
 
 def has_all_gpus(spec: JobSpec) -> bool:

@@ -29,7 +29,7 @@ GANG = (
            "The scheduler chooses the others.", slurm="nodelist", since=5),
     Option("max-nodes", "gang.nodes_max", number(1),
            "Largest number of nodes. The gang gets the fewest that have capacity when it starts.",
-           default="the value of --nodes", since=8),
+           default="the value of --nodes", live=True, since=8),
     Option("most-nodes", "gang.prefer_most_nodes", FLAG, "Take as many nodes as have capacity, up to --max-nodes.",
            since=8),
     Option("", "gang.range_is_optional", API_ONLY,

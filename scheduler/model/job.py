@@ -36,6 +36,7 @@ from scheduler.model.spec.rows import Rows
 from scheduler.model.spec.script import Script
 from scheduler.model.spec.security import Security
 from scheduler.model.spec.service import ServiceMember
+from scheduler.model.spec.sizing import Sizing
 from scheduler.model.spec.user import HOST_IMAGE, HostUser
 
 DEFAULT_PIDS_MAX = 512
@@ -226,6 +227,8 @@ class JobParts(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, kw_onl
     literal_labels: bool = False
     """Whether a label or variable merely looks like an option in the form of an earlier release (see
     `migrations.py`)."""
+    sizing: Sizing | None = None
+    """The form of a batch script's request, or None if it is not known."""
 
 
 class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):

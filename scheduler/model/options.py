@@ -69,7 +69,7 @@ GENERAL = (
            "'a&(b|c)'.",
            "A node must satisfy every constraint. The conditions are `disk=ssd`, `disk!=ssd`, `rack in (a, b)`, `rack "
            "not in (a, b)`, `gpu` (has the label) and `!gpu` (lacks the label). Combine them with `&`, `|` and "
-           "parentheses. Without parentheses, they are evaluated from left to right.", fast=TEMPLATE),
+           "parentheses. Without parentheses, they are evaluated from left to right.", live=True, fast=TEMPLATE),
     Option("kind", "kind", choice("batch", "service"),
         "Job type. batch: run to completion. service: restart the task when it exits."),
     Option("attempts", "attempts_max", number(1),
@@ -101,7 +101,7 @@ GENERAL = (
     Option("extra", "extra", many("NAME[:COUNT]", "typed-counts"),
         "Request GPUs or other custom resources for each task, such as gpu:2 or gpu:a100:2.",
            'Nodes define these resources in `resources.extra`. In the API, use `{"gpu": 2}`, or `{"gpu/a100": 2}` for '
-           'a specific type.', docker="gpus", slurm="gres"),
+           'a specific type.', live=True, docker="gpus", slurm="gres"),
     Option("", "limit", API_ONLY, "CPU and memory limits that the task's cgroup enforces.",
            'The object has the fields `cpu_milli` and `memory_bytes`. '
            'If a field is 0 or omitted, memory is limited to the request and CPU is unlimited.', fast=TEMPLATE),
@@ -129,6 +129,8 @@ GENERAL = (
     Option("", "script", API_ONLY,
         "Batch script to run instead of `argv`, with its working directory and its input and output files.",
            since=2, fast=TEMPLATE),
+    Option("", "sizing", API_ONLY, "Form of a batch script's request, such as memory per core.",
+           "The Slurm commands set it. Nodes derive the script's `SLURM_*` variables from it.", fast=TEMPLATE),
 )  # fmt: skip
 
 LIMITS = (
@@ -489,7 +491,7 @@ QUEUEING = (
            "See [Accounts, QOS and limits](../operations/accounting.md).", default="the account's default QOS",
            live=True, since=4, fast=TEMPLATE),
     Option("reservation", "queueing.reservation", text("NAME"), "Run on the nodes of this reservation.",
-           "The job runs only during the reservation's time window.", fast=TEMPLATE),
+           "The job runs only during the reservation's time window.", live=True, fast=TEMPLATE),
     Option("licence", "queueing.licences", many("NAME[:COUNT]", "counts"),
         "Request cluster-wide licences for each task or script, such as matlab:2.",
            'In the API, use `{"matlab": 2}`.', slurm="licenses", fast=TEMPLATE),
@@ -583,6 +585,23 @@ SCRIPT = (
            since=2, fast=TEMPLATE),
     Option("", "script.comment", API_ONLY, "Free-form comment, for finding or annotating the job.", live=True,
            since=2, fast=TEMPLATE),
+    # The encoder converts `sizing` for cluster version 8, so these rows need no `since`.
+    Option("", "sizing.memory_per", API_ONLY, "Unit for which the memory was requested.",
+           "`memory_bytes` is always the amount per node. `all` requests all memory of exclusive nodes.", live=True,
+           fast=TEMPLATE),
+    *(Option("", f"sizing.{field}", API_ONLY, text, fast=TEMPLATE) for field, text in (
+        ("only_memory", "Whether an exclusive job gets only its nodes' memory, as with `--mem=0`."),
+        ("has_task_count", "Whether `script.tasks` was requested, and is not just one task per node."),
+        ("tasks_per_node", "Value of `--ntasks-per-node`."),
+        ("tasks_per_gpu", "Value of `--ntasks-per-gpu`."),
+        ("cpus_per_task", "Value of `--cpus-per-task`."),
+        ("cpus_per_gpu", "Value of `--cpus-per-gpu`."),
+        ("total_gpus", "Value of `--gpus`."),
+        ("has_task_gpus", "Whether the GPUs were requested per task."),
+        ("overcommit", "Whether a node's tasks share the cores of one task."),
+        ("one_thread_per_core", "Whether the script uses one hardware thread of each dedicated core."),
+        ("is_heterogeneous", "Whether the script has several components."),
+    )),
 )  # fmt: skip
 
 SERVICE_OPTIONS = (

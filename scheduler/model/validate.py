@@ -29,6 +29,7 @@ from scheduler.model.spec import (
     queueing,
     script,
     security,
+    sizing,
     user,
 )
 from scheduler.model.spec.part import VARIABLE, VARIABLE_EXPECTED
@@ -161,6 +162,12 @@ def _check_script_components(spec: JobSpec) -> None:
         check_components(spec.script.components, spec.gang.nodes if spec.gang else 1)
 
 
+def _check_sizing(spec: JobSpec) -> None:
+    if spec.sizing is not None:
+        _require(spec.is_batch_script, "sizing", "given", "This field applies only to jobs with a batch script.")
+        sizing.check(spec.sizing, is_exclusive=spec.queueing.exclusive)
+
+
 def _check_parts(spec: JobSpec) -> None:
     """Validate the option groups of a spec, such as limits and networking, that differ from their defaults.
 
@@ -199,6 +206,7 @@ def _check_parts(spec: JobSpec) -> None:
     if spec.queueing != defaults.queueing:
         queueing.check(spec.queueing)
     _check_script_components(spec)
+    _check_sizing(spec)
     if spec.placement != defaults.placement:
         placement.check(spec.placement)
     if spec.reuse:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
+from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.job import Constraint, JobSpec, Operator, format_constraint
 from scheduler.model.settings import Reservation
+from scheduler.model.volume_jobs import pinned_volumes
 from scheduler.placement.requirements import describe_missing
 from scheduler.settings.inherited import inherited_from, positions_of
 from scheduler.settings.job_policy import NODE
@@ -26,6 +30,23 @@ def constraint_sources(spec: JobSpec) -> dict[int, str]:
     if queueing.reservation and node_lists:  # The owner's constraints come first.
         sources[node_lists[-1]] = f"reservation {queueing.reservation}"
     return sources
+
+
+def with_own_constraints(spec: JobSpec, own: tuple[Constraint, ...]) -> JobSpec:
+    """Return a queued spec with other constraints of its owner. Raises OperationNotAllowed."""
+    if spec.queueing.partition and spec.queueing.inherited is None:
+        raise OperationNotAllowed("Cannot change the constraints of a job from release 0.6 or older. Submit it again.")
+    sources = constraint_sources(spec)
+    imposed = (rule for position, rule in enumerate(spec.constraints) if position in sources or pinned_volumes(rule))
+    return replace(spec, constraints=(*own, *imposed))
+
+
+def without_reserved_nodes(spec: JobSpec) -> JobSpec:
+    """Return a queued spec without the constraint that its reservation has added."""
+    source = f"reservation {spec.queueing.reservation}"
+    sources = constraint_sources(spec)
+    others = (rule for position, rule in enumerate(spec.constraints) if sources.get(position) != source)
+    return replace(spec, constraints=tuple(others))
 
 
 def named_exclusions(spec: JobSpec) -> dict[str, str]:

@@ -354,7 +354,7 @@ class JobPolicy:
         if partition is not None and queueing.partition == former.queueing.partition:  # A move checks it later.
             self._check_access(partition, queueing.partition, owner, charged, qos)
         spec = msgspec.structs.replace(spec, queueing=msgspec.structs.replace(queueing, account=account, qos=qos))
-        self._apply_reservation(owner, account, spec, self.wall.unix_s(self.wall.now))
+        self.with_reservation(owner, spec)
         return self._apply_default_time_limit(owner, spec, partition or _NO_PARTITION)
 
     def partition_groups(self, spec: JobSpec) -> tuple[str, tuple[str, ...]]:
@@ -442,6 +442,10 @@ class JobPolicy:
             partition = None
         if partition is not None:
             _check_time_limit(spec.time_limit_s, spec.queueing.partition, partition)
+
+    def with_reservation(self, owner: str, spec: JobSpec) -> JobSpec:
+        """Return the spec constrained to the nodes of its reservation. Raises InvalidSpec if it may not use that."""
+        return self._apply_reservation(owner, spec.queueing.account, spec, self.wall.unix_s(self.wall.now))
 
     def _apply_reservation(self, owner: str, account: str, spec: JobSpec, unix_s: float) -> JobSpec:
         name = spec.queueing.reservation

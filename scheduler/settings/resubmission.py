@@ -6,12 +6,14 @@ from msgspec.structs import replace
 
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import WHOLE_NODE
+from scheduler.settings.imposed_constraints import without_reserved_nodes
 from scheduler.settings.inherited import inherited_from, without_inherited
 from scheduler.settings.store import ClusterSettings
 
 
 def as_submitted(settings: ClusterSettings, spec: JobSpec) -> JobSpec:
-    """Return a stored spec without the effects of its partition, its nice value and `--exclusive`."""
+    """Return a stored spec without the effects of its partition, reservation, nice value and `--exclusive`."""
+    spec = without_reserved_nodes(spec)
     spec = without_inherited(spec, inherited_from(settings, spec, spec.queueing.partition))
     if spec.queueing.has_default_time:
         spec = replace(spec, time_limit_s=None, queueing=replace(spec.queueing, has_default_time=False))

@@ -6,37 +6,41 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from node.api.schema.resized_script import with_new_amounts
 from node.base.errors import Conflict, InvalidValue
-from node.base.notation import job_components
+from scheduler.core.clock import format_time
+from scheduler.home.deadlines import latest_start_unix_s
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
 from scheduler.model.formatting import format_duration, format_size
 from scheduler.model.job import JobSpec
-
-MEMORY_VARIABLE_PREFIX = "SLURM_MEM_PER_"
+from scheduler.model.resize import resized
 
 
 def with_memory(spec: JobSpec, memory_bytes: int) -> JobSpec:
     """Return the spec with this memory for each container. For a script, that is Slurm's --mem. Raises InvalidValue."""
     if memory_bytes <= 0:
         raise InvalidValue("memory_bytes", memory_bytes, "Use a positive size, such as 2G.")
-    env = dict(spec.env)
-    if job_components.VARIABLE in env:
+    if spec.sizing is not None and spec.sizing.is_heterogeneous:
         expected = "Each component of a heterogeneous job has its own memory. Submit the job again."
         raise InvalidValue("memory_bytes", memory_bytes, expected)
-    spec = with_new_amounts(spec, ("memory_bytes",), per_task=None)
-    if spec.gang is not None:
-        components = tuple(replace(component, memory_bytes=memory_bytes) for component in spec.gang.components)
-        spec = replace(spec, gang=replace(spec.gang, components=components))
-    if spec.script is not None:  # srun and many scripts size their work by these variables.
-        env = {name: value for name, value in env.items() if not name.startswith(MEMORY_VARIABLE_PREFIX)}
-        env[f"{MEMORY_VARIABLE_PREFIX}NODE"] = str(memory_bytes >> 20)
-        spec = replace(spec, env=tuple(sorted(env.items())))
-    limit = spec.limit
-    if limit.memory_bytes == spec.request.memory_bytes or 0 < limit.memory_bytes < memory_bytes:
-        limit = replace(limit, memory_bytes=memory_bytes)
-    return replace(spec, request=replace(spec.request, memory_bytes=memory_bytes), limit=limit, unused_shape=None)
+    if spec.limit.memory_bytes == spec.request.memory_bytes:  # A rerun has no option for the limit.
+        spec = replace(spec, limit=replace(spec.limit, memory_bytes=memory_bytes))
+    return resized(spec, memory_bytes=memory_bytes)
+
+
+def without_missed_deadlines(specs: list[JobSpec], unix_s: float) -> tuple[list[JobSpec], list[str]]:
+    """Return the specs of a rerun without the deadlines that they can no longer meet, and a warning for each."""
+    new_specs = []
+    warnings = []
+    for spec in specs:
+        deadline_unix_s = spec.queueing.deadline_unix_s
+        if deadline_unix_s and unix_s >= latest_start_unix_s(spec):
+            deadline = format_time(deadline_unix_s)
+            warnings.append(f"{spec.name} now has no deadline, because it can no longer finish by {deadline}")
+            new_specs.append(replace(spec, queueing=replace(spec.queueing, deadline_unix_s=0.0, time_min_s=0.0)))
+        else:
+            new_specs.append(spec)
+    return new_specs, warnings
 
 
 def with_changes(

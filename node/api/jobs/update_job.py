@@ -20,9 +20,8 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.api.jobs.admission import Work, admit
 from node.api.schema.documents import TasksChangedDocument
-from node.api.schema.job_schema import JobBody, decode, job_spec
+from node.api.schema.job_schema import JobBody, decode, job_spec, with_base_resources
 from node.api.schema.partial_spec import changed_spec
-from node.api.schema.resized_script import resized, with_new_amounts
 from node.api.schema.syntax import TASK_INDEX_MAX
 from node.base.errors import InvalidValue
 from scheduler.home.updates import UpdateStatus
@@ -32,8 +31,9 @@ from scheduler.model.job import JobSpec, State
 from scheduler.model.job_warning import warning_fields
 from scheduler.model.options import OPTIONS
 from scheduler.model.ranges import Ranges
-from scheduler.model.spec.gang import GangAmount
+from scheduler.model.resize import resized
 from scheduler.settings.change import job_update
+from scheduler.settings.imposed_constraints import with_own_constraints
 
 BUSY_WAIT_S = 10.0
 BUSY_POLL_S = 0.1
@@ -41,7 +41,7 @@ BUSY_POLL_S = 0.1
 WAIT_S = BUSY_WAIT_S + 20.0
 """The extra time allowed for the home node, which includes twice its timeout for executing nodes."""
 _LIVE = frozenset(option.field for option in OPTIONS if option.live)
-_PARTS = ("limit", "limits", "life", "queueing", "gang", "script")
+_PARTS = ("limit", "limits", "life", "queueing", "gang", "script", "sizing")
 _NULLABLE = ("time_limit_s", "health")
 """Fields for which null clears the value. For other fields, null means no change."""
 _NO_DEPENDENCIES = {"after": (), "after_any": False, "singleton": False}
@@ -123,13 +123,14 @@ async def _update_once(
         )
         return await context.services.jobs.update_job(event)
 
-    update = job_update(job.spec, apply_update(job.spec, change), is_running=job.state is not State.PENDING)
+    is_running = job.state is not State.PENDING
+    update = job_update(job.spec, apply_update(job.spec, change, is_running=is_running), is_running=is_running)
     outcome, warnings = await admit(context, Work.JOB, update, commit, owner=job.owner)
     return outcome, [*warnings, *excesses]
 
 
-def apply_update(spec: JobSpec, change: msgspec.Struct) -> JobSpec:
-    """Return the spec with the changes applied. Raises InvalidValue for an invalid field."""
+def apply_update(spec: JobSpec, change: msgspec.Struct, *, is_running: bool = False) -> JobSpec:
+    """Return the spec with the changes applied. Raises InvalidValue or InvalidSpec for an invalid field."""
     fields = _without_nulls(msgspec.to_builtins(change))
     fields = {name: value for name, value in fields.items() if value != {}}
     at_once = fields.pop("at_once", None)
@@ -137,15 +138,27 @@ def apply_update(spec: JobSpec, change: msgspec.Struct) -> JobSpec:
         fields["queueing"] = _NO_DEPENDENCIES | fields["queueing"]
     if "partition" in fields.get("queueing", {}):
         fields["queueing"]["partitions"] = ()
-    per_task = msgspec.convert(fields.get("gang", {}).pop("per_task", None), GangAmount | None)
-    spec = with_new_amounts(spec, fields, per_task)
-    if spec.script is not None:
-        node_count = fields.pop("gang", {}).get("nodes")
-        task_count = fields.get("script", {}).get("tasks")
-        spec = resized(spec, node_count, task_count)
-    elif "script" in fields:
+    if spec.script is None and "script" in fields:
         raise InvalidValue("script", fields["script"], "This field applies only to jobs with a batch script.")
-    requested_spec = job_spec(msgspec.convert(fields, JobBody), prefix="")
+    if "sizing" in fields and "memory_bytes" not in fields:
+        raise InvalidValue("sizing", fields["sizing"], "Set memory_bytes too.")
+    body = msgspec.convert(fields, JobBody)
+    requested_spec = job_spec(body, prefix="")
+    gang = fields.pop("gang", {})
+    spec = resized(
+        spec,
+        nodes=gang.get("nodes"),
+        nodes_max=gang.get("nodes_max"),
+        tasks=fields.get("script", {}).get("tasks"),
+        extra=dict(with_base_resources(fields.pop("extra", {}))),
+        per_task=body.gang and body.gang.per_task,
+        cpu_milli=fields.pop("cpu_milli", None),
+        memory_bytes=fields.pop("memory_bytes", None),
+        memory_per=body.sizing.memory_per if fields.pop("sizing", None) and body.sizing else None,
+        has_started=is_running,
+    )
+    if fields.pop("constraints", None) is not None:
+        spec = with_own_constraints(spec, requested_spec.constraints)
     updated = changed_spec(spec, requested_spec, fields)
     if at_once is None:
         return updated

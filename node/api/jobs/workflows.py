@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import secrets
+import time
 from collections.abc import Callable
 from graphlib import CycleError, TopologicalSorter
 from typing import Any
@@ -17,7 +18,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler, route
 from node.api.jobs.admission import Work, admit
 from node.api.jobs.job_routes import KEY_LENGTH_MAX, idempotency_key
-from node.api.jobs.rerun_changes import describe_lost_increases, with_changes
+from node.api.jobs.rerun_changes import describe_lost_increases, with_changes, without_missed_deadlines
 from node.api.jobs.submission_home import HOME, KEY, at_requested_home
 from node.api.jobs.warnings import WARNINGS_MAX
 from node.api.schema.job_schema import JobBody, job_spec
@@ -185,13 +186,14 @@ def _requested_specs(context: RequestContext, body: RerunBody, steps: list[Step]
     home = context.services.jobs
     specs = [as_submitted(home.machine.cluster_settings, step.spec) for step in steps]
     specs = with_changes(specs, context.job.spec, memory_bytes=body.memory_bytes, time_limit_s=body.time_limit_s)
+    specs, warnings = without_missed_deadlines(specs, time.time())
     if body.hold:
         specs[0] = replace(specs[0], queueing=replace(specs[0].queueing, hold=True))
     if body.requeue:
-        return specs, []
+        return specs, warnings
     output_keeping_specs = [keeping_output(spec, can_rename=home.machine.version.allows(8)) for spec in specs]
     must_append = [spec.script for spec in output_keeping_specs] != [spec.script for spec in specs]
-    return output_keeping_specs, [APPEND_WARNING] if must_append else []
+    return output_keeping_specs, [*warnings, APPEND_WARNING] if must_append else warnings
 
 
 def _describe_earlier_rerun(job_id: int, earlier: Job, body: RerunBody) -> str:

@@ -14,11 +14,12 @@ from msgspec.structs import replace
 
 from scheduler.model.job import JobSpec
 from scheduler.model.migrations import upgrade_spec
+from scheduler.model.request_variables import with_sizing
 
 
 def translated(spec: JobSpec, is_service: bool) -> JobSpec:
     """Return a requested spec in the current form."""
-    spec = upgrade_spec(spec, is_service)
+    spec = upgrade_spec(spec if spec.sizing is None else with_sizing(spec), is_service)
     return with_literal_flag(spec, is_service) if spec.literal_labels else spec
 
 

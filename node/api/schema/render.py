@@ -37,6 +37,7 @@ from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
 from scheduler.model.shape import Layout
 from scheduler.model.spec.gang import SWITCH
 from scheduler.model.spec.script import Script
+from scheduler.model.spec.sizing import MemoryUnit
 from scheduler.model.task import Failure, Result
 from scheduler.placement.diagnosis import STARTING, UNREACHABLE
 from scheduler.settings.imposed_constraints import constraint_sources
@@ -159,8 +160,8 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         gid=user.gid if user is not None else None,
         whole_node=whole_node(spec) if queueing.exclusive else "",
         submit_line=variables.get(SUBMIT_LINE, ""),
-        memory_per_cpu_bytes=_count_in(variables, "SLURM_MEM_PER_CPU") << 20,
-        script_tasks_per_node=_count_in(variables, "SLURM_NTASKS_PER_NODE"),
+        memory_per_cpu_bytes=_memory_per_cpu_bytes(spec),
+        script_tasks_per_node=spec.sizing.tasks_per_node if spec.sizing is not None else 0,
         tmp_bytes=spec.files.free_bytes,
         switches_max=switch_rule.domains_max if switch_rule else 0,
         switches_wait_s=round(switch_rule.within_wait_s) if switch_rule else 0,
@@ -170,10 +171,10 @@ def request_summary(spec: JobSpec) -> AskedDocument:
     )
 
 
-def _count_in(variables: dict[str, str], name: str) -> int:
-    """Return the number in one of a job's variables, or 0. A submitter can set them to any text."""
-    text = variables.get(name, "")
-    return int(text) if text.isdecimal() and len(text) < 10 else 0
+def _memory_per_cpu_bytes(spec: JobSpec) -> int:
+    if spec.sizing is None or spec.sizing.memory_per is not MemoryUnit.CORE:
+        return 0
+    return spec.request.memory_bytes // max(1, spec.request.cpu_milli // 1000)
 
 
 def job(view: JobView, warnings: list[str]) -> JobDocument:

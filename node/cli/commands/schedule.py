@@ -16,6 +16,7 @@ from node.cli.bulk import for_each
 from node.cli.names import SCHEDULE
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.command_support.released_agents import send_with_sizing
 
 name_argument = click.argument("name", type=SCHEDULE, metavar="NAME")
 names_argument = click.argument("names", nargs=-1, required=True, type=SCHEDULE, metavar="NAME...")
@@ -136,7 +137,9 @@ def create(
     flags = {"new": not options["name"], "strict": options["strict"], "test": test}
     query = {name: 1 for name, enabled in flags.items() if enabled}
     with job_body.errors_with_option_names():
-        status: ScheduleDocument = connect.agents().put_schedule(body.get("name", "job"), body, **query).json()
+        name = body.get("name", "job")
+        response = send_with_sizing(lambda job: connect.agents().put_schedule(name, job, **query), body)
+    status: ScheduleDocument = response.json()
     output.print_warnings(status)
     return status
 

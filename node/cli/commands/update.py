@@ -8,6 +8,7 @@ import click
 
 from fofoca.documents import TasksChangedDocument
 from node.base.errors import InvalidValue
+from node.base.notation.job_syntax import with_gpus
 from node.cli import job_body, output
 from node.cli.arguments import JOB_TASKS, JobTasks
 from node.cli.options.job import live_options
@@ -19,6 +20,7 @@ from scheduler.model.ranges import size
 @click.command(short_help="Change the limits of a pending or running job.")
 @click.argument("job", type=JOB_TASKS, metavar="ID[.TASKS]")
 @live_options
+@click.option("--gpus", metavar="[TYPE:]N", help="Number of GPUs for each task, such as 2 or a100:2. 0 means none.")
 @click.option(
     "--at-once", type=click.IntRange(0), help="Maximum number of array tasks that run at a time. 0 means no limit."
 )
@@ -32,8 +34,10 @@ def update(job: JobTasks, **options: Any) -> TasksChangedDocument:
     running tasks that you select.
 
     You can also change the restart policy and the health check. A new health check replaces the old one, including all
-    its settings. For a pending job, you can change the time, partition, dependencies and nodes. A time limit counts
-    from the start of a task, and only operators can extend it while the task is running.
+    its settings. A time limit counts from the start of a task, and only operators can extend it while the task runs.
+
+    For a pending job, you can also change the partition, reservation, dependencies, nodes, GPUs and constraints. New
+    constraints replace the old ones. An empty --constraint or --reservation removes them.
 
     Each node checks that it has enough capacity. If a node rejects the change, the command prints the node and the
     reason, and nothing is changed.
@@ -43,7 +47,7 @@ def update(job: JobTasks, **options: Any) -> TasksChangedDocument:
     fofoca job update 12001 --time 2h
     """
     body = body_of(options)
-    job_body.reject_empty_values(click.get_current_context(), options)
+    job_body.reject_empty_values(click.get_current_context(), {**options, "reservation": None})
     if not body:
         raise click.UsageError(
             "Nothing to update. Specify a limit, such as --memory 512M.", click.get_current_context()
@@ -66,7 +70,14 @@ def _print_changed(response: TasksChangedDocument) -> None:
 
 def body_of(options: dict[str, Any]) -> dict[str, Any]:
     """Return the request body, which contains only the fields to change."""
+    if gpus := options["gpus"]:
+        options = {
+            **options,
+            "extra": (*options["extra"], "gpu:0") if gpus == "0" else with_gpus(gpus, options["extra"]),
+        }
     body = job_body.fields_of(options, (row for row in OPTIONS if row.live))
+    if "constraints" in body:
+        body["constraints"] = list(filter(None, body["constraints"]))
     if options["at_once"] is not None:
         body["at_once"] = options["at_once"]
     if options["no_health"]:

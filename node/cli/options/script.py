@@ -37,13 +37,15 @@ def script_body(
     strict: bool,
     *,
     partition: str,
-    has_memory: bool,
+    memory_bytes: int | None,
+    is_exclusive: bool,
     has_size: bool,
 ) -> dict[str, Any]:
     """Return the request body for a job that runs a script with its #SBATCH directives.
 
-    `overrides` has the script fields that the command line sets. `partition` and `has_memory` describe its
-    --partition and --memory, and `has_size` whether it sets another amount or a gang.
+    `overrides` has the script fields that the command line sets. `partition`, `memory_bytes` and
+    `is_exclusive` are its --partition, --memory and --exclusive, and
+    `has_size` is whether it sets another amount or a gang.
     """
     try:
         text = check_script(path.read_bytes())
@@ -62,9 +64,13 @@ def script_body(
         options["export"] = export
     _warn(path, options, overrides, strict)
     options = with_compatibility(site, options)
-    if has_memory or has_size:  # These options describe equal nodes.
+    if is_exclusive:
+        options.setdefault("exclusive", "")
+    if memory_bytes is not None:
+        options["mem"] = f"{max(1, memory_bytes >> 20)}M"
+    if memory_bytes is not None or has_size:  # These options describe equal nodes.
         options.pop(FLEXIBLE_OPTION, None)
-    if not later_components and not has_memory:
+    if not later_components:
         options = _with_partition_memory(site, options, partition)
     submission = Submission(
         text=text,

@@ -1,13 +1,14 @@
 """Generate the environment variables that Slurm sets for batch jobs.
 
-They follow "output environment variables" in sbatch(1). Variables that depend on how the job was requested are sent by
-the client (see node/slurm/options/request.py). Clients of earlier releases do not send them, so for their scripts
-they are inferred by dividing the cores among the tasks.
+They follow "output environment variables" in sbatch(1). Those that depend on how the job was requested are derived from
+its `sizing` and its allocation. Without a `sizing`, they are inferred by dividing the cores among the tasks.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
+
+from msgspec.structs import replace
 
 from node.base.notation import job_components
 from node.base.notation.host_lists import format_repeated_counts, hosts_in_order
@@ -16,10 +17,11 @@ from node.base.notation.task_ranges import KEPT_OUTPUT_SUFFIX, ORIGINAL_JOB, id_
 from scheduler.model.allocated import GPU, component_requests, whole_node
 from scheduler.model.gang_members import ranks_by_node
 from scheduler.model.layout import RANK_STRIDE, distribute_tasks
+from scheduler.model.request_variables import request_variables
 from scheduler.model.spec.queueing import ALL_NODES
+from scheduler.model.spec.sizing import Sizing
 from scheduler.model.task import Allocation
 
-SUBMIT_DIR = "SLURM_SUBMIT_DIR"
 NODE_INDEX_VARIABLE = "FOFOCA_NODE_PLACE"
 """The variable with the node's index in SLURM_JOB_NODELIST, for `srun` (see srun.c)."""
 
@@ -35,12 +37,10 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
     local_ranks = next(ranks for ranks in ranks_by_node(allocation) if rank in ranks)
     members_here = len(local_ranks)
     cpus = max(1, spec.request.cpu_milli // 1000) * members_here
-    from_client = {name: value for name, value in spec.env if name.startswith("SLURM_")}
     if spec.queueing.exclusive and whole_node(spec) != "memory":
         cpus = max(cpus, cores)
-    has_client_variables = SUBMIT_DIR in from_client
     node_cpus = allocation.gang_cores or (cpus,) * len(nodes)
-    per_node = _tasks_per_node(script.tasks, allocation.gang_tasks, node_cpus, from_client)
+    per_node = _tasks_per_node(script.tasks, allocation.gang_tasks, node_cpus, spec.sizing)
     node_index = nodes.index(node)
     job_id = slurm_job_id(allocation)
     values = {
@@ -68,22 +68,20 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "NODE_ALIASES": "(null)",
         "OPEN_MODE": "a" if script.append else None,
         "JOB_QOS": spec.queueing.qos or "normal",
-        "PRIO_PROCESS": from_client.get("SLURM_PRIO_PROCESS", 0),
+        "PRIO_PROCESS": dict(spec.env).get("SLURM_PRIO_PROCESS", 0),
         "TOPOLOGY_ADDR": node,
         "TOPOLOGY_ADDR_PATTERN": "node",
-        **({} if has_client_variables else _inferred_variables(allocation, members_here, len(nodes))),
+        **({} if spec.sizing is not None else _inferred_variables(allocation, members_here, len(nodes))),
         "RESTART_COUNT": restart_count(allocation) or None,
         **_user_variables(allocation),
         **_array_variables(allocation),
     }
-    if job_components.VARIABLE not in dict(spec.env) and "SLURM_OVERCOMMIT" not in from_client:
-        # The CPU request can be reduced after the client set this variable, and scripts use it as their thread count.
-        cpus_per_task = [count // max(1, tasks) for count, tasks in zip(node_cpus, per_node, strict=True)]
-        available = max(1, min(cpus_per_task))
-        if available < _positive_int_or_one(from_client.get("SLURM_CPUS_PER_TASK", "")):
-            values["CPUS_PER_TASK"] = available
-    variables = {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
-    variables |= _rerun_variables(allocation) | _layout_variables(allocation, script.tasks, from_client)
+    variables = {}
+    if spec.sizing is not None:
+        sizing = _within_cores(spec.sizing, node_cpus, per_node)
+        variables = request_variables(sizing, spec.request * members_here, script.tasks)
+    variables |= {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
+    variables |= _rerun_variables(allocation) | _layout_variables(allocation, script.tasks)
     variables |= _component_variables(allocation, nodes)
     return {
         **variables,
@@ -92,6 +90,14 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "ENVIRONMENT": "BATCH",
         NODE_INDEX_VARIABLE: str(node_index),
     }
+
+
+def _within_cores(sizing: Sizing, node_cpus: Sequence[int], node_tasks: Sequence[int]) -> Sizing:
+    """Lower the cores per task to those that an update has left, because scripts use them as their thread count."""
+    if sizing.is_heterogeneous or sizing.overcommit:
+        return sizing
+    available = max(1, min(cpus // max(1, tasks) for cpus, tasks in zip(node_cpus, node_tasks, strict=True)))
+    return replace(sizing, cpus_per_task=min(sizing.cpus_per_task, available))
 
 
 def _component_variables(allocation: Allocation, nodes: Sequence[str]) -> dict[str, str]:
@@ -109,11 +115,10 @@ def _component_variables(allocation: Allocation, nodes: Sequence[str]) -> dict[s
     return variables
 
 
-def _layout_variables(allocation: Allocation, tasks: int, from_client: Mapping[str, str]) -> dict[str, str]:
-    """Return the variables that the client could not set before the scheduler chose the layout."""
+def _layout_variables(allocation: Allocation, tasks: int) -> dict[str, str]:
+    """Return the variables that depend on the layout that the scheduler chose."""
     variables = {}
-    is_derived = "SLURM_NTASKS_PER_NODE" in from_client or "SLURM_NTASKS_PER_GPU" in from_client
-    if is_derived or max(allocation.gang_tasks, default=1) > 1:
+    if max(allocation.gang_tasks, default=1) > 1:
         variables["SLURM_NTASKS"] = str(tasks)
         variables["SLURM_NPROCS"] = str(tasks)
     components = component_requests(allocation.spec)
@@ -147,10 +152,6 @@ def _inferred_variables(allocation: Allocation, members_here: int, nodes: int) -
         "SUBMIT_DIR": script.directory or "/",
         "GPUS": spec.request.get(GPU) or None,
     }
-
-
-def _positive_int_or_one(text: str) -> int:
-    return int(text) if text.isdecimal() and int(text) else 1
 
 
 def file_values(allocation: Allocation, node: str) -> dict[str, str]:
@@ -231,10 +232,10 @@ def _array_variables(allocation: Allocation) -> dict[str, int]:
 
 
 def _tasks_per_node(
-    tasks: int, recorded: Sequence[int], node_cpus: Sequence[int], from_client: Mapping[str, str]
+    tasks: int, recorded: Sequence[int], node_cpus: Sequence[int], sizing: Sizing | None
 ) -> Sequence[int]:
-    cpus_per_task = _positive_int_or_one(from_client.get("SLURM_CPUS_PER_TASK", ""))
+    cpus_per_task = max(1, sizing.cpus_per_task) if sizing is not None else 1
     slots = [max(1, cpus // cpus_per_task) for cpus in node_cpus]
-    if SUBMIT_DIR in from_client and "SLURM_NTASKS" not in from_client:
+    if sizing is not None and not sizing.has_task_count:
         return slots
     return recorded or distribute_tasks(tasks, slots)

@@ -32,6 +32,7 @@ from node.slurm.options.job_selection import (
 )
 from node.slurm.options.option_parser import HelpRequested, OptionError, table_of
 from node.slurm.own_job import parse_current_job
+from node.slurm.site_settings import Site
 from node.slurm.syntax import parse_time
 from scheduler.model import released_reasons
 from scheduler.model.ranges import Ranges, ranges_contain, subtract_ranges, union_ranges
@@ -381,7 +382,11 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
         start_unix_s = 0.0
     try:
         nodes_max = len(agent.list_nodes()) if "NumNodes" in fields else 0
-        agent.update_job(_selector(job), job_changes.change_body(fields, spec, nodes_max, start_unix_s))
+        is_compatible = bool(listed[0].get("slurm_compatible"))
+        body = job_changes.change_body(fields, spec, nodes_max, start_unix_s, is_compatible=is_compatible)
+        if fields.keys() & job_changes.NODE_CHOICES:
+            body["constraints"] = job_changes.changed_constraints(fields, agent.get_job(listed[0]["id"]))
+        Site(agent.request).update_job(_selector(job), body)
     except ApiProblem as problem:
         detail = released_reasons.without_limit_tag(str(problem))
         sentence = job_changes.rejection_message(problem, listed[0]["state"])
@@ -389,7 +394,7 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
         detail = str(error)
         sentence = job_changes.invalid_value_message(error)
     else:
-        resized = listed[0]["state"] == "pending" and any(name.startswith(("Num", "MinMemory")) for name in fields)
+        resized = listed[0]["state"] == "pending" and not job_changes.SIZE_FIELDS.isdisjoint(fields)
         if resized and (reason := agent.explain_job(listed[0]["id"]).get("unschedulable")):
             print(f"scontrol: warning: Job {job} cannot start: {reason}.", file=sys.stderr)
         return 0

@@ -84,7 +84,7 @@ def _install(agent: AgentClient, text: str, installed: Sequence[ScheduleDocument
     for test in (1, None):  # The first pass only validates the entries.
         for number, (entry, body) in enumerate(bodies, 1):
             try:
-                agent.put_schedule(f"{PREFIX}{number}", body, test=test)
+                Site(agent.request).put_schedule(f"{PREFIX}{number}", body, test=test)
             except ApiProblem as problem:
                 raise OptionError(f"error: line {entry.line}: {problem}") from None
     _remove(agent, [schedule for schedule in installed if int(schedule["name"].removeprefix(PREFIX)) > len(bodies)])

@@ -6,12 +6,14 @@ import time
 from collections.abc import Mapping
 from typing import Any
 
-from fofoca.documents import AskedDocument, GangAmountDocument
+from fofoca.documents import AskedDocument, GangAmountDocument, JobDocument
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import parse_dependencies
 from node.slurm.limit_reasons import refusal_reason
+from node.slurm.options.flexible import NODES_MAX, listed_nodes
 from node.slurm.options.option_parser import OptionError
-from node.slurm.options.sizes import LIMIT_BYTES_MIN
+from node.slurm.options.request import node_constraints
+from node.slurm.options.sizes import LIMIT_BYTES_MIN, node_range, requested_extras
 from node.slurm.options.submission_messages import MESSAGES_BY_FIELD, NEVER_MET, VIOLATES_POLICY
 from node.slurm.own_job import current_dependencies
 from node.slurm.site_settings import DEFAULT_PARTITION
@@ -20,8 +22,14 @@ from node.slurm.syntax import parse_memory, parse_time
 FIELDS = (
     "TimeLimit", "Priority", "Nice", "ArrayTaskThrottle", "MinMemoryNode", "MinMemoryCPU", "NumCPUs", "NumNodes",
     "NumTasks", "StartTime", "Partition", "Dependency", "Comment", "Name", "JobName", "EndTime", "QOS", "Account",
-    "Deadline", "TimeMin",
+    "Deadline", "TimeMin", "Gres", "TresPerNode", "Features", "ReqNodeList", "ExcNodeList", "ReservationName",
 )  # fmt: skip
+NODE_CHOICES = frozenset({"Features", "ReqNodeList", "ExcNodeList"})
+"""The fields that become constraints."""
+SIZE_FIELDS = frozenset({
+    "NumCPUs", "NumNodes", "NumTasks", "MinMemoryNode", "MinMemoryCPU", "Gres", "TresPerNode", *NODE_CHOICES,
+})  # fmt: skip
+"""The fields after whose change a job may fit on no node."""
 NOT_SUPPORTED = "Requested operation not supported on this system"
 DENIED = "Access/permission denied"
 BAD_NODE_COUNT = "Node count specification invalid"
@@ -29,14 +37,19 @@ _MESSAGES = MESSAGES_BY_FIELD | {"queueing.after": "Circular job dependency", "g
 
 
 def change_body(
-    fields: Mapping[str, str], spec: AskedDocument, nodes_max: int, start_unix_s: float = 0.0
+    fields: Mapping[str, str],
+    spec: AskedDocument,
+    nodes_max: int,
+    start_unix_s: float = 0.0,
+    *,
+    is_compatible: bool = False,
 ) -> dict[str, Any]:
     """Return the request body for the changed `fields`.
 
     `spec` is the job's current specification, and `nodes_max` is the number of nodes in the cluster. Raises
     InvalidValue or OptionError for an invalid value.
     """
-    body: dict[str, Any] = {"queueing": {}, "script": {}, **_sizes(fields, spec, nodes_max)}
+    body: dict[str, Any] = {"queueing": {}, "script": {}, **_sizes(fields, spec, nodes_max, is_compatible)}
     for name, value in fields.items():
         match name:
             case "TimeLimit" | "EndTime":
@@ -54,8 +67,8 @@ def change_body(
                 body["queueing"]["time_min_s"] = parse_time(value, name) or 0.0
             case "Partition":
                 body["queueing"]["partition"] = "" if value == DEFAULT_PARTITION else value
-            case "QOS" | "Account":
-                body["queueing"][name.lower()] = value
+            case "QOS" | "Account" | "ReservationName":
+                body["queueing"][name.lower().removesuffix("name")] = value
             case "Dependency":
                 body["queueing"] |= parse_dependencies(current_dependencies(value), unit="m")
             case "Comment" | "Name" | "JobName":
@@ -65,7 +78,28 @@ def change_body(
     return {name: value for name, value in body.items() if value != {}}
 
 
-def _sizes(fields: Mapping[str, str], spec: AskedDocument, nodes_max: int) -> dict[str, Any]:
+def changed_constraints(fields: Mapping[str, str], job: JobDocument) -> list[str]:
+    """Return all constraints of a job's owner after a change of `NODE_CHOICES`. Raises InvalidValue."""
+
+    def field_of(constraint: str) -> str:
+        if constraint.startswith(("node=", "node in ")):
+            return "ReqNodeList"
+        return "ExcNodeList" if constraint.startswith(("node!=", "node not in ")) else "Features"
+
+    own = job.get("own_constraints", job["asked"].get("constraints", ()))
+    constraints = [constraint for constraint in own if field_of(constraint) not in fields]
+    constraints += node_constraints(
+        {"constraint": fields.get("Features", ""), "exclude": fields.get("ExcNodeList", "")}
+    )
+    if required := listed_nodes({"nodelist": fields.get("ReqNodeList", "")}):
+        node_count = node_range(fields["NumNodes"])[0] if "NumNodes" in fields else job["asked"].get("nodes", 0)
+        if len(required) < node_count:
+            raise InvalidValue("ReqNodeList", fields["ReqNodeList"], f"List at least the job's {node_count} nodes.")
+        constraints.append(f"node in ({', '.join(required)})")
+    return constraints
+
+
+def _sizes(fields: Mapping[str, str], spec: AskedDocument, nodes_max: int, is_compatible: bool) -> dict[str, Any]:
     """Convert size changes. Slurm counts cores across all nodes, whereas Fofoca's amounts are per node."""
     body: dict[str, Any] = {}
     nodes = spec.get("nodes") or 1
@@ -75,6 +109,8 @@ def _sizes(fields: Mapping[str, str], spec: AskedDocument, nodes_max: int) -> di
         if nodes > nodes_max:
             raise InvalidValue("NumNodes", nodes, f"The cluster has only {nodes_max} nodes.")
         body["gang"] = {"nodes": nodes}
+        if is_compatible and "-" in fields["NumNodes"]:  # Otherwise a job gets the fewest nodes of a range.
+            body["gang"]["nodes_max"] = min(node_range(fields["NumNodes"])[1], NODES_MAX)
     gang = spec.get("flexible") or {}
     per_task = gang.get("per_task") or {}
     if gang.get("tasks") and per_task.get("cpu_milli") and fields.keys() & {"NumCPUs", "MinMemoryCPU"}:
@@ -87,10 +123,14 @@ def _sizes(fields: Mapping[str, str], spec: AskedDocument, nodes_max: int) -> di
         total_cores = _number("NumCPUs", fields["NumCPUs"].partition("-")[0])
         cores = -(-total_cores // max(1, nodes))  # rounded up
         body["cpu_milli"] = 1000 * cores
-    for name, factor in (("MinMemoryNode", 1), ("MinMemoryCPU", cores)):
+    for name, unit, factor in (("MinMemoryNode", "node", 1), ("MinMemoryCPU", "core", cores)):
         if name in fields:
             size = factor * parse_memory(fields[name], name)
             body |= {"memory_bytes": size, "limit": {"memory_bytes": max(size, LIMIT_BYTES_MIN)}}
+            body["sizing"] = {"memory_per": unit}
+    if (gres := fields.get("Gres", fields.get("TresPerNode"))) is not None:
+        removed = {name: 0 for name in spec.get("extra", {}) if name != "whole-node"}
+        body["extra"] = removed | dict(requested_extras({"gres": gres}, nodes=1, tasks=1))
     return body
 
 

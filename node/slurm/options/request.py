@@ -30,14 +30,23 @@ from node.slurm.options.deadline import deadline_fields
 from node.slurm.options.flexible import FLEXIBLE_OPTION, flexible_sizes, listed_nodes, with_implied_counts
 from node.slurm.options.grammar import array_expression, feature_expression, mail_events
 from node.slurm.options.option_warnings import NETWORKS
-from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES, NUMBERS, node_range, number, sizes
+from node.slurm.options.sizes import MEMORY_OPTIONS, NUMBERS, node_range, number, sizes, sizing
 from node.slurm.own_job import current_dependencies
 from node.slurm.site_settings import COMPATIBLE_OPTION, COMPATIBLE_VARIABLE, DEFAULT_PARTITION
 from node.slurm.syntax import parse_memory, parse_time
 from scheduler.model.job_name import job_name
 
-JOB_VARIABLE_PREFIXES = ("SLURM_", "FOFOCA_")
-"""Prefixes of variables that describe the submitting job. They are not inherited."""
+_JOB_VARIABLE = re.compile(
+    r"_$|FOFOCA_|SLURM_(?:(?:JOB|ARRAY|STEP|HET|FOFOCA|MEM_PER|CPUS|NTASKS|SUBMIT|TOPOLOGY|SRUN_COMM|PTY)_|\w+_HET_GROUP_"
+    r"|GPUS(?:_|$)|(?:JOBID|STEPID|NODELIST|NNODES|NTASKS|NPROCS|PROCID|LOCALID|NODEID|GTIDS|TASK_PID|TASKS_PER_NODE"
+    r"|TRES_PER_TASK|OVERCOMMIT|CLUSTER_NAME|NODE_ALIASES|PRIO_PROCESS|RESTART_COUNT|GET_USER_ENV|UMASK|SCRIPT_CONTEXT"
+    r"|LAUNCH_NODE_IPADDR|ARBITRARY_NODELIST)$)"
+)
+"""Matches the variables that describe a job or a step. A new job has its own, so it inherits none."""
+_OPTION_VARIABLE = re.compile(r"SLURM_(?:DISTRIBUTION|DIST_PLANESIZE|GPU_BIND|HINT|THREADS_PER_CORE|OPEN_MODE)$")
+"""Matches the variables that are the user's own outside a job. Inside one, they repeat that job's options."""
+_STEP_VARIABLE = re.compile(r"SLURM_(?:CPU_BIND|LABELIO$)")
+"""Matches the variables that are the user's own outside a step."""
 
 PIDS_MAX = 1 << 22
 """Higher than any node's per-core process limit for a host user."""
@@ -101,14 +110,13 @@ def job_body(
     if "time" in options:
         body["time_limit_s"] = parse_time(options["time"]) or None  # as in Slurm, 0 means no limit
     size, body["script"]["tasks"] = flexible_sizes(options) if FLEXIBLE_OPTION in options else sizes(options)
-    body["env"] |= _request_variables(options, submission.directory, body["script"]["tasks"])
+    body["env"] |= _option_variables(options, submission.directory)
+    body["sizing"] = sizing(options, has_components=bool(others))
     if COMPATIBLE_OPTION in options:
         body["env"][COMPATIBLE_VARIABLE] = "1"
     if submission.line:
         body["env"][SUBMIT_LINE] = escape_invalid_bytes(submission.line)[:SUBMIT_LINE_LENGTH_MAX]
     body["env"] |= ulimits.variables(submission.limits, options.get("propagate"))
-    if body["queueing"].get("exclusive") and "exclusive" not in options:  # --mem=0 does not add cores
-        body["env"]["SLURM_CPUS_ON_NODE"] = str(size["cpu_milli"] // 1000)
     if others:
         size, body["script"]["tasks"], variables = combine_components([options, *others])
         body["env"] |= variables
@@ -146,7 +154,7 @@ def check_in_order(options: Mapping[str, str]) -> None:
     for name, text in options.items():
         if name in NUMBERS:
             number(options, name)
-        elif name in MEMORY_VARIABLES:
+        elif name in MEMORY_OPTIONS:
             parse_memory(text, name)
         elif name in readers:
             readers[name](text)
@@ -177,11 +185,21 @@ def _unquoted(word: str) -> str:
     return word.strip(word[0]) if word[0] in "'\"" else word
 
 
+def _own_variables(variables: Mapping[str, str]) -> dict[str, str]:
+    """Return an environment without the variables that an enclosing job or step has set."""
+    patterns = [_JOB_VARIABLE]
+    if "SLURM_JOB_ID" in variables:
+        patterns.append(_OPTION_VARIABLE)
+    if "SLURM_STEP_ID" in variables:
+        patterns.append(_STEP_VARIABLE)
+    candidates = (name for name in variables if name.startswith(("SLURM_", "FOFOCA_", "_")))
+    omitted = {name for name in candidates if any(pattern.match(name) for pattern in patterns)}
+    return {name: value for name, value in variables.items() if name not in omitted}
+
+
 def environment(export: str, variables: Mapping[str, str]) -> dict[str, str]:
     """Return the submitter's variables that `export` selects: ALL, NONE, NIL, or a list of NAME and NAME=VALUE."""
-    inheritable = {
-        name: value for name, value in variables.items() if not name.startswith(JOB_VARIABLE_PREFIXES) and name != "_"
-    }
+    inheritable = _own_variables(variables)
     words = [_unquoted(word) for word in _EXPORTED.findall(export)]
     exported = dict(inheritable) if "ALL" in map(str.upper, words) else {}
     for word in words:
@@ -194,35 +212,21 @@ def environment(export: str, variables: Mapping[str, str]) -> dict[str, str]:
 
 
 OPTION_VARIABLES = {
-    "cpus-per-gpu": "CPUS_PER_GPU", "distribution": "DISTRIBUTION", "gpu-bind": "GPU_BIND",
-    "gpus-per-node": "GPUS_PER_NODE", "gpus-per-socket": "GPUS_PER_SOCKET", "gpus-per-task": "GPUS_PER_TASK",
-    "hint": "HINT", "ntasks-per-core": "NTASKS_PER_CORE", "ntasks-per-gpu": "NTASKS_PER_GPU",
-    "ntasks-per-node": "NTASKS_PER_NODE", "ntasks-per-socket": "NTASKS_PER_SOCKET",
+    "distribution": "DISTRIBUTION", "gpu-bind": "GPU_BIND", "gpus-per-node": "GPUS_PER_NODE",
+    "gpus-per-socket": "GPUS_PER_SOCKET", "gpus-per-task": "GPUS_PER_TASK", "hint": "HINT",
+    "ntasks-per-core": "NTASKS_PER_CORE", "ntasks-per-socket": "NTASKS_PER_SOCKET",
     "threads-per-core": "THREADS_PER_CORE", "tres-per-task": "TRES_PER_TASK", "gpus": "GPUS",
-    "cpus-per-task": "CPUS_PER_TASK", "dependency": "JOB_DEPENDENCY", "arbitrary-nodelist": "ARBITRARY_NODELIST",
+    "dependency": "JOB_DEPENDENCY", "arbitrary-nodelist": "ARBITRARY_NODELIST",
 }  # fmt: skip
 """Options that are passed verbatim to the script and its steps as variables. `slurm_variables.py` sets the others."""
-MEMORY_VARIABLES = {"mem": "MEM_PER_NODE", "mem-per-cpu": "MEM_PER_CPU", "mem-per-gpu": "MEM_PER_GPU"}
-COUNT_TASKS = ("ntasks", "ntasks-per-node", "ntasks-per-gpu")
-"""SLURM_NTASKS is set only with one of these options. Without it, libraries start one task per device."""
 
 
-def _request_variables(options: Mapping[str, str], directory: str, tasks: int) -> dict[str, str]:
-    """Return the SLURM_ variables that describe the request. SLURM_SUBMIT_DIR marks this set as complete."""
+def _option_variables(options: Mapping[str, str], directory: str) -> dict[str, str]:
     variables = {variable: options[name] for name, variable in OPTION_VARIABLES.items() if options.get(name)}
-    amounts = {variable: options[name] for name, variable in MEMORY_VARIABLES.items() if name in options}
-    amounts = amounts or {"MEM_PER_CPU": f"{MEMORY_PER_CORE_BYTES >> 20}"}
-    for name, text in amounts.items():
-        if megabytes := parse_memory(text) >> 20:
-            variables[name] = str(megabytes)
-    if any(name in options for name in COUNT_TASKS):
-        variables |= dict.fromkeys(("NTASKS", "NPROCS"), str(tasks))
     if "threads-per-core" in options:  # it overrides --hint
         variables.pop("HINT", None)
     elif options.get("hint") == "nomultithread":
         variables["THREADS_PER_CORE"] = "1"
-    if "overcommit" in options:
-        variables["OVERCOMMIT"] = "1"
     return {f"SLURM_{name}": value for name, value in {**variables, "SUBMIT_DIR": directory}.items()}
 
 

@@ -25,6 +25,8 @@ NUMBERS = frozenset({
     "cpus-per-gpu", "cpus-per-task", "mincpus", "ntasks", "ntasks-per-core", "ntasks-per-gpu", "ntasks-per-node",
     "ntasks-per-socket", "priority", "threads-per-core",
 })  # fmt: skip
+MEMORY_OPTIONS = ("mem", "mem-per-cpu", "mem-per-gpu")
+"""In the order of their precedence."""
 GRES_EXPECTED = "Use a comma-separated list of NAME[:TYPE][:COUNT], such as gpu:2 or gpu:a100:2."
 _GRES = re.compile(
     r"(?:gres[/:](?=[a-z]))?(?P<name>[a-z][\w.-]*)"
@@ -63,6 +65,40 @@ def sizes(options: Mapping[str, str]) -> tuple[dict[str, Any], int]:
         fields["memory_bytes"] = max(fields["memory_bytes"], 1 << 20)  # Slurm counts whole megabytes
         fields["limit"] = {"memory_bytes": LIMIT_BYTES_MIN}
     return fields, tasks
+
+
+def sizing(options: Mapping[str, str], *, has_components: bool) -> dict[str, Any]:
+    """Return the submission's `sizing`, which records the form of the request."""
+    unit = _memory_unit(options)
+    has_task_gpus = not options.get("gpus-per-node") and gpus_of_task(options) > 0
+    one_thread_hint = "threads-per-core" not in options and options.get("hint") in ("nomultithread", "compute_bound")
+    fields = {
+        "memory_per": unit,
+        "only_memory": unit == "all" and "exclusive" not in options,
+        # Without SLURM_NTASKS, libraries start one task per device.
+        "has_task_count": not options.keys().isdisjoint(("ntasks", "ntasks-per-node", "ntasks-per-gpu")),
+        "tasks_per_node": number(options, "ntasks-per-node"),
+        "tasks_per_gpu": number(options, "ntasks-per-gpu"),
+        "cpus_per_task": number(options, "cpus-per-task"),
+        "cpus_per_gpu": number(options, "cpus-per-gpu"),
+        "total_gpus": total_gpus(options) if options.get("gpus") else 0,
+        "has_task_gpus": has_task_gpus,
+        "overcommit": "overcommit" in options,
+        "one_thread_per_core": one_thread_hint or options.get("threads-per-core") == "1",
+        "is_heterogeneous": has_components,
+    }
+    return {name: value for name, value in fields.items() if value and not (isinstance(value, int) and value < 0)}
+
+
+def _memory_unit(options: Mapping[str, str]) -> str:
+    if "mem" in options:
+        return "node" if parse_memory(options["mem"]) else "all"
+    if "mem-per-gpu" in options and "mem-per-cpu" not in options:
+        if requested_extras(options, nodes=1, tasks=1)[GPU]:
+            return "gpu"
+        if "exclusive" in options:
+            return "all"
+    return "core"
 
 
 def node_range(text: str) -> tuple[int, int]:

@@ -156,7 +156,8 @@ def _min_memory(line: JobRow) -> str:
     """Format the requested memory. 0 means all of a node's memory."""
     if line.asked.get("whole_node") in ("memory", "all"):
         return "0"
-    return memory(line.memory_per_cpu_bytes or line.asked.get("memory_bytes", 0))
+    per_node_bytes = line.memory_bytes if "flexible" in line.asked else line.asked.get("memory_bytes", 0)
+    return memory(line.memory_per_cpu_bytes or per_node_bytes)
 
 
 def _max_nodes(line: JobRow) -> str:

@@ -18,11 +18,13 @@ from scheduler.model.spec.health import Health, HttpCheck, ImageHealth
 from scheduler.model.spec.life import Life
 from scheduler.model.spec.rows import Rows
 from scheduler.model.spec.script import Script
+from scheduler.model.spec.sizing import Sizing
 
 WHOLE = JobBody(
     gang=Gang(per_task=GangAmount()),
     script=Script(),
     rows=Rows(),
+    sizing=Sizing(),
     life=Life(health=Health(http=HttpCheck(80)), image_health=ImageHealth()),
 )
 

@@ -9,8 +9,8 @@ import pytest
 
 from node.api.jobs.update_job import UpdateBody, apply_update
 from node.api.schema import render
-from node.base.errors import InvalidValue
 from node.slurm.options.job_changes import change_body
+from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobSpec
 from tests.node.slurm.submissions import submitted
 
@@ -50,5 +50,5 @@ def test_dependencies_are_replaced_entirely() -> None:
 
 @pytest.mark.parametrize("nodes", ["0", "3"])
 def test_node_count_must_be_between_one_and_task_count(nodes: str) -> None:
-    with pytest.raises(InvalidValue, match=r"gang\.nodes"):
+    with pytest.raises(InvalidSpec, match=r"gang\.nodes"):
         updated("-n 2", NumNodes=nodes)

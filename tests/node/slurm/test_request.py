@@ -181,6 +181,15 @@ def test_variables_of_enclosing_job_are_not_exported() -> None:
     assert environment("NONE", submitter_env) == environment("NIL", submitter_env) == {}
 
 
+def test_users_own_slurm_variables_are_exported_but_not_those_of_a_job_or_step() -> None:
+    own = {"SLURM_MPI_TYPE": "pmix", "SLURM_KILL_BAD_EXIT": "1", "SLURM_SITE_SCRATCH": "/scratch"}
+    options = {"SLURM_CPU_BIND": "none", "SLURM_HINT": "compute_bound"}
+    request = dict.fromkeys(("SLURM_MEM_PER_CPU", "SLURM_CPUS_ON_NODE", "SLURM_NTASKS", "SLURM_GPUS"), "1")
+    step = dict.fromkeys(("SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_ARRAY_TASK_ID", "SLURM_NNODES_HET_GROUP_0"), "1")
+    assert environment("ALL", own | options | request) == own | options
+    assert environment("ALL", own | options | request | step) == own
+
+
 def test_dependency_can_name_array_elements() -> None:
     element = str(element_number(1001, 4))
     assert body(f"-d afterany:{element}:1001_8")["queueing"]["after"] == [

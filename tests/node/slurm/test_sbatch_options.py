@@ -206,11 +206,13 @@ def test_help_is_accepted_anywhere_before_command(table: OptionTable) -> None:
         table.parse(["--verbose", "--help"])
 
 
-def test_script_gets_requested_resources_as_slurm_variables() -> None:
+def test_submission_describes_its_request_in_fields() -> None:
     options = ["--ntasks-per-node=4", "--gpus-per-task=a100:1", "--mem-per-cpu=2G", "--export=NIL"]
-    assert body(SBATCH, options)["env"] == {
-        "SLURM_NTASKS_PER_NODE": "4", "SLURM_GPUS_PER_TASK": "a100:1", "SLURM_MEM_PER_CPU": "2048",
-        "SLURM_NTASKS": "4", "SLURM_NPROCS": "4", "SLURM_SUBMIT_DIR": "/home/ana", "SLURM_GET_USER_ENV": "1",
+    submission = body(SBATCH, options)
+    assert submission["sizing"] == {"memory_per": "core", "has_task_count": True, "tasks_per_node": 4,
+                                    "has_task_gpus": True}  # fmt: skip
+    assert submission["env"] == {
+        "SLURM_GPUS_PER_TASK": "a100:1", "SLURM_SUBMIT_DIR": "/home/ana", "SLURM_GET_USER_ENV": "1",
         "SLURM_FOFOCA_COMPATIBLE": "1",
     }  # fmt: skip
 

@@ -90,8 +90,8 @@ def test_zero_nodes_means_one_node() -> None:
     assert variables_for("-N0", ["n1"], 0) == variables_for("-N1", ["n1"], 0)
 
 
-@pytest.mark.parametrize(("options", "cores", "expected"), [("-c2", 1, "1"), ("-N1 -n2 -c4", 4, "2"), ("-c2", 2, None)])
-def test_cpus_per_task_follows_reduced_cpu_request(options: str, cores: int, expected: str | None) -> None:
+@pytest.mark.parametrize(("options", "cores", "expected"), [("-c2", 1, "1"), ("-N1 -n2 -c4", 4, "2"), ("-c2", 2, "2")])
+def test_cpus_per_task_follows_reduced_cpu_request(options: str, cores: int, expected: str) -> None:
     spec = msgspec.structs.replace(submitted(options), request=Resources(cores * 1000, 1 << 30))
     allocation = Allocation(AllocationId(1001, 0, 1), "n1", "ana", spec, ())
     assert slurm_variables(allocation, "n1", "hpc", 8).get("SLURM_CPUS_PER_TASK") == expected
@@ -103,4 +103,5 @@ def test_cpus_per_task_is_unchanged_for_original_request(options: str) -> None:
     if spec.gang is not None:
         nodes = tuple(f"n{index + 1}" for index in range(spec.gang.nodes))
         allocation = Allocation(allocation.id, "n1", "ana", spec, nodes)
-    assert "SLURM_CPUS_PER_TASK" not in slurm_variables(allocation, "n1", "hpc", 8)
+    requested = SBATCH.parse(options.split()).values.get("cpus-per-task")
+    assert slurm_variables(allocation, "n1", "hpc", 8).get("SLURM_CPUS_PER_TASK") == requested

@@ -20,6 +20,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition, Ranking, User
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import Queueing
+from scheduler.model.spec.sizing import MemoryUnit, Sizing
 from scheduler.model.task import Result
 from sim.faults.host import Host
 from tests.scheduler.cluster import MIB, Cluster
@@ -201,11 +202,15 @@ def test_outage_of_a_host_is_not_charged() -> None:
 
 
 @pytest.mark.parametrize(
-    ("variable", "amount"),
-    [("SLURM_CPUS_ON_NODE", (1000, 4096 * MIB)), ("SLURM_MEM_PER_NODE", (4000, 64 * MIB)), ("A", (4000, 4096 * MIB))],
+    ("sizing", "amount"),
+    [
+        (Sizing(memory_per=MemoryUnit.ALL, only_memory=True), (1000, 4096 * MIB)),
+        (Sizing(), (4000, 64 * MIB)),
+        (None, (4000, 4096 * MIB)),
+    ],
 )
-def test_exclusive_script_is_charged_for_what_limits_count(variable: str, amount: tuple[int, int]) -> None:
-    spec = sized(1000, env=((variable, "1"),), queueing=Queueing(exclusive=True))
+def test_exclusive_script_is_charged_for_what_limits_count(sizing: Sizing | None, amount: tuple[int, int]) -> None:
+    spec = sized(1000, sizing=sizing, queueing=Queueing(exclusive=True))
     result = Result(whole_node=(4000, 4096 * MIB))
     used = interval_usage({}, spec, spec.request, 1.0, result, 1)
     assert (used.core_ms, used.memory_mib_s * MIB) == amount

@@ -13,6 +13,7 @@ from scheduler.model.settings import Account, Allowed, Association, Partition, P
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.limits import Limits
 from scheduler.model.spec.queueing import Queueing
+from scheduler.model.spec.sizing import MemoryUnit, Sizing
 from scheduler.settings import user_bounds
 from scheduler.settings.quotas import exceeded_quotas, quota_demands, units_within
 from scheduler.settings.store import derived
@@ -54,16 +55,16 @@ def test_grace_periods_of_jobs_and_services_have_their_own_bounds():
 
 
 @pytest.mark.parametrize(
-    ("variable", "limit"),
+    ("sizing", "limit"),
     [
-        ("HOME", Resources(8000, 9 * GIB)),
-        ("SLURM_CPUS_ON_NODE", Resources(JOB.request.cpu_milli, 9 * GIB)),
-        ("SLURM_MEM_PER_NODE", Resources(8000, JOB.request.memory_bytes)),
+        (None, Resources(8000, 9 * GIB)),
+        (Sizing(memory_per=MemoryUnit.ALL, only_memory=True), Resources(JOB.request.cpu_milli, 9 * GIB)),
+        (Sizing(), Resources(8000, JOB.request.memory_bytes)),
     ],
 )
-def test_without_bursting_an_exclusive_job_is_limited_in_the_resources_that_are_not_charged_whole(variable, limit):
+def test_without_bursting_an_exclusive_job_is_limited_in_the_resources_that_are_not_charged_whole(sizing, limit):
     queueing = replace(JOB.queueing, exclusive=True)
-    greedy = replace(JOB, limit=Resources(8000, 9 * GIB), queueing=queueing, env=((variable, "1"),))
+    greedy = replace(JOB, limit=Resources(8000, 9 * GIB), queueing=queueing, sizing=sizing)
     assert user_bounds.clamp_limits(Policy(bursting=False), greedy)[0].limit == limit
 
 

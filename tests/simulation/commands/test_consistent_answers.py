@@ -101,19 +101,6 @@ def test_workflow_rerun_changes_the_memory_of_one_step(shell):
 
 
 @with_shell
-def test_memory_option_corrects_the_variables_of_a_script(shell, tmp_path):
-    shell.start_cluster([HostSpec()])
-    ana = shell.login("ana")
-    script = tmp_path / "job.sh"
-    for directive, variable, megabytes in (("--mem=1G", "NODE", "200"), ("-c 2", "CPU", "100")):
-        script.write_text(f"#!/bin/sh\n#SBATCH {directive}\ntrue\n")
-        job = int(ana.output(f"fofoca submit --memory 200M {script}"))
-        shell.advance(5)
-        (run,) = shell.running(job)
-        assert dict(run.allocation.spec.env)[f"SLURM_MEM_PER_{variable}"] == megabytes
-
-
-@with_shell
 def test_empty_list_reports_an_unknown_partition_or_node(shell):
     shell.start_cluster([HostSpec()])
     shell.output("fofoca settings set partition/gpu constraints=node=n1")

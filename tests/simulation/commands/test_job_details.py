@@ -1,5 +1,6 @@
 """Nodes show their GPUs, partitions appear by name, failures are grouped, and a rerun can request more."""
 
+from node.containers.allocations.slurm_variables import slurm_variables
 from node.containers.runtime.protocol import Exit
 from tests.simulation.cluster import IMAGE, HostSpec
 from tests.simulation.commands.shell import with_shell
@@ -84,7 +85,7 @@ def test_rerun_changes_memory_and_time_within_the_limits(shell):
         allocations = [run.allocation for run in shell.running(again)]
         assert {allocation.spec.request.memory_bytes for allocation in allocations} == {300 << 20}
         assert allocations[0].spec.time_limit_s == 1800
-        variables = dict(allocations[0].spec.env)
+        variables = slurm_variables(allocations[0], next(iter(allocations[0].gang_nodes), "n1"), "hpc")
         assert variables["SLURM_MEM_PER_NODE"] == "300"
         assert "SLURM_MEM_PER_CPU" not in variables
         shell.finish(again)

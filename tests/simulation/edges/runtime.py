@@ -25,6 +25,7 @@ from node.containers.allocations.container_spec import allocation_of
 from node.containers.runtime.errors import NO_OTHER_USER, EnterError, StartError
 from node.containers.runtime.protocol import Exit, RecoveredContainer, SignalTarget, Stream, Usage
 from node.containers.runtime.spec import ContainerSpec, Feature
+from scheduler.model.resize import NO_LIMIT_BYTES
 from scheduler.model.task import AllocationId
 from tests.node.containers.runtime.fake_runtime import ALL_FEATURES, FakeHost, FakeRuntime, _Container
 from tests.simulation.edges.process import acting_as, current_host, current_process
@@ -150,6 +151,8 @@ class Workloads(FakeHost):
         if run is not None and run.used_bytes is not None:
             return run.used_bytes
         shares = {IDLE: IDLE_SHARE, HOG: min(1.0, self.ran_s(container) / GROWTH_S)}
+        if container.spec.memory_bytes == NO_LIMIT_BYTES:  # No host could provide a share of this limit.
+            return 1 << 20
         return int(container.spec.memory_bytes * shares.get(container.spec.argv[0], 0.5))
 
     def ran_s(self, container: _Container) -> float:

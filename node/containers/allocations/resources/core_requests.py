@@ -21,8 +21,7 @@ def core_request(job: JobSpec, container: ContainerSpec, node_cpu_milli: int) ->
         return None
     if job.queueing.exclusive and whole_node(job) != "memory":
         count = max(count, node_cpu_milli // 1000)
-    variables = dict(job.env)
-    one_per_core = variables.get("SLURM_THREADS_PER_CORE") == "1" or variables.get("SLURM_HINT") == "compute_bound"
+    one_per_core = job.sizing is not None and job.sizing.one_thread_per_core
     device_memory_nodes = memory_nodes_of(device.rule for device in container.limits.devices)
     return CoreRequest(count, one_per_core, device_memory_nodes)
 

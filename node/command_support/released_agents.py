@@ -1,0 +1,38 @@
+"""Send a job's `sizing` to agents of release 0.8, which commands can meet during an upgrade."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any, TypeVar
+
+from node.base.errors import ApiProblem
+
+T = TypeVar("T")
+
+
+def send_with_sizing(send: Callable[[Any], T], body: Any) -> T:
+    """Send a request body. If the agent does not support its `sizing`, send it again in the earlier form."""
+    try:
+        return send(body)
+    except ApiProblem as problem:
+        is_unknown = str(problem.document.get("expected")).startswith("There is no such field")  # It has no code.
+        if not (is_unknown and problem.document.get("field") == "sizing"):
+            raise
+    return send(_with_variables(body))
+
+
+def _with_variables(body: dict[str, Any]) -> dict[str, Any]:
+    # These are imported lazily, because msgspec would slow down every submission.
+    import msgspec
+
+    from scheduler.model.request_variables import AMOUNT_VARIABLES, request_variables
+    from scheduler.model.resources import Resources
+    from scheduler.model.spec.sizing import Sizing
+
+    body = dict(body)
+    sizing = msgspec.convert(body.pop("sizing"), Sizing)
+    if "env" in body:  # An update has none.
+        request = Resources(body["cpu_milli"], body["memory_bytes"], tuple(body.get("extra", {}).items()))
+        env = {name: value for name, value in body["env"].items() if name not in AMOUNT_VARIABLES}
+        body["env"] = env | request_variables(sizing, request, body["script"]["tasks"])
+    return body
