@@ -128,6 +128,7 @@ class AskedDocument(TypedDict):
     is_placeholder: NotRequired[bool]
     memory_per_cpu_bytes: NotRequired[int]
     script_tasks_per_node: NotRequired[int]
+    retry_memory_bytes: NotRequired[int]
     tmp_bytes: NotRequired[int]
     switches_max: NotRequired[int]
     switches_wait_s: NotRequired[int]
@@ -963,6 +964,7 @@ class PartialTaskDocument(TypedDict, total=False):
     resize: ReadOnly[ResizeDocument]
     row: ReadOnly[dict[str, str]]
     evictions: ReadOnly[list[str]]
+    raised_memory_bytes: ReadOnly[int]
     layout: ReadOnly[list[NodeShareDocument]]
     result: ReadOnly[ResultDocument | None]
     previous: ReadOnly[list[PreviousAttemptDocument]]
@@ -1537,6 +1539,7 @@ class TaskDocument(TypedDict):
     resize: NotRequired[ResizeDocument]
     row: NotRequired[dict[str, str]]
     evictions: NotRequired[list[str]]
+    raised_memory_bytes: NotRequired[int]
     layout: NotRequired[list[NodeShareDocument]]
     result: ResultDocument | None
     previous: list[PreviousAttemptDocument]

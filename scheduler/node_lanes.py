@@ -138,7 +138,7 @@ class Lanes:
                 continue
             if result.started_unix_s and result.ended_unix_s >= self.query.from_unix_s:
                 span = (result.started_unix_s, result.ended_unix_s)
-                request = job.spec.request if job.spec.gang is None else job.request_of(index, attempt)
+                request = job.request_of(index, attempt)
                 yield self._bar(job, node, request, _outcome(result), span)
 
     def _bar(self, job: Job, node: str, request: Resources, state: BarState, span: tuple[float, float | None]) -> Bar:

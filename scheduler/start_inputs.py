@@ -79,7 +79,7 @@ class StartInputs:
         for job_id in ids:
             job = self._parts.home.jobs.get(job_id)
             if job is not None and owner in (None, job.record.owner) and _startable_count(job):
-                revisions[job_id] = _revision(job, shape_of(job.planning_spec, self._parts.encoder))
+                revisions[job_id] = _revision(job, _shape_of_job(job, self._parts.encoder))
         return revisions
 
 
@@ -100,6 +100,11 @@ def shape_of(spec: JobSpec, encoder: Encoder) -> bytes:
         queueing=replace(spec.queueing, after=(), begin_unix_s=0.0, hold=False),
     )
     return encoder.encode(reduced)
+
+
+def _shape_of_job(job: Job, encoder: Encoder) -> bytes:
+    """Return the shape of a job's waiting tasks. A retry with more memory is typical only if it is the last one."""
+    return shape_of(job.next_spec if job.waiting == 1 else job.planning_spec, encoder)
 
 
 def past_runs(job: Job) -> list[PastRun]:
@@ -126,7 +131,7 @@ def past_runs(job: Job) -> list[PastRun]:
 
 
 def _active_job(job: Job, now: float, unix_s: float, encoder: Encoder) -> ActiveJob:
-    shape = shape_of(job.planning_spec, encoder)
+    shape = _shape_of_job(job, encoder)
     startable = _startable_count(job)
     is_stuck = bool(job.held_waiting) or not all(map(_passes_by_itself, job.pending_reasons))
     range_slots = sum(bound.slots for bound in job.ranges.values())

@@ -54,6 +54,7 @@ class TaskView(msgspec.Struct, frozen=True):
     former_terms: tuple[FormerTerms, ...] = ()
     resize: Resize | None = None
     evictions: tuple[Eviction, ...] = ()
+    raised_memory_bytes: int = 0
     previous_limits_s: dict[int, float | None] = {}
     """The time limits of earlier attempts that differ from the task's, by attempt."""
     layout: Layout = ()
@@ -528,6 +529,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         former_terms=job.record.former_terms,
         resize=job.resizes.get(index),
         evictions=tuple(evictions(record)),
+        raised_memory_bytes=record.memory_bytes or 0,
         previous_limits_s=previous_limits_s,
         layout=record.layout if record.node else (),
         own_terms=_own_terms(job, record, since_unix_s),

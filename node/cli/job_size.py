@@ -10,7 +10,9 @@ from fofoca.documents import AskedDocument, GangAmountDocument, NodeShareDocumen
 def describe_size(request: AskedDocument) -> str:
     gang = request.get("flexible")
     if gang is None:
-        return f"Each task requests {_amounts(request)}"
+        ceiling = _amounts({"memory_bytes": request.get("retry_memory_bytes", 0)})
+        growth = f", and up to {ceiling} if it runs out of memory" if ceiling else ""
+        return f"Each task requests {_amounts(request)}{growth}"
     nodes = gang.get("nodes", 1)
     node_range = _counted(nodes, "node")
     if gang.get("nodes_max", 0) > nodes:
@@ -31,8 +33,11 @@ def describe_size(request: AskedDocument) -> str:
 
 
 def describe_layouts(tasks: Sequence[TaskDocument], *, is_array: bool) -> Iterator[str]:
-    """Yield a line for each gang that has been placed."""
+    """Yield a line for each gang that has been placed, and for each task whose memory was raised."""
     for task in tasks:
+        if memory_bytes := task.get("raised_memory_bytes"):
+            size = _amounts({"memory_bytes": memory_bytes})
+            yield f"Task {task['index']} ran out of memory, so its request was raised to {size}"
         if task.get("layout") and task["state"] != "pending":
             title = f"Layout of element {task['index']}" if is_array else "Layout"
             shares = (

@@ -296,7 +296,7 @@ def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
 
 def _diagnose(job: Job, diagnoses: DiagnosisCache, reserved: ReservedNodeMap, *, when_idle: bool = False) -> Diagnosis:
     """Diagnose the placement of one task, or of a gang's tasks for one node."""
-    amount = job.spec.node_request
+    amount = job.next_spec.node_request
     constraints = next_task_constraints(job, requirements(job.spec), diagnoses.view)
     if when_idle:
         constraints = tuple(rule for rule in constraints if rule not in address_constraints(job.spec))

@@ -109,7 +109,7 @@ class FastPath(HomeComponent):
 
     def _directly_placeable(self, job: Job) -> int:
         """Return how many tasks the home may place itself. Only the leader has the usage of quotas."""
-        if job.placeable and not self._quotas.demands(job):
+        if job.placeable and not job.has_raised_retry and not self._quotas.demands(job):
             return job.placeable
         return 0
 

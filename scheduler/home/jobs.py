@@ -38,6 +38,7 @@ from scheduler.model.ranges import (
     subtract_ranges,
     union_ranges,
 )
+from scheduler.model.resize import resized
 from scheduler.model.resources import Resources
 from scheduler.model.shape import Layout
 from scheduler.model.task import AllocationId, Endpoint, Failure, Resize, Result, TaskRecord
@@ -82,6 +83,10 @@ class QueueStatus(msgspec.Struct, gc=False):
     is_head: bool = False
     directed_spec: JobSpec | None = None
     """An array's spec in the partition of the directive that is being executed."""
+    raised_memory_bytes: int = 0
+    """The memory in the latest report if it was that of a retry with more memory, or else 0."""
+    resize_version: int = 0
+    """The report that changed `raised_memory_bytes`, until the leader has confirmed it. Otherwise 0."""
 
     @property
     def is_behind_others(self) -> bool:
@@ -256,6 +261,25 @@ class Job:
         return msgspec.structs.replace(spec, time_limit_s=limit_s)
 
     @property
+    def next_spec(self) -> JobSpec:
+        """The `planning_spec` with the memory of the next task to be placed."""
+        spec = self.planning_spec
+        return self.with_task_memory(spec, self._retries[0]) if self.has_raised_retry else spec
+
+    @property
+    def has_raised_retry(self) -> bool:
+        """Whether the next task to be placed needs more memory than the job requests."""
+        return bool(self._retries and self.record.spec.retry_memory_bytes) and self.has_raised_memory(self._retries[0])
+
+    def has_raised_memory(self, index: int) -> bool:
+        return (self.task(index).memory_bytes or 0) > self.spec.request.memory_bytes
+
+    def with_task_memory(self, spec: JobSpec, index: int) -> JobSpec:
+        """Return one of the job's specs with the memory that a task has reached by running out of it."""
+        memory_bytes = self.task(index).memory_bytes or 0
+        return resized(spec, memory_bytes=memory_bytes) if memory_bytes > spec.request.memory_bytes else spec
+
+    @property
     def starting_spec(self) -> JobSpec:
         """The spec for the attempts that are being placed."""
         return self.queue_status.directed_spec or self.record.spec
@@ -282,7 +306,9 @@ class Job:
     def request_of(self, index: int, attempt: int = 0) -> Resources:
         """Return the request of a task's attempt, by default the latest. It does not follow a resize of the attempt."""
         layout = self.task(index).layout_of(attempt) if self.gangs is not None else ()
-        return task_request(with_terms(self.spec, self.task(index).terms), index, layout)
+        record = self.task(index)
+        terms = record.terms_of(attempt) if attempt and record.memory_bytes else record.terms
+        return task_request(with_terms(self.spec, terms), index, layout)
 
     def spec_for_node(self, index: int, spec: JobSpec) -> JobSpec:
         """Return the job's current or updated spec as it applies to a live task."""
@@ -533,6 +559,8 @@ class Job:
         spec = record.spec
         if spec.gang is not None and self.gangs is None:
             return 1 if pending == spec.gang.size else 0
+        if spec.retry_memory_bytes and self._retries:
+            pending = 1  # The queue leader places tasks of one size, and each retry can have another.
         throttle = spec.array.throttle if spec.array else 0
         return min(pending, max(0, throttle - self.slots)) if throttle else pending
 

@@ -22,7 +22,7 @@ from scheduler.settings.job_policy import PRIORITY_MAX, JobPolicy
 
 def has_choice(policy: JobPolicy, job: Job) -> bool:
     """Return whether a job's next attempt may start in another partition than that of its spec."""
-    if not job.spec.queueing.partitions or job.finished or job.task_time_limits:
+    if not job.spec.queueing.partitions or job.finished or job.task_time_limits or job.has_raised_retry:
         return False
     return not job.slots or chooses_per_element(policy, job)
 

@@ -85,8 +85,10 @@ class QueueClient(Component):
             self._dequeue(job.id)
         elif job.id not in self._queued:
             self._enqueue(job)
-        if wanted != job.queue_status.wanted or (
-            wanted and has_choice(self._job_policy, job) != (job.id in self._movable)
+        if (
+            _raised_memory_bytes(job) != job.queue_status.raised_memory_bytes
+            or wanted != job.queue_status.wanted
+            or (wanted and has_choice(self._job_policy, job) != (job.id in self._movable))
         ):
             self._send(job)
 
@@ -150,6 +152,8 @@ class QueueClient(Component):
         job.queue_status.epoch = directive.epoch
         job.queue_status.directive_id = directive.directive_id
         outdated = isinstance(directive, PlaceGang) != (job.spec.gang is not None)  # The job was updated since.
+        outdated |= job.queue_status.resize_version > 0  # The leader may have checked the quotas for another size.
+        outdated |= _raised_memory_bytes(job) != job.queue_status.raised_memory_bytes
         count = 0 if outdated else min(directive.count, job.placeable)
         if count and not self._select_partition(fx, job, directive):
             count = 0
@@ -199,6 +203,8 @@ class QueueClient(Component):
         job.queue_status.is_uncontested = status.is_uncontested
         job.queue_status.is_head = status.is_head
         job.queue_status.start_s = fx.now + status.start_in_s if status.start_in_s >= 0 else inf
+        if status.boot_epoch == self._boot_epoch and status.version >= job.queue_status.resize_version:
+            job.queue_status.resize_version = 0
         if (status.boot_epoch, status.version) == (self._boot_epoch, job.queue_status.version):
             self._pending_jobs.acknowledge(leader, status.job)
 
@@ -291,6 +297,9 @@ class QueueClient(Component):
     def _send(self, job: Job) -> None:
         job.queue_status.version += 1
         job.queue_status.wanted = job.placeable
+        if (memory_bytes := _raised_memory_bytes(job)) != job.queue_status.raised_memory_bytes:
+            job.queue_status.raised_memory_bytes = memory_bytes
+            job.queue_status.resize_version = job.queue_status.version
         if job.placeable and has_choice(self._job_policy, job):
             self._movable.add(job.id)
         else:
@@ -326,7 +335,7 @@ class QueueClient(Component):
                 self._pending_jobs.acknowledge(leader, job_id)
                 continue
             queue_status = job.queue_status
-            spec = job.planning_spec
+            spec = job.next_spec
             demands = self._quotas.demands(job)
             self._record_deferrals(job, fx.now)
             alternative_specs = other_specs(self._job_policy, job).values()
@@ -383,3 +392,7 @@ class QueueClient(Component):
             tier=policy.tier(spec),
             not_before_unix_s=self._not_before_unix_s(job, spec),
         )
+
+
+def _raised_memory_bytes(job: Job) -> int:
+    return job.next_spec.request.memory_bytes if job.has_raised_retry else 0

@@ -92,7 +92,7 @@ class QuotaReporter(Component):
 
     def demands(self, job: Job) -> Draws:
         """Return (quota name, amount) for each quota that one task of the job uses, or its whole gang."""
-        return quota_demands(self._settings, job.record.owner, job.planning_spec, job.exclusive_demand.total)
+        return quota_demands(self._settings, job.record.owner, job.next_spec, job.exclusive_demand.total)
 
     def on_exited(self, job: Job, id_: AllocationId) -> None:
         """Return an attempt's quotas, and confirm that to the leader (see `queue/quota_returns.py`)."""
@@ -429,7 +429,7 @@ def _usage_groups(job: Job) -> Iterator[_UsageGroup]:
     if not (job.slots or job.stopping):
         return
     can_differ = spec.gang is not None or spec.queueing.partitions or job.record.former_terms
-    if spec.array is None or not can_differ:
+    if (spec.array is None or not can_differ) and not spec.retry_memory_bytes:
         yield None, _counted(job), sum(bound.slots for bound in job.ranges.values())
         return
     groups: dict[tuple[AttemptTerms | None, int], list[int]] = {}

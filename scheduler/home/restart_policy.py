@@ -2,7 +2,7 @@
 
 All rules for restarts and retries are in one table. `classify_exit` determines the outcome of the attempt, and
 `RESTART_RULES` maps that outcome and the kind of job to the next step. `task_actions.py` applies the step to the task,
-and `gangs.py` applies it to a whole gang. `budget_limits.py` has the only exception.
+and `gangs.py` applies it to a whole gang. `budget_limits.py` and `memory_retries.py` have the only exceptions.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from scheduler.home.gangs import Gangs, may_restart
 from scheduler.home.jobs import Job
 from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Transition
+from scheduler.home.memory_retries import next_memory
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.unfit_nodes import UnfitNodes
 from scheduler.model.job import JobKind, JobSpec, OnLost
@@ -159,6 +160,12 @@ class RestartPolicy(HomeComponent):
             job.note_failure(index, result.describe(), result.ended_unix_s or self._wall.unix_s(fx.now), result)
             if not job.quotes_failures:
                 result = msgspec.structs.replace(result, last_lines=result.last_line)
+        reason = result.describe()
+        if outcome is AttemptOutcome.FAILED and result.oom_killed and job.spec.retry_memory_bytes:
+            memory_bytes, reason = next_memory(self._job_policy, self._view, job, index)
+            if memory_bytes:
+                self._retry_with_memory(fx, job, index, memory_bytes, reason, result)
+                return
         match RESTART_RULES[outcome, workload_kind(job.spec, result)]:
             case NextStep.ON_LOST:
                 self.attempt_lost(fx, job, index, record.leaving or result.describe(), result)
@@ -176,7 +183,15 @@ class RestartPolicy(HomeComponent):
             case NextStep.SUCCEED:
                 self._task_actions.advance(fx, job, index, Transition.SUCCEED, result=result)
             case _:
-                self._task_actions.advance(fx, job, index, Transition.FAIL, reason=result.describe(), result=result)
+                self._task_actions.advance(fx, job, index, Transition.FAIL, reason=reason, result=result)
+
+    def _retry_with_memory(
+        self, fx: Effects, job: Job, index: int, memory_bytes: int, reason: str, result: Result
+    ) -> None:
+        """Queue a task with more memory. `leaving` keeps the attempt from counting toward `attempts_max`."""
+        job.put(index, msgspec.structs.replace(job.tasks[index], memory_bytes=memory_bytes, leaving=reason))
+        self._task_actions.advance(fx, job, index, Transition.RETRY, reason=reason, result=result)
+        self._task_actions.retry_later(fx, job, index, pause_s=0.0)
 
     def node_unfit(self, fx: Effects, job: Job, index: int, reason: str, result: Result | None = None) -> None:
         """Retry a task elsewhere after a fault of its node. The attempt does not count toward `attempts_max`."""

@@ -344,7 +344,8 @@ def _updated_terms(job: Job, update: _PendingUpdate, id_: AllocationId) -> Attem
         return terms
     element = terms.element
     if (update.spec.request, update.spec.limit) != (job.spec.request, job.spec.limit):
-        element = msgspec.structs.replace(element, request=update.spec.request, limit=update.spec.limit)
+        spec = job.with_task_memory(update.spec, id_.index)
+        element = msgspec.structs.replace(element, request=spec.request, limit=spec.limit)
     if update.timed:
         element = msgspec.structs.replace(element, time_limit_s=update.spec.time_limit_s)
     return AttemptTerms(terms.partition, element)

@@ -23,16 +23,16 @@ class AttemptTerms(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     partition: str
     element: ElementTerms | None = None
-    """Set only in an array with several partitions. Other attempts have their job's values."""
+    """Set in an array with several partitions, and for a task whose memory was raised. Other attempts have their job's
+    values.
+    """
 
     @classmethod
-    def of(cls, spec: JobSpec) -> AttemptTerms | None:
-        """Return the terms of an attempt that starts with `spec`, or None if it has no partition."""
+    def of(cls, spec: JobSpec, *, has_own_size: bool = False) -> AttemptTerms | None:
+        """Return the terms of an attempt that starts with `spec`, or None if it has no partition or size of its own."""
         queueing = spec.queueing
-        if not queueing.partition:
-            return None
-        if spec.array is None or not queueing.partitions:
-            return cls(queueing.partition)
+        if not has_own_size and (spec.array is None or not queueing.partitions):
+            return cls(queueing.partition) if queueing.partition else None
         return cls(queueing.partition, ElementTerms(spec.request, spec.limit, spec.time_limit_s, spec.security.sandbox))
 
 

@@ -229,6 +229,8 @@ class JobParts(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, kw_onl
     `migrations.py`)."""
     sizing: Sizing | None = None
     """The form of a batch script's request, or None if it is not known."""
+    retry_memory_bytes: int = 0
+    """The most memory with which a task runs again after it has exceeded its limit, or 0 for no such retries."""
 
 
 class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):

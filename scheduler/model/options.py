@@ -78,6 +78,10 @@ GENERAL = (
            "To repeat a command that fails, use `retries`.", fast=TEMPLATE),
     Option("retries", "retries", number(0, 1000, "N"), "Run a task again, up to N times, if its command fails.",
            "A non-zero exit code, a time limit and running out of memory are failures.", since=4, fast=TEMPLATE),
+    Option("retry-memory", "retry_memory_bytes", SIZE,
+           "Run a task again with twice the memory, up to this size, if it runs out of memory.",
+           "Each task of an array grows separately, within your limits. These attempts do not use up `retries`.",
+           default="no such retries", since=9, fast=TEMPLATE),
     Option("on-lost", "on_lost", choice("requeue", "fail", "single"),
         "Action to take when a task's node fails. requeue: run the task again. fail: do not retry. "
         "single: run it again only after the lost attempt has certainly stopped.",

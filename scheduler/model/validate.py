@@ -168,6 +168,15 @@ def _check_sizing(spec: JobSpec) -> None:
         sizing.check(spec.sizing, is_exclusive=spec.queueing.exclusive)
 
 
+def _check_retry_memory(spec: JobSpec) -> None:
+    if size_bytes := spec.retry_memory_bytes:
+        _require(0 < size_bytes <= AMOUNT_MAX, "retry_memory_bytes", size_bytes, "Use a positive size, such as 8G.")
+        is_batch = spec.kind is JobKind.BATCH and spec.service is None
+        expected = "It applies only to batch jobs and arrays whose tasks each use a part of one node."
+        is_valid = is_batch and spec.gang is None and not spec.queueing.exclusive
+        _require(is_valid, "retry_memory_bytes", size_bytes, expected)
+
+
 def _check_parts(spec: JobSpec) -> None:
     """Validate the option groups of a spec, such as limits and networking, that differ from their defaults.
 
@@ -207,6 +216,7 @@ def _check_parts(spec: JobSpec) -> None:
         queueing.check(spec.queueing)
     _check_script_components(spec)
     _check_sizing(spec)
+    _check_retry_memory(spec)
     if spec.placement != defaults.placement:
         placement.check(spec.placement)
     if spec.reuse:

@@ -237,6 +237,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `time_limit_s`: present if the task's time limit differs from the job's.
     - `asked`: the `account`, `partition` and `qos` of a running task, if the job was updated after it had started.
     - `evictions`: descriptions of the recent attempts that a node stopped for lack of a resource, if there are any.
+    - `raised_memory_bytes`: the memory that `retry_memory_bytes` has given the task, if it has run out of memory.
     - `resize`: the current size of a running task that was resized.
     - `row`: the task's values by column, if the job has `rows`. Lists of jobs omit it.
     - `layout`: for rank 0 of a flexible gang or of a gang in an array, the nodes of the attempt in rank order.
@@ -266,6 +267,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     resize: Resize | msgspec.UnsetType = msgspec.UNSET
     row: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     evictions: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
+    raised_memory_bytes: int | msgspec.UnsetType = msgspec.UNSET
     layout: tuple[NodeShareDocument, ...] | msgspec.UnsetType = msgspec.UNSET
     result: ResultDocument | None = None
     previous: tuple[PreviousAttemptDocument, ...] = ()
@@ -338,6 +340,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     is_placeholder: bool = False
     memory_per_cpu_bytes: int = 0
     script_tasks_per_node: int = 0
+    retry_memory_bytes: int = 0
     tmp_bytes: int = 0
     switches_max: int = 0
     switches_wait_s: int = 0

@@ -20,6 +20,7 @@ from node.api.schema.syntax import parse_array, parse_constraints
 from node.base.errors import InvalidValue
 from node.images.errors import ImageError
 from node.images.reference import check_reference
+from scheduler.model.formatting import format_size
 from scheduler.model.job import ArrayRange, JobParts, JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.spec.deploy import Deploy
@@ -200,6 +201,10 @@ def _check(job: JobBody) -> None:
             raise InvalidValue(
                 "image", job.image, f"Use NAME[:TAG], a digest or a stack ({str(error).rstrip('.')})."
             ) from None
+    memory_bytes = max(job.memory_bytes, job.limit.memory_bytes)
+    if 0 < job.retry_memory_bytes <= memory_bytes and not job.queueing.exclusive:
+        expected = f"Use more than the memory of the first attempt, which is {format_size(memory_bytes)}."
+        raise InvalidValue("retry_memory_bytes", job.retry_memory_bytes, expected)
     if job.network not in NETWORKS:
         raise InvalidValue("network", job.network, f"Use one of {', '.join(NETWORKS)}.")
     for name in job.env:

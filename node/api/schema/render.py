@@ -162,6 +162,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         submit_line=variables.get(SUBMIT_LINE, ""),
         memory_per_cpu_bytes=_memory_per_cpu_bytes(spec),
         script_tasks_per_node=spec.sizing.tasks_per_node if spec.sizing is not None else 0,
+        retry_memory_bytes=spec.retry_memory_bytes,
         tmp_bytes=spec.files.free_bytes,
         switches_max=switch_rule.domains_max if switch_rule else 0,
         switches_wait_s=round(switch_rule.within_wait_s) if switch_rule else 0,
@@ -242,6 +243,7 @@ def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:
         asked=_running_terms(task) or msgspec.UNSET,
         resize=task.resize or msgspec.UNSET,
         evictions=tuple(eviction.describe() for eviction in task.evictions) or msgspec.UNSET,
+        raised_memory_bytes=task.raised_memory_bytes or msgspec.UNSET,
         layout=_layout(spec, task.index, task.layout),
         result=_result(task.result, task.former_terms, task.own_terms.get(task.attempt)),
         previous=tuple(
