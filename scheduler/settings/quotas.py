@@ -181,7 +181,7 @@ def quota_limits(settings: ClusterSettings, name: str) -> Limits:
         limits = {**_per_user_limits(path), **_scaled(qos.user_resources_max if qos is not None else {})}
     value = quota_setting(settings, name)
     if value is not None:
-        limits = {JOBS: value.running_jobs_max, SUBMITTED: value.submitted_jobs_max, **limits}
+        limits = {JOBS: value.running_jobs_max, SUBMITTED: _submitted_jobs_max(settings, value), **limits}
         for dimension, minutes in value.minutes_max.items():
             limits[dimension + MINUTES] = _budget_amount(dimension, minutes)
         for dimension, minutes in value.run_minutes_max.items():
@@ -280,13 +280,21 @@ def _enforced_quotas(
     return enforced
 
 
+def _submitted_jobs_max(settings: ClusterSettings, value: Limited) -> int | None:
+    """Return a setting's limit of unfinished jobs. An account's `jobs_max` counts only with `slurm_compatible`."""
+    maximum = value.submitted_jobs_max
+    if isinstance(value, Account) and value.jobs_max and settings.policy.slurm_compatible:
+        return value.jobs_max if maximum is None else min(maximum, value.jobs_max)
+    return maximum
+
+
 @derived
 def limits_submissions(settings: ClusterSettings) -> bool:
     """Return whether any setting limits the number of unfinished jobs."""
     values = [entry.value for entry in settings.entries() if isinstance(entry.value, Limited)]
     per_user = (group.user_submitted_jobs_max for group in values if isinstance(group, Group))
     per_account = (setting.account_submitted_jobs_max for setting in values if isinstance(setting, Qos))
-    in_total = (setting.submitted_jobs_max for setting in values)
+    in_total = (_submitted_jobs_max(settings, setting) for setting in values)
     return any(limit is not None for limit in (*per_user, *per_account, *in_total))
 
 

@@ -178,9 +178,9 @@ async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> l
         decisions[name] = partial(decide, name, change)
     if decisions:
         await _commit(context, decisions)
-    # Every release has accepted this field and none has enforced it, so it can be neither refused nor enforced.
-    if any(isinstance(value, Account) and value.jobs_max for value in values.values()):
-        danger = "jobs_max has no effect on an account. Set it to 0, and use submitted_jobs_max."
+    has_jobs_max = any(isinstance(value, Account) and value.jobs_max for value in values.values())
+    if has_jobs_max and not context.services.policy.slurm_compatible:
+        danger = "Without slurm_compatible, jobs_max has no effect on an account. Use submitted_jobs_max instead."
         context.risks.append(Risk(RiskCode.UNENFORCED_LIMIT, danger))
     return [document(name, value) for name, value in values.items() if value is not None]
 
