@@ -59,6 +59,13 @@ BASE_SETTINGS: dict[str, Body] = {
 OPTION_EXAMPLES: list[Body] = [
     {"argv": [], "script": {"text": "#!/bin/sh\ntrue\n"}},
     {"argv": [], "arguments": ["true"]},
+    {
+        "argv": [],
+        "script": {"text": "#!/bin/sh\ntrue\n"},
+        "queueing": {"exclusive": True},
+        "sizing": {"memory_per": "all", "only_memory": True},
+    },
+    {"retry_memory_bytes": 1 << 30},
     {"rows": {"columns": ["rate"], "values": [["3"], ["5"]]}},
     {"array": "0-3", "network": "none", "reuse": True},
     {"cpu_milli": 1000, "limits": {"exclusive_cores": 1}},
