@@ -19,6 +19,7 @@ from pathlib import Path, PurePath
 from typing import IO, TYPE_CHECKING
 
 from fofoca.errors import ClientError
+from fofoca.sync_manifest import MANIFEST
 
 if TYPE_CHECKING:
     # The tar modules are imported on first use, because every agent loads this module and few handle archives.
@@ -57,12 +58,21 @@ def pack_path(path: str | os.PathLike[str], base: str | os.PathLike[str] = ".") 
 
     Raises OSError if a file cannot be read, and ArchiveError for a special file such as a device.
     """
-    normalized_path = PurePath(os.path.normpath(path))
     source = Path(base, path)
-    is_below = not normalized_path.anchor and ".." not in normalized_path.parts
-    name = "/".join(normalized_path.parts) if is_below else os.path.basename(os.path.abspath(source))
     source.stat()  # reports a missing file under the name that the user gave
-    return _measure(partial(_pack, [(source.resolve(), name)], skip_special=False))
+    return _measure(partial(_pack, [(source.resolve(), upload_name(path, base))], skip_special=False))
+
+
+def upload_name(path: str | os.PathLike[str], base: str | os.PathLike[str]) -> str:
+    """Return the relative path that an upload has in the task. It is "" for `base` itself."""
+    normalized_path = PurePath(os.path.normpath(path))
+    is_below = not normalized_path.anchor and ".." not in normalized_path.parts
+    return "/".join(normalized_path.parts) if is_below else os.path.basename(os.path.abspath(Path(base, path)))
+
+
+def pack_entries(directory: Path, names: Sequence[str]) -> Archive:
+    """Pack exactly these relative paths of a directory, without the content of the subdirectories among them."""
+    return _measure(partial(_pack, [(directory / name, name) for name in names], skip_special=True, recursive=False))
 
 
 def pack_selection(directory: Path, names: Sequence[str]) -> Archive:
@@ -136,7 +146,8 @@ def pack_matches(directory: Path, names: Iterable[str], seen_as: str) -> Iterato
     A path that is itself a symbolic link is replaced with its target if `resolve_inside` finds it, because the target
     is deleted with `directory`. All other links stay links.
     """
-    roots = [(resolve_inside(directory, name, seen_as) or directory / name, name) for name in sorted(names)]
+    ordered = sorted(names, key=lambda name: (name != MANIFEST, name))
+    roots = [(resolve_inside(directory, name, seen_as) or directory / name, name) for name in ordered]
     yield from _pack(roots, skip_special=True)
 
 
@@ -149,10 +160,10 @@ def _measure(chunks: Callable[[], Iterator[bytes]]) -> Archive:
     return Archive(DIGEST_PREFIX + checksum.hexdigest(), size_bytes, chunks)
 
 
-def _pack(roots: Sequence[tuple[Path, str]], *, skip_special: bool) -> Iterator[bytes]:
+def _pack(roots: Sequence[tuple[Path, str]], *, skip_special: bool, recursive: bool = True) -> Iterator[bytes]:
     """Yield an archive of (path, name) pairs and everything below them. Small pieces are joined into full chunks."""
     buffer = bytearray()
-    for piece in _entries(roots, skip_special):
+    for piece in _entries(roots, skip_special, recursive):
         buffer += piece
         if len(buffer) >= CHUNK_BYTES:
             yield bytes(buffer)
@@ -160,7 +171,7 @@ def _pack(roots: Sequence[tuple[Path, str]], *, skip_special: bool) -> Iterator[
     yield bytes(buffer) + _END
 
 
-def _entries(roots: Sequence[tuple[Path, str]], skip_special: bool) -> Iterator[bytes]:
+def _entries(roots: Sequence[tuple[Path, str]], skip_special: bool, recursive: bool) -> Iterator[bytes]:
     import tarfile
 
     pending = list(reversed(roots))
@@ -177,7 +188,7 @@ def _entries(roots: Sequence[tuple[Path, str]], skip_special: bool) -> Iterator[
         mode = path.lstat().st_mode
         if stat.S_ISDIR(mode):
             yield _header(name, tarfile.DIRTYPE, 0o755) if name else b""
-            children = sorted(os.listdir(path), reverse=True)
+            children = sorted(os.listdir(path), reverse=True) if recursive else []
             pending += [(path / child, f"{name}/{child}".removeprefix("/")) for child in children]
         elif stat.S_ISLNK(mode):
             yield _header(name, tarfile.SYMTYPE, 0o777, link=os.readlink(path))

@@ -88,9 +88,11 @@ class AsyncClient:
         """See `Client.whoami`."""
         return await self._run(self._operations.whoami())
 
-    async def submit(self, command: Command = (), *, pip: Pip | None = None, **options: Unpack[JobOptions]) -> AsyncJob:
+    async def submit(
+        self, command: Command = (), *, pip: Pip | None = None, sync: bool = False, **options: Unpack[JobOptions]
+    ) -> AsyncJob:
         """See `Client.submit`."""
-        return AsyncJob(self, await self._run(environments.submit(self._operations, command, options, pip)))
+        return AsyncJob(self, await self._run(environments.submit(self._operations, command, options, pip, sync)))
 
     async def submit_workflow(self, workflow: str | os.PathLike[str] | Mapping[str, Any]) -> dict[str, AsyncJob]:
         """See `Client.submit_workflow`."""

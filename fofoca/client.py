@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any, Literal, Self, SupportsInt, Unpack, cast
 
 from fofoca import environments
-from fofoca.discovery import Selection, select_agents, uses_lab
+from fofoca.discovery import Selection, select_agents
 from fofoca.documents import ContainerDocument, ProjectBody, ProjectDocument
 from fofoca.errors import ClientError, InvalidArgument
 from fofoca.failover import RETRY_S, Failover
@@ -23,6 +23,7 @@ from fofoca.requirements import Pip
 from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
 from fofoca.routes import API
 from fofoca.steps import Operation, Result, Send, Sleep, Step
+from fofoca.submitter import is_local
 
 
 def job_number(job_id: SupportsInt) -> int:
@@ -45,10 +46,8 @@ def connect(
     """Select a cluster and return its operations. Nothing is sent yet."""
     urls = tuple(filter(None, [url] if isinstance(url, str) else url))
     selection = Selection(urls, token, os.fspath(ca_file), cluster)
-    lab = read_lab()
-    is_container_lab = lab is not None and lab.runtime == "lxc" and uses_lab(selection)
-    default_image = "busybox" if is_container_lab else ""
-    return Operations(Failover(select_agents(selection, lab), retry_timeout), default_image, progress)
+    agents = select_agents(selection, read_lab())
+    return Operations(Failover(agents, retry_timeout), progress, is_local=is_local(agents.addresses))
 
 
 def run_blocking(cluster: Failover, operation: Operation[Result]) -> Result:
@@ -117,15 +116,18 @@ class Client:
         """Return the authenticated user and the node that responded."""
         return self._run(self._operations.whoami())
 
-    def submit(self, command: Command = (), *, pip: Pip | None = None, **options: Unpack[JobOptions]) -> Job:
+    def submit(
+        self, command: Command = (), *, pip: Pip | None = None, sync: bool = False, **options: Unpack[JobOptions]
+    ) -> Job:
         """Submit a job, after uploading its files. A string is run with `sh -c`.
 
         `pip` names Python packages for the command, as in `Executor`. The call waits until they are installed.
+        `sync` starts the job in a copy of the current directory. `Job.download` then merges its results into that.
 
         A lost response never causes a second job. Raises SubmissionUnknown if the node that received the request
         stays unreachable.
         """
-        return Job(self, self._run(environments.submit(self._operations, command, options, pip)))
+        return Job(self, self._run(environments.submit(self._operations, command, options, pip, sync)))
 
     def submit_workflow(self, workflow: str | os.PathLike[str] | Mapping[str, Any]) -> dict[str, Job]:
         """Submit all steps of a workflow or none, and return their jobs by name.

@@ -1514,6 +1514,12 @@ class SubmittedListDocument(TypedDict):
     warnings: NotRequired[list[str]]
     warning_codes: NotRequired[list[str]]
 
+class SubmitterBody(TypedDict):
+    directory: str
+    umask: NotRequired[int]
+    env: NotRequired[Mapping[str, str]]
+    command: NotRequired[Sequence[str]]
+
 class TaskDocument(TypedDict):
     index: int
     job_id: NotRequired[int]
@@ -1751,6 +1757,7 @@ class WaitingDocument(TypedDict):
 
 class WorkflowBody(TypedDict):
     jobs: Mapping[str, StepBody]
+    submitter: NotRequired[SubmitterBody | None]
 
 class WorkflowDocument(TypedDict):
     id: int

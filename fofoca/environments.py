@@ -82,12 +82,14 @@ def _accepts_image(operations: Operations, body: Mapping[str, Any]) -> Operation
     return True
 
 
-def submit(operations: Operations, command: Command, options: Mapping[str, Any], pip: Pip | None) -> Operation[int]:
+def submit(
+    operations: Operations, command: Command, options: Mapping[str, Any], pip: Pip | None, sync: bool = False
+) -> Operation[int]:
     """Submit a command, with the packages of `pip` if there are any."""
+    body = yield from operations.upload(job_body(command, options), sync=sync)
     if pip is None:
-        return (yield from operations.submit(command, options))
-    uploaded_body = yield from operations.upload(job_body(command, options))
-    body = yield from with_packages(operations, uploaded_body, pip)
+        return (yield from operations.submit_body(operations.described(body)))
+    body = yield from with_packages(operations, body, pip)
     return (yield from operations.submit_body(body))
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack
+from itertools import chain
 from pathlib import Path
 from typing import IO
 
@@ -12,6 +14,7 @@ from fofoca.documents import JobDocument
 from fofoca.errors import AgentUnreachable, ClientError
 from fofoca.ranks import is_gang_array, task_label
 from fofoca.routes import API
+from fofoca.sync_manifest import MANIFEST
 from fofoca.transport.agents import Agents
 
 STALL_TIMEOUT_S = 120.0
@@ -22,6 +25,11 @@ TASKS_PER_PAGE = 10_000
 
 Progress = Callable[[str, int, int], None]
 """Receives the name of a transfer, the number of bytes transferred so far, and the total or 0 if it is unknown."""
+Warn = Callable[[str], None]
+
+
+class NoArtifacts(ClientError):
+    """No task of a job has stored artifacts."""
 
 
 def upload(
@@ -84,33 +92,59 @@ def _reporting(chunks: Iterable[bytes], progress: Progress | None, name: str, to
 
 
 def download(
-    agents: Agents, job_id: int | str, directory: str | os.PathLike[str], progress: Progress | None = None
+    agents: Agents,
+    job_id: int | str,
+    directory: str | os.PathLike[str],
+    progress: Progress | None = None,
+    warn: Warn = lambda _text: None,
 ) -> list[Path]:
     """Download the artifacts of a job's finished tasks into a directory, and return the paths of the files.
 
     `job_id` can select tasks, as in "12001.0-9". Each task of an array or a gang gets a subdirectory that is named
-    after its index, or ELEMENT/RANK in an array of gangs. Raises ClientError if there are no artifacts, or if they
-    cannot be fetched or written.
+    after its index, or ELEMENT/RANK in an array of gangs. The results of `--sync` are merged into the directory instead
+    (see `sync.merge_results`). Raises NoArtifacts, or ClientError if the artifacts cannot be fetched or written.
     """
+    import tempfile
+
+    from fofoca.sync import merge_results
+
     job, digests = _artifacts(agents, job_id)
     if not digests:
-        raise ClientError(_describe_no_artifacts(job))
+        raise NoArtifacts(_describe_no_artifacts(job))
     has_many_tasks = bool(job["asked"].get("array") or job["asked"].get("nodes"))
-    is_script = bool(job["asked"].get("directory"))  # Only its rank 0 has artifacts.
+    is_script = bool(job["asked"].get("directory")) and not job["asked"].get("command")  # Only rank 0 has artifacts.
     paths = list[Path]()
-    for index, digest in digests.items():
-        label = task_label(index, with_rank=is_gang_array(job) and not is_script)
-        name = f"{job['id']}.{label}" if has_many_tasks else str(job["id"])
-        below = label if has_many_tasks else ""
-        chunks = fetch(agents, digest, job["owner"], progress, name)
-        try:
-            paths += [
-                Path(directory, relative_path) for relative_path in extract(chunks, directory, digest, below=below)
-            ]
-        except OSError as error:
-            path = error.filename2 or error.filename or directory
-            raise ArchiveError(f"Cannot write {path}: {error.strerror}.") from None
+    staged = dict[str, Path]()
+    try:
+        with ExitStack() as cleanup:
+            for index, digest in digests.items():
+                label = task_label(index, with_rank=is_gang_array(job) and not is_script) if has_many_tasks else ""
+                name = f"{job['id']}.{label}" if label else str(job["id"])
+                is_synced, chunks = _starts_with_manifest(fetch(agents, digest, job["owner"], progress, name))
+                if not is_synced:
+                    paths += [Path(directory, path) for path in extract(chunks, directory, digest, below=label)]
+                    continue
+                if not staged:
+                    os.makedirs(directory, exist_ok=True)
+                    staging = cleanup.enter_context(tempfile.TemporaryDirectory(prefix=".fofoca-", dir=directory))
+                staged[label] = Path(staging, str(index))
+                extract(chunks, staged[label], digest)
+            if staged:
+                paths += merge_results(staged, Path(directory), job["id"], warn)
+    except OSError as error:
+        raise ArchiveError(
+            f"Cannot write {error.filename2 or error.filename or directory}: {error.strerror}."
+        ) from None
     return paths
+
+
+def _starts_with_manifest(chunks: Iterator[bytes]) -> tuple[bool, Iterator[bytes]]:
+    """Return whether an archive has the results of `--sync`, and its content. An archive starts with its first path."""
+    marker = f"{MANIFEST}\0".encode()
+    head = b""
+    while len(head) < len(marker) and (chunk := next(chunks, None)) is not None:
+        head += chunk
+    return head.startswith(marker), chain((head,), chunks)
 
 
 def unsuccessful_tasks(counts: Mapping[str, int]) -> str:

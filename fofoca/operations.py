@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import sys
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from fofoca import files
+from fofoca import files, submitter
 from fofoca.api import Decoded, QueryValue, Request
 from fofoca.content_syntax import with_base
 from fofoca.documents import OperationDocument
@@ -23,17 +23,18 @@ from fofoca.errors import (
     ClusterWarning,
     Conflict,
     InvalidArgument,
+    InvalidRequest,
     JobFailed,
     Unavailable,
     WaitTimeout,
 )
 from fofoca.failover import Failover
-from fofoca.job_body import Command, job_body, merged
+from fofoca.job_body import Command, job_body
 from fofoca.keyword_errors import naming_keywords, with_keywords
 from fofoca.ranks import member_index
 from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
 from fofoca.routes import API
-from fofoca.steps import Blocking, Operation
+from fofoca.steps import Blocking, Operation, Result
 from fofoca.transport.agents import ApiResponse
 from fofoca.workflows import WorkflowError, parse_workflow, read_workflow, rerun_body, workflow_body
 
@@ -81,12 +82,12 @@ class EventPosition:
 
 
 class Operations:
-    """The operations on one cluster. `default_image` applies to jobs that specify no image."""
+    """The operations on one cluster. `is_local` means that one of its nodes is on this machine."""
 
-    def __init__(self, cluster: Failover, default_image: str = "", progress: files.Progress | None = None) -> None:
+    def __init__(self, cluster: Failover, progress: files.Progress | None = None, *, is_local: bool = False) -> None:
         self.progress = progress
         self.cluster = cluster
-        self._default_image = default_image
+        self._is_local = is_local
 
     def _get(self, request: Request[Decoded], until: float | None = None) -> Operation[ApiResponse[Decoded]]:
         return self.cluster.call(request._replace(timeout_s=LONG_POLL_S + MARGIN_S), until=until)
@@ -127,28 +128,39 @@ class Operations:
 
     # --- Jobs
 
-    def _body(self, command: Command, options: Mapping[str, Any]) -> dict[str, Any]:
-        body = job_body(command, options)
-        if not self._default_image:
-            return body
-        return {"image": self._default_image, **body}
-
-    def upload(self, body: Mapping[str, Any], base: LocalPath = ".") -> Operation[dict[str, Any]]:
-        """Upload the local paths in a job's body, and return the body with their digests instead."""
-        paths = body.get("files", {}).get("uploads")
-        if not paths:
-            return dict(body)
-        digests = yield from self.cluster.transfer(
-            partial(files.upload, paths=paths, progress=self.progress, base=base)
+    def _transfer(self, function: Callable[..., Result], **arguments: Any) -> Operation[Result]:
+        """Call a function that transfers files, and issue its warnings in the caller's thread."""
+        texts: list[str] = []
+        result = yield from self.cluster.transfer(
+            partial(function, warn=texts.append, progress=self.progress, **arguments)
         )
-        return merged(body, {"files": {"uploads": digests}})
+        for text in texts:
+            warn_caller(with_keywords(text))
+        return result
 
-    def submit(self, command: Command, options: Mapping[str, Any]) -> Operation[int]:
-        body = yield from self.upload(self._body(command, options))
-        return (yield from self.submit_body(body))
+    def upload(self, body: Mapping[str, Any], base: LocalPath = ".", sync: bool = False) -> Operation[dict[str, Any]]:
+        """Upload the local paths in the body of a job or workflow, and return the body with their digests instead."""
+        if not sync and not any(job.get("files", {}).get("uploads") for job in submitter.jobs_of(body)):
+            return dict(body)
+        return (yield from self._transfer(submitter.with_uploads, body=body, directory=base, sync=sync))
+
+    def described(self, body: Mapping[str, Any], base: LocalPath = ".") -> Mapping[str, Any]:
+        """Return the body of a job or workflow with its submitter, if a node can use that."""
+        if self._is_local and not all(job.get("image") for job in submitter.jobs_of(body)):
+            return submitter.with_submitter(body, base)
+        return body
+
+    def _submit(self, route: Callable[[Any], Request[Decoded]], body: Mapping[str, Any]) -> Operation[Decoded]:
+        try:
+            return (yield from self.cluster.submit(route(body))).json()
+        except InvalidRequest as problem:
+            if not submitter.can_amend(body, problem):
+                raise
+            body = yield from self._transfer(submitter.amended, body=body, problem=problem)
+        return (yield from self.cluster.submit(route(body))).json()
 
     def submit_body(self, body: Mapping[str, Any]) -> Operation[int]:
-        submitted = (yield from naming_keywords(self.cluster.submit(API.submit_job(body)))).json()
+        submitted = yield from naming_keywords(self._submit(API.submit_job, body))
         for text in submitted.get("warnings", ()):
             warn_caller(f"Job {submitted['id']}: {with_keywords(text)}")
         return int(submitted["id"])
@@ -165,12 +177,11 @@ class Operations:
             try:
                 options = {key.replace("-", "_"): value for key, value in step.options.items()}
                 options |= {key: with_base(options[key], base) for key in options.keys() & {"secret", "config"}}
-                bodies[name] = self._body(step.command, options)
+                bodies[name] = job_body(step.command, options)
             except InvalidArgument as error:
                 raise WorkflowError(f"jobs.{name}: {error}") from None
-        for name, body in bodies.items():
-            bodies[name] = yield from self.upload(body, base)
-        submitted = (yield from self.cluster.submit(API.submit_workflow(workflow_body(steps, bodies)))).json()
+        body = yield from self.upload(workflow_body(steps, bodies), base)
+        submitted = yield from self._submit(API.submit_workflow, self.described(body, base))
         for text in submitted.get("warnings", ()):
             warn_caller(text)
         return dict(submitted["jobs"])
@@ -253,8 +264,7 @@ class Operations:
 
     def download(self, job_id: int, directory: LocalPath) -> Operation[list[Path]]:
         counts = (yield from self.status(job_id)).counts
-        fetch = partial(files.download, job_id=job_id, directory=directory, progress=self.progress)
-        paths = yield from self.cluster.transfer(fetch)
+        paths = yield from self._transfer(files.download, job_id=job_id, directory=directory)
         task_summary = files.unsuccessful_tasks(counts)
         if task_summary:
             warn_caller(f"The artifacts of job {job_id} may be incomplete, because of these tasks: {task_summary}.")
@@ -315,7 +325,7 @@ class Operations:
     def deploy(
         self, name: str, command: Command, replicas: int, options: Mapping[str, Any], *, shared_volumes: bool = False
     ) -> Operation[Service]:
-        body = self._body(command, {"name": name, **options})
+        body = job_body(command, {"name": name, **options})
         request = API.deploy_service(name, {**body, "replicas": replicas}, shared=1 if shared_volumes else None)
         response = yield from naming_keywords(self._change(request))
         return Service.from_json(response.json())
@@ -360,7 +370,7 @@ class Operations:
         return (yield from self.wait_for_operation(operation.id, timeout=None))
 
     def create_container(self, name: str, command: Command, options: Mapping[str, Any]) -> Operation[ClusterOperation]:
-        request = API.create_container(name, self._body(command, {"name": name, **options}))
+        request = API.create_container(name, job_body(command, {"name": name, **options}))
         return (yield from naming_keywords(self.operate(request, wait=True)))
 
     def wait_for_operation(self, id_: str, timeout: float | None) -> Operation[ClusterOperation]:

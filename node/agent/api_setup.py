@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
 from functools import partial
 from importlib import import_module
@@ -18,6 +19,7 @@ from node.api.framework.http_server import Load
 from node.api.framework.providers import Providers
 from node.api.framework.server import ListenConfig
 from node.api.framework.services import AdmissionRules, RequestLimits, Services
+from node.base import lab_hints
 from node.base.config.agent import AgentConfig
 from node.base.host.accounts import account_of
 from node.base.host.mounts.volumes import HOMES, read_roots
@@ -77,6 +79,8 @@ def _admission_rules(config: AgentConfig, parts: SchedulerParts) -> AdmissionRul
         pids_max=config.runtime.pids_max,
         strict_defaults=bool(config.limits.strict_defaults),
         admin_account=admin_account,
+        has_containers=parts.home.image_required,
+        is_lab=lab_hints.AGENT_VARIABLE in os.environ,
         homes_by_owner=homes is not None and homes.is_per_owner,
         check_notify=parts.notifier.check,
         notify_warning=parts.notifier.warning,

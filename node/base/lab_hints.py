@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import re
 
+AGENT_VARIABLE = "FOFOCA_LAB_AGENT"
+"""Set for the agents of every lab."""
 NETWORK_VARIABLE = "FOFOCA_LAB_NETWORK"
 """Set to `SEALED` or `ONLINE` for the agents of a lab whose nodes have network namespaces."""
 SEALED = "sealed"

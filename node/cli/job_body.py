@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
-from typing import Any, Literal, overload
+from typing import Any, Literal, TypeVar, overload
 
 import click
 
+from fofoca import submitter
 from fofoca.documents import ForecastDocument, SubmittedDocument
 from fofoca.job_syntax import apply_implied_options
 from fofoca.quantities import has_no_unit
+from fofoca.sync_manifest import MANIFEST
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import resolve_shorthands, with_gpus
 from node.cli.arguments import with_option_names
@@ -20,9 +22,8 @@ from node.cli.options import environment
 from node.cli.options.forms import read
 from node.cli.options.job import DASHES, command_line_rows, parameter
 from node.command_support import connect
-from node.command_support.exit_codes import CommandError
 from node.command_support.released_agents import send_with_sizing
-from node.command_support.risk_prompt import TERMINAL
+from node.command_support.risk_prompt import TERMINAL, print_warning
 from node.command_support.umask import current_umask
 from scheduler.model.job_name import job_name
 from scheduler.model.option_row import SAME_OPTION, Option
@@ -35,41 +36,88 @@ MULTI_FIELD_OPTIONS = frozenset(row.name for row in OPTIONS if row.value == SAME
 """Options that set more than one field."""
 DOUBTFUL_TIME_MAX_S = 60
 """The largest time limit without a unit that probably means minutes, as it does in Slurm."""
+SYNCED = "synced"
+"""The key of the context's `meta` for `is_synced`."""
+
+Response = TypeVar("Response")
 
 
 @overload
 def submit_job(command: tuple[str, ...], options: dict[str, Any], *, test_only: Literal[1]) -> ForecastDocument: ...
 @overload
 def submit_job(
-    command: tuple[str, ...], options: dict[str, Any], *, pip: tuple[str, ...] = (), attached: int = ...
+    command: tuple[str, ...],
+    options: dict[str, Any],
+    *,
+    pip: tuple[str, ...] = (),
+    session: tuple[str, ...] = (),
+    attached: int = ...,
 ) -> SubmittedDocument: ...
 def submit_job(
-    command: tuple[str, ...], options: dict[str, Any], *, pip: tuple[str, ...] = (), **query: int
+    command: tuple[str, ...],
+    options: dict[str, Any],
+    *,
+    pip: tuple[str, ...] = (),
+    session: tuple[str, ...] = (),
+    **query: int,
 ) -> SubmittedDocument | ForecastDocument:
-    """Submit a job and return the response. Errors about an API field refer to the corresponding option."""
+    """Submit a job and return the response. Errors about an API field refer to the corresponding option.
+
+    `session` is the user's command if `command` is only the placeholder of an interactive job.
+    """
     body = build_submission(command, options)
-    if options.get("upload"):
-        upload_files(body, Path(), {})
-    if body.get("image") == "host" and not options["image"] and (runtime := connect.lab_runtime()):
-        from node.cli.options.script import adapt_to_lab
-
-        adapt_to_lab(body, runtime, strict=options["strict"])
-    with errors_with_option_names():
+    body = with_uploads(body, Path(), sync=bool(options.get("sync")) and "test_only" not in query)
+    with errors_with_option_names(session or command, body):
         if pip:
-            body = _with_packages(body, pip, has_image=bool(options["image"]))
-        try:
-            strict = 1 if options["strict"] else None
-            return send_with_sizing(lambda job: connect.agents().submit_job(job, **query, strict=strict), body).json()
-        except ApiProblem as problem:
-            reason = problem.document.get("expected")
-            if reason and command and problem.document.get("field") == "image" and not options["image"]:
-                if command[0].endswith(".toml"):
-                    reason = f"To submit it as a workflow, run `fofoca submit --file {command[0]}`."
-                raise CommandError(f"Cannot run {command[0]}. {reason}") from None
+            body = _with_packages(body, pip)
+        elif not options["image"]:
+            body = with_submitter(body, Path(), options["export"], session)
+        strict = 1 if options["strict"] else None
+        return send(lambda sent: connect.agents().submit_job(sent, **query, strict=strict).json(), body)
+
+
+def with_submitter(
+    body: dict[str, Any], directory: Path, export: str | None = None, session: tuple[str, ...] = ()
+) -> dict[str, Any]:
+    """Return the body of a job, a schedule or a workflow with the field `submitter`, if a node can use that."""
+    if not submitter.is_local(connect.agents().addresses):
+        return body
+    env = None
+    if "text" in body.get("script", {}):
+        env = {}  # A script's body already has its variables.
+    elif export:
+        from node.slurm.options.request import environment as exported
+
+        env = exported(export, os.environ)
+    body = submitter.with_submitter(body, directory, env)
+    if session:
+        body["submitter"]["command"] = session
+    return body
+
+
+def send(request: Callable[[dict[str, Any]], Response], body: dict[str, Any]) -> Response:
+    """Submit a job, a schedule or a workflow. If the node requires a copy of the directory, send that too."""
+    try:
+        response = send_with_sizing(request, body)
+    except ApiProblem as problem:
+        if not submitter.can_amend(body, problem):
             raise
+        from node.cli.progress import transfer_progress
+
+        with transfer_progress("uploading") as progress:
+            body = submitter.amended(connect.agents(), body, problem, print_warning, progress)
+        response = send_with_sizing(request, body)
+    artifacts = (job.get("files", {}).get("artifacts", ()) for job in submitter.jobs_of(body))
+    click.get_current_context().meta[SYNCED] = any(MANIFEST in paths for paths in artifacts)
+    return response
 
 
-def _with_packages(body: dict[str, Any], pip: tuple[str, ...], *, has_image: bool) -> dict[str, Any]:
+def is_synced() -> bool:
+    """Return whether the jobs that this command has submitted run in a copy of the directory."""
+    return bool(click.get_current_context().meta.get(SYNCED))
+
+
+def _with_packages(body: dict[str, Any], pip: tuple[str, ...]) -> dict[str, Any]:
     """Build the environment of --pip, and return the body of a job that uses it."""
     from fofoca.client import run_blocking
     from fofoca.environments import with_packages
@@ -77,24 +125,17 @@ def _with_packages(body: dict[str, Any], pip: tuple[str, ...], *, has_image: boo
     from fofoca.operations import Operations
 
     operations = Operations(Failover(connect.agents()))
-    # A lab's default image has no Python.
-    body = {name: value for name, value in body.items() if has_image or name != "image"}
     return run_blocking(operations.cluster, with_packages(operations, body, pip))
 
 
-def upload_files(body: dict[str, Any], base: Path, uploaded: dict[str, str]) -> None:
-    """Upload the local paths in a job's `files.uploads`, and replace them with their digests.
-
-    Relative paths start at `base`. `uploaded` remembers the digest of each path, for further jobs.
-    """
-    from fofoca.files import upload
+def with_uploads(body: dict[str, Any], directory: Path, *, sync: bool) -> dict[str, Any]:
+    """Upload the local paths of a job or workflow, which start at `directory`, and return the body with digests."""
+    if not sync and not any(job.get("files", {}).get("uploads") for job in submitter.jobs_of(body)):
+        return body
     from node.cli.progress import transfer_progress
 
-    if paths := body.get("files", {}).get("uploads"):
-        new_paths = [path for path in dict.fromkeys(paths) if path not in uploaded]
-        with transfer_progress("uploading") as progress:
-            uploaded.update(zip(new_paths, upload(connect.agents(), new_paths, progress, base), strict=True))
-        body["files"]["uploads"] = [uploaded[path] for path in paths]
+    with transfer_progress("uploading") as progress:
+        return submitter.with_uploads(connect.agents(), body, directory, print_warning, progress, sync=sync)
 
 
 def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
@@ -110,21 +151,33 @@ def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[
         )
     if file is None:
         body = body_of(command, options)
+        # An upload, a volume or an earlier job can provide the program.
+        if not context.meta.get(DASHES, True) and body.keys().isdisjoint(("image", "files", "script", "queueing")):
+            from node.cli.command_mistakes import check_program
+
+            check_program(command)
     else:
         body = _with_script(file, command[1:], options)
     reject_empty_values(context, options)
-    if file is None and not body.get("image") and (image := connect.lab_image()):
-        body["image"] = image
     return body
 
 
 @contextlib.contextmanager
-def errors_with_option_names() -> Iterator[None]:
-    """Convert API errors into `CommandError`, with field names replaced by option names."""
+def errors_with_option_names(command: tuple[str, ...] = (), body: Mapping[str, Any] | None = None) -> Iterator[None]:
+    """Convert API errors into `CommandError`, with field names replaced by option names.
+
+    `command` and `body` describe a submission, for the error about an image that the user did not specify.
+    """
     try:
         yield
     except ApiProblem as problem:
-        params = click.get_current_context().command.params
+        context = click.get_current_context()
+        is_about_image = problem.document.get("field") == "image" and problem.document.get("value") in ("", "host")
+        if is_about_image and command and body is not None and not context.params["image"]:
+            from node.cli.command_mistakes import missing_image
+
+            raise missing_image(command, body) from None
+        params = context.command.params
         option_names = {name.removeprefix("--") for parameter in params for name in parameter.opts}
         raise with_option_names(problem, option_names) from None
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import click
 
-from fofoca.documents import NamedJobsDocument
+from fofoca.documents import NamedJobsDocument, WorkflowBody
 from fofoca.workflows import Step, WorkflowError, parse_workflow, workflow_body
 from node.base.config.section import unknown_key
 from node.base.errors import ApiProblem, InvalidValue
@@ -36,13 +36,16 @@ def submit_workflow(path: str, given: Mapping[str, Any]) -> NamedJobsDocument:
         raise CommandError(f"{path}: {error}") from None
     agents = connect.agents()
     directory = Path(path).parent
-    uploaded = dict[str, str]()
     with contextlib.chdir(directory):
         jobs = {name: _step_body(f"{path}: jobs.{name}", step, given) for name, step in steps.items()}
-    for body in jobs.values():
-        job_body.upload_files(body, directory, uploaded)
+    body = job_body.with_uploads(dict(workflow_body(steps, jobs)), directory, sync=given["sync"])
+    if not all(job.get("image") for job in jobs.values()):
+        body = job_body.with_submitter(body, directory)
+    strict = 1 if given["strict"] else None
     try:
-        return agents.submit_workflow(workflow_body(steps, jobs), strict=1 if given["strict"] else None).json()
+        return job_body.send(
+            lambda sent: agents.submit_workflow(cast("WorkflowBody", sent), strict=strict).json(), body
+        )
     except ApiProblem as problem:
         if "field" not in problem.document:
             raise
@@ -52,7 +55,7 @@ def submit_workflow(path: str, given: Mapping[str, Any]) -> NamedJobsDocument:
 def _step_body(location: str, step: Step, given: Mapping[str, Any]) -> dict[str, Any]:
     context = click.get_current_context()
     values = dict(given)
-    allowed = given.keys() - {"strict", "export", "name"}
+    allowed = given.keys() - {"strict", "export", "name", "sync"}
     options = {name: option for name, option in long_options(context.command).items() if option.name in allowed}
     try:
         for key, value in step.options.items():
@@ -69,6 +72,4 @@ def _step_body(location: str, step: Step, given: Mapping[str, Any]) -> dict[str,
         raise CommandError(f"{location}: {error}") from None
     if not step.command and not body.get("image"):
         raise CommandError(f"{location} has no command. Add `command`, or an `image` that has a default command.")
-    if not body.get("image") and (image := connect.lab_image()):
-        body["image"] = image
     return body

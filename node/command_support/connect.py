@@ -83,14 +83,6 @@ def agents() -> Agents:
     return selected
 
 
-def lab_image() -> str:
-    """Return the default image for jobs in a container lab, which comes with one image.
-
-    Return "" for any other cluster.
-    """
-    return "busybox" if lab_runtime() == "lxc" else ""
-
-
 def lab_runtime() -> str:
     """Return the runtime of the current user's lab if that lab is the selected cluster, and otherwise ""."""
     lab = _lab() if uses_lab(_selection()) else None

@@ -105,7 +105,7 @@ class HomeService:
         self._driver = driver
         self._images = images
         self._secrets = secrets
-        self._image_required = image_required
+        self.image_required = image_required
         self._volumes = volumes
         self._require_space = require_space
         self._require_storage = require_storage
@@ -287,7 +287,7 @@ class HomeService:
         if schedule.spec.retries or schedule.spec.files.has_work_directory:
             # Uploads expire.
             expected = "A schedule cannot have retries, uploads or artifacts. Use a volume for its files."
-            raise InvalidValue("every", "a schedule", expected)
+            raise InvalidValue("every", schedule.every, expected)
         spec = await self.resolve_spec(schedule.owner, schedule.spec)
         event = SetSchedule(msgspec.structs.replace(schedule, spec=spec), time.time(), new, test, by)
         view = cast("ScheduleView", await self._commit(event))
@@ -594,8 +594,9 @@ class HomeService:
                 if stop_signal:
                     life = msgspec.structs.replace(life, stop_signal=stop_signal)
             return msgspec.structs.replace(spec, image_digest=digests, life=life)
-        if self._image_required:
-            raise InvalidValue("image", "", "This cluster runs jobs in containers. Specify an image, such as busybox.")
+        if self.image_required:
+            expected = "Only batch jobs of local accounts can use the nodes' own software. Specify an image."
+            raise InvalidValue("image", "", expected)
         return spec
 
 

@@ -163,7 +163,7 @@ def _run_detached(
 
 
 def _environment() -> dict[str, str]:
-    environment = dict(os.environ)
+    environment = {**os.environ, lab_hints.AGENT_VARIABLE: "1"}
     lab = state.load()
     if lab is not None and lab.isolated:
         environment[lab_hints.NETWORK_VARIABLE] = lab_hints.ONLINE if layout.has_uplink() else lab_hints.SEALED

@@ -131,14 +131,6 @@ class AgentClient(DocumentApi):
     def get(self, path: str, **query: Any) -> Any:
         return self.request("GET", target(path, {name: value for name, value in query.items() if value != ""}))
 
-    def lab_runtime(self) -> str:
-        """Return the runtime of the user's own lab if requests go to that lab, and otherwise ""."""
-        if self._direct:
-            return ""
-        from node.command_support import connect
-
-        return connect.lab_runtime()
-
     def jobs(self, **query: QueryValue) -> list[ListedJob]:
         """Return jobs with all their tasks in `listed`, fetching further pages where necessary.
 

@@ -41,6 +41,8 @@ class WarningCode(enum.StrEnum):
     """The job specifies an image, but may run on a node that does not use containers."""
     PRIVATE_DIRECTORY = "private-directory"
     """The script writes to a directory that exists only inside its container."""
+    LAB_SCRIPT = "lab-script"
+    """The script belongs to the owner of a lab, so it has no output file."""
 
 
 class JobWarning(str):

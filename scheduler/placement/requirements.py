@@ -154,7 +154,7 @@ def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
         if requested
     )
     feature_constraints = (_has(label, name) for label, name in (*requested, *needed_grants))
-    if spec.is_batch_script and not spec.image and spec.user is None:
+    if spec.script is not None and not spec.image and spec.user is None:
         feature_constraints = (
             _ANY_SCRIPTS if constraint == _SCRIPTS else constraint for constraint in feature_constraints
         )

@@ -89,6 +89,9 @@ class AdmissionRules:
     strict_defaults: bool
     admin_account: HostUser | None
     """The account for administrators' commands on the host's file system (`host.admin_uid`)."""
+    has_containers: bool = False
+    """Whether this node runs containers, so that a job needs an image."""
+    is_lab: bool = False
     homes_by_owner: bool
     """Whether the volume for sites' home directories is partitioned by owner."""
     check_notify: Callable[[JobSpec, bool], None]

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from node.api.framework import host_accounts
 from node.api.framework.request import RequestContext
 from node.api.jobs.admission_checks import Request, run_checks
+from node.api.jobs.admission_context import Submitter, with_context, with_service_image
 from node.api.jobs.partitions import admit_partitions
 from node.api.jobs.plain_processes import image_warnings
 from node.api.jobs.warnings import WARNINGS_MAX, dependency_warnings, ineffective_options, warnings_of
@@ -61,6 +62,7 @@ async def admit(
     *,
     owner: str = "",
     dry_run: bool = False,
+    submitter: Submitter | None = None,
 ) -> tuple[Result, list[str]]:
     """Apply defaults, permissions, the version check and limits to work. Return the result of `commit`, and warnings.
 
@@ -78,6 +80,13 @@ async def admit(
         change = submission if isinstance(submission, Change) else Change(submission)
         field_prefix = f"[{index}]." if is_list and kind is Work.JOB else ""
         with _as_invalid_value(field_prefix):
+            if change.source is Source.DEFINITION and kind in (Work.JOB, Work.SCHEDULE):
+                may_sync = kind is Work.JOB and not dry_run
+                spec, context_warnings = with_context(context, change.new, submitter, may_sync=may_sync)
+                change = replace(change, new=spec)
+                warnings += context_warnings
+            elif change.source is Source.DEFINITION and kind is Work.SERVICE:
+                change = replace(change, new=with_service_image(context, change.new))
             spec, spec_warnings = await _admit_change(context, kind, request, change)
         changes.append(replace(change, new=spec))
         warnings += spec_warnings
@@ -172,6 +181,9 @@ def _as_invalid_value(prefix: str = "") -> Iterator[None]:
 def _with_host_user(context: RequestContext, spec: JobSpec) -> JobSpec:
     """Return the spec with its host user (never root) filled in."""
     account = context.principal.account
+    rules = context.services.admission
+    if rules.is_lab and not rules.has_containers:  # Plain processes run as the lab's owner.
+        return spec
     needs_host_user = spec.script is not None or HOST_IMAGE in (spec.image, spec.network)
     writes_output_file = spec.script is not None and spec.script.stdout != os.devnull
     if needs_host_user and account is not None and account.uid != 0:
@@ -180,7 +192,7 @@ def _with_host_user(context: RequestContext, spec: JobSpec) -> JobSpec:
             spec = replace(spec, security=replace(spec.security, sandbox=True))
     elif spec.image == HOST_IMAGE and context.principal.admin and not writes_output_file:
         # The admin account cannot write a script's output file into the submitter's directory.
-        spec = replace(spec, user=context.services.admission.admin_account)
+        spec = replace(spec, user=rules.admin_account)
     return spec
 
 

@@ -20,6 +20,7 @@ from node.api.framework.routes import ResponseType, call, route
 from node.api.framework.services import Services
 from node.api.jobs import queue
 from node.api.jobs.admission import Work, admit
+from node.api.jobs.admission_context import SubmissionBody, read_work
 from node.api.jobs.blocking_services import with_blocking_services
 from node.api.jobs.held_tasks import at_home_with_task_details
 from node.api.jobs.job_actions import job_change
@@ -36,7 +37,7 @@ from node.api.schema.documents import (
     SubmittedDocument,
     SubmittedListDocument,
 )
-from node.api.schema.job_schema import JobBody, read_submission
+from node.api.schema.job_schema import JobBody
 from node.base.errors import InvalidValue, NotFound
 from node.containers.allocations.resources.host_grants import SCRIPT_CALL
 from scheduler.model.events import Event, RequeueJob
@@ -59,12 +60,12 @@ TASKS_EXPLAINED_MAX = 100
     OF_USER,
     at=at_requested_home,
     responses=(ResponseType((SubmittedDocument, SubmittedListDocument), 201), ResponseType(ForecastDocument)),
-    body_type=(JobBody, list[JobBody]),
+    body_type=(SubmissionBody, list[JobBody]),
     status=201,
 )
 async def submit(context: RequestContext) -> SubmittedDocument | SubmittedListDocument | Response:
     """Submit a job or a list of jobs. A list is accepted or rejected as a whole."""
-    work = read_submission(await context.body())
+    work, submitter = read_work(await context.body())
     services = context.services
     owner = context.owner_named()
     key = idempotency_key(context)
@@ -76,12 +77,23 @@ async def submit(context: RequestContext) -> SubmittedDocument | SubmittedListDo
         if not isinstance(work, JobSpec):
             raise InvalidValue("test_only", "a list", "A test submission must contain exactly one job.")
         forecast, _ = await admit(
-            context, Work.JOB, work, lambda specs: queue.forecast(context, owner, specs[0]), owner=owner, dry_run=True
+            context,
+            Work.JOB,
+            work,
+            lambda specs: queue.forecast(context, owner, specs[0]),
+            owner=owner,
+            dry_run=True,
+            submitter=submitter,
         )
         return forecast
     if isinstance(work, JobSpec):
         job_id, warnings = await admit(
-            context, Work.JOB, work, lambda specs: services.jobs.submit(owner, specs[0], key), owner=owner
+            context,
+            Work.JOB,
+            work,
+            lambda specs: services.jobs.submit(owner, specs[0], key),
+            owner=owner,
+            submitter=submitter,
         )
         return SubmittedDocument(id=job_id, home=services.node, **warning_fields(warnings))
     ids, warnings = await admit(

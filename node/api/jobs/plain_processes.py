@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 from node.api.framework.services import Services
+from node.api.schema.job_schema import JobBody
 from node.base.config.addresses import split_address
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobSpec
@@ -24,6 +25,16 @@ def image_warnings(services: Services, specs: Iterable[JobSpec]) -> list[JobWarn
             which = "the eligible nodes" if len(runtimes) == 1 else "some eligible nodes"
             warnings[spec.image] = _ignored(spec, f"{which} have")
     return list(warnings.values())
+
+
+def ignored_in_lab(spec: JobSpec, *, warns_about_memory: bool) -> Iterator[JobWarning]:
+    """Yield the warnings for a command in a lab without containers that `image_warnings` cannot give."""
+    if spec.is_batch_script:
+        return
+    if _has_image(spec) and spec.script is not None:
+        yield _ignored(spec, "the eligible nodes have")
+    if warns_about_memory and spec.request.memory_bytes != JobBody().memory_bytes:
+        yield JobWarning("--memory is reserved but not enforced, because this lab has no containers", "")
 
 
 def ignored_image(services: Services, spec: JobSpec, nodes: Iterable[str]) -> list[str]:

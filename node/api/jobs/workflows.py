@@ -17,6 +17,7 @@ from node.api.framework.parameters import STRICT
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler, route
 from node.api.jobs.admission import Work, admit
+from node.api.jobs.admission_context import Submitter
 from node.api.jobs.job_routes import KEY_LENGTH_MAX, idempotency_key
 from node.api.jobs.rerun_changes import describe_lost_increases, with_changes, without_missed_deadlines
 from node.api.jobs.submission_home import HOME, KEY, at_requested_home
@@ -52,6 +53,7 @@ class WorkflowBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The steps of a workflow by name. Each job is named after its step."""
 
     jobs: dict[str, StepBody]
+    submitter: Submitter | None = None
 
 
 class RerunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -102,10 +104,16 @@ async def submit_workflow(context: RequestContext, body: WorkflowBody) -> NamedJ
         needs.append(tuple(positions[dependency] for dependency in dependencies))
     steps = [_step_spec(name, body.jobs[name], workflow) for name in names]
     key = idempotency_key(context)
+
+    async def commit(specs: list[JobSpec]) -> list[int]:
+        for position, step in enumerate(steps):
+            # A step that receives artifacts starts in its work directory, and not in the submitter's.
+            if step.script is None and any(steps[earlier].files.artifacts for earlier in needs[position]):
+                specs[position] = replace(specs[position], script=None)
+        return await services.jobs.submit_all(owner, specs, key, needs)
+
     try:
-        ids, warnings = await admit(
-            context, Work.JOB, steps, lambda specs: services.jobs.submit_all(owner, specs, key, needs)
-        )
+        ids, warnings = await admit(context, Work.JOB, steps, commit, submitter=body.submitter)
     except InvalidValue as error:
         # Admission identifies a job by its position, as in `[2].image`, but the request has names.
         field = re.sub(r"^\[(\d+)]", lambda match: f"jobs.{names[int(match[1])]}", error.field)

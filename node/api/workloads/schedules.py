@@ -16,6 +16,7 @@ from node.api.framework.parameters import OF_USER, OWNER, STRICT, YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.api.jobs.admission import Work, admit
+from node.api.jobs.admission_context import SubmissionBody
 from node.api.schema.job_schema import JobBody, job_spec
 from node.api.workloads.service_routes import owner_and_name
 from scheduler.model.events import ControlSchedule, ScheduleStep
@@ -61,7 +62,7 @@ class ScheduleDocument(msgspec.Struct, frozen=True, kw_only=True):
     warning_codes: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
-class ScheduleBody(JobBody, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class ScheduleBody(SubmissionBody, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A job body with a schedule."""
 
     every: str
@@ -124,7 +125,9 @@ async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
             schedule, new=context.flag("new"), test=is_test, by=context.principal.name
         )
 
-    view, warnings = await admit(context, Work.SCHEDULE, requested, commit, owner=owner, dry_run=is_test)
+    view, warnings = await admit(
+        context, Work.SCHEDULE, requested, commit, owner=owner, dry_run=is_test, submitter=body.submitter
+    )
     return replace(document(view), **warning_fields(warnings))
 
 

@@ -14,14 +14,14 @@ PRIVATE_DIRECTORIES = ("/tmp", "/run", "/dev/shm")  # noqa: S108 (names only, ne
 def private_directory_warnings(directory: str, files: Mapping[str, str]) -> Iterator[str]:
     loses_output = False
     for option, parent in _parents(directory, files):
-        if private := _private_directory(parent):
+        if private := private_directory(parent):
             loses_output = True
             if parent == private:
                 consequence = "the file will be deleted when the job finishes"
             else:
                 consequence = "the job will fail because that directory does not exist there"
             yield f"--{option} writes to {parent}, but each job has a private {private} on its node: {consequence}"
-    private = _private_directory(directory)
+    private = private_directory(directory)
     if private and not loses_output:
         yield (
             f"the working directory is {directory}, but each job has a private {private} on its node: files that the "
@@ -32,7 +32,7 @@ def private_directory_warnings(directory: str, files: Mapping[str, str]) -> Iter
 def missing_directory_warnings(directory: str, files: Mapping[str, str]) -> Iterator[str]:
     """Check the file system. Only clients do this, because an agent has other permissions and must not block."""
     for option, parent in _parents(directory, files):
-        if "%" not in parent and not _private_directory(parent) and not os.path.isdir(parent):
+        if "%" not in parent and not private_directory(parent) and not os.path.isdir(parent):
             yield f"--{option} writes to {parent}: the job will fail unless this directory exists when it starts"
 
 
@@ -42,7 +42,7 @@ def _parents(directory: str, files: Mapping[str, str]) -> Iterator[tuple[str, st
             yield option, os.path.normpath(os.path.dirname(os.path.join(directory, name)))
 
 
-def _private_directory(path: str) -> str:
+def private_directory(path: str) -> str:
     """Return the private directory of jobs that is or contains a path, or ""."""
     for directory in PRIVATE_DIRECTORIES:
         if f"{path}/".startswith(f"{directory}/"):

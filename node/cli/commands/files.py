@@ -10,14 +10,16 @@ import click
 from fofoca import files as transfers
 from fofoca.documents import FileDocument, NamedJobsDocument, RerunBody
 from fofoca.workflows import rerun_body
-from node.base.errors import ApiProblem
+from node.base.errors import ApiProblem, ClientError
 from node.base.plain_text import printable
 from node.cli import job_body, output
 from node.cli.arguments import FINISHED_JOB_ID, READ_JOB_TASKS, JobTasks
 from node.cli.progress import transfer_progress
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.command_support.risk_prompt import print_warning
 from scheduler.model import released_reasons
+from scheduler.model.formatting import abbreviate_list
 from scheduler.model.options import OPTIONS
 
 SHORT_DIGEST = slice(len("sha256:"), len("sha256:") + 12)
@@ -34,12 +36,15 @@ def download(job: JobTasks, directory: str, as_json: bool) -> None:
 
     Each task of an array or a multi-node job gets a subdirectory that is named after its index. Existing files with the
     same names are replaced.
+
+    The results of --sync are merged into DIRECTORY instead. Those that differ between tasks, or that would replace a
+    file that has changed since the submission, go to the subdirectory fofoca-ID.
     """
     agents = connect.agents()
     selection = job.selector
     counts = agents.get_job(job.selector, count=0).json()["counts"]
     with transfer_progress("downloading") as progress:
-        paths = transfers.download(agents, selection, directory, progress)
+        paths = transfers.download(agents, selection, directory, progress, print_warning)
     if as_json:
         output.print_json([str(path) for path in paths])
     else:
@@ -50,6 +55,19 @@ def download(job: JobTasks, directory: str, as_json: bool) -> None:
         output.print_warnings(
             {"warnings": [f"the artifacts may be incomplete, because of these tasks: {unsuccessful}"]}
         )
+
+
+def receive_results(job_id: int, directory: str, *, quiet: bool = False) -> None:
+    """Merge the results of a finished job with --sync into a directory, and list them on stderr."""
+    try:
+        with transfer_progress("downloading") as progress:
+            paths = transfers.download(connect.agents(), job_id, directory, progress, print_warning)
+    except transfers.NoArtifacts:  # No task has run, and the caller reports why.
+        return
+    except ClientError as error:
+        raise CommandError(f"{error} To fetch the results later, run `fofoca job download {job_id}`.") from None
+    if paths and not quiet:
+        click.echo(f"fofoca: results: {printable(abbreviate_list([str(path) for path in paths], 5))}", err=True)
 
 
 @click.command(short_help="Run a finished job or workflow again.")

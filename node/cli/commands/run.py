@@ -42,6 +42,7 @@ COMMAND_NOT_FOUND = 127
 
 @click.command(cls=job.JobCommand)
 @job.options
+@job.sync_option
 @job.pip_option
 @click.option(
     "--quiet",
@@ -60,6 +61,9 @@ def run(
 ) -> None:
     """Run a job, stream its output, and return its exit code.
 
+    Without --image, the command runs as you, in the current directory, with your environment and a node's software.
+    If the nodes do not have this directory, add --sync.
+
     If the job has several tasks, each line is prefixed with its task index, and the exit code is the highest of all
     tasks. A task that was killed by a signal counts as 128 plus the signal number. A task that never ran counts as 1.
     Pressing Ctrl-C or closing the output pipe cancels the job.
@@ -71,7 +75,8 @@ def run(
     still missing, the command reports it on stderr and exits with code 74 instead of 0.
 
     \b
-    fofoca run --image busybox -- echo hello
+    fofoca run python3 analyze.py data.csv
+    fofoca run --image python:3.13 --sync python3 analyze.py data.csv
     fofoca run -it --image busybox -- sh
     fofoca run -it ubuntu:24.04 bash
     """
@@ -79,11 +84,20 @@ def run(
         raise click.UsageError("--pip cannot be combined with -i or -t. Use an image with the packages.")
     if interactive or tty:
         _with_terminal(command, given, interactive=interactive, tty=tty)
-    code = follow_output(job_body.submit_job(command, given, pip=pip, attached=1), quiet=quiet)
+    accepted = job_body.submit_job(command, given, pip=pip, attached=1)
+    code = follow_output(accepted, quiet=quiet)
+    _receive_results(accepted["id"], quiet=quiet)
     may_be_image = not given["image"] and not click.get_current_context().meta[job.DASHES]
     if code == COMMAND_NOT_FOUND and may_be_image and not quiet and not os.path.isfile(command[0]):
         print(f"fofoca: If {command[0]} is an image, use --image {command[0]}.", file=sys.stderr)
     raise click.exceptions.Exit(code)
+
+
+def _receive_results(job_id: int, *, quiet: bool) -> None:
+    if job_body.is_synced():
+        from node.cli.commands.files import receive_results
+
+        receive_results(job_id, ".", quiet=quiet)
 
 
 def follow_job(accepted: SubmittedDocument, *, quiet: bool) -> NoReturn:
@@ -127,8 +141,9 @@ def _with_terminal(command: tuple[str, ...], options: dict[str, Any], *, interac
 
     session.check(options, command)
     name = options["name"] or os.path.basename(command[0])
+    click.get_current_context().meta[job.DASHES] = True  # The placeholder is never a local file.
     placeholder = ("sh", "-c", PLACEHOLDER_SCRIPT)
-    accepted = job_body.submit_job(placeholder, {**options, "name": job_name(name), "args": False})
+    accepted = job_body.submit_job(placeholder, {**options, "name": job_name(name), "args": False}, session=command)
     print_warnings(accepted)
     agents = connect.agents()
 
@@ -137,7 +152,9 @@ def _with_terminal(command: tuple[str, ...], options: dict[str, Any], *, interac
             return list(command)
         return session.image_command(agents, options["image"], command)
 
-    raise click.exceptions.Exit(session.run(agents, accepted["id"], resolve, interactive=interactive, tty=tty))
+    code = session.run(agents, accepted["id"], resolve, interactive=interactive, tty=tty)
+    _receive_results(accepted["id"], quiet=False)
+    raise click.exceptions.Exit(code)
 
 
 def job_exit_code(finished_job: JobDocument) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 from typing import Any, Literal
 
 import click
@@ -16,7 +17,6 @@ from node.cli.bulk import for_each
 from node.cli.names import SCHEDULE
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
-from node.command_support.released_agents import send_with_sizing
 
 name_argument = click.argument("name", type=SCHEDULE, metavar="NAME")
 names_argument = click.argument("names", nargs=-1, required=True, type=SCHEDULE, metavar="NAME...")
@@ -131,15 +131,20 @@ def create(
 
     Without --name, an existing schedule for the same command is never changed.
     """
+    for option in ("sync", "upload", "artifact", "retries"):
+        if options.get(option):
+            advice = "The next run tries again." if option == "retries" else "Use a shared directory or --volume."
+            raise click.UsageError(f"--{option} cannot be combined with --every. {advice}")
     given_times = {name: value for name, value in times.items() if value}
     body = job_body.build_submission(command, options) | given_times
     body.setdefault("timezone", local_timezone())
     flags = {"new": not options["name"], "strict": options["strict"], "test": test}
     query = {name: 1 for name, enabled in flags.items() if enabled}
-    with job_body.errors_with_option_names():
-        name = body.get("name", "job")
-        response = send_with_sizing(lambda job: connect.agents().put_schedule(name, job, **query), body)
-    status: ScheduleDocument = response.json()
+    name = body.get("name", "job")
+    if not options["image"]:
+        body = job_body.with_submitter(body, Path(), options["export"])
+    with job_body.errors_with_option_names(command, body):
+        status = job_body.send(lambda sent: connect.agents().put_schedule(name, sent, **query).json(), body)
     output.print_warnings(status)
     return status
 

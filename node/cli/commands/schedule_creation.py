@@ -9,7 +9,7 @@ import click
 from node.cli.commands.submit import submit
 from node.cli.options.job import JobCommand
 
-ONLY_FOR_JOBS = "workflow", "pip", "test_only"
+ONLY_FOR_JOBS = "workflow", "pip", "test_only", "sync", "wait"
 
 
 class ScheduleCommand(JobCommand):
@@ -36,4 +36,4 @@ def create(**given: Any) -> None:
     if given["every"] is None:
         raise click.UsageError("A schedule needs --every, such as --every day@03:00.")
     assert submit.callback is not None
-    submit.callback(**given, workflow=None, pip=(), test_only=False)
+    submit.callback(**given, workflow=None, pip=(), test_only=False, wait=False)

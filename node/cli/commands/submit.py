@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from typing import Any
 
 import click
@@ -11,12 +13,16 @@ from node.cli import job_body, output
 from node.cli.explanation import cause_lines, conclusion_lines
 from node.cli.options import job
 from node.command_support import connect
+from node.command_support.exit_codes import TASK_FAILED
+from node.command_support.repeated_commands import require_own_process
 
 
 @click.command(cls=job.JobCommand)
 @job.options
 @click.option("--file", "workflow", metavar="FILE", type=click.Path(), help="Submit the workflow in this TOML file.")
+@job.sync_option
 @job.pip_option
+@click.option("--wait", is_flag=True, help="Wait for the job to finish, and exit with code 1 unless it succeeded.")
 @click.option("--test-only", is_flag=True, help="Show where and when the job would start, without submitting it.")
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @click.option("--every", metavar="TIMES", help="Run the job on a schedule: 10m, day@03:00 or '0 3 * * *'.")
@@ -36,6 +42,7 @@ def submit(
     pip: tuple[str, ...],
     as_json: bool,
     test_only: bool,
+    wait: bool,
     every: str | None,
     timezone: str | None,
     overlap: str | None,
@@ -44,13 +51,15 @@ def submit(
 ) -> None:
     """Submit a job to any node and print its ID. Everything after `--` is the command.
 
-    If you omit the command, the image's default command runs.
+    Without --image, the command runs as you, in the current directory, with your environment and a node's software.
+    With an image and no command, the image's default command runs.
 
     Without `--`, the first argument can be a batch script. The script runs as you, in your current directory, on the
     host file system of a node. Its #SBATCH directives apply, and its output goes to slurm-ID.out.
 
     \b
-    fofoca submit --cpu 250m --memory 64M --image busybox -- echo hello
+    fofoca submit --cpu 2 --memory 1G python3 analyze.py data.csv
+    fofoca submit --image python:3.13 --sync --wait python3 analyze.py data.csv
     fofoca submit --array 0-99 --gpus 1 --time 1h --image train -- ./train
     fofoca submit job.sh ARGUMENT...
     fofoca submit --upload data.csv --artifact out.txt -- ./analyze
@@ -58,9 +67,13 @@ def submit(
     fofoca submit --file pipeline.toml
     fofoca submit --every day@03:00 --name backup --image backup -- backup
     """
+    if wait or given.get("sync"):
+        require_own_process()
     times = {"every": every, "timezone": timezone, "overlap": overlap, "missed": missed}
     if pip and (workflow is not None or every is not None):
         raise click.UsageError("--pip cannot be combined with --file or --every. Use an image with the packages.")
+    if wait and (test_only or every is not None):
+        raise click.UsageError("--wait cannot be combined with --test-only or --every, which start no job.")
     if workflow is not None:
         incompatible = {
             "a command": command,
@@ -68,16 +81,12 @@ def submit(
             "--test-only": test_only,
             "--export": given["export"],
         }
-        _submit_workflow(workflow, given, incompatible | {f"--{name}": value for name, value in times.items()}, as_json)
+        incompatible |= {f"--{name}": value for name, value in times.items()}
+        ids = _submit_workflow(workflow, given, incompatible, as_json)
+        _finish(ids, os.path.dirname(workflow) or ".", wait=wait)
         return
     if every is not None:
-        from node.cli.commands.schedule import create, summary
-
-        schedule_status = create(command, given, times, test=test_only)
-        if as_json:
-            output.print_json(schedule_status)
-        else:
-            print(summary(schedule_status, dry_run=test_only))
+        _create_schedule(command, given, times, test_only=test_only, as_json=as_json)
         return
     for name, value in times.items():
         if value is not None:
@@ -95,9 +104,48 @@ def submit(
         output.print_json(accepted)
     else:
         print(accepted["id"])
+    _finish([accepted["id"]], ".", wait=wait)
 
 
-def _submit_workflow(path: str, given: dict[str, Any], incompatible: dict[str, Any], as_json: bool) -> None:
+def _create_schedule(
+    command: tuple[str, ...], given: dict[str, Any], times: dict[str, str | None], *, test_only: bool, as_json: bool
+) -> None:
+    from node.cli.commands.schedule import create, summary
+
+    schedule_status = create(command, given, times, test=test_only)
+    if as_json:
+        output.print_json(schedule_status)
+    else:
+        print(summary(schedule_status, dry_run=test_only))
+
+
+def _finish(ids: list[int], directory: str, *, wait: bool) -> None:
+    """Wait for submitted jobs if that was requested, and receive the results of --sync."""
+    sys.stdout.flush()
+    if not wait:
+        if job_body.is_synced():
+            hint = f"To get the results when it has finished, run `fofoca job download {ids[-1]}`."
+            print(f"fofoca: The job runs in a copy of the directory. {hint}", file=sys.stderr)
+        return
+    from node.cli.commands.files import receive_results
+    from node.command_support.waiting import wait_for
+    from node.operations.job_outcome import describe_outcome
+
+    has_failed = False
+    for job_id in ids:
+        finished_job = wait_for(connect.agents(), job_id, None, known=True)
+        assert finished_job is not None  # There is no deadline.
+        if finished_job["state"] != "succeeded":
+            print(f"fofoca: {describe_outcome(finished_job)}", file=sys.stderr)
+            has_failed = True
+    if job_body.is_synced():
+        for job_id in reversed(ids):  # A later step has the newer version of a file.
+            receive_results(job_id, directory)
+    if has_failed:
+        raise click.exceptions.Exit(TASK_FAILED)
+
+
+def _submit_workflow(path: str, given: dict[str, Any], incompatible: dict[str, Any], as_json: bool) -> list[int]:
     from node.cli.workflow_file import submit_workflow
 
     for name, value in incompatible.items():
@@ -109,6 +157,7 @@ def _submit_workflow(path: str, given: dict[str, Any], incompatible: dict[str, A
         output.print_json(accepted["jobs"])
     else:
         print(*accepted["jobs"].values(), sep="\n")
+    return list(accepted["jobs"].values())
 
 
 def forecast_text(forecast: ForecastDocument) -> str:

@@ -53,6 +53,11 @@ pip_option = click.option(
     help="Install a Python package, a requirements file or a pyproject.toml's dependencies for the command. "
     "The cluster builds this environment once.",
 )
+sync_option = click.option(
+    "--sync",
+    is_flag=True,
+    help="Run in a copy of the current directory, without the files in .gitignore, and bring back the results.",
+)
 
 
 def options(command: Callable[..., Any]) -> Callable[..., Any]:
@@ -143,7 +148,7 @@ class JobCommand(click.Command):
     accepts_image_argument = True
     only_in_full_help: tuple[str, ...] = ("env_file", "timezone", "overlap", "missed", "pip", "node_api", "ca_file")
     """The common and command-specific options that the short help omits."""
-    also_in_short_help: tuple[str, ...] = ()
+    also_in_short_help: tuple[str, ...] = ("upload", "artifact", "retries", "chdir")
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the common options. For --help-all, also write the other options, grouped by topic."""

@@ -14,7 +14,6 @@ from node.base.notation.output_paths import missing_directory_warnings, private_
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
-from node.command_support.lab_scripts import adapt_script
 from node.command_support.umask import current_umask
 from node.slurm.commands.submission import with_compatibility, with_default_memory
 from node.slurm.options.directives import check_script, script_components
@@ -97,14 +96,6 @@ def _with_partition_memory(site: Site, directives: Mapping[str, str], partition:
     if partition:
         options["partition"] = partition
     return with_default_memory(site, options)
-
-
-def adapt_to_lab(body: dict[str, Any], runtime: str, *, strict: bool) -> None:
-    """Adapt a script's request for the owner of a lab, and print a warning. With `strict`, no option may be lost."""
-    ignored, warning = adapt_script(body, runtime)
-    if ignored and strict:
-        raise click.UsageError(f"{ignored[0]} is not supported for the owner of a lab. Remove it, or omit --strict.")
-    output.print_warnings({"warnings": [warning]})
 
 
 def _warn(path: Path, directives: Mapping[str, str], overrides: Mapping[str, Any], strict: bool) -> None:

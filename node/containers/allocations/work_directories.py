@@ -23,6 +23,7 @@ import trio
 
 from fofoca.archives import CHUNK_BYTES, ArchiveError, extract, find_matches, pack_matches, resolve_inside
 from fofoca.environment_builder import PACKAGES
+from fofoca.sync_manifest import MANIFEST, changed_files
 from node.base import logs
 from node.base.errors import NodeError, PeerRefused, PeerUnreachable
 from node.base.host.mounts.idmap import idmap_error
@@ -206,8 +207,9 @@ class WorkDirectories:
         digest = problem = ""
         seen_as = WORK_TARGET if self._mounted else str(directory.absolute())
         try:
+            results = await self._sync_results(directory) if MANIFEST in patterns else []
             matches = {pattern: await trio.to_thread.run_sync(find_matches, directory, pattern) for pattern in patterns}
-            if names := [name for paths in matches.values() for name in paths]:
+            if names := [*results, *(name for paths in matches.values() for name in paths)]:
                 digest, _ = await self.files.add(allocation.owner, _in_thread(pack_matches(directory, names, seen_as)))
             if allocation.spec.rank_of(allocation.id.index) == 0:
                 problem = await trio.to_thread.run_sync(describe_missing, directory, matches, seen_as)
@@ -216,6 +218,11 @@ class WorkDirectories:
             log.warning("cannot store a task's artifacts", allocation=str(allocation.id), why=str(error))
         reason = problem if problem and result.success else result.error
         return msgspec.structs.replace(result, artifacts=digest, error=reason)
+
+    async def _sync_results(self, directory: Path) -> list[str]:
+        """Return the files that a task of `--sync` has created or changed."""
+        written = directory.parent / UPPER if directory.name == MERGED else directory
+        return await trio.to_thread.run_sync(changed_files, directory, written, self.files.store.quota_bytes)
 
     async def remove(self, name: str) -> None:
         """Delete a container's work directory, if it has one."""

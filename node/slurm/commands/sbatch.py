@@ -167,11 +167,6 @@ def _print_job_id(job: int, options: Mapping[str, str]) -> None:
 
 def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
     agent = AgentClient()
-    if body.get("image") == "host" and (runtime := agent.lab_runtime()):
-        from node.command_support.lab_scripts import adapt_script
-
-        _, notice = adapt_script(body, runtime)
-        print(f"sbatch: {notice}", file=sys.stderr)
     if "test-only" in options:
         forecast = dry_run(Site(agent.request), body)
         _warn_about_missing_directories(body)

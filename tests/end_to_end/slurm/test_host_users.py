@@ -146,11 +146,12 @@ def test_user_cannot_access_other_users_jobs(ana: User, ben: User) -> None:
     assert ben("cancel", job).code == 0
 
 
-def test_root_cannot_submit_host_script(ana: User) -> None:
+def test_token_cannot_submit_host_script(ana: User) -> None:
     script = ana.write("job.sh", "#!/bin/sh\nid\n")
-    refused = ana.fofoca("lab", "exec", "n1", "--", "fofoca", "submit", *SMALL, str(script))
+    token = ana.fofoca.ok("token", "create", "visitor").out.strip()
+    refused = ana.fofoca("lab", "exec", "n1", "--", "env", f"FOFOCA_TOKEN={token}", "fofoca", "submit", str(script))
     assert refused.code == 2
-    assert "as root or with a token cannot run on the host's file system" in refused.err
+    assert f"Cannot run {script} without an image." in refused.err
 
 
 def test_lab_owner_runs_host_script_as_nobody_with_uploads(ana: User, tmp_path: Path) -> None:

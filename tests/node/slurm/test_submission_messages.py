@@ -211,7 +211,6 @@ def fake_cluster(
         return {"id": 1001}
 
     monkeypatch.setattr(AgentClient, "request", respond)
-    monkeypatch.setattr(AgentClient, "lab_runtime", lambda _: "")
     return accepted
 
 

@@ -17,6 +17,7 @@ from typing import Any, TextIO
 from unittest.mock import patch
 
 from fofoca.failover import RETRY_S
+from fofoca.submitter import jobs_of, with_jobs
 from node import cli
 from node.command_support.risk_prompt import TERMINAL
 from node.slurm.commands import program as slurm
@@ -56,9 +57,13 @@ def client_substitutes(loop: GuestLoop, cluster: Cluster) -> dict[str, object]:
         "node.slurm.agent_client.sleep": sleep,
         "node.slurm.agent_client.monotonic": time.monotonic,
         "node.slurm.agent_client.time": time.time,
-        "node.command_support.connect.lab_image": lambda: IMAGE,
+        "node.cli.job_body.with_submitter": _with_default_image,
         **_only_for_clients(REAL_FOR_CLIENTS),
     }
+
+
+def _with_default_image(body: Mapping[str, Any], *_arguments: object) -> dict[str, Any]:
+    return with_jobs(body, [{"image": IMAGE, **job} for job in jobs_of(body)])
 
 
 def _only_for_clients(functions: Mapping[str, Callable[..., Any]]) -> dict[str, object]:

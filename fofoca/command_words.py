@@ -1,0 +1,56 @@
+"""Guess which programs and local files a command uses. The command of `sh -c` is split as a shell would split it."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Sequence
+
+_SHELLS = ("sh", "ash", "bash")
+_PUNCTUATION = "();<>|&`\n"
+_SEPARATOR = re.compile(r"[();|&`\n]+")
+_BEFORE_PROGRAM = re.compile(r"if|then|elif|else|while|until|do|exec|env|time|timeout|nice|nohup|[!{]|[-\d].*|\w+=.*")
+_BUILTINS = ("alias", "bg", "cd", "command", "fg", "getopts", "hash", "jobs", "read", "type", "ulimit", "umask", "wait")
+
+
+def programs(command: Sequence[str]) -> list[str]:
+    """Return the programs that a command starts, including the script that it passes to a shell."""
+    found = []
+    for words in _simple_commands(command):
+        for position, word in enumerate(words):
+            if _BEFORE_PROGRAM.fullmatch(word):
+                continue
+            if word not in _BUILTINS:
+                found.append(word)
+            if os.path.basename(word) in _SHELLS:
+                found += [os.path.join(".", script) for script in words[position + 1 : position + 2]]
+            break
+    return found
+
+
+def named_paths(command: Sequence[str], directory: str | os.PathLike[str]) -> list[str]:
+    """Return the relative paths below `directory` that exist and are words of a command, or values of its options."""
+    words = (word for words in _simple_commands(command) for word in words)
+    paths = dict.fromkeys(os.path.normpath(word.rpartition("=")[2]) for word in words)
+    below = (path for path in paths if not os.path.isabs(path) and path.split(os.sep)[0] not in (".", ".."))
+    return [path for path in below if os.path.exists(os.path.join(directory, path))]
+
+
+def _simple_commands(command: Sequence[str]) -> list[list[str]]:
+    if len(command) < 3 or os.path.basename(command[0]) not in _SHELLS or not re.fullmatch(r"-\w*c", command[1]):
+        return [list(command)]
+    lexer = shlex.shlex(command[2], posix=True, punctuation_chars=_PUNCTUATION)
+    lexer.whitespace = " \t"
+    lexer.whitespace_split = True
+    lexer.commenters = ""
+    commands: list[list[str]] = [[command[0]], []]
+    try:
+        for word in lexer:
+            if _SEPARATOR.fullmatch(word):
+                commands.append([])
+            else:
+                commands[-1].append(word)
+    except ValueError:  # An apostrophe in a comment looks like an open quote.
+        return commands
+    return commands

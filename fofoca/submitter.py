@@ -1,0 +1,121 @@
+"""Describe the submitting process to a local node, which decides where a command without an image runs."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any
+
+from fofoca.discovery import IN_LAB
+from fofoca.errors import ApiProblem, ClientError
+from fofoca.transport.agents import AgentAddress, Agents
+
+if TYPE_CHECKING:  # Most submissions transfer no files, and need not import that code.
+    from fofoca.files import Progress, Warn
+
+JOB_VARIABLE_PREFIXES = ("SLURM_", "FOFOCA_")
+"""Prefixes of variables that describe the submitting job. They are not inherited."""
+_PRIVATE_DIRECTORIES = ("/tmp/", "/run/", "/dev/shm/")  # noqa: S108 (names only, never written to)
+
+
+def is_local(addresses: Iterable[AgentAddress]) -> bool:
+    """Return whether a client has a node on this machine. A client without one does not send its environment."""
+    return bool(os.environ.get(IN_LAB)) or any(address.socket_path for address in addresses)
+
+
+def jobs_of(body: Mapping[str, Any]) -> list[dict[str, Any]]:
+    """Return the jobs in the body of a job, a schedule or a workflow."""
+    return [step["job"] for step in body["jobs"].values()] if "jobs" in body else [dict(body)]
+
+
+def with_jobs(body: Mapping[str, Any], jobs: list[dict[str, Any]]) -> dict[str, Any]:
+    """Return a body with replacements for the result of `jobs_of`."""
+    if "jobs" not in body:
+        return jobs[0]
+    steps = zip(body["jobs"].items(), jobs, strict=True)
+    return {**body, "jobs": {name: {**step, "job": job} for (name, step), job in steps}}
+
+
+def with_submitter(
+    body: Mapping[str, Any], directory: str | os.PathLike[str] = ".", env: Mapping[str, str] | None = None
+) -> dict[str, Any]:
+    """Return the body of a job, schedule or workflow with the field `submitter`. `env` replaces the environment."""
+    try:
+        path = os.path.abspath(directory)
+    except FileNotFoundError:
+        raise ClientError("The current directory no longer exists. Change to another one.") from None
+    if env is None:
+        env = {name: value for name, value in os.environ.items() if not name.startswith(JOB_VARIABLE_PREFIXES)}
+    variables = {name: value for name, value in env.items() if name != "_" and _is_text(name + value)}
+    variables.pop("PWD", None)
+    if variables.get("TMPDIR", "").startswith(_PRIVATE_DIRECTORIES):
+        del variables["TMPDIR"]
+    submitter = {"directory": path if _is_text(path) else "", "umask": _umask(), "env": variables}
+    # As for a script, the node selects the host's network if the job may use it.
+    jobs = [job if job.get("image") else {"network": "auto", **job} for job in jobs_of(body)]
+    return with_jobs(body, jobs) | {"submitter": submitter}
+
+
+def _is_text(value: str) -> bool:
+    """Return whether a value from the operating system is valid UTF-8, which JSON requires."""
+    return value.isascii() or not any("\ud800" <= character <= "\udfff" for character in value)
+
+
+def _umask() -> int:
+    """Return the umask without changing it, which would affect other threads."""
+    try:
+        with open("/proc/self/status", "rb") as file:
+            return next((int(line.split()[1], 8) for line in file if line.startswith(b"Umask:")), 0o022)
+    except OSError:
+        return 0o022
+
+
+def can_amend(body: Mapping[str, Any], problem: ApiProblem) -> bool:
+    """Return whether a node requires a copy of the directory, or has release 0.8 and rejects the field `submitter`."""
+    return "submitter" in body and (problem.code == "sync-required" or problem.document.get("field") == "submitter")
+
+
+def amended(
+    agents: Agents, body: Mapping[str, Any], problem: ApiProblem, warn: Warn, progress: Progress | None = None
+) -> dict[str, Any]:
+    """Return the body to submit after a refusal for which `can_amend` is true."""
+    if problem.code != "sync-required":
+        return {name: value for name, value in body.items() if name != "submitter"}
+    from fofoca.sync import with_directory
+
+    jobs = jobs_of(body)
+    needy = [index for index, job in enumerate(jobs) if job.get("image", "host") == "host" and not _has_files(job)]
+    directory = body["submitter"]["directory"]
+    synced = with_directory(agents, [jobs[index] for index in needy], directory, warn, progress, is_automatic=True)
+    for index, job in zip(needy, synced, strict=True):
+        jobs[index] = job
+    return with_jobs(body, jobs)
+
+
+def _has_files(job: Mapping[str, Any]) -> bool:
+    return any(map(job.get("files", {}).get, ("uploads", "artifacts", "inputs")))
+
+
+def with_uploads(
+    agents: Agents,
+    body: Mapping[str, Any],
+    directory: str | os.PathLike[str],
+    warn: Warn,
+    progress: Progress | None = None,
+    *,
+    sync: bool = False,
+) -> dict[str, Any]:
+    """Upload the local paths of a job or workflow, and with `sync` all of `directory`. Return the body with digests."""
+    from fofoca.files import upload
+
+    jobs = jobs_of(body)
+    paths = dict.fromkeys(path for job in jobs for path in job.get("files", {}).get("uploads", ()))
+    if sync:
+        from fofoca.sync import with_directory
+
+        jobs = with_directory(agents, jobs, directory, warn, progress)
+    digests = dict(zip(paths, upload(agents, paths, progress, directory), strict=True))
+    for index, job in enumerate(jobs):
+        if uploads := job.get("files", {}).get("uploads"):
+            jobs[index] = {**job, "files": {**job["files"], "uploads": [digests.get(path, path) for path in uploads]}}
+    return with_jobs(body, jobs)

@@ -1,0 +1,216 @@
+"""Decide where a job without an image runs: with which software and account, and in which directory.
+
+A client on a node describes itself as a `Submitter`. Its commands then run where its scripts would. A request without
+that description is taken literally. docs/concepts.md has the resulting table.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import shutil
+import stat
+from pathlib import Path
+
+import msgspec
+from msgspec.structs import replace
+
+from fofoca.command_words import named_paths, programs
+from fofoca.sync_manifest import MANIFEST
+from node.api.framework.request import RequestContext
+from node.api.jobs.plain_processes import ignored_in_lab
+from node.api.schema.job_schema import JobBody, decode, job_spec, read_submission
+from node.base.errors import Conflict
+from node.base.notation.output_paths import private_directory
+from node.images import busybox
+from scheduler.model.errors import InvalidSpec
+from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.job_warning import JobWarning, WarningCode
+from scheduler.model.placeholders import HOLD, SLEEP_SCRIPT
+from scheduler.model.spec.part import VARIABLE
+from scheduler.model.spec.script import Script
+from scheduler.model.spec.user import HOST_IMAGE
+
+LAB_IMAGE = "busybox"
+ACCOUNT_VARIABLES = re.compile(r"HOME|USER|LOGNAME|MAIL|XDG_.*")
+"""Matches the variables that would be wrong for another account."""
+
+Decision = tuple[JobSpec, list[JobWarning]]
+
+
+class Submitter(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The current directory, umask and environment of a client on a node, for its commands without an image.
+
+    `command` is the command of an interactive session, whose job runs only a placeholder.
+    """
+
+    directory: str
+    umask: int = 0o022
+    env: dict[str, str] = {}
+    command: tuple[str, ...] = ()
+
+    def __post_init__(self) -> None:
+        if "\0" in self.directory + self.env.get("PATH", "") or not all(map(VARIABLE.fullmatch, self.env)):
+            raise ValueError("paths must not contain NUL, and the names of variables must not be empty or contain =")
+
+
+class SubmissionBody(JobBody, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """A job, and the client that submits it."""
+
+    submitter: Submitter | None = None
+
+
+_decode_submission = msgspec.json.Decoder(SubmissionBody).decode
+
+
+def read_work(body: bytes) -> tuple[JobSpec | list[JobSpec], Submitter | None]:
+    """Parse a request body into a job and its submitter, or a list of jobs. Raises InvalidValue."""
+    if body.lstrip().startswith(b"["):
+        return read_submission(body), None
+    job: SubmissionBody = decode(_decode_submission, body, SubmissionBody)
+    return job_spec(job, prefix="", escaped=b"\\u" in body), job.submitter
+
+
+def with_context(context: RequestContext, spec: JobSpec, submitter: Submitter | None, *, may_sync: bool) -> Decision:
+    """Return a new job's spec with its default image, directory and environment, and warnings.
+
+    If the job could not use the submitter's directory and `may_sync` is true, this raises InvalidSpec with the code
+    `sync-required`. The client then submits the job again with a copy of the directory.
+    """
+    rules = context.services.admission
+    caller = context.principal
+    may_sync = may_sync and spec.kind is JobKind.BATCH and not (spec.reuse or spec.files.has_work_directory)
+    if rules.is_lab and not rules.has_containers:
+        return _as_plain_process(context, spec, submitter)
+    has_account = caller.account is not None and caller.account.uid != 0
+    if rules.is_lab and caller.admin and not has_account and spec.image == HOST_IMAGE and spec.is_batch_script:
+        return _as_script_of_nobody(context, spec, submitter, may_sync=may_sync)
+    if spec.image or submitter is None or not rules.has_containers:
+        return spec, []
+
+    may_sync = may_sync and spec.script is None
+    on_host = replace(spec, image=HOST_IMAGE)
+    if has_account:
+        if may_sync and private_directory(submitter.directory):
+            raise _sync_required(submitter)
+        return _inheriting(on_host, submitter), []
+    command = submitter.command or spec.argv
+    if rules.is_lab and _runs_in_busybox(spec, command, submitter if caller.admin else None):
+        paths = named_paths(command, submitter.directory) if may_sync and caller.admin else []
+        if any(os.path.isfile(os.path.join(submitter.directory, path)) for path in paths):
+            raise _sync_required(submitter)
+        return replace(spec, image=LAB_IMAGE), []
+    if not caller.admin or rules.admin_account is None:
+        return spec, []  # The home node refuses a job without an image.
+    if may_sync:
+        raise _sync_required(submitter)
+    env = {name: value for name, value in submitter.env.items() if not ACCOUNT_VARIABLES.fullmatch(name)}
+    warnings = []
+    if not spec.files.has_work_directory:
+        account = rules.admin_account.name
+        warnings.append(JobWarning(f"the command runs as the user {account}, who needs access to its files", ""))
+    return _inheriting(on_host, replace(submitter, env=env)), warnings
+
+
+def with_service_image(context: RequestContext, spec: JobSpec) -> JobSpec:
+    """Return a service's spec with the lab's image, if it needs one."""
+    rules = context.services.admission
+    return replace(spec, image=LAB_IMAGE) if rules.is_lab and rules.has_containers and not spec.image else spec
+
+
+def _inheriting(spec: JobSpec, submitter: Submitter) -> JobSpec:
+    """Return a command's spec with the submitter's environment and directory, unless it has its own."""
+    script = spec.script
+    if script is None and not spec.files.has_work_directory:
+        script = Script(directory=submitter.directory, umask=submitter.umask)
+    env = submitter.env | dict(spec.env)
+    if script is not None and script.directory and not spec.is_batch_script:
+        env["PWD"] = script.directory
+    return replace(spec, script=script, env=tuple(sorted(env.items())))
+
+
+def _sync_required(submitter: Submitter) -> InvalidSpec:
+    expected = "The job cannot use this directory on the nodes. Send a copy of it, as --sync does."
+    return InvalidSpec("submitter.directory", submitter.directory, expected, code="sync-required")
+
+
+# --- Labs. Their agents run on the submitter's machine, so they can inspect its files and programs.
+
+
+def _as_plain_process(context: RequestContext, spec: JobSpec, submitter: Submitter | None) -> Decision:
+    """Return the spec for a lab without containers, in which every task runs as the lab's owner."""
+    if spec.script is not None and spec.script.text in (HOLD, SLEEP_SCRIPT):
+        raise Conflict(
+            "srun and salloc need containers, which this lab does not have. "
+            "Use `fofoca run` or sbatch, or start the lab as root."
+        )
+    warnings = list(ignored_in_lab(spec, warns_about_memory=submitter is not None))
+    if spec.image == HOST_IMAGE and spec.is_batch_script:
+        spec, warning = _with_output_in_logs(context, spec, submitter, stdout="", account="")
+        warnings.append(warning)
+    if spec.image == HOST_IMAGE or (spec.script is not None and not spec.is_batch_script):
+        spec = replace(spec, image="")
+    if submitter is not None and not spec.image:
+        spec = _inheriting(spec, submitter)
+    return spec, warnings
+
+
+def _as_script_of_nobody(
+    context: RequestContext, spec: JobSpec, submitter: Submitter | None, *, may_sync: bool
+) -> Decision:
+    """Return the spec for a script of root, who owns the lab. No job runs as root."""
+    assert spec.script is not None
+    if spec.script.stdout == os.devnull and submitter is None:  # srun and salloc need no output file.
+        return spec, []
+    # The submitter of an attached job waits for its results.
+    needs_copy = may_sync and not _is_open_to_all(spec.script.directory, for_writing=spec.attached)
+    if needs_copy and submitter is not None and spec.script.directory == submitter.directory:
+        raise _sync_required(submitter)
+    spec, warning = _with_output_in_logs(context, spec, submitter, stdout=os.devnull, account="nobody")
+    return spec, [warning]
+
+
+def _with_output_in_logs(
+    context: RequestContext, spec: JobSpec, submitter: Submitter | None, *, stdout: str, account: str
+) -> tuple[JobSpec, JobWarning]:
+    """Remove a script's output files, which only a local account can have. Return the spec and a warning."""
+    script = spec.script
+    assert script is not None
+    files = {"--output": script.stdout, "--error": script.stderr}
+    ignored = [option for option, path in files.items() if path not in ("", os.devnull)]
+    # sbatch makes every request strict, to detect jobs that could never start.
+    if ignored and submitter is not None and context.declares("strict") and context.flag("strict"):
+        raise Conflict(f"{ignored[0]} is not supported for the owner of a lab. Remove it, or omit --strict.")
+    text = "in this lab, the script "
+    if account:
+        text += f"runs as the user {account}, and "
+    text += "writes its output to `fofoca logs`"
+    if ignored:
+        text += f", so {' and '.join(ignored)} {'is' if len(ignored) == 1 else 'are'} ignored"
+    return replace(spec, script=replace(script, stdout=stdout, stderr="")), JobWarning(text, WarningCode.LAB_SCRIPT)
+
+
+def _is_open_to_all(directory: str, *, for_writing: bool) -> bool:
+    """Return whether a job of any account can enter a directory, and optionally write to it."""
+    path = Path(directory)
+    try:
+        can_enter = all(parent.stat().st_mode & stat.S_IXOTH for parent in (path, *path.parents))
+        can_write = bool(path.stat().st_mode & stat.S_IWOTH)
+    except (OSError, ValueError):
+        return False
+    return can_enter and (can_write or not for_writing) and not private_directory(directory)
+
+
+def _runs_in_busybox(spec: JobSpec, command: tuple[str, ...], submitter: Submitter | None) -> bool:
+    """Return whether a command starts no program that only the machine has. `submitter` adds its own programs."""
+    available = busybox.commands()
+    search_path = submitter.env.get("PATH", os.defpath) if submitter is not None else os.defpath
+    has_own_uploads = spec.files.has_work_directory and MANIFEST not in spec.files.artifacts
+    for program in programs(command):
+        if "/" in program and not os.path.isabs(program):
+            is_local = submitter is not None and os.path.isfile(os.path.join(submitter.directory, program))
+            if is_local and not has_own_uploads:
+                return False
+        elif os.path.basename(program) not in available and shutil.which(program, path=search_path):
+            return False
+    return bool(available)

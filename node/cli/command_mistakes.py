@@ -1,0 +1,101 @@
+"""Explain why a command without an image cannot run, with a corrected command line."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+import shutil
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+import click
+
+from fofoca.command_words import programs
+from node.base.errors import ApiProblem
+from node.command_support import connect
+from node.command_support.exit_codes import CommandError
+from scheduler.model.formatting import abbreviate_list, did_you_mean
+
+INTERPRETERS = {
+    ".sh": "sh", ".bash": "bash", ".sbatch": "bash", ".slurm": "bash", ".py": "python3", ".R": "Rscript",
+    ".pl": "perl", ".rb": "ruby", ".jl": "julia", ".js": "node",
+}  # fmt: skip
+NAMED_MAX = 8
+
+
+def check_program(command: Sequence[str]) -> None:
+    """Raise CommandError if a command starts with a misspelled script, or with a local file that is not a program."""
+    program = command[0]
+    suffix = Path(program).suffix
+    if os.path.isabs(program) or shutil.which(program):
+        return
+    if not os.path.isfile(program):
+        if suffix in INTERPRETERS:
+            similar = did_you_mean(program, [str(path) for path in Path(program).parent.glob(f"*{suffix}")])
+            advice = similar or " To run a program that only the nodes have, put -- before it."
+            raise CommandError(f"Cannot run {program}: there is no such file.{advice}")
+    elif suffix == ".toml":
+        raise CommandError(f"Cannot run {program}. To submit it as a workflow, run `fofoca submit --file {program}`.")
+    elif suffix in INTERPRETERS:
+        corrected = _command_line(command, [INTERPRETERS[suffix], *command])
+        raise CommandError(f"Cannot run {program}: it does not start with a #! line. Run `{corrected}`.")
+    elif os.access(program, os.X_OK):
+        corrected = _command_line(command, [f"./{program}", *command[1:]])
+        raise CommandError(f"Cannot run {program}: it is not in PATH. Run `{corrected}`.")
+
+
+def missing_image(command: Sequence[str], body: Mapping[str, Any]) -> CommandError:
+    """Return the error for a job that the cluster refuses because it has no image."""
+    text = f"Cannot run {command[0]} without an image. Only a regular user on a node can use the nodes' own software."
+    if command[0].endswith(".toml"):
+        return CommandError(f"To submit {command[0]} as a workflow, run `fofoca submit --file {command[0]}`.")
+    try:
+        images = sorted(connect.agents().list_images().json(), key=lambda image: -image["size_bytes"])
+    except ApiProblem:
+        images = []
+    names = list(dict.fromkeys(f"{image['name']}:{image['tag']}" for image in images if image["name"]))
+    names = [name.removesuffix(":latest") for name in names]
+    image = _likely_image(command, body, names)
+    options = ["--image", image or "IMAGE"]
+    is_project = Path.cwd() not in (Path.home(), Path("/"))
+    if is_project and "every" not in body and not body.get("files", {}).get("uploads"):
+        options.append("--sync")
+    corrected = _command_line(command, command, options)
+    if not image:
+        text += " No image seems to have this program. Add one with `fofoca image import` or `fofoca image build`."
+    elif others := [name for name in names if name != image]:
+        text += f" Other images are {abbreviate_list(others, NAMED_MAX)}."
+    action = "To run it in an image, with a copy of this directory" if "--sync" in options else "To run it in an image"
+    return CommandError(f"{text} {action}: `{corrected}`")
+
+
+def _likely_image(command: Sequence[str], body: Mapping[str, Any], names: Sequence[str]) -> str:
+    """Return the image that most likely has a command's programs, or "". `names` starts with the largest image."""
+    first_line = body.get("script", {}).get("text", "").partition("\n")[0]
+    started = programs(first_line.removeprefix("#!").split() or command)
+    stems = {re.sub(r"[\d.]+$", "", os.path.basename(program)) for program in started}
+    for name in names:
+        if stems.intersection(re.split(r"[^a-z]+", name.partition(":")[0])):
+            return name
+    if "python" in stems:
+        default_image = f"python:{sys.version_info.major}.{sys.version_info.minor}"
+        with suppress(ApiProblem):  # The cluster may allow no registry.
+            connect.agents().submit_job({"image": default_image, "argv": ["true"]}, test_only=1)
+            return default_image
+    needs_interpreter = not stems.isdisjoint(("python", "bash", "Rscript", "perl", "ruby", "julia", "node"))
+    return next((name for name in names if name != "busybox" or not needs_interpreter), "")
+
+
+def _command_line(command: Sequence[str], replacement: Sequence[str], options: Sequence[str] = ()) -> str:
+    """Return the typed command line with another job command, and with further options before it."""
+    typed = sys.argv[1:]
+    if typed[-len(command) :] == list(command):
+        before = typed[: -len(command)]
+    else:
+        before = click.get_current_context().command_path.split()[1:]
+    position = len(before) - 1 if before[-1:] == ["--"] else len(before)
+    return shlex.join(["fofoca", *before[:position], *options, *before[position:], *replacement])
