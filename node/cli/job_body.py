@@ -152,7 +152,9 @@ def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[
     if file is None:
         body = body_of(command, options)
         # An upload, a volume or an earlier job can provide the program.
-        if not context.meta.get(DASHES, True) and body.keys().isdisjoint(("image", "files", "script", "queueing")):
+        if not context.meta.get(DASHES, True) and body.keys().isdisjoint(
+            ("image", "files", "script", "queueing", "rows")
+        ):
             from node.cli.command_mistakes import check_program
 
             check_program(command)

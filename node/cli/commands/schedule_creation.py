@@ -15,6 +15,8 @@ ONLY_FOR_JOBS = "workflow", "pip", "test_only", "sync", "wait"
 class ScheduleCommand(JobCommand):
     """A job command whose first argument can be the name."""
 
+    also_in_short_help = ("chdir",)
+
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if not args or args[0].startswith("-"):
             return super().parse_args(ctx, args)

@@ -27,6 +27,7 @@ class PreparedAgent(ResponseApi):
     responses: dict[tuple[str, str], list[Any]] = field(default_factory=dict)
     requests: list[tuple[str, str, Any]] = field(default_factory=list)
     sent: list[Any] = field(default_factory=list)
+    addresses = ()
 
     def prepare(self, method: str, path: str, *responses: Any) -> None:
         self.responses[(method, path)] = list(responses)

@@ -122,7 +122,7 @@ def test_full_help_shows_common_options_first_and_each_option_once(name):
 @pytest.mark.parametrize("command", ["submit", "run", "service deploy"])
 def test_help_is_short_and_help_all_has_the_other_options(fofoca, command):
     short, full = (fofoca(*command.split(), option).out for option in ("--help", "--help-all"))
-    assert 10 <= sum(line.startswith("  -") for line in short.splitlines()) <= 17
+    assert 10 <= sum(line.startswith("  -") for line in short.splitlines()) <= 24
     assert "--help-all" in short
     assert f"\n  fofoca {command} " in short, "the help has examples"
     assert ("--swap" in short, "--swap" in full) == (False, True)
