@@ -36,17 +36,19 @@ from node.slurm.site_settings import COMPATIBLE_OPTION, COMPATIBLE_VARIABLE, DEF
 from node.slurm.syntax import parse_memory, parse_time
 from scheduler.model.job_name import job_name
 
-_JOB_VARIABLE = re.compile(
-    r"_$|FOFOCA_|SLURM_(?:(?:JOB|ARRAY|STEP|HET|FOFOCA|MEM_PER|CPUS|NTASKS|SUBMIT|TOPOLOGY|SRUN_COMM|PTY)_|\w+_HET_GROUP_"
-    r"|GPUS(?:_|$)|(?:JOBID|STEPID|NODELIST|NNODES|NTASKS|NPROCS|PROCID|LOCALID|NODEID|GTIDS|TASK_PID|TASKS_PER_NODE"
-    r"|TRES_PER_TASK|OVERCOMMIT|CLUSTER_NAME|NODE_ALIASES|PRIO_PROCESS|RESTART_COUNT|GET_USER_ENV|UMASK|SCRIPT_CONTEXT"
-    r"|LAUNCH_NODE_IPADDR|ARBITRARY_NODELIST)$)"
-)
-"""Matches the variables that describe a job or a step. A new job has its own, so it inherits none."""
-_OPTION_VARIABLE = re.compile(r"SLURM_(?:DISTRIBUTION|DIST_PLANESIZE|GPU_BIND|HINT|THREADS_PER_CORE|OPEN_MODE)$")
-"""Matches the variables that are the user's own outside a job. Inside one, they repeat that job's options."""
-_STEP_VARIABLE = re.compile(r"SLURM_(?:CPU_BIND|LABELIO$)")
-"""Matches the variables that are the user's own outside a step."""
+_JOB_PREFIXES = (
+    "FOFOCA_", "SLURM_JOB_", "SLURM_ARRAY_", "SLURM_STEP", "SLURM_HET_", "SLURM_FOFOCA_", "SLURM_MEM_PER_",
+    "SLURM_CPUS_", "SLURM_NTASKS", "SLURM_GPUS", "SLURM_SUBMIT_", "SLURM_TOPOLOGY_", "SLURM_SRUN_COMM_", "SLURM_PTY_",
+    "SLURM_JOBID", "SLURM_NODELIST", "SLURM_NNODES", "SLURM_NPROCS", "SLURM_PROCID", "SLURM_LOCALID", "SLURM_NODEID",
+    "SLURM_GTIDS", "SLURM_TASK_PID", "SLURM_TASKS_PER_NODE", "SLURM_TRES_PER_TASK", "SLURM_OVERCOMMIT",
+    "SLURM_CLUSTER_NAME", "SLURM_NODE_ALIASES", "SLURM_PRIO_PROCESS", "SLURM_RESTART_COUNT", "SLURM_GET_USER_ENV",
+    "SLURM_UMASK", "SLURM_SCRIPT_CONTEXT", "SLURM_LAUNCH_NODE_IPADDR", "SLURM_ARBITRARY_NODELIST",
+)  # fmt: skip
+"""Prefixes of the variables that describe a job or a step. A new job has its own, so it inherits none."""
+_OPTION_PREFIXES = ("SLURM_DIST", "SLURM_GPU_BIND", "SLURM_HINT", "SLURM_THREADS_PER_CORE", "SLURM_OPEN_MODE")
+"""These variables are the user's own outside a job. Inside one, they repeat that job's options."""
+_STEP_PREFIXES = ("SLURM_CPU_BIND", "SLURM_LABELIO")
+"""These variables are the user's own outside a step."""
 
 PIDS_MAX = 1 << 22
 """Higher than any node's per-core process limit for a host user."""
@@ -187,14 +189,12 @@ def _unquoted(word: str) -> str:
 
 def _own_variables(variables: Mapping[str, str]) -> dict[str, str]:
     """Return an environment without the variables that an enclosing job or step has set."""
-    patterns = [_JOB_VARIABLE]
+    prefixes: tuple[str, ...] = _JOB_PREFIXES
     if "SLURM_JOB_ID" in variables:
-        patterns.append(_OPTION_VARIABLE)
+        prefixes += _OPTION_PREFIXES
     if "SLURM_STEP_ID" in variables:
-        patterns.append(_STEP_VARIABLE)
-    candidates = (name for name in variables if name.startswith(("SLURM_", "FOFOCA_", "_")))
-    omitted = {name for name in candidates if any(pattern.match(name) for pattern in patterns)}
-    return {name: value for name, value in variables.items() if name not in omitted}
+        prefixes += _STEP_PREFIXES
+    return {name: value for name, value in variables.items() if not name.startswith(prefixes) and name != "_"}
 
 
 def environment(export: str, variables: Mapping[str, str]) -> dict[str, str]:

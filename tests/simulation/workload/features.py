@@ -69,5 +69,8 @@ EXCLUDED_ROUTES = {
     "POST /v1/console-link": "needs a local account instead of a token",
     "POST /v1/keys": "is part of the fault `key rotation`",
 }
-EXCLUDED_OPTIONS = ("notify", "rows")
-"""Notifications need sendmail or a web server. The columns, values and array of a table must match each other."""
+EXCLUDED_OPTIONS = ("notify", "rows", "sizing")
+"""Notifications need sendmail or a web server. The columns, values and array of a table must match each other.
+
+A sizing is valid only with a batch script.
+"""
