@@ -108,6 +108,7 @@ REAL_PATHS = (
     "end_to_end/test_user_volumes.py::test_container_keeps_its_files",
     "end_to_end/test_user_volumes.py::test_volume_is_shared_by_name_only",
     # Compatibility
+    "upgrade/test_released_bytes.py",
     "upgrade/test_released_clients.py::test_previous_release",
     "upgrade/test_released_names.py",
     "upgrade/test_rolling_upgrade.py::test_ha_cluster",

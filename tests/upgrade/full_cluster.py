@@ -12,6 +12,7 @@ import random
 import re
 import time
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial, reduce
 from itertools import count, islice
 from operator import getitem
@@ -27,10 +28,11 @@ from node.api.workloads.service_routes import ServiceBody
 from node.base.errors import ApiProblem
 from node.ledger.protocol import Content
 from scheduler.core.records import SERVICES, SETTINGS, read_jobs, read_table
+from scheduler.model.cluster_version import CURRENT, VersionTooLow
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
 from scheduler.model.service import ServiceEntry
-from scheduler.model.settings import KINDS, SettingEntry, check_setting
+from scheduler.model.settings import FIELD_VERSIONS, KINDS, SettingEntry, check_setting
 from scheduler.model.used_options import used_options
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.simulation.workload import vocabulary
@@ -188,13 +190,24 @@ def _is_accepted(send: Callable[[Body], object], body: Body) -> bool:
     return True
 
 
+@contextmanager
+def _unless_too_new() -> Iterator[None]:
+    """Ignore the refusal of a feature that the cluster's active version does not have yet."""
+    try:
+        yield
+    except ApiProblem as problem:
+        if problem.code != VersionTooLow.error_code:
+            raise
+
+
 def _use_job_options(api: Agents, values: Values) -> None:
     def submit(body: Body) -> None:
         queueing = body.get("queueing", {}) | {"hold": True}
         api.post("/v1/jobs", SLEEP | body | {"queueing": queueing})
 
     for example in OPTION_EXAMPLES:
-        submit(example)
+        with _unless_too_new():
+            submit(example)
     for path in dict.fromkeys(row.field for row in OPTIONS if row.field not in EXEMPT_OPTIONS):
         is_enum = isinstance(without_none(_field_info(ServiceBody, path).type), inspect.EnumType)
         if not is_enum and any(_has_field(example, path) for example in OPTION_EXAMPLES):
@@ -222,17 +235,18 @@ def _use_service_options(api: Agents, values: Values) -> None:
 
 
 def _use_settings(api: Agents, values: Values) -> None:
+    version = api.get("/v1/cluster/version").json()["active"]
     for kind in KINDS:
-        for number, body in enumerate(_setting_bodies(values, kind)):
+        for number, body in enumerate(_setting_bodies(values, kind, version)):
             api.put(f"/v1/settings/{_setting_name(kind, number)}", body)
 
 
-def _setting_bodies(values: Values, kind: str) -> list[Body]:
+def _setting_bodies(values: Values, kind: str, version: int) -> list[Body]:
     """Return a few settings that together have all fields of a kind. Some fields exclude each other."""
     base = SETTING_EXAMPLES.get(kind, {})
     is_valid = partial(_is_valid_setting, kind)
     bodies = [base]
-    for field in KINDS[kind].__struct_fields__:
+    for field in _setting_fields(KINDS[kind], version):
         if field in base:
             continue
         extended = next(filter(is_valid, _variants(values, bodies[0], KINDS[kind], field)), None)
@@ -241,6 +255,10 @@ def _setting_bodies(values: Values, kind: str) -> list[Body]:
         else:
             bodies[0] = extended
     return bodies
+
+
+def _setting_fields(kind: type[msgspec.Struct], version: int) -> list[str]:
+    return [field for field in kind.__struct_fields__ if FIELD_VERSIONS.get((kind, field), 0) <= version]
 
 
 def _is_valid_setting(kind: str, body: Body) -> bool:
@@ -258,14 +276,14 @@ def _setting_name(kind: str, number: int) -> str:
     return f"{kind}/optics:full{number}" if kind == "association" else f"{kind}/full{number}"
 
 
-def unused_features(rows: Content) -> set[str]:
-    """Return the options and the fields of settings that have their default everywhere in a ledger."""
+def unused_features(rows: Content, version: int = CURRENT) -> set[str]:
+    """Return a version's options and fields of settings that have their default everywhere in a ledger."""
     specs = [record.spec for record in read_jobs(rows)]
     for service in read_table(rows, SERVICES, ServiceEntry).values():
         specs += [version.spec for version in service.value.versions]
-    unused = {row.field for row in (*OPTIONS, *SERVICE_OPTIONS)} - EXEMPT_OPTIONS.keys()
+    unused = {row.field for row in (*OPTIONS, *SERVICE_OPTIONS) if row.since <= version} - EXEMPT_OPTIONS.keys()
     unused -= {row.field for spec in specs for row in used_options(spec)}
-    unused |= {f"{name}:{field}" for name, kind in KINDS.items() for field in kind.__struct_fields__}
+    unused |= {f"{name}:{field}" for name, kind in KINDS.items() for field in _setting_fields(kind, version)}
     for name, setting in read_table(rows, SETTINGS, SettingEntry).items():
         kind_name = name.partition("/")[0]
         unused -= {f"{kind_name}:{field}" for field in msgspec.to_builtins(setting.value)}

@@ -24,6 +24,7 @@ class User:
     fofoca: CommandLine
     commands: str = ""
     """The directory with the Slurm-compatible commands."""
+    node: str = "n1"
 
     @property
     def home(self) -> Path:
@@ -54,7 +55,7 @@ class User:
 
     def _command_as_user(self, line: str) -> tuple[str, ...]:
         shell = ("sh", "-c", f'PATH="{self.commands}:$PATH"; cd && {line}', "sh")
-        return ("lab", "exec", "n1", "--", "runuser", "-u", self.name, "--", "env", f"HOME={self.home}", *shell)
+        return ("lab", "exec", self.node, "--", "runuser", "-u", self.name, "--", "env", f"HOME={self.home}", *shell)
 
     def run(self, script: str, *options: str) -> CommandResult:
         """Run a script as a job, and return its output and exit code."""
