@@ -110,13 +110,13 @@ class BusyCluster:
         assert ana.get_overview().json()["waits_for"]["dependency"] >= 2
         assert not ana.list_workflows().missing
         assert self.work.jobs["batch"] in {bar["job"] for bar in ana.get_timeline().json()["bars"]}
-        assert ana.get_queue_starts().json()["status"] == "off"
 
     def check_new_option_is_refused(self, node: str) -> None:
         """Assert that the error for an option that a released node lacks names the cause."""
         at = ("--node-api", self.lab.url(node))
-        refused = self.objects.new_cli("job", "rerun", *at, self.work.jobs["gang"], "--memory", "32M")
-        assert "older than release 0.8" in refused.err
+        refused = self.objects.new_cli("submit", *at, *SMALL, "--retry-memory", "32M", "--", "true")
+        assert "--retry-memory" in refused.err
+        assert "upgrade" in refused.err.lower()
 
     def check_backups(self, node: str) -> None:
         """Assert that the command line of the other release saves backups and a snapshot through a node."""

@@ -22,6 +22,7 @@ pytestmark = [pytest.mark.slow, NEEDS_LXC]
         pytest.param(COMMITS[3], True, id=f"{COMMITS[3][:7]} with HA", marks=NEEDS_ETCD),
         pytest.param(COMMITS[4], True, id=f"{COMMITS[4][:7]} with HA", marks=NEEDS_ETCD),
         pytest.param(COMMITS[5], True, id=f"{COMMITS[5][:7]} with HA", marks=NEEDS_ETCD),
+        pytest.param(COMMITS[6], True, id=f"{COMMITS[6][:7]} with HA", marks=NEEDS_ETCD),
     ],
     indirect=["released_code"],
 )
