@@ -1,4 +1,4 @@
-"""Send a job's `sizing` to agents of release 0.8, which commands can meet during an upgrade."""
+"""Send requests to agents of release 0.8, which commands can meet during an upgrade."""
 
 from __future__ import annotations
 
@@ -10,13 +10,17 @@ from node.base.errors import ApiProblem
 T = TypeVar("T")
 
 
+def is_unknown_field(problem: ApiProblem) -> bool:
+    """Return whether an agent has refused a request because it does not support one of its fields."""
+    return str(problem.document.get("expected")).startswith("There is no such field")  # This error has no code.
+
+
 def send_with_sizing(send: Callable[[Any], T], body: Any) -> T:
     """Send a request body. If the agent does not support its `sizing`, send it again in the earlier form."""
     try:
         return send(body)
     except ApiProblem as problem:
-        is_unknown = str(problem.document.get("expected")).startswith("There is no such field")  # It has no code.
-        if not (is_unknown and problem.document.get("field") == "sizing"):
+        if not (is_unknown_field(problem) and problem.document.get("field") == "sizing"):
             raise
     return send(_with_variables(body))
 
