@@ -25,6 +25,7 @@ class JobOptions(TypedDict, total=False):
     kind: str
     attempts: int
     retries: int
+    retry_memory: int | str
     on_lost: str
     pids: int
     network: str
@@ -167,6 +168,7 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "kind": ("kind", "choice", False),
     "attempts": ("attempts_max", "number", False),
     "retries": ("retries", "number", False),
+    "retry_memory": ("retry_memory_bytes", "size", False),
     "on_lost": ("on_lost", "choice", False),
     "pids": ("pids_max", "number", False),
     "network": ("network", "choice", False),
