@@ -5,7 +5,8 @@ whenever anything changes.
 
 New instances normally start before old ones stop. During the overlap, at most `at_once` extra instances exist, and the
 number of ready instances does not drop. An old instance is stopped when a new one is ready to replace it, or
-immediately if the old instance is not ready.
+immediately if the old instance cannot serve requests. If a node with a stopped agent still routes to an old instance,
+that instance continues until the agent returns.
 
 Old instances stop first if there is no capacity for both, or if both would write to the same files. In that case, up to
 `at_once` instances are temporarily missing.
@@ -57,6 +58,12 @@ class RolloutInstance:
     """Whether the instance has a running container, or had one when its node was last reachable."""
     may_be_cancelled: bool = False
     """Whether the instance's node has only just returned, so that its home node may be about to stop it."""
+    serves: bool = False
+    """Whether the instance receives requests, or would if no other were ready. It need not be ready itself."""
+    unhealthy: bool = False
+    """Whether the instance fails its health check and keeps running."""
+    routed_by: str = ""
+    """A node that cannot change its routes to this outdated instance, because its agent has stopped."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +76,7 @@ class RolloutGoal:
     proven: bool
     """Whether this version has been healthy before. The rollout of such a version is never aborted."""
     served: int = 0
-    """The highest number of instances that were ready at the same time since this version became the goal."""
+    """The highest number of instances that could serve at the same time since this version became the goal."""
     failures: int = 0
     """The failures of instances that no longer exist."""
     in_place: bool = False
@@ -102,16 +109,22 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
     new = [instance for instance in active if instance.version == goal.version and not instance.must_replace]
     old = [instance for instance in active if instance.version != goal.version or instance.must_replace]
     leaving = [instance for instance in instances if instance.leaving]
-    reason = "" if goal.proven else _abort_reason(goal, new)
+    reason = "" if goal.proven else _abort_reason(goal, new, old)
     if reason:
         return RolloutStep(abort_reason=reason, activity=f"version {goal.version} failed: {reason}")
     ready = [instance for instance in new if instance.ready]
     starting = [instance for instance in new if not instance.ready]
-    idle = [instance for instance in old if not instance.ready]
-    serving = [instance for instance in old if instance.ready]
+    idle = [instance for instance in old if not (instance.ready or instance.serves)]
+    serving = [instance for instance in old if instance.ready or instance.serves]
     stop = _safe_surplus(new, goal.replicas)
     old_needed = max(0, goal.replicas - len(ready))
-    surplus = [*idle, *pick_surplus(serving, len(serving) - old_needed)]
+    if not any(instance.ready for instance in old):
+        # The rollout was not aborted, so unhealthy instances of the goal are no worse than the old ones.
+        old_needed -= sum(instance.unhealthy for instance in starting)
+        starting = [instance for instance in starting if not (old and instance.unhealthy)]
+    replaced = [*idle, *pick_surplus(serving, len(serving) - old_needed)]
+    retained = [instance for instance in replaced if instance.routed_by and goal.replicas]
+    surplus = [instance for instance in replaced if not (instance.routed_by and goal.replicas)]
     missing = max(0, goal.replicas - len(new))
     start = min(missing, max(0, goal.at_once - len(starting))) if old else missing
     if goal.in_place:
@@ -125,13 +138,16 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
     if surplus or not blocked or goal.exceeded_limit:
         to_evict = []
     else:
-        to_evict = pick_surplus([instance for instance in serving if instance.frees_capacity], spare)
+        candidates = [instance for instance in serving if instance.frees_capacity and not instance.routed_by]
+        to_evict = pick_surplus(candidates, spare)
     stop += surplus or to_evict
-    done = not old and not start and not stop and len(ready) == len(new) == goal.replicas
+    done = len(old) == len(retained) and not start and not stop and len(ready) == len(new) == goal.replicas
     if done:
         activity = ""
     elif not stop and len(new) > goal.replicas:
         activity = "waiting to see which instances continue after the return of their node"
+    elif blocked and not (start or stop) and (silence := _describe_silence(serving)):
+        activity = f"waiting, because {silence}"
     elif goal.exceeded_limit and needs_old_stopped and not (start or stop):
         activity = f"waiting to start version {goal.version}: {goal.exceeded_limit}"
     else:
@@ -154,7 +170,7 @@ def are_on_distinct_nodes(instances: Sequence[RolloutInstance]) -> bool:
     return len(set(nodes)) == len(nodes)
 
 
-def _abort_reason(goal: RolloutGoal, new: Sequence[RolloutInstance]) -> str:
+def _abort_reason(goal: RolloutGoal, new: Sequence[RolloutInstance], old: Sequence[RolloutInstance]) -> str:
     """Return the reason to abort the rollout of a new version, or "" if there is none."""
     if goal.failures + sum(instance.failures for instance in new) >= FAILURES_MAX:
         reason = next((instance.why for instance in new if instance.failures and instance.why), "")
@@ -163,15 +179,21 @@ def _abort_reason(goal: RolloutGoal, new: Sequence[RolloutInstance]) -> str:
     if goal.stuck_s and displaced:
         return f"{displaced[0].why or 'an instance exited'}; other jobs then took its capacity"
     if goal.stuck_s >= STUCK_S:
-        causes = [*(instance.why for instance in new if not instance.ready), goal.exceeded_limit]
+        causes = [
+            *(instance.why for instance in new if not instance.ready),
+            goal.exceeded_limit,
+            _describe_silence(old),
+        ]
         reason = next((f": {cause}" for cause in causes if cause), "")
         return f"no further instance became ready for {STUCK_S / 60:g} minutes{reason}"
     return next((instance.why for instance in new if instance.unschedulable), "")
 
 
 def pick_surplus(instances: Sequence[RolloutInstance], count: int) -> list[RolloutInstance]:
-    """Return the `count` instances to stop first: unplaced ones, then unready ones, then those on the most crowded
-    nodes, then the newest.
+    """Return the `count` instances to replace first.
+
+    The order is: those that continue for a silent node anyway, unplaced ones, unready ones, those on the most crowded
+    nodes, and then the newest.
     """
     if count <= 0:
         return []
@@ -179,7 +201,7 @@ def pick_surplus(instances: Sequence[RolloutInstance], count: int) -> list[Rollo
 
     def expendability(instance: RolloutInstance) -> tuple[int, ...]:
         progress = (not instance.ready, not instance.may_be_running, not instance.node)
-        return *progress, per_node[instance.node], instance.job
+        return bool(instance.routed_by), *progress, per_node[instance.node], instance.job
 
     chosen: list[RolloutInstance] = []
     remaining = list(instances)
@@ -189,6 +211,13 @@ def pick_surplus(instances: Sequence[RolloutInstance], count: int) -> list[Rollo
         remaining.remove(worst)
         chosen.append(worst)
     return chosen
+
+
+def _describe_silence(instances: Sequence[RolloutInstance]) -> str:
+    node = next((instance.routed_by for instance in instances if instance.routed_by), "")
+    if not node:
+        return ""
+    return f"the agent of {node} is not running, and its ports lead to the old instances. Start it, or remove the node"
 
 
 def _describe_step(

@@ -99,10 +99,12 @@ class InstanceAnnouncer(Component):
     def linger_s(self, local: LocalAllocation) -> float:
         """Return the seconds by which to delay stopping a container, so that it can finish its current requests.
 
-        The delay is 0 unless the container is a ready, healthy instance of a service, or the previous agent may have
-        announced it as one.
+        The delay is 0 unless the container is an instance that may be processing requests, or the previous agent may
+        have announced it as one.
         """
-        serves = local.allocation.spec.service is not None and _state(local) is InstanceState.READY
+        is_eligible = _state(local) is InstanceState.READY or _reported(local) is HealthState.UNHEALTHY
+        is_active = not local.stopping and not local.condition.frozen
+        serves = local.allocation.spec.service is not None and is_eligible and is_active
         may_serve = local.allocation.id in self._unconfirmed and not local.stopping
         return SITE_LINGER_S if (serves or may_serve) and not local.unhealthy else 0.0
 
@@ -231,6 +233,20 @@ def _state(local: LocalAllocation) -> InstanceState:
     return InstanceState.READY if ready else InstanceState.STARTING
 
 
+def _reported(local: LocalAllocation) -> HealthState:
+    """Return the health by which an instance that is not ready can still receive connections, or NONE.
+
+    The kernel queues the connections of a paused container, which is better than refusing them.
+    """
+    spec = local.allocation.spec
+    condition = local.condition
+    if not local.running:
+        return HealthState.NONE
+    if condition.frozen and is_healthy(spec, condition):
+        return HealthState.HEALTHY
+    return HealthState.NONE if restarts_when_unhealthy(spec, of_image=condition.uses_image_check) else condition.health
+
+
 def _instance(local: LocalAllocation) -> Instance | None:
     """Return the service instance record to announce for a container, or None if other nodes no longer need it."""
     allocation = local.allocation
@@ -255,9 +271,6 @@ def _instance(local: LocalAllocation) -> Instance | None:
         for address, target_port in local.endpoint.routes_to(port.protocol, port.port)
     )
     condition = local.condition
-    report_only = local.running and not (
-        condition.frozen or restarts_when_unhealthy(allocation.spec, of_image=condition.uses_image_check)
-    )
     return Instance(
         id=allocation.id,
         home=allocation.home,
@@ -269,5 +282,5 @@ def _instance(local: LocalAllocation) -> Instance | None:
         open=allocation.spec.networking.open,
         why=condition.why or local.unhealthy,
         checked=is_checked(allocation.spec, condition),
-        reported=condition.health if report_only else HealthState.NONE,
+        reported=_reported(local),
     )

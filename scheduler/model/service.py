@@ -164,7 +164,7 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     checked: bool = False
     """Whether the instance is ready because it passed a health check, rather than just because it is running."""
     reported: HealthState = HealthState.NONE
-    """The result of a report-only health check.
+    """The result of a report-only health check, or HEALTHY for a healthy instance that is paused.
 
     Without any check, it is STARTING until the command has run for a short time.
     """
@@ -173,6 +173,11 @@ class Instance(msgspec.Struct, frozen=True, gc=False, array_like=True):
     def is_healthy(self) -> bool:
         """Whether the instance is ready and has completed its startup."""
         return self.state is InstanceState.READY and self.reported is not HealthState.STARTING
+
+    @property
+    def is_reserve(self) -> bool:
+        """Whether the instance is paused or fails a report-only check. It receives connections if none is ready."""
+        return self.state is InstanceState.STARTING and self.reported in (HealthState.HEALTHY, HealthState.UNHEALTHY)
 
 
 class FinalExit(msgspec.Struct, frozen=True, gc=False, array_like=True):

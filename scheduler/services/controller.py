@@ -80,7 +80,7 @@ class ServiceProgress:
 
     version: int = 0
     ready_peak: int = 0
-    """The highest number of instances that were ready at once since `version` became the desired one."""
+    """The highest number of instances that could serve at once since `version` became the desired one."""
     reached: int = 0
     """The highest number of ready instances of `version`. `reached_s` is when it was reached."""
     reached_s: float = 0.0
@@ -159,7 +159,9 @@ class ServiceController(Component):
     def serving(self, key: str) -> list[tuple[str, Instance]]:
         """Return the instances that receive requests, with their nodes."""
         service = self.definitions.get(key)
-        return self.table.serving(key, service.version if service is not None else 0)
+        if service is None:
+            return self.table.serving(key, version=0)
+        return self.table.serving(key, service.version, service.replicas, service.proven)
 
     def upcoming_images(self, key: str) -> list[str]:
         """Return the image digests of a service's desired version, if this node runs an instance with other images."""
@@ -457,7 +459,7 @@ class ServiceController(Component):
             progress.vacated_nodes = []
             progress.reached = 0
             progress.reached_s = fx.now
-        progress.ready_peak = max(progress.ready_peak, sum(instance.ready for instance in instances))
+        progress.ready_peak = max(progress.ready_peak, sum(instance.ready or instance.serves for instance in instances))
         placed = sum(instance.waits_s is None and not instance.leaving for instance in instances)
         progress.placed_peak = min(max(progress.placed_peak, placed), service.replicas if service.version else 0)
         shares_files = bool(conflicting_versions(service, instances))
@@ -506,7 +508,7 @@ class ServiceController(Component):
             self.definitions.write(fx, key, service.with_proven_version(service.version), status_only=True)
             healthy_text = f"all instances of version {service.version} are running"
             emit_service_event(fx, service, NoticeKind.SERVICE_HEALTHY, healthy_text)
-        if not step.done:
+        if not step.done or has_old:
             self._timers.set(("service", key), fx.now + RECONCILE_INTERVAL_S)
 
     def _step_after_fetch(

@@ -6,13 +6,17 @@ the instances on a failed host until the same agent returns, or until a new agen
 Silence does not show that an instance has stopped. A host's last announcement is therefore *retained* until that host
 replaces it or is removed, also across a restart of this agent. Its instances receive requests if no other can.
 
-If no instance is ready, requests go to instances that are leaving. Failing that, they go to instances whose health
-checks only report, as in Docker. A check may access its own service by name, or depend on other services that do.
+If no instance is ready, requests go to instances that are leaving. Failing that, they go to instances that are paused
+or whose health checks only report, as in Docker. A check may access its own service by name, or depend on other
+services that do.
+
+A node whose agent has stopped is *silent*. Its host keeps routing to the instances that existed at that time.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
+from typing import NamedTuple
 
 from scheduler.core.effects import Effects
 from scheduler.executor.instances import FAILOVER_SEQUENCE
@@ -42,6 +46,13 @@ REVIEW_INTERVAL_S = 5.0
 RETURN_STATUS_INTERVALS = 2
 """Within this many of a returning node's status intervals, the home nodes have stopped its outdated instances."""
 GONE = (Membership.FAILED, Membership.UNHEARD)
+SILENCE_S_MAX = {Membership.DOWN: RETENTION_S, Membership.LEFT: 600.0}
+"""How long a silent node's routes count as in use. After an orderly exit, gossip cannot tell whether its host runs."""
+
+
+class _Silence(NamedTuple):
+    since_s: float
+    routed: frozenset[AllocationId]
 
 
 class InstanceTable(Component):
@@ -65,6 +76,7 @@ class InstanceTable(Component):
         self._announced_boots: dict[str, int] = {}
         self._returned_s: dict[str, float] = {}
         """By node, the time of its agent's first announcement or of its last recovery from a failure."""
+        self._silences: dict[str, _Silence] = {}
         self.started_s = 0.0
         self.settled = False
         self.changed: dict[str, None] = {}
@@ -126,6 +138,7 @@ class InstanceTable(Component):
             self._timers.set(("instances_settled", None), now + 0.5)
         else:
             self.settled = True
+            self._silences = dict.fromkeys(self._silences, self._new_silence())
             self.changed.update(dict.fromkeys(self._announcements))
 
     def may_be_incomplete(self, now: float) -> bool:
@@ -229,8 +242,25 @@ class InstanceTable(Component):
         elif self._view.alive(node) and node in self._failed_nodes:
             self._failed_nodes.remove(node)
             self._returned_s[node] = self._wall.now
+        if self._view.membership(node) not in SILENCE_S_MAX or node in self._failed_nodes:
+            self._silences.pop(node, None)
+        elif node not in self._silences:
+            self._silences[node] = self._new_silence()
         self.changed.update({key: None for key, announced in self._announcements.items() if node in announced})
         self.changed.update(dict.fromkeys(self._retained_services(node)))
+
+    def _new_silence(self) -> _Silence:
+        instances = (instance for key in self._announcements for _, instance in self.of_service(key))
+        return _Silence(self._wall.now, frozenset(instance.id for instance in instances if instance.is_healthy))
+
+    def silent_nodes(self, now: float) -> dict[str, frozenset[AllocationId]]:
+        """Return the silent nodes whose routes are in use, each with the instances to which it routes."""
+        return {
+            node: silence.routed
+            for node, silence in self._silences.items()
+            if now - silence.since_s < SILENCE_S_MAX.get(self._view.membership(node), 0.0)
+            and node not in self._view.removed
+        }
 
     def has_just_returned(self, node: str, now: float) -> bool:
         """Return whether a node may still announce instances that were cancelled while it was unreachable."""
@@ -242,6 +272,7 @@ class InstanceTable(Component):
         self._synced_nodes.discard(node)
         self._failed_nodes.discard(node)
         self._failed_boots.pop(node, None)
+        self._silences.pop(node, None)
         for key, announced in self._announcements.items():
             if node in announced:
                 self._retain(node, announced.pop(node))
@@ -297,12 +328,13 @@ class InstanceTable(Component):
         """
         return instance.version != version and not self._view.alive(node)
 
-    def serving(self, key: str, version: int) -> list[tuple[str, Instance]]:
+    def serving(self, key: str, version: int, replicas: int = 0, proven: int = 0) -> list[tuple[str, Instance]]:
         """Return the (node, instance) pairs that should receive requests for a service.
 
         Only the best available group is returned. Ready, healthy instances that have warmed up come first, then other
         ready ones, then those that are stopping. A ready instance is less preferred if its agent has left the cluster,
-        or if its agent is unreachable and it does not run the desired `version`.
+        or if its agent is unreachable and it does not run the desired `version`. While `replicas` instances of that
+        version or of `proven` have warmed up, older ones get no requests, because they run only for silent nodes.
         """
         instances = sorted(self.of_service(key), key=lambda pair: pair[1].id)
         ready = [(node, instance) for node, instance in instances if instance.state is InstanceState.READY]
@@ -314,8 +346,16 @@ class InstanceTable(Component):
         steady = [
             (node, instance) for node, instance in best if instance.is_healthy and instance.id not in self._warming_up
         ]
-        leaving = [(node, instance) for node, instance in instances if instance.state is InstanceState.LEAVING]
+        recent = [(node, instance) for node, instance in steady if instance.version in (version, proven)]
+        if 0 < replicas <= len(recent):
+            return recent
+        leaving = [
+            (node, instance)
+            for node, instance in instances
+            if instance.state is InstanceState.LEAVING and instance.reported is not HealthState.UNHEALTHY
+        ]
         reported = [(node, instance) for node, instance in instances if instance.reported]
         # On a busy node, the checks of working instances time out. An instance that is starting may not listen yet.
+        reserves = [(node, instance) for node, instance in instances if instance.is_reserve]
         started = [(node, instance) for node, instance in reported if instance.reported is not HealthState.STARTING]
-        return steady or best or ready or leaving or started or reported
+        return steady or best or ready or leaving or reserves or started or reported

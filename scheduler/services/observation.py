@@ -19,7 +19,7 @@ from scheduler.home.jobs import Job
 from scheduler.home.unfit_nodes import describe_unfit
 from scheduler.model.condition import NO_CONDITION, HealthState
 from scheduler.model.formatting import pluralize
-from scheduler.model.job import State
+from scheduler.model.job import JobSpec, State
 from scheduler.model.service import Instance, InstanceState, InstanceView, Service
 from scheduler.model.task import AllocationId
 from scheduler.services.instances import WARM_UP_S, InstanceTable
@@ -59,18 +59,34 @@ class ServiceObserver(Component):
             )
             for node, instance in self._remote_instances(announced, jobs, service)
         )
-        # Without a rollback target, unhealthy instances continue, as in Docker.
-        unhealthy_jobs = _unhealthy(announced) if service.proven else set()
-        if unhealthy_jobs:
-            instances = [
-                replace(instance, failures=FAILURES_MAX) if instance.job in unhealthy_jobs else instance
-                for instance in instances
-            ]
+        unhealthy_jobs = _unhealthy(announced)
+        serving_jobs = {instance.id.job for _, instance in self._table.serving(service.key, service.version)}
+        serving_jobs.update(instance.id.job for _, instance in announced if instance.is_reserve)
+        routed_by = self.routed_by_silent_nodes(service, now)
+        for index, instance in enumerate(instances):
+            if instance.job in routed_by or (instance.job in serving_jobs and not instance.ready):
+                instance = replace(instance, serves=True, routed_by=routed_by.get(instance.job, ""))
+            if instance.job in unhealthy_jobs:
+                # Without a rollback target, unhealthy instances continue, as in Docker.
+                failures = FAILURES_MAX if service.proven else instance.failures
+                instance = replace(instance, unhealthy=True, failures=failures)
+            instances[index] = instance
         staying = {instance.job for instance in instances}
         leaving = {instance.id.job: (node, instance) for node, instance in announced if instance.id.job not in staying}
         for job_id, (node, instance) in leaving.items():
             instances.append(RolloutInstance(job_id, instance.version, ready=False, node=node, leaving=True))
         return instances
+
+    def routed_by_silent_nodes(self, service: Service, now: float) -> dict[int, str]:
+        """Return the outdated instances to which a silent node leads outside clients, each with that node."""
+        nodes = {}
+        for silent_node, routed in self._table.silent_nodes(now).items():
+            for node, instance in self._table.of_service(service.key):
+                is_outdated = instance.version != service.version and instance.state is not InstanceState.LEAVING
+                is_in_use = instance.id in routed and is_exposed(service.spec_of(instance.version), instance)
+                if is_outdated and is_in_use and self._view.alive(node):
+                    nodes[instance.id.job] = silent_node
+        return nodes
 
     def views(self, service: Service, local: Iterable[Job], now: float) -> list[InstanceView]:
         announced = list(self._table.of_service(service.key))
@@ -251,6 +267,12 @@ class ServiceObserver(Component):
                 return failure.reason
             return f"{failure.reason}: {last_line}"[:REASON_CHARS_MAX]
         return condition.why or condition.activity or "starting"
+
+
+def is_exposed(spec: JobSpec | None, instance: Instance) -> bool:
+    """Return whether other nodes forward connections from outside the cluster to an instance without their agents."""
+    has_ingress = spec is not None and bool(spec.deploy.ingress)
+    return has_ingress or any(not (port.local or port.loopback) for port in instance.ports)
 
 
 def _unhealthy(announced: Iterable[tuple[str, Instance]]) -> set[int]:

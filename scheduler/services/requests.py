@@ -41,10 +41,13 @@ from scheduler.model.service import (
 )
 from scheduler.model.spec.part import require
 from scheduler.model.spec_size import OBJECT_BYTES_MAX, SERVICE_BYTES_MAX, check_total_size
+from scheduler.placement.node import Membership
 from scheduler.services.controller import ServiceController, conflicting_versions, emit_service_event
 from scheduler.services.global_mode import ignored_replicas, replicas_for_request
 from scheduler.services.instance_spec import instance_spec, share_files, shared_node_warnings
+from scheduler.services.instances import SILENCE_S_MAX
 from scheduler.services.limits import exceeded_limit
+from scheduler.services.observation import is_exposed
 from scheduler.services.projects import (
     alias_conflicts,
     belongs_to_other_project,
@@ -110,7 +113,11 @@ class ServiceRequests(Component):
         if not event.shared_volumes:
             check_other_writers(old, new, self._definitions.all(new.owner))
         self._check_instances(old, new, event.unix_s)
-        warnings = (*self._warnings(old, new), *ignored_replicas(event.spec, event.replicas))
+        warnings = (
+            *self._warnings(old, new),
+            *self._route_warnings(old, new, fx.now),
+            *ignored_replicas(event.spec, event.replicas),
+        )
         if event.plan:
             return Proposal(self._definitions, None, lambda now: replace(self._plan(old, new, now), warnings=warnings))
         return self._propose(fx, old, new, event.by, warnings, event.request_key)
@@ -172,6 +179,9 @@ class ServiceRequests(Component):
         controller = self._controller
         progress = controller.progress(key)
         instances = tuple(controller.observer.views(service, controller.local_jobs(key), now))
+        is_rolled_out = service.version == service.proven and service.replicas
+        retained = controller.observer.routed_by_silent_nodes(service, now) if is_rolled_out else {}
+        instances = tuple(instance for instance in instances if instance.job not in retained)
         announced = [instance for _, instance in controller.table.of_service(key) if instance.born == service.born]
         leaving = len({instance.id.job for instance in announced} - {instance.job for instance in instances})
         is_controller = service.keeper == self._me
@@ -180,6 +190,8 @@ class ServiceRequests(Component):
         state = _state_of(service, instances)
         if absence and not is_controller:
             activity = f"its controller, {service.keeper}, {absence}; another node will take over"
+        elif state is ServiceState.HEALTHY and retained:
+            activity = f"old instances serve the ports of {min(retained.values())}, whose agent is not running"
         elif state is ServiceState.HEALTHY:
             activity = "" if service.replicas else "no instances to run"
         elif not service.replicas:
@@ -362,6 +374,27 @@ class ServiceRequests(Component):
             rollback_hint = f"run `fofoca service rollback {service.name}` to restore it"
             warnings = (f"{service.name} previously ran {old_spec.image or 'no image'}; {rollback_hint}", *warnings)
         return warnings
+
+    def _route_warnings(self, old: Service | None, new: Service, now: float) -> tuple[str, ...]:
+        """Return a warning for each node whose published ports an update may break, because it cannot be notified."""
+        table = self._controller.table
+        if old is None or old.version == new.version:
+            return ()
+        if not any(is_exposed(old.spec_of(instance.version), instance) for _, instance in table.of_service(old.key)):
+            return ()
+        silent_nodes = table.silent_nodes(now)
+        warnings = []
+        for node in self._view.nodes():
+            if node.alive or node.name in self._view.removed:
+                continue
+            if node.name not in silent_nodes:
+                warnings.append(f"{node.name} is unreachable; if its host is running, its ports will miss this update")
+            elif node.membership is Membership.LEFT:
+                warnings.append(
+                    f"the agent of {node.name} was stopped; old instances serve its ports for at most "
+                    f"{SILENCE_S_MAX[Membership.LEFT] / 60:g} minutes after that"
+                )
+        return tuple(warnings[:WARNINGS_MAX])
 
     def _shared_file_warnings(self, service: Service) -> tuple[str, ...]:
         spec = service.versions[-1].spec

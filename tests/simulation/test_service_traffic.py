@@ -1,0 +1,105 @@
+"""No routine operation makes a published port fail on any node, and a version is trusted only after it has run."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from tests.simulation.cluster import IMAGE, HostSpec, simulated
+
+WEB = "/v1/services/web"
+PORT = 8088
+MODES = pytest.mark.parametrize("mode", ["routed", "nat"])
+REPORT_ONLY = {"command": ["false"], "interval_s": 1, "start_period_s": 1, "unhealthy": "report"}
+
+
+async def start(cluster, mode):
+    await cluster.start([HostSpec(config={"network": {"mode": mode}})] * 3)
+
+
+async def call(cluster, method, path, body=None):
+    response = await cluster.request("n1", method, path, user="ana", json=body)
+    assert response.is_success, response.text
+    return response.json()
+
+
+async def deploy(cluster, command, wait_s=20, **fields):
+    body = {"image": IMAGE, "argv": command.split(), "cpu_milli": 50, "constraints": ["node!=n3"]}
+    await call(cluster, "PUT", WEB, body | {"networking": {"publish": [{"host_port": PORT, "port": 80}]}} | fields)
+    await trio.sleep(wait_s)
+    return await call(cluster, "GET", WEB)
+
+
+def releases_behind(cluster, host):
+    return {run and run.spec.argv[-1] for run in cluster.reachability.ports.destinations(cluster.hosts[host], PORT)}
+
+
+def running_releases(cluster):
+    return sorted(run.spec.argv[-1] for run in cluster.runs() if run.ended_unix_s is None)
+
+
+@MODES
+@simulated
+async def test_paused_instance_receives_connections_only_if_no_other_is_ready(cluster, mode):
+    await start(cluster, mode)
+    first, second = (await deploy(cluster, "serve v1", replicas=2))["instances"]
+
+    await call(cluster, "POST", f"/v1/jobs/{first['job']}/freeze")
+    await trio.sleep(3)
+    assert [run.job for run in cluster.reachability.ports.destinations(cluster.hosts["n3"], PORT)] == [second["job"]]
+    await call(cluster, "POST", f"/v1/jobs/{second['job']}/freeze")
+    await trio.sleep(3)
+
+    assert not cluster.reachability.ports.failures
+
+
+@MODES
+@simulated
+async def test_instances_that_fail_their_check_serve_until_a_replacement_is_ready(cluster, mode):
+    await start(cluster, mode)
+    await deploy(cluster, "serve v1", replicas=2, life={"health": REPORT_ONLY})
+
+    await deploy(cluster, "unhealthy v2", life={"health": REPORT_ONLY | {"start_period_s": 600}})
+    assert running_releases(cluster) == ["v1", "v1", "v2"]
+    await deploy(cluster, "serve v3")
+
+    assert running_releases(cluster) == ["v3", "v3"]
+    assert not cluster.reachability.ports.failures
+
+
+@pytest.mark.parametrize(("mode", "fault"), [("routed", "stop"), ("nat", "crash")])
+@simulated
+async def test_old_instances_serve_a_silent_node_until_it_returns(cluster, mode, fault):
+    await start(cluster, mode)
+    await deploy(cluster, "serve v1", replicas=2)
+    getattr(cluster.hosts["n3"], fault)()
+    await trio.sleep(25)
+
+    await deploy(cluster, "serve v2")
+    status = await deploy(cluster, "serve v3", wait_s=60)
+
+    assert (status["state"], status["leaving"]) == ("healthy", 2)
+    assert "n3" in status["doing"]
+    assert running_releases(cluster) == ["v1", "v1", "v3", "v3"]
+    assert [releases_behind(cluster, host) for host in cluster.hosts] == [{"v3"}, {"v3"}, {"v1"}]
+    cluster.heal()
+    await trio.sleep(25)
+    assert running_releases(cluster) == ["v3", "v3"]
+    assert not cluster.reachability.ports.failures
+
+
+@simulated
+async def test_update_that_must_stop_first_waits_for_a_silent_node(cluster):
+    await start(cluster, "routed")
+    await deploy(cluster, "serve v1", deploy={"stop_first": True})
+    cluster.hosts["n3"].crash()
+    await trio.sleep(25)
+
+    status = await deploy(cluster, "serve v2", deploy={"stop_first": True})
+
+    assert status["state"] == "updating"
+    assert "agent of n3" in status["doing"]
+    assert not cluster.reachability.ports.failures
+    cluster.hosts["n3"].power_cut()
+    await trio.sleep(40)
+    assert running_releases(cluster) == ["v2"]
