@@ -30,6 +30,7 @@ from pathlib import Path
 from node.base.host import cgroups
 from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
 from node.containers.runtime.directory_pool import PREFIX
+from node.containers.runtime.lxc.launch import PID_FILE
 from tests.end_to_end.command_line import CommandLine, eventually, files_below, lab_leftovers
 from tests.waiting import remaining
 
@@ -115,6 +116,8 @@ class Node:
         """
         for path in files_below(self.data):
             name = str(path.relative_to(self.data))
+            if name == PID_FILE:  # The first container creates it.
+                continue
             if name.startswith("dns/names"):  # It is deleted shortly after the last container.
                 continue
             if not name.startswith(("output/", "programs/", "ledger.", "network/rest-", f"containers/{PREFIX}")):

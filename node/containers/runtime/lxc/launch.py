@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import os
+import re
+from pathlib import Path
+
 from node.containers.runtime import launcher
 from node.containers.runtime.directives import (
     supervisor_options,
@@ -16,6 +20,9 @@ from node.containers.runtime.lxc.warm_containers import SOCKET
 from node.containers.runtime.spec import ContainerSpec
 
 START_TIMEOUT_S = 30.0
+PID_FILE = "process-ids"
+"""The file in which a node's supervisors reserve process IDs (supervise_pids.h)."""
+PID_MAX_LIMIT = 1 << 22
 
 
 class Launches:
@@ -27,6 +34,7 @@ class Launches:
         self._files = parts.files
         self._lxc_execute = lxc_execute
         self._supervisors = self._cgroups.supervisor_group()
+        self._pid_file = self._index.root.with_name(PID_FILE)
 
     def directives(self, spec: ContainerSpec) -> list[tuple[str, object]]:
         """Return the directives for the supervisor of a container, or of a task in a warm container."""
@@ -43,6 +51,8 @@ class Launches:
         ]
         if spec.session is not None and spec.session.label:
             directives += [("label", spec.session.label), ("label_fd", 2 if spec.session.has_separate_stderr else 1)]
+        if not (spec.name.startswith(WARM_PREFIX) or self._joiner.runs_as_init(spec)):
+            directives += [("pid_file", self._pid_file), ("pid_max", container_pid_max())]
         if spec.within:
             directives += [("containers", self._index.root), ("within", spec.within)]
         if spec.session is not None and spec.within:
@@ -74,6 +84,14 @@ class Launches:
         command += config.arguments(with_groups_launcher(spec))
         environment = {"PATH": str(self._files.empty), **self._joiner.variables(spec)}
         return command, environment
+
+
+def container_pid_max() -> int:
+    """Return the limit on the process IDs in a new PID namespace. Since Linux 6.14, the host's limit does not apply."""
+    major, minor = re.findall(r"\d+", os.uname().release)[:2]
+    if (int(major), int(minor)) >= (6, 14):
+        return PID_MAX_LIMIT
+    return int(Path("/proc/sys/kernel/pid_max").read_bytes())
 
 
 def is_native(spec: ContainerSpec) -> bool:

@@ -59,6 +59,9 @@ static int groups[GROUPS_MAX], count, joined, is_attach, first, is_set_up, kille
 
 static pid_t monitor, command_pid;
 
+/* The ID of the container's second process. FOFOCA_FIRST_PID requests another (supervise_pids.h). */
+static pid_t first_pid = 2, requested_first_pid;
+
 /* Whether the command has exited by itself with a code above 128, which LXC also uses for signals. LXC's init shares
  * this memory with the monitor. It is NULL unless the supervisor has set FOFOCA_REPORT_EXIT. */
 static volatile int *has_high_code;
@@ -152,6 +155,10 @@ __attribute__((constructor)) static void on_load(void) {
         first = 1;
         unsetenv("FOFOCA_FIRST");
     }
+    if (getenv("FOFOCA_FIRST_PID")) {
+        requested_first_pid = atoi(getenv("FOFOCA_FIRST_PID"));
+        unsetenv("FOFOCA_FIRST_PID");
+    }
     if (getenv("FOFOCA_REPORT_EXIT")) {
         void *shared = mmap(NULL, sizeof(int), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
         has_high_code = shared == MAP_FAILED ? NULL : shared;
@@ -231,8 +238,22 @@ static void set_sysctl(const char *path, const char *value) {
     }
 }
 
+static void move_pid_counter(void) {
+    int counter = open("/proc/sys/kernel/ns_last_pid", O_WRONLY | O_CLOEXEC);
+    if (counter >= 0 && dprintf(counter, "%d", requested_first_pid - 1) > 0) {
+        first_pid = requested_first_pid;
+    }
+    if (counter >= 0) {
+        close(counter);
+    }
+    requested_first_pid = 0;
+}
+
 int unshare(int flags) {
     int done = join_once() < 0 ? -1 : syscall(SYS_unshare, flags);
+    if (done == 0 && requested_first_pid && getpid() == 1) {
+        move_pid_counter();
+    }
     /* /proc/sys becomes read-only later. */
     if (done == 0 && flags & CLONE_NEWNET && getpid() == 1) {
         set_sysctl("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
@@ -255,7 +276,7 @@ int clearenv(void) {
 }
 
 /* Put the command's PID into the name of LXC's init, where the supervisor reads it (supervise_inside.c). The command
- * is not PID 2 if the setup has used that number, as a mount hook does. */
+ * is not the second process if the setup has run a mount hook. The number counts as if `first_pid` were 2. */
 static void announce_command(pid_t command) {
     char name[16];
     snprintf(name, sizeof name, "lxc-init.%u", (unsigned)command % 1000000);
@@ -274,8 +295,8 @@ pid_t fork(void) {
     if (is_set_up && getpid() == 1) {
         command_pid = child;
     }
-    if (is_set_up && getpid() == 1 && child > 2) {
-        announce_command(child);
+    if (is_set_up && getpid() == 1 && child > first_pid) {
+        announce_command(child - first_pid + 2);
     }
     return child;
 }

@@ -75,7 +75,7 @@ static void await_measurement(void) {
         return;
     }
     host_user.unmeasured_link = -1;
-    if (send(link, &(struct reply){BEFORE_CLEANUP, 0}, sizeof(struct reply), MSG_NOSIGNAL) < 0) {
+    if (send(link, &(struct reply){.code = BEFORE_CLEANUP}, sizeof(struct reply), MSG_NOSIGNAL) < 0) {
         return;
     }
     while (byte != MEASURED && recv(link, &byte, 1, 0) == 1) {
@@ -260,6 +260,16 @@ static void await_orphans(int link) {
     }
 }
 
+/* Return the last process ID that this container has used, or 0 if the kernel does not report it. */
+static int read_last_pid(void) {
+    static int counter = -1;
+    char text[16] = "";
+    if (counter < 0) {
+        counter = open("/proc/sys/kernel/ns_last_pid", O_RDONLY | O_CLOEXEC);
+    }
+    return pread(counter, text, sizeof text - 1, 0) > 0 ? atoi(text) : 0;
+}
+
 /* Receive and run one command, then clean up. Return whether the container can accept another command. */
 static int serve_request(int link, int children, char **directories) {
     struct signalfd_siginfo info;
@@ -318,8 +328,8 @@ static int serve_request(int link, int children, char **directories) {
     if (!next) {
         code |= NOT_REUSABLE;
     }
-    if (child > 0 && send(link, &(struct reply){code, used.ru_maxrss}, sizeof(struct reply), MSG_NOSIGNAL) <
-                         0) { /* the supervisor was killed too */
+    struct reply reply = {code, used.ru_maxrss, read_last_pid()};
+    if (child > 0 && send(link, &reply, sizeof reply, MSG_NOSIGNAL) < 0) { /* the supervisor was killed too */
     }
     return next;
 }

@@ -10,9 +10,9 @@ struct head {
     int words, variables, size;
 };
 
-/* A warm container's reply: the exit code, and the RSS of the command's largest process. */
+/* A warm container's reply: the exit code, the RSS of the command's largest process, and the last process ID. */
 struct reply {
-    int code, largest_kb;
+    int code, largest_kb, last_pid;
 };
 
 /* A flag in an exit code: the warm container accepts no more commands. */

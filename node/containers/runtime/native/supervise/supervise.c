@@ -50,6 +50,7 @@
 #include "supervise_memory.h"
 #include "supervise_notices.h"
 #include "supervise_output.h"
+#include "supervise_pids.h"
 #include "supervise_range.h"
 #include "supervise_state.h"
 #include "supervise_template.h"
@@ -75,6 +76,10 @@ static void execute(char **command, int out, int err, int report, int made) {
     if (config.lxc) {
         setenv("FOFOCA_REPORT_EXIT", "1", 1);
     }
+    if (first_pid) {
+        snprintf(buffer, sizeof buffer, "%d", first_pid);
+        setenv("FOFOCA_FIRST_PID", buffer, 1);
+    }
     if (config.library[0]) {
         set_join_environment(made);
     }
@@ -97,6 +102,7 @@ void start(char **command) {
     if (self.error[0]) {
         return;
     }
+    reserve_pids();
     int piped = pipe2(report, O_CLOEXEC) == 0 && pipe2(made, O_CLOEXEC) == 0;
     if (!piped || (self.child = range.active && !config.lxc ? vfork() : fork()) < 0) {
         fail("cannot start a process: %s", strerror(errno));
@@ -257,11 +263,14 @@ static long long start_by_present_clock(void) {
 }
 
 int finish(void) {
-    long long cpu_ns = read_cpu_ns();
+    long long cpu_ns = read_cpu_ns(), system_ns = read_system_ns();
     long long started_unix_ms = start_by_present_clock();
     long long ended_unix_ms = now_ms(CLOCK_REALTIME);
     if (cpu_ns >= 0) {
         cpu_ns -= self.base_cpu_ns;
+    }
+    if (system_ns >= 0) {
+        system_ns -= self.base_system_ns;
     }
     long long kills = count_kills(), ooms = count_ooms();
     int own = ooms > 0 && (kills > 0 || self.oom >= 0);
@@ -307,11 +316,12 @@ int finish(void) {
     int exited = (config.lxc ? self.has_exited : WIFEXITED(self.status)) && self.phase <= RUNNING && kills <= 0;
     snprintf(buffer, sizeof buffer,
              "exit_code %d\noom_killed %d\nkilled_for_others %d\ntimed_out %d\nlease_expired %d\nmemory_peak_bytes "
-             "%lld\ncpu_ns %lld\n"
+             "%lld\ncpu_ns %lld\nsystem_ns %lld\n"
              "started_unix_ms %lld\nended_unix_ms %lld\nstdout_bytes %lld\nstderr_bytes %lld\nexited %d\n"
              "launch_failed %d\nnode_fault %d\nerror %s\n",
-             exit_code, own, kills > 0 && !own, self.timed_out, self.lease_expired, peak, cpu_ns, started_unix_ms,
-             ended_unix_ms, self.out.size, self.err.size, exited, self.launch_failed, self.node_fault, self.error);
+             exit_code, own, kills > 0 && !own, self.timed_out, self.lease_expired, peak, cpu_ns, system_ns,
+             started_unix_ms, ended_unix_ms, self.out.size, self.err.size, exited, self.launch_failed, self.node_fault,
+             self.error);
     if (range.active && config.placeholder[0]) {
         remove_container();
     }

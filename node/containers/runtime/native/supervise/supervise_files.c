@@ -96,6 +96,8 @@ static void apply_setting(const char *key, const char *value) {
         {"native", &config.native, 0},
         {"guest", &config.guest, 0},
         {"first", &config.first, 0},
+        {"pid_max", &config.pid_max, 0},
+        {"pid_file", 0, config.pid_file},
         {"terminal", &config.terminal, 0},
         {"stdin_open", &config.stdin_open, 0},
         {"steps", 0, config.steps},

@@ -15,6 +15,7 @@
 #include "supervise_files.h"
 #include "supervise_memory.h"
 #include "supervise_output.h"
+#include "supervise_pids.h"
 #include "supervise_range.h"
 #include "supervise_state.h"
 #include "writer.h"
@@ -25,6 +26,9 @@ struct request request;
 
 /* A path through /proc/self/fd, because the real path may exceed sun_path. */
 static char server_path[64];
+
+/* The warm container's last process ID after this supervisor's previous task, or 0. */
+static int last_pid;
 
 void read_command(void) {
     int file = open("command", O_RDONLY | O_CLOEXEC);
@@ -89,6 +93,7 @@ void on_guest_exit(void) {
         notify_server(MEASURED);
         return;
     }
+    last_pid = reply.last_pid;
     self.largest_process = reply.largest_kb * 1024LL;
     /* The agent checks whether the socket exists. */
     if (!received || code & NOT_REUSABLE) {
@@ -202,6 +207,9 @@ void start_guest(const char *more, int size) {
     int count = !request.has_session ? SESSION : config.writer ? FILES_MAX : OPENED;
     char path[64];
     self.link = open_socket(server_path, connect);
+    if (self.link >= 0) {
+        move_guest_pids(last_pid);
+    }
     int begun = !self.error[0] && self.link >= 0 && (!config.writer || attach_writer(files)) &&
                 send_fds(self.link, count, files);
     if (begun) {

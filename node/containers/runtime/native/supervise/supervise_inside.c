@@ -8,6 +8,7 @@
 #include <unistd.h>
 
 #include "supervise_files.h"
+#include "supervise_pids.h"
 #include "supervise_state.h"
 #include "supervise_steps.h"
 
@@ -16,6 +17,16 @@ enum { FREEZE_TRIES = 100, FREEZE_WAIT_US = 1000 };
 enum { DEPTH_MAX = 8 };
 
 int last_target;
+
+/* Return whether a process ID in a new container is that of its command. */
+static int is_command_pid(int inside) {
+    if (config.first) {
+        return inside == 1;
+    }
+    /* The kernel may have refused to move the counter. */
+    int usual = self.command_number ? self.command_number : 2;
+    return inside == usual || (first_pid && inside == first_pid + usual - 2);
+}
 
 static int is_target(int pid, int number, enum target target) {
     char path[64], text[2048], *at;
@@ -44,19 +55,18 @@ static int is_target(int pid, int number, enum target target) {
     if (!config.first && found == 2 && inside == 1) {
         sscanf(text, "Name:\tlxc-init.%d", &self.command_number);
     }
-    int command = config.first ? 1 : self.command_number ? self.command_number : 2;
     /* It has not executed the command yet. */
     if (config.first && inside == 1 && strstr(text, "Name:\tlxc-execute\n")) {
         return 0;
     }
     if (target == COMMAND) {
-        return found == 2 && inside == command;
+        return found == 2 && is_command_pid(inside);
     }
     if (target == REST) {
         return found != 2 || inside != 1;
     }
     if (target == STARTED) {
-        return inside > command;
+        return inside > 1 && !is_command_pid(inside);
     }
     if (config.first && found == 2 && inside == 1) {
         return 1;

@@ -44,6 +44,9 @@ struct config {
     char placeholder[TEXT_MAX], shape[TEXT_MAX], lxc_lock[TEXT_MAX];
     /* The parent of all container directories; the warm container's name. */
     char containers[TEXT_MAX], within[TEXT_MAX];
+    /* For supervise_pids.c. `pid_max` is 0 if the container keeps its usual process IDs. */
+    long long pid_max;
+    char pid_file[TEXT_MAX];
     /* For join.c. */
     char steps[TEXT_MAX], library[TEXT_MAX], monitor[TEXT_MAX], home[TEXT_MAX], limits[LIMITS_MAX][TEXT_MAX];
     int cgroup_count, limit_count, group_count;
@@ -74,10 +77,11 @@ struct task_state {
     long long find_at, find_slowly_at, rest_at, deadline, start_by, check_at, started_at, limit_at, warn_at, stop_at,
         long_running_at, sample_at, ooms, started_unix_ms;
     struct memory_samples memory;
-    long long largest_process;                    /* in a warm container, the task's largest RSS */
-    long long reaped_cpu_ns, reaped_peak;         /* usage of all reaped children; the fallback without cgroups */
-    long long base_ooms, base_kills, base_cpu_ns; /* usage of earlier tasks in the same warm container */
-    int command_number;                           /* the command's PID in the container, or 0 if it is the usual one */
+    long long largest_process;            /* in a warm container, the task's largest RSS */
+    long long reaped_cpu_ns, reaped_peak; /* usage of all reaped children; the fallback without cgroups */
+    long long base_ooms, base_kills, base_cpu_ns,
+        base_system_ns; /* usage of earlier tasks in the same warm container */
+    int command_number; /* see announce_command in join.c */
     int warned, stop_sent, ignores_stop, only_init_left, was_empty, timed_out, lease_expired, shut_down, is_last;
     char error[TEXT_MAX];
     struct stream out, err;

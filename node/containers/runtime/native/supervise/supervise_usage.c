@@ -40,7 +40,17 @@ long long read_cpu_ns(void) {
     return found < 0 && (found = read_number(config.cpu, "cpu.stat", "usage_usec ")) > 0 ? found * 1000 : found;
 }
 
+long long read_system_ns(void) {
+    long long ticks = read_number(config.cpu, "cpuacct.stat", "system ");
+    if (ticks >= 0) {
+        return ticks * (1000000000 / sysconf(_SC_CLK_TCK));
+    }
+    long long microseconds = read_number(config.cpu, "cpu.stat", "system_usec ");
+    return microseconds < 0 ? -1 : microseconds * 1000;
+}
+
 void reset_counters(void) {
+    self.base_system_ns = read_system_ns();
     self.base_cpu_ns = read_cpu_ns();
     self.base_ooms = count_ooms();
     self.base_kills = count_kills();

@@ -13,6 +13,9 @@ long long count_kills(void);
 
 long long read_cpu_ns(void);
 
+/* Return the part of the CPU time that was spent in the kernel, or -1 if it is unknown. */
+long long read_system_ns(void);
+
 /* Reset the usage counters for the next task in a warm container. */
 void reset_counters(void);
 

@@ -1,0 +1,41 @@
+"""Containers that run at the same time have different process IDs, however they are started."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from node.containers.runtime.lxc import launch
+from node.containers.runtime.lxc.runtime import LxcRuntime
+from tests.end_to_end.test_container_reuse import run, spec
+from tests.end_to_end.test_job_reuse import Jobs
+
+pytestmark = [pytest.mark.lxc, pytest.mark.root]
+
+
+@pytest.mark.parametrize("pid_max", [launch.container_pid_max(), 1000])
+async def test_concurrent_scripts_and_their_children_have_different_ids(
+    lxc_runtime: LxcRuntime, monkeypatch: pytest.MonkeyPatch, pid_max: int
+) -> None:
+    monkeypatch.setattr(launch, "container_pid_max", lambda: pid_max)
+    jobs = Jobs(lxc_runtime)
+    started = []
+    for is_warm in (False, False, True, True):
+        if is_warm:
+            await jobs.run()
+        started.append(await jobs.start("sleep 600 & echo $$ $! ready; wait"))
+    ids = [int(word) for job in started for word in jobs.output(job).split()[:2]]
+    assert len(set(ids)) == 8
+    assert max(ids) <= pid_max
+    assert [bool(lxc_runtime._index.directory(job.name).spec().within) for job in started] == [False, False, True, True]
+
+
+@pytest.mark.parametrize("reuse", ["", "1"])
+async def test_successive_sandboxed_tasks_have_different_ids_and_leave_no_process(
+    lxc_runtime: LxcRuntime, busybox_image: Path, reuse: str
+) -> None:
+    specs = [spec(busybox_image, index, "sleep 600 & echo $$", reuse=reuse) for index in range(3)]
+    ids = {int((await run(lxc_runtime, task))[1]) for task in specs}
+    assert len(ids) == 3
+    assert min(ids) >= 300
