@@ -34,6 +34,10 @@ def run(args: list[str], command: Command, reword: Callable[[Exception], str] = 
         if isinstance(error, BrokenPipeError):  # the reader closed the pipe
             sys.exit(exit_codes.PIPE_CLOSED)
         code = report_error(f"Cannot write the output: {error.strerror}.", exit_codes.INCOMPLETE)
+    if code == exit_codes.INTERRUPTED and any(map(os.isatty, range(3))):
+        # A shell abandons its loop only if the command dies by the signal, as Python does after this exception.
+        sys.excepthook = lambda *_: None
+        raise KeyboardInterrupt
     sys.exit(code)
 
 

@@ -71,6 +71,8 @@ def _invoke(args: list[str]) -> int:
         with program.make_context("fofoca", args) as context:
             program.invoke(context)
     except click.exceptions.Exit as end:
+        if end.exit_code == exit_codes.INTERRUPTED and not isinstance(end.__context__, KeyboardInterrupt):
+            sys.exit(end.exit_code)  # It is a task's own exit code, so this process must not die by a signal.
         return end.exit_code
     return exit_codes.DONE
 

@@ -18,13 +18,19 @@ from node.command_support.exec_session import CHUNK_BYTES, ExecSession
 FORWARDED_SIGNALS = {signal.SIGINT: "INT", signal.SIGTERM: "TERM", signal.SIGHUP: "HUP", signal.SIGQUIT: "QUIT"}
 
 
-def attach(session: ExecSession, *, interactive: bool, tty: bool) -> int:
-    """Attach this terminal to a session until its command exits, and return the exit code."""
+def attach(session: ExecSession, *, interactive: bool, tty: bool, raises_interrupt: bool = False) -> int:
+    """Attach this terminal to a session until its command exits, and return the exit code.
+
+    With `raises_interrupt`, a command that has died of this process's Ctrl-C raises KeyboardInterrupt instead.
+    """
     try:
-        with _forward_signals(session, tty), _raw_terminal(tty and interactive and sys.stdin.isatty()):
-            return _run(session, interactive)
+        with _forward_signals(session, tty) as forwarded, _raw_terminal(tty and interactive and sys.stdin.isatty()):
+            code = _run(session, interactive)
     finally:
         session.close()
+    if raises_interrupt and signal.SIGINT in forwarded and code == 128 + signal.SIGINT:
+        raise KeyboardInterrupt
+    return code
 
 
 def _run(session: ExecSession, interactive: bool) -> int:
@@ -65,8 +71,8 @@ def _raw_terminal(enabled: bool) -> Iterator[None]:
 
 
 @contextlib.contextmanager
-def _forward_signals(session: ExecSession, tty: bool) -> Iterator[None]:
-    """Forward signals to the command. A second signal of the same kind interrupts this process."""
+def _forward_signals(session: ExecSession, tty: bool) -> Iterator[set[int]]:
+    """Forward signals to the command, and collect them. A second signal of the same kind interrupts this process."""
     seen: set[int] = set()
 
     def forward(number: int, _frame: FrameType | None) -> None:
@@ -83,7 +89,7 @@ def _forward_signals(session: ExecSession, tty: bool) -> Iterator[None]:
     if tty:
         previous_handlers[signal.SIGWINCH] = signal.signal(signal.SIGWINCH, resize)
     try:
-        yield
+        yield seen
     finally:
         for number, handler in previous_handlers.items():
             signal.signal(number, handler)

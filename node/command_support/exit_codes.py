@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Sequence
+from typing import NoReturn
 
 DONE = 0
 TASK_FAILED = 1  # a task did not succeed, or the operation failed
@@ -15,6 +17,30 @@ OUTCOME_UNKNOWN = 76  # a change may or may not have taken effect, so check befo
 TIMED_OUT = 124  # as in timeout(1)
 INTERRUPTED = 130
 PIPE_CLOSED = 141
+
+
+class Signalled(KeyboardInterrupt):
+    """An interruption by another signal than SIGINT."""
+
+    def __init__(self, number: int) -> None:
+        super().__init__()
+        self.number = number
+
+
+def raise_signalled(number: int, _frame: object) -> NoReturn:
+    """Handle a signal like Ctrl-C."""
+    raise Signalled(number)
+
+
+def die_by_signal(interruption: KeyboardInterrupt) -> NoReturn:
+    """End this process as the unhandled signal would. A shell abandons its script or loop only after such an exit."""
+    import signal  # imported lazily: it would slow every command
+
+    number = interruption.number if isinstance(interruption, Signalled) else signal.SIGINT
+    signal.signal(number, signal.SIG_DFL)
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
+    signal.raise_signal(number)
+    os._exit(128 + number)  # The kernel does not deliver the signal to the first process of a container.
 
 
 class CommandError(Exception):

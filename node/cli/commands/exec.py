@@ -71,4 +71,4 @@ def exec(
     if user:
         request["user"] = user
     session = ExecSession(agents, job, request)
-    raise click.exceptions.Exit(attach(session, interactive=interactive, tty=tty))
+    raise click.exceptions.Exit(attach(session, interactive=interactive, tty=tty, raises_interrupt=True))

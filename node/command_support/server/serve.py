@@ -12,6 +12,7 @@ import sys
 import time
 from typing import NoReturn
 
+from node.command_support.exit_codes import die_by_signal
 from node.command_support.server.context import is_stopped, read_context
 from node.command_support.server.loaded_code import LoadedCode
 from node.command_support.server.worker import NUMBER, REPORT_BYTES_MAX, run_worker, send_number
@@ -98,9 +99,8 @@ class _Server:
             for worker in self._workers.values():
                 worker.close()
             run_worker(control, self._code)
-        except KeyboardInterrupt:
-            signal.signal(signal.SIGINT, signal.SIG_DFL)
-            signal.raise_signal(signal.SIGINT)
+        except KeyboardInterrupt as interruption:
+            die_by_signal(interruption)
         finally:
             os._exit(1)
 

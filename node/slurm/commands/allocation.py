@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError, NodeError
 from node.command_support.exec_session import ExecSession
+from node.command_support.exit_codes import raise_signalled
 from node.command_support.umask import current_umask
 from node.command_support.waiting import is_retryable
 from node.slurm.agent_client import with_retries
@@ -145,7 +146,7 @@ class NewAllocation:
         site = _site(agents)
         program = request.program
         self.job = submit(site, request.body(site), FAILED[program])
-        previous_handlers = {number: signal.signal(number, signal.default_int_handler) for number in ABORT_SIGNALS}
+        previous_handlers = {number: signal.signal(number, raise_signalled) for number in ABORT_SIGNALS}
         try:
             self._wait(request, quiet, within_s)
             if keep_alive:

@@ -18,7 +18,7 @@ from node.base.host.slurm_commands import SLURM_COMMANDS as COMMANDS
 from node.base.terminal.encoding import configure_stdout_encoding
 from node.base.terminal.streams import EscapedOutput, discard_output, is_failed_write, open_closed_streams
 from node.command_support import repeated_commands
-from node.command_support.exit_codes import INCOMPLETE, INTERRUPTED, OUTCOME_UNKNOWN
+from node.command_support.exit_codes import INCOMPLETE, OUTCOME_UNKNOWN, die_by_signal
 from node.slurm.agent_client import ClusterUnreachable
 from node.slurm.options.option_parser import HelpRequested, OptionError, OptionSyntaxError
 
@@ -63,9 +63,12 @@ def main() -> NoReturn:
 
     The process exits without interpreter shutdown, which would take as long as the command itself.
     """
-    repeated_commands.start_server_if_requested()
-    code = run_command()
-    repeated_commands.count_command()
+    try:
+        repeated_commands.start_server_if_requested()
+        code = run_command()
+        repeated_commands.count_command()
+    except KeyboardInterrupt as interruption:
+        die_by_signal(interruption)
     os._exit(code)
 
 
@@ -80,13 +83,14 @@ def run_command() -> int:
     if name in LONG_COMMANDS:
         repeated_commands.require_own_process()
     _restore_locale()
-    code = run(name, arguments)
-    for stream in (sys.stdout, sys.stderr):
-        try:
-            stream.flush()
-        except OSError:  # Either the command has already failed, or only diagnostics are lost.
-            discard_output(stream.fileno())
-    return code
+    try:
+        return run(name, arguments)
+    finally:
+        for stream in (sys.stdout, sys.stderr):
+            try:
+                stream.flush()
+            except OSError:  # Either the command has already failed, or only diagnostics are lost.
+                discard_output(stream.fileno())
 
 
 def _restore_locale() -> None:
@@ -101,7 +105,7 @@ def _restore_locale() -> None:
 
 
 def run(name: str, arguments: Sequence[str]) -> int:
-    """Run one command and return its exit code."""
+    """Run one command and return its exit code. Raises KeyboardInterrupt."""
     configure_stdout_encoding()
     diagnostics = cast("TextIO", _Diagnostics(sys.stderr))
     with redirect_stderr(diagnostics), EscapedOutput():
@@ -129,8 +133,6 @@ def _run_and_flush(name: str, arguments: Sequence[str]) -> int:
         sys.stdout.flush()
     except BrokenPipeError:  # The reader needs no more output, as in `squeue | head`.
         discard_output(1)
-    except KeyboardInterrupt:
-        return INTERRUPTED
     except OSError as error:
         if not is_failed_write(error):
             raise
@@ -172,8 +174,6 @@ def _run(name: str, arguments: Sequence[str]) -> int:
     except (NodeError, ClientError) as error:
         print("\n".join(f"{name}: error: {line}" for line in str(error).splitlines()), file=sys.stderr)
         return OUTCOME_UNKNOWN if is_outcome_unknown(error) else 1
-    except KeyboardInterrupt:
-        return INTERRUPTED
 
 
 def _has_working_directory() -> bool:

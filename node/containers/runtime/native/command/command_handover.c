@@ -15,8 +15,8 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-/* The first two match node/command_support/server/worker.py, and the third node/command_support/exit_codes.py. */
-enum { DESCRIPTORS_MAX = 128, RUN_DIRECTLY = 256, OUTCOME_UNKNOWN = 76, GREETING_TIMEOUT_MS = 2000 };
+/* The first two match node/command_support/server/worker.py, and the next two node/command_support/exit_codes.py. */
+enum { DESCRIPTORS_MAX = 128, RUN_DIRECTLY = 256, OUTCOME_UNKNOWN = 76, INTERRUPTED = 130, GREETING_TIMEOUT_MS = 2000 };
 
 /* The positions of the descriptors in a request. */
 enum { DIRECTORY, LIFELINE, FIRST_INHERITED };
@@ -132,6 +132,18 @@ static void follow_worker(int server, int signals, pid_t worker, const sigset_t 
         die_by_signal(-status);
     }
     if (has_status && status != RUN_DIRECTLY) {
+        /* Ctrl-C may have come too late for the worker. The shell would then continue its loop after a normal exit. */
+        if (status != INTERRUPTED) {
+            sigset_t all_but_interrupt;
+            sigfillset(&all_but_interrupt);
+            if (!sigismember(blocked, SIGINT)) {
+                sigdelset(&all_but_interrupt, SIGINT);
+            }
+            sigprocmask(SIG_SETMASK, &all_but_interrupt, NULL);
+            if (sigismember(&received, SIGINT)) {
+                kill(getpid(), SIGINT);
+            }
+        }
         _exit(status);
     }
     /* No worker has handled these signals. One that was sent to a whole job may also have killed the server. */
