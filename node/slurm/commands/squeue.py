@@ -16,7 +16,7 @@ from node.slurm.agent_client import AgentClient, current_user, missing_jobs_warn
 from node.slurm.brief_lists import fields_for
 from node.slurm.commands.heading import print_date, print_options
 from node.slurm.job_listing import lines
-from node.slurm.jobs import COMPACT, UNFINISHED, JobRow, read_states
+from node.slurm.jobs import COMPACT, UNFINISHED, JobRow, ListedJob, read_states
 from node.slurm.options.job_selection import (
     JobSelector,
     ResolvedIds,
@@ -35,7 +35,7 @@ from node.slurm.own_job import parse_current_job
 from node.slurm.site_settings import Site
 
 MIN_JOB_AGE_S = 300.0
-"""Slurm's MinJobAge: how long finished jobs are still listed when their states are requested."""
+"""Slurm's MinJobAge: how long squeue lists a finished job. It applies to named jobs only with `slurm_compatible`."""
 DEFAULT = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R"
 LONG = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R"
 ESTIMATE_COLUMNS = ("START_TIME", "END_TIME")
@@ -93,7 +93,8 @@ def _show(parsed: ParsedOptions) -> int:
         query["fields"] = fields_for(field.column.header for field in fields)
     jobs = agent.jobs(**query)
     missing = agent.missing
-    if wanted and not jobs and not _known(agent, wanted):
+    site = Site(agent.request)
+    if wanted and all(_has_expired(job, site) for job in jobs) and not _known(agent, site, wanted):
         print("slurm_load_jobs error: Invalid job id specified", file=sys.stderr)
         return 1
     for name in unknown_users(parsed.each("user"), jobs):
@@ -106,7 +107,7 @@ def _show(parsed: ParsedOptions) -> int:
         add_forecast(agent, jobs)
     selectors = ResolvedIds(jobs).current_runs(*wanted) if wanted else []
     rows = sorted(
-        _select_rows(parsed, selectors, (line for job in jobs for line in lines(job))),
+        _select_rows(parsed, selectors, (line for job in jobs if not _has_expired(job, site) for line in lines(job))),
         key=_order,
     )
     if order := parsed.get("sort"):
@@ -183,12 +184,17 @@ def _query(parsed: ParsedOptions, wanted: list[tuple[int, Any]]) -> dict[str, Qu
     return query
 
 
-def _known(agent: AgentClient, wanted: list[tuple[int, Any]]) -> bool:
+def _has_expired(job: ListedJob, site: Site) -> bool:
+    """Return whether Slurm would have forgotten a job. Workflow engines wait until `squeue -j` fails."""
+    return 0 < job.get("ended_unix_s", 0) < time.time() - MIN_JOB_AGE_S and site.slurm_compatible
+
+
+def _known(agent: AgentClient, site: Site, wanted: list[tuple[int, Any]]) -> bool:
     """Return whether a requested job exists. As in Slurm, a list of several IDs is never an error."""
     if len(wanted) > 1:
         return True
     job, _ = wanted[0]
-    return bool(agent.jobs(ids=job, tasks="live"))
+    return not all(_has_expired(run, site) for run in agent.jobs(ids=job, reruns=1, tasks="live"))
 
 
 def _select_rows(parsed: ParsedOptions, wanted: Sequence[JobSelector], shown: Iterable[JobRow]) -> Iterator[JobRow]:
