@@ -17,7 +17,7 @@ from node.slurm.job_listing import lines
 from node.slurm.jobs import JobRow
 from node.slurm.options.job_selection import ResolvedIds, by_job, matches_selector, narrowed
 from node.slurm.output import show as entries
-from node.slurm.output.nodes import partitions
+from node.slurm.output.nodes import partitions, with_reservations
 from node.slurm.own_job import parse_current_job
 from node.slurm.step_fetcher import StepFetcher
 
@@ -116,7 +116,7 @@ def _show_others(kind: str, value: str, one_line: bool, as_json: bool) -> int:
         chosen = licences
         shown = list(map(entries.licence_entry, licences))
     else:
-        nodes = agent.list_nodes()
+        nodes = with_reservations(agent.list_nodes(), settings)
         all_partitions = partitions(nodes, settings)
         names = set(expand_hosts(value))
         if kind == "partition":

@@ -27,6 +27,7 @@ from node.slurm.output.nodes import (
     partitions,
     sinfo_rank,
     state_of,
+    with_reservations,
 )
 from scheduler.model.formatting import format_elapsed
 
@@ -67,8 +68,9 @@ def _show(parsed: ParsedOptions) -> None:
     if "reservation" in parsed:
         _show_reservations(agent.list_settings(), header="noheader" not in parsed)
         return
-    nodes = [node for node in agent.list_nodes() if _passes_filters(parsed, node)]
-    shown_partitions = partitions(nodes, agent.list_settings())
+    settings = agent.list_settings()
+    nodes = [node for node in with_reservations(agent.list_nodes(), settings) if _passes_filters(parsed, node)]
+    shown_partitions = partitions(nodes, settings)
     if "partition" in parsed:
         shown_partitions = [partition for partition in shown_partitions if partition.name in parsed.each("partition")]
     if "json" in parsed or "yaml" in parsed:

@@ -11,7 +11,18 @@ from fofoca.documents import NodeDocument, ReservationDocument
 from node.base.notation.host_lists import compress_hosts
 from node.slurm.cluster_name import cluster_name
 from node.slurm.output.documents import number
-from node.slurm.output.nodes import Partition, cores, extras, features, megabytes, reason, state_of, tmp_disk, totals
+from node.slurm.output.nodes import (
+    Partition,
+    cores,
+    extras,
+    features,
+    megabytes,
+    reason,
+    reservation_flags,
+    state_of,
+    tmp_disk,
+    totals,
+)
 from node.slurm.output.show import VERSION, UsedLicence
 
 _STATES = {"draining": ["MIXED", "DRAIN"], "drained": ["IDLE", "DRAIN"]}
@@ -66,7 +77,7 @@ def node_document(node: NodeDocument, partitions: Iterable[Partition]) -> dict[s
 def _states(node: NodeDocument) -> list[str]:
     """Return a node's base state followed by its state flags."""
     state = state_of(node)
-    states = list(_STATES.get(state, [state.upper()]))
+    states = [*_STATES.get(state, [state.upper()]), *reservation_flags(node)]
     if node["state"] in ("failed", "suspect"):
         states.append("NOT_RESPONDING")
     return states

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, cast
 
-from fofoca.documents import NodeDocument, PartialNodeDocument, SettingDocument
+from fofoca.documents import NodeDocument, PartialNodeDocument, ReservationDocument, SettingDocument
 from node.base.notation.host_lists import compress_hosts
 from node.slurm.cluster_name import cluster_name
 from node.slurm.output.columns import Column, normalize_name
@@ -16,10 +16,12 @@ from node.slurm.syntax import format_extras, format_time
 from scheduler.model.released_reasons import is_set_down, without_down_tag
 
 AmountsField = Literal["allocatable", "committed", "used"]
+RESERVED_STATE = "reserved_state"
+"""The field that `with_reservations` adds to a node."""
 
 COMPACT = {
     "idle": "idle", "mixed": "mix", "allocated": "alloc", "draining": "drng", "drained": "drain", "down": "down",
-    "unknown": "unk", "reserved": "resv",
+    "unknown": "unk", "reserved": "resv", "maint": "maint",
 }  # fmt: skip
 
 
@@ -50,7 +52,7 @@ def in_state(node: PartialNodeDocument, word: str) -> bool:
         return state in ("draining", "drained")
     if wanted == "no_respond":
         return node["state"] in ("failed", "suspect")
-    return state == wanted or (wanted == "allocated" and state == "mixed")
+    return wanted in (state, _reserved_state(node)) or (wanted == "allocated" and state == "mixed")
 
 
 class Partition(NamedTuple):
@@ -101,14 +103,36 @@ class NodeGroup(NamedTuple):
         return self.nodes[0] if self.nodes else {}
 
 
-def partitions(nodes: Sequence[NodeDocument], settings: Sequence[SettingDocument]) -> list[Partition]:
-    """Return the configured partitions. If none is the default, a default partition of all nodes is added."""
-    reservations = {
-        node: setting["name"]
+def _active_reservations(settings: Sequence[SettingDocument]) -> dict[str, ReservationDocument]:
+    return {
+        node: setting
         for setting in settings
         if setting["kind"] == "reservation" and setting["start_unix_s"] <= time.time() < setting["end_unix_s"]
         for node in setting["nodes"]
     }
+
+
+def with_reservations(nodes: Sequence[NodeDocument], settings: Sequence[SettingDocument]) -> list[NodeDocument]:
+    """Add the state of each node's active reservation. One that admits nobody but root counts as maintenance."""
+    states = {
+        node: "reserved" if reservation["accounts"] or set(reservation["users"]) - {"root"} else "maint"
+        for node, reservation in _active_reservations(settings).items()
+    }
+    return [cast("NodeDocument", {**node, RESERVED_STATE: states.get(node["name"], "")}) for node in nodes]
+
+
+def _reserved_state(node: Mapping[str, object]) -> str:
+    return str(node.get(RESERVED_STATE, ""))
+
+
+def reservation_flags(node: PartialNodeDocument) -> list[str]:
+    """Return the flags that a node's reservation adds to its state in scontrol and in JSON."""
+    return {"maint": ["MAINTENANCE", "RESERVED"], "reserved": ["RESERVED"], "": []}[_reserved_state(node)]
+
+
+def partitions(nodes: Sequence[NodeDocument], settings: Sequence[SettingDocument]) -> list[Partition]:
+    """Return the configured partitions. If none is the default, a default partition of all nodes is added."""
+    reservations = {node: reservation["name"] for node, reservation in _active_reservations(settings).items()}
     declared = [
         Partition(
             name=partition["name"],
@@ -178,17 +202,21 @@ def shown_state(node: PartialNodeDocument) -> str:
     return state_of(node) + ("*" if node["state"] in ("failed", "suspect") else "")
 
 
+def _sinfo_state(node: PartialNodeDocument, names: Mapping[str, str]) -> str:
+    """Return a node's state in sinfo, where a reservation replaces `idle`. `names` has the abbreviations to use."""
+    state = state_of(node)
+    if state == "idle":
+        state = _reserved_state(node) or state
+    return names.get(state, state) + ("*" if node["state"] in ("failed", "suspect") else "")
+
+
 def sinfo_rank(node: PartialNodeDocument) -> int:
     """Return a node's sort rank in sinfo: unavailable nodes first, then busy ones, then idle ones."""
-    state = shown_state(node)
-    order = ("draining", "drained", "mixed", "allocated", "idle", "down")
+    state = _sinfo_state(node, {})
+    order = ("maint", "draining", "drained", "mixed", "reserved", "allocated", "idle", "down")
     if state.endswith("*"):
         return -1
     return order.index(state) if state in order else len(order)
-
-
-def _compact(node: PartialNodeDocument) -> str:
-    return COMPACT[state_of(node)] + ("*" if node["state"] in ("failed", "suspect") else "")
 
 
 def _limit(partition: Partition) -> str:
@@ -321,8 +349,9 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("R", "partitionname", "PARTITION", lambda group: group.partition.name),
     ("s", "size", "JOB_SIZE", _job_size),
     ("S", "allocnodes", "ALLOCNODES", lambda _: "all"),
-    ("t", "statecompact", "STATE", lambda group: _compact(group.representative) if group.nodes else "n/a"),
-    ("T", "statelong", "STATE", lambda group: shown_state(group.representative) if group.nodes else "n/a"),
+    ("t", "statecompact", "STATE",
+        lambda group: _sinfo_state(group.representative, COMPACT) if group.nodes else "n/a"),
+    ("T", "statelong", "STATE", lambda group: _sinfo_state(group.representative, {}) if group.nodes else "n/a"),
     ("u", "user", "USER", lambda group: group.representative.get("closed_by") or "Unknown"),
     ("U", "userlong", "USER", lambda group: group.representative.get("closed_by") or "Unknown"),
     ("v", "version", "VERSION", lambda _: "23.11.4"),

@@ -20,7 +20,7 @@ from node.slurm.limit_words import tres_name
 from node.slurm.output import job_columns, nodes
 from node.slurm.output.columns import Column, Item
 from node.slurm.output.job_columns import allocated, expected_end, format_timestamp, memory, requested
-from node.slurm.output.nodes import NodeGroup, Partition, cores, reason, shown_state, totals
+from node.slurm.output.nodes import NodeGroup, Partition, cores, reason, reservation_flags, shown_state, totals
 from node.slurm.syntax import format_extras
 from scheduler.model.formatting import format_elapsed
 
@@ -209,7 +209,7 @@ def node_entry(node: NodeDocument, known: Iterable[Partition]) -> Entry:
         partition for partition in known if any(member["name"] == node["name"] for member in partition.nodes)
     ]
     used_cores = -(-node["committed"]["cpu_milli"] // 1000)  # rounded up
-    state = shown_state(node).upper()
+    state = "+".join([shown_state(node).upper(), *reservation_flags(node)])
     allocated_tres = re.sub(",billing=[0-9]+", "", totals([node], "committed")) if used_cores else ""
     if node.get("closed_for"):
         attribution = f" [{node['closed_by']}@{format_timestamp(node['closed_unix_s'])}]"
