@@ -22,12 +22,24 @@ FALLBACK_PROGRAM = "fofoca-slurm"
 STEPS = "steps"
 """The file name of the list of steps, which is next to the job's script."""
 _HEAD = struct.Struct("<IIII")
-_STEP = struct.Struct("<III4xi3xBqqqq64s128s")
+_STEP = struct.Struct("<IIIHHiHxBqqqq56sff128s")
 """The layout of `struct step` in srun_steps.h."""
 _TIMED_OUT = 1
 _OOM_RULED_OUT = 2
+_HAS_DETAILS = 4
+_FRACTION_UNIT = 1 / 0xFFFF
 STEPS_MAX = 1024
 BYTES_MAX = _HEAD.size + STEPS_MAX * _STEP.size
+
+
+class StepDetails(msgspec.Struct, frozen=True, array_like=True):
+    """Further usage of a finished step. `StepDetailsDocument` describes the fields. `peak_node` is an index."""
+
+    system_s: float
+    mean_peak_bytes: int
+    peak_node: int
+    read_bytes: int
+    written_bytes: int
 
 
 class JobStep(msgspec.Struct, frozen=True, array_like=True):
@@ -46,6 +58,7 @@ class JobStep(msgspec.Struct, frozen=True, array_like=True):
     """The step's own limit while it runs, or 0."""
     timed_out: bool = False
     oom_ruled_out: bool = False
+    details: StepDetails | None = None
 
 
 class TaskSteps(msgspec.Struct, frozen=True, array_like=True):
@@ -72,9 +85,21 @@ def read(path: Path) -> tuple[JobStep, ...]:
 def _steps(content: bytes) -> Iterator[JobStep]:
     complete_bytes = (len(content) - _HEAD.size) // _STEP.size * _STEP.size
     for fields in _STEP.iter_unpack(content[_HEAD.size : _HEAD.size + max(0, complete_bytes)]):
-        id_, is_running, tasks, code, flags, started_ms, ended_ms, cpu_ms, peak_kb, name, node_bitmap = fields
+        id_, is_running, tasks, system_cpu, mean_peak, code, peak_node, flags, *rest = fields
+        started_ms, ended_ms, cpu_ms, peak_kb, name, read_bytes, written_bytes, node_bitmap = rest
         if started_ms <= 0:
             continue
+        cpu_s = max(0, cpu_ms) / 1000
+        peak_bytes = _byte_count(peak_kb << 10)
+        details = None
+        if flags & _HAS_DETAILS:
+            details = StepDetails(
+                system_s=round(cpu_s * system_cpu * _FRACTION_UNIT, 3),
+                mean_peak_bytes=round(peak_bytes * mean_peak * _FRACTION_UNIT),
+                peak_node=peak_node,
+                read_bytes=_byte_count(read_bytes),
+                written_bytes=_byte_count(written_bytes),
+            )
         yield JobStep(
             id=id_,
             name=name.split(b"\0")[0].decode("utf-8", "replace"),
@@ -83,9 +108,15 @@ def _steps(content: bytes) -> Iterator[JobStep]:
             code=code,
             started_unix_s=started_ms / 1000,
             ended_unix_s=0.0 if is_running else ended_ms / 1000,
-            cpu_s=max(0, cpu_ms) / 1000,
-            peak_bytes=max(0, peak_kb) << 10,
+            cpu_s=cpu_s,
+            peak_bytes=peak_bytes,
             time_limit_s=ended_ms & 0xFFFFFFFF if is_running else 0,  # The two fields share their bytes.
             timed_out=bool(flags & _TIMED_OUT),
             oom_ruled_out=bool(flags & _OOM_RULED_OUT),
+            details=details,
         )
+
+
+def _byte_count(number: float) -> int:
+    """Return a size that can be encoded, whatever the job has written to its list."""
+    return int(number) if 0 < number < 1 << 62 else 0

@@ -14,7 +14,7 @@ from node.slurm.commands.job_containers import STEPS_FILE, JobContainers
 from node.slurm.commands.mpi import LAUNCHER_VARIABLE, detect_mpi, launcher, wrap_in_launcher
 from node.slurm.commands.output_files import truncate_output_files
 from node.slurm.commands.session_guard import guarded
-from node.slurm.commands.step_claim import StepClaim, StepLimits
+from node.slurm.commands.step_claim import GpuRequest, StepClaim, StepLimits
 from node.slurm.commands.step_control import StepControl
 from node.slurm.commands.step_input import copy_input, reads_stdin
 from node.slurm.commands.step_marks import marked_as_relay
@@ -22,7 +22,8 @@ from node.slurm.commands.step_parts import RemotePart, StepPart, print_messages,
 from node.slurm.commands.submission import with_default_propagate
 from node.slurm.options.option_parser import ParsedOptions
 from node.slurm.options.programs import WRAPPER_VARIABLE
-from node.slurm.options.step_gpus import gpu_options, with_visible_gpus
+from node.slurm.options.sizes import gpus_of_task
+from node.slurm.options.step_gpus import divisible_gpus, gpu_options, with_visible_gpus
 from node.slurm.options.steps import (
     SlurmAllocation,
     StepRequest,
@@ -81,12 +82,14 @@ def _for_mpi_launcher(request: StepRequest) -> StepRequest:
 def step_limits(parsed: ParsedOptions, request: StepRequest, *, is_compatible: bool) -> StepLimits:
     """Return a step's limits. Steps reserve memory only with slurm_compatible."""
     memory_bytes = 0
+    task_bytes = 0
     if is_compatible and "mem" in parsed:
         memory_bytes = parse_memory(parsed.get("mem"))
     elif is_compatible and "mem-per-cpu" in parsed:
-        cpus = request.cpus_per_task * max(request.tasks_per_node)
-        memory_bytes = cpus * parse_memory(parsed.get("mem-per-cpu"), "mem-per-cpu")
-    return StepLimits(memory_mb=memory_bytes >> 20, time_s=int(parse_time(parsed.get("time", "0")) or 0))
+        task_bytes = request.cpus_per_task * parse_memory(parsed.get("mem-per-cpu"), "mem-per-cpu")
+        memory_bytes = task_bytes * max(request.tasks_per_node)
+    time_s = int(parse_time(parsed.get("time", "0")) or 0)
+    return StepLimits(memory_mb=memory_bytes >> 20, time_s=time_s, task_memory_mb=task_bytes >> 20)
 
 
 def _launcher_variables(parsed: ParsedOptions) -> dict[str, str]:
@@ -114,13 +117,15 @@ def _claim(
 ) -> StepClaim:
     overlaps = "overlap" in parsed or "oversubscribe" in parsed or "SLURM_STEP_ID" in os.environ
     is_compatible = is_compatible_job(allocation.variables)
+    options = gpu_options(parsed.values, allocation.variables)
+    planned_gpus = [node.wanted or 0 for node in gpus_on_nodes(parsed, request, allocation)]
     claim = StepClaim(
         containers,
         request,
         name,
         overlaps=overlaps,
         whole="whole" in parsed,
-        gpus=max(node.wanted or 0 for node in gpus_on_nodes(parsed, request, allocation)),
+        gpus=GpuRequest(planned_gpus, gpus_of_task(options), divisible_gpus(options)),
         limits=step_limits(parsed, request, is_compatible=is_compatible),
         on_event=control.on_claim_event,
     )
@@ -146,17 +151,18 @@ def run_step(
     code = 1
     stack = ExitStack()
     try:
-        node_names = [allocation.nodes[node_index] for node_index in claim.nodes]
+        request = claim.request
+        node_indices = request.nodes
+        node_names = [allocation.nodes[node_index] for node_index in node_indices]
         variables = step_variables(parsed, request, claim.step, node_names, os.environ.get("SLURM_JOB_NAME", name))
         if "preserve-env" in parsed:
             variables = {name: value for name, value in variables.items() if name not in PRESERVED_VARIABLES}
         variables |= _launcher_variables(parsed)
-        node_indices = claim.nodes
         if "verbose" in parsed:
             print_messages(describe_launch(allocation, request, claim.step, node_indices))
         node_gpus = gpus_on_nodes(parsed, request, allocation, node_indices)
         binding = gpu_options(parsed.values, allocation.variables)
-        parsed.words = with_visible_gpus(parsed.words, binding, node_gpus, claim.gpu_mask)
+        parsed.words = with_visible_gpus(parsed.words, binding, node_gpus, claim.gpu_masks)
         if mpi_type or len(node_indices) > 1:
             truncate_output_files(
                 parsed, request, claim.step, node_names, {**allocation.variables, **variables}, os.getcwd()
@@ -188,5 +194,5 @@ def run_step(
         code = control.wait(parts, f"{allocation.variables['SLURM_JOB_ID']}.{claim.step}", node_names[0])
     finally:
         with stack:
-            claim.release(code, oom_ruled_out=control.oom_ruled_out)
+            claim.release(code, control.usage, oom_ruled_out=control.oom_ruled_out)
     return code

@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 import subprocess
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from typing import NamedTuple
 
@@ -13,6 +13,7 @@ from node.base.errors import ClientError, NodeError
 from node.command_support.exec_session import ExecSession
 from node.slurm.commands.job_containers import JobContainers
 from node.slurm.commands.step_parts import write_all
+from node.slurm.commands.step_usage import UNKNOWN_USAGE, StepUsage
 from node.slurm.options.steps import PROGRAM, StepRequest
 
 WHOLE_NODE_CPUS = 1 << 20
@@ -22,10 +23,29 @@ FAILURE_EVENT_WAIT_S = 2.0
 
 
 class StepLimits(NamedTuple):
-    """A step's memory per node and its time limit. 0 means none."""
+    """A step's memory on its largest node, its time limit, and its memory per task. 0 means none."""
 
     memory_mb: int = 0
     time_s: int = 0
+    task_memory_mb: int = 0
+
+
+class GpuRequest(NamedTuple):
+    """The GPUs that a step reserves."""
+
+    planned: Sequence[int]
+    """The count on each node, if the step gets its planned task counts."""
+    per_task: int = 0
+    total: int = 0
+    """The count for the whole step, if it can be divided in any way."""
+
+
+def _division(request: StepRequest, gpus: GpuRequest, limits: StepLimits, *, whole: bool) -> str:
+    """Encode `struct division` of srun_steps.h."""
+    task_cpus = 0 if whole else request.cpus_per_task
+    numbers = (int(request.is_flexible), task_cpus, gpus.per_task, min(limits.task_memory_mb, LIMIT_MAX), gpus.total)
+    planned = (f"{tasks}:{count}" for tasks, count in zip(request.tasks_per_node, gpus.planned, strict=True))
+    return ",".join([*map(str, numbers), *planned])
 
 
 class StepClaim:
@@ -39,18 +59,19 @@ class StepClaim:
         *,
         overlaps: bool,
         whole: bool = False,
-        gpus: int = 0,
+        gpus: GpuRequest | None = None,
         limits: StepLimits | None = None,
         on_event: Callable[[str], None] = lambda _: None,
     ) -> None:
-        """`gpus` is the number of exclusive GPUs per node. `gpu_mask` then identifies the assigned ones.
-
-        With `limits`, another thread calls `on_event` with "timeout", "ending" or "signal NUMBER".
-        """
+        """With `limits`, another thread calls `on_event` with "timeout", "ending" or "signal NUMBER"."""
         cpus = WHOLE_NODE_CPUS if whole else request.cpus_per_task * max(request.tasks_per_node)
-        # An older srun reads only the first number of this argument.
-        terms = ",".join(str(min(number, LIMIT_MAX)) for number in (int(overlaps), *(limits or ())))
-        claim_arguments = (terms, request.node_count, request.tasks, cpus, gpus, name)
+        gpus = gpus or GpuRequest([0] * request.node_count)
+        # An older srun ignores the end of this argument.
+        terms = str(int(overlaps))
+        if limits is not None:
+            terms += f",{min(limits.memory_mb, LIMIT_MAX)},{min(limits.time_s, LIMIT_MAX)}"
+            terms += f"/{_division(request, gpus, limits, whole=whole)}"
+        claim_arguments = (terms, request.node_count, request.tasks, cpus, max(gpus.planned), name)
         self._process: subprocess.Popen[bytes] | None = None
         self.session: ExecSession | None = None
         lines = self._start(containers, (*claim_arguments, *request.nodes))
@@ -62,7 +83,10 @@ class StepClaim:
             raise NodeError("Cannot register a job step in this job. Check that the job is still running.")
         self.reports_events = line.startswith(b"events")
         """False without `limits`, and on a node of an older release."""
-        self.step, self.gpu_mask, *self.nodes = map(int, line.removeprefix(b"events").split())
+        step, common_mask, *words = line.removeprefix(b"events").split()
+        self.step = int(step)
+        self.request, self.gpu_masks = _granted(request, int(common_mask), words)
+        """The request with the step's nodes and its counts there, and the bit mask of its GPUs on each node."""
         # Read even without events, because the agent stops a session whose client is idle.
         self._reader = threading.Thread(target=_read_events, args=(lines, on_event), daemon=True)
         self._reader.start()
@@ -76,9 +100,9 @@ class StepClaim:
         assert self._process.stdout is not None
         return iter(self._process.stdout)
 
-    def release(self, code: int, *, oom_ruled_out: bool = False) -> None:
-        """Release the reservation and record the step's exit code."""
-        result_line = b"%d 0 0 %d\n" % (code, oom_ruled_out)
+    def release(self, code: int, usage: StepUsage = UNKNOWN_USAGE, *, oom_ruled_out: bool = False) -> None:
+        """Release the reservation and record the step's exit code and usage."""
+        result_line = b" ".join(b"%d" % number for number in (code, 0, 0, oom_ruled_out, *usage)) + b"\n"
         if self._process is not None:
             assert self._process.stdin is not None
             with suppress(BrokenPipeError), self._process.stdin as pipe:  # A killed claim is already released.
@@ -88,6 +112,16 @@ class StepClaim:
             self.session.feed(io.BytesIO(result_line).read).join()
         if code:  # An event may explain the failure.
             self._reader.join(FAILURE_EVENT_WAIT_S)
+
+
+def _granted(request: StepRequest, common_mask: int, words: Sequence[bytes]) -> tuple[StepRequest, list[int]]:
+    """Apply the nodes of a claim's response, each of which is NODE:TASKS:MASK. An older srun prints only NODE."""
+    nodes, *columns = zip(*(map(int, word.split(b":")) for word in words), strict=True)
+    if not columns:
+        return request._replace(nodes=nodes), [common_mask] * len(nodes)
+    tasks, masks = columns
+    gpus = tuple(mask.bit_count() for mask in masks) if any(masks) else ()
+    return request._replace(nodes=nodes, shares=tasks, gpus=gpus), list(masks)
 
 
 def _read_events(lines: Iterator[bytes], on_event: Callable[[str], None]) -> None:

@@ -16,8 +16,9 @@ from functools import partial
 from math import inf
 
 from node.slurm.commands.step_marks import REQUEST_STATUS, REQUEST_WAIT_EXPIRED
-from node.slurm.commands.step_output import FIRST_EXIT, OOM_RULED_OUT
+from node.slurm.commands.step_output import FIRST_EXIT, OOM_RULED_OUT, USAGE
 from node.slurm.commands.step_parts import FORWARDED_SIGNALS, StepPart, print_messages
+from node.slurm.commands.step_usage import UNKNOWN_USAGE, StepUsage, total_usage
 from node.slurm.options.option_parser import ParsedOptions
 from node.slurm.options.steps import kills_on_bad_exit
 
@@ -59,6 +60,7 @@ class StepControl:
         self._running: set[StepPart] = set()
         self._killed: set[StepPart] = set()
         self._killed_without_oom: set[StepPart] = set()
+        self._usages: dict[StepPart, StepUsage | None] = {}
         self._code = 0
         self._interrupted_s = -inf
         self._step_id = ""
@@ -68,6 +70,12 @@ class StepControl:
     def oom_ruled_out(self) -> bool:
         """Whether tasks were killed, but none for lack of memory."""
         return bool(self._killed) and self._killed <= self._killed_without_oom
+
+    @property
+    def usage(self) -> StepUsage:
+        """The usage of the whole step. It is unknown if a part has not reported its own."""
+        reported = [usage for usage in self._usages.values() if usage is not None]
+        return total_usage(reported) if reported and len(reported) == len(self._usages) else UNKNOWN_USAGE
 
     def on_claim_event(self, event: str) -> None:
         """Handle an event of the step's claim. Any thread may call this."""
@@ -84,6 +92,7 @@ class StepControl:
     def wait(self, parts: Sequence[StepPart], step_id: str, first_node: str) -> int:
         """Launch the parts and return their highest exit code. Call this on the main thread."""
         self._running = set(parts)
+        self._usages = dict.fromkeys(parts)
         self._step_id = step_id
         self._first_node = first_node
         handlers = {number: signal.signal(number, self._on_signal) for number in FORWARDED_SIGNALS}
@@ -115,6 +124,8 @@ class StepControl:
     def _on_part_event(self, part: StepPart, event: str) -> None:
         if event == FIRST_EXIT:
             self._actions.put(self._on_task_exit)
+        elif event.startswith(USAGE):
+            self._usages[part] = StepUsage.parse(event.removeprefix(USAGE))
         elif event == OOM_RULED_OUT:
             self._actions.put(partial(self._killed_without_oom.add, part))
 

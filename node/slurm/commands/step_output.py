@@ -6,10 +6,12 @@ import re
 from collections.abc import Iterator
 from select import PIPE_BUF
 
-EVENT = re.compile(rb"srun: \x1eevent ([a-z-]+)\n")
+EVENT = re.compile(rb"srun: \x1eevent ([a-z0-9 -]+)\n")
 """An event of report_event() in srun_streams.c. It is sent through stderr, because a session has no third stream."""
 FIRST_EXIT = "first-exit"
 """The event that the first task of a part with --wait has exited."""
+USAGE = "usage "
+"""The start of the event with the usage of a part's tasks."""
 OOM_RULED_OUT = "oom-ruled-out"
 """The event that tasks were killed, but not for lack of memory."""
 

@@ -76,15 +76,23 @@ def gpu_options(step_options: Mapping[str, str], variables: Mapping[str, str]) -
     return options
 
 
-def step_gpus(options: Mapping[str, str], job: str, tasks: Sequence[int], of_nodes: Sequence[int]) -> list[NodeGpus]:
+def divisible_gpus(options: Mapping[str, str]) -> int:
+    """Return the step's total of GPUs from `--gpus`, or 0 if another option sets the count on each node."""
+    others = {name: value for name, value in options.items() if name != "gpus"}
+    return 0 if requested_extras(others, nodes=1, tasks=1)[GPU] else total_gpus(options)
+
+
+def step_gpus(
+    options: Mapping[str, str], job: str, tasks: Sequence[int], of_nodes: Sequence[int], *, rounds_up: bool = True
+) -> list[NodeGpus]:
     """Return a step's GPUs on each node, given its tasks and the job's GPUs there. Raises OptionError or InvalidValue.
 
-    `options` come from `gpu_options`.
+    `options` come from `gpu_options`. With `rounds_up`, a total of GPUs becomes equal shares if those fit.
     """
     if options.keys().isdisjoint(GPU_OPTIONS):
         return [NodeGpus(count, None, of_node) for count, of_node in zip(tasks, of_nodes, strict=True)]
     wanted = [requested_extras(options, len(tasks), count * len(tasks))[GPU] for count in tasks]
-    if total_gpus(options) and wanted[0] > min(of_nodes):
+    if total_gpus(options) and (wanted[0] > min(of_nodes) or (divisible_gpus(options) and not rounds_up)):
         wanted = distribute_tasks(total_gpus(options), of_nodes)
     for count, of_node in zip(wanted, of_nodes, strict=True):
         if count > of_node:
@@ -96,7 +104,7 @@ def step_gpus(options: Mapping[str, str], job: str, tasks: Sequence[int], of_nod
 
 
 def with_visible_gpus(
-    words: Sequence[str], options: Mapping[str, str], nodes: Sequence[NodeGpus], mask: int
+    words: Sequence[str], options: Mapping[str, str], nodes: Sequence[NodeGpus], masks: Sequence[int]
 ) -> list[str]:
     """Wrap a command so that each task sees only its own GPUs. Raises InvalidValue for an invalid binding."""
     per_task = gpus_of_task(options)
@@ -106,7 +114,7 @@ def with_visible_gpus(
     exceptions: dict[str, str] = {}
     hides_gpus = False
     for position, node in enumerate(nodes):
-        indices = node.indices(mask)
+        indices = node.indices(masks[position])
         for task in range(node.tasks):
             share = list(dict.fromkeys(_share(bind, indices, task)))
             hides_gpus |= share != list(range(node.of_node))

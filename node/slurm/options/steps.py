@@ -105,6 +105,10 @@ class StepRequest(NamedTuple):
     distribution: Distribution = Distribution("block")
     turns: tuple[int, ...] = ()
     """The position in `nodes` of each rank, for an arbitrary distribution."""
+    is_flexible: bool = False
+    """Whether the step can have other task counts on its nodes, while other steps occupy the planned ones."""
+    gpus: tuple[int, ...] = ()
+    """The number of GPUs that the step has claimed on each of `nodes`, or () before its claim."""
 
     @property
     def rank_count(self) -> int:
@@ -208,6 +212,7 @@ def _choose_nodes(parsed: ParsedOptions, allocation: SlurmAllocation, cpus_per_t
 
     shares = _recorded_shares(parsed, allocation, request)
     if not shares and "ntasks-per-node" not in parsed:
+        request = request._replace(is_flexible=True)
         shares = distribute_tasks(counts.tasks, [slots[position].tasks for position in positions])
     if shares and shares != request.tasks_per_node:
         return request._replace(shares=tuple(shares))
@@ -288,7 +293,12 @@ def gpus_on_nodes(
     gpus = job_gpus(allocation.variables, len(allocation.nodes))
     of_nodes = [gpus[node] for node in nodes or request.nodes] or gpus
     options = gpu_options(parsed.values, allocation.variables)
-    return step_gpus(options, allocation.job, request.tasks_per_node, of_nodes[: request.node_count])
+    if request.gpus:
+        return list(map(NodeGpus, request.tasks_per_node, request.gpus, of_nodes))
+    is_compatible = is_compatible_job(allocation.variables)
+    return step_gpus(
+        options, allocation.job, request.tasks_per_node, of_nodes[: request.node_count], rounds_up=not is_compatible
+    )
 
 
 def node_variables(
@@ -478,7 +488,7 @@ def _texts(
     yield from (f"V{name}={value}" for name, value in environment.items())
     yield from (f"r{rank}" for rank in request.ranks_on(node_index))
     yield from (f"W{word}" for word in parsed.words)
-    yield from (f"n{request.rank_count}", f"s{step}", f"N{node_index}")
+    yield from (f"n{request.rank_count}", f"s{step}", f"N{node_index}", "M")
     for letter, name in (("i", "input"), ("o", "output"), ("e", "error"), ("w", "wait")):
         if name in parsed:
             yield letter + parsed.get(name)

@@ -98,7 +98,7 @@ def step_of(arguments: Sequence[str]) -> object:
     parsed = SRUN.parse([*arguments, "true"])
     request = step_request(parsed, job)
     gpus = step_gpus(parsed.values, "7", request.tasks_per_node, [4] * request.node_count)
-    commands = with_visible_gpus(["true"], parsed.values, gpus, 0)
+    commands = with_visible_gpus(["true"], parsed.values, gpus, [0] * len(gpus))
     return (
         request,
         gpus,
@@ -227,7 +227,7 @@ def visible_gpus(options: str, tasks: int = 1, mask: int = 0, **job: str) -> lis
     variables = {"SLURM_JOB_ID": "7", "SLURM_GPUS_ON_NODE": "4", **job}
     values = gpu_options(SRUN.parse(options.split()).values, variables)
     gpus = step_gpus(values, "7", [tasks], [4])
-    command = with_visible_gpus(["/bin/sh", "-c", "echo $CUDA_VISIBLE_DEVICES"], values, gpus, mask)
+    command = with_visible_gpus(["/bin/sh", "-c", "echo $CUDA_VISIBLE_DEVICES"], values, gpus, [mask])
     base_env = {"PATH": "/usr/bin:/bin", "CUDA_VISIBLE_DEVICES": "0,1,2,3"}
     results = [
         subprocess.run(command, env=base_env | {"SLURM_LOCALID": str(task)}, capture_output=True, text=True, check=True)
@@ -255,4 +255,4 @@ def test_more_gpus_than_job_has_are_rejected() -> None:
     with pytest.raises(OptionError, match="Unable to create step for job 7: Invalid generic resource"):
         step_gpus({"gpus": "5"}, "7", [1], [4])
     with pytest.raises(InvalidValue, match="gpu-bind"):
-        with_visible_gpus(["true"], {"gpu-bind": "sideways:3"}, [NodeGpus(1, None, 4)], 0)
+        with_visible_gpus(["true"], {"gpu-bind": "sideways:3"}, [NodeGpus(1, None, 4)], [0])

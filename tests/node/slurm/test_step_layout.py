@@ -70,8 +70,8 @@ def test_tasks_get_their_own_gpus_on_unequal_nodes(line, expected):
     parsed = SRUN.parse(line.split())
     allocation = SlurmAllocation.read(JOB | GPUS)
     nodes = gpus_on_nodes(parsed, step_request(parsed, allocation), allocation)
-    mask = (1 << max(node.wanted for node in nodes)) - 1
-    command = with_visible_gpus(["printenv", "CUDA_VISIBLE_DEVICES"], parsed.values, nodes, mask)
+    masks = [(1 << node.wanted) - 1 for node in nodes]
+    command = with_visible_gpus(["printenv", "CUDA_VISIBLE_DEVICES"], parsed.values, nodes, masks)
     visible = []
     for position, node in enumerate(nodes):
         variables = {"SLURM_NODEID": str(position), "CUDA_VISIBLE_DEVICES": ",".join("abcd"[: node.of_node])}

@@ -6,9 +6,13 @@
  *       Run this node's tasks of a step that was started elsewhere. Reads directives, then task input, from stdin.
  *   srun --rank [DIRECTIVE...] -- COMMAND...
  *       Run one task under an MPI launcher, with the rank that the launcher assigned.
- *   srun --claim OVERLAPS[,MEMORY_MB,LIMIT_S] NODES TASKS CPUS GPUS NAME [NODE...]
+ *   srun --claim OVERLAPS[,MEMORY_MB,LIMIT_S[/DIVISION]] NODES TASKS CPUS GPUS NAME [NODE...]
  *       Reserve resources for a step. Prints "ID GPUS NODE...", then reads the step's result from stdin.
  *       With the optional values, the line starts with "events", and the step's events follow it.
+ *       DIVISION has the numbers of `struct division`, and then ",TASKS:GPUS" for each node. Each NODE of the response
+ *       is then followed by ":TASKS:GPUS". The response's GPUS are bit masks.
+ *   srun --sample STEP
+ *       Print the usage so far of the step's tasks on this node.
  *   srun --signal STEP NUMBER
  *       Send a signal to a running step.
  *   srun --limit STEP SECONDS
@@ -418,7 +422,8 @@ static int is_inside_job(void) {
 }
 
 static int run_here(int count, char **arguments) {
-    int all = count_nodes(), here = env_number("FOFOCA_NODE_PLACE", 0), node = here;
+    int all = count_nodes(), here = env_number("FOFOCA_NODE_PLACE", 0);
+    struct share share = {.node = here};
     if (!is_inside_job() || !is_simple(count, arguments)) {
         exec_full_srun(arguments);
     }
@@ -442,8 +447,8 @@ static int run_here(int count, char **arguments) {
                             .wanted = overlaps ? &here : NULL,
                             .name = name};
     mask_requests(SIG_BLOCK);
-    struct step *step = list ? claim(&node, &demand) : NULL;
-    if (node != here) {
+    struct step *step = list ? claim(&share, &demand) : NULL;
+    if (share.node != here) {
         cancel_claim(step);
         mask_requests(SIG_UNBLOCK);
         exec_full_srun(arguments);
@@ -467,11 +472,7 @@ static int run_here(int count, char **arguments) {
         plan_binding(self.tasks, !overlaps, 1);
     }
     int code = run(NULL);
-    struct rusage usage;
-    getrusage(RUSAGE_CHILDREN, &usage);
-    int64_t cpu_us =
-        (usage.ru_utime.tv_sec + usage.ru_stime.tv_sec) * 1000000LL + usage.ru_utime.tv_usec + usage.ru_stime.tv_usec;
-    end_step(step, code, cpu_us / 1000, usage.ru_maxrss);
+    end_step(step, code, &self.usage);
     return code;
 }
 
@@ -532,6 +533,9 @@ int main(int count, char **arguments) {
     }
     if (!strcmp(arguments[1], "--signal") && count == 4) {
         return signal_step(atoi(arguments[2]), atoi(arguments[3]));
+    }
+    if (!strcmp(arguments[1], "--sample") && count == 3) {
+        return print_step_usage(atoi(arguments[2]));
     }
     if (!strcmp(arguments[1], "--limit") && count == 4) {
         return limit_step(atoi(arguments[2]), atoll(arguments[3]));

@@ -5,6 +5,7 @@
 #include <signal.h>
 #include <stdio.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/signalfd.h>
 #include <unistd.h>
 
@@ -44,8 +45,27 @@ static void report_events(struct step *step, int signals) {
     }
 }
 
+/* Parse the part of a claim's first argument that follows "/". Return NULL if there is none or it is incomplete. */
+static const struct division *parse_division(const char *terms, int node_count) {
+    static struct division division;
+    const char *at = strchr(terms, '/');
+    int length = 0;
+    if (!at || sscanf(at, "/%d,%d,%d,%u,%d%n", &division.is_flexible, &division.task_cpus, &division.task_gpus,
+                      &division.task_memory_mb, &division.total_gpus, &length) != 5) {
+        return NULL;
+    }
+    for (int position = 0; position < node_count; position++) {
+        at += length;
+        if (sscanf(at, ",%d:%d%n", &division.tasks[position], &division.gpus[position], &length) != 2) {
+            return NULL;
+        }
+    }
+    return &division;
+}
+
 int hold_claim(int count, char **words) {
-    static int nodes[NODES_MAX], wanted[NODES_MAX];
+    static struct share shares[NODES_MAX];
+    static int wanted[NODES_MAX];
     int named = count - 6;
     struct demand demand = {.node_count = atoi(words[1]),
                             .tasks = atoi(words[2]),
@@ -63,11 +83,12 @@ int hold_claim(int count, char **words) {
     for (int index = 0; index < named; index++) {
         wanted[index] = atoi(words[6 + index]) % NODES_MAX;
     }
+    demand.division = parse_division(words[0], demand.node_count);
     if (!list) {
         fail("cannot open the job's step table");
     }
     mask_requests(SIG_BLOCK);
-    struct step *step = claim(nodes, &demand);
+    struct step *step = claim(shares, &demand);
     int64_t oom_kills = count_oom_kills();
     int signals = open_signals(); /* this process must survive the step's signals to record its result */
     if (demand.takes_requests) {
@@ -76,9 +97,12 @@ int hold_claim(int count, char **words) {
     } else if (getppid() > 1) {
         step->srun_pid = getppid();
     }
-    printf("%u %llu", step->id, (unsigned long long)step->gpus);
+    printf("%u %llu", step->id, (unsigned long long)shares->gpus);
     for (int index = 0; index < demand.node_count; index++) {
-        printf(" %d", nodes[index]);
+        printf(" %d", shares[index].node);
+        if (demand.division) {
+            printf(":%d:%llu", shares[index].tasks, (unsigned long long)shares[index].gpus);
+        }
     }
     putchar('\n');
     fflush(stdout);
@@ -86,13 +110,17 @@ int hold_claim(int count, char **words) {
         report_events(step, signals);
     }
     int code, oom_ruled_out = 0;
-    long long cpu_ms = 0, peak_kb = 0;
-    if (scanf("%d %lld %lld %d", &code, &cpu_ms, &peak_kb, &oom_ruled_out) < 1) {
+    struct usage usage = {0};
+    /* Only the srun of earlier releases reads the second and third number. */
+    if (scanf("%d %*d %*d %d", &code, &oom_ruled_out) < 1) {
         code = 128 + SIGKILL; /* the calling srun has died */
         oom_ruled_out = has_no_oom_kill_since(oom_kills);
     }
+    if (!scan_usage(&usage)) {
+        usage = (struct usage){0};
+    }
     step->oom_ruled_out = oom_ruled_out != 0;
-    end_step(step, code, cpu_ms, peak_kb);
+    end_step(step, code, &usage);
     return 0;
 }
 
@@ -125,17 +153,34 @@ int limit_step(unsigned id, unsigned limit_s) {
     return !send_request(step->srun_pid, REQUEST_NEW_LIMIT);
 }
 
-/* Send a request to a step's launchers whose process IDs are in a range. Return how many received it. */
-static int request_range(unsigned id, int request, pid_t first, pid_t last) {
+/* Call `visit` for a step's launchers whose process IDs are in a range. Return the sum of its results. */
+static int visit_launchers(unsigned id, int (*visit)(pid_t, void *), void *argument, pid_t first, pid_t last) {
     struct mark mark = find_mark(first, last);
     if (!mark.flags) {
         return 0;
     }
-    int reached = mark.step == id && (mark.flags & MARK_LAUNCHER) && send_request(mark.pid, request);
-    return reached + request_range(id, request, first, mark.pid - 1) + request_range(id, request, mark.pid + 1, last);
+    int result = mark.step == id && (mark.flags & MARK_LAUNCHER) && visit(mark.pid, argument);
+    return result + visit_launchers(id, visit, argument, first, mark.pid - 1) +
+           visit_launchers(id, visit, argument, mark.pid + 1, last);
+}
+
+static int request_launcher(pid_t pid, void *request) {
+    return send_request(pid, *(int *)request);
 }
 
 int request_launchers(unsigned id, int request) {
     open_list();
-    return !request_range(id, request, 1, PID_MAX);
+    return !visit_launchers(id, request_launcher, &request, 1, PID_MAX);
+}
+
+static int measure_launcher(pid_t pid, void *usage) {
+    sample_launcher(pid, usage);
+    return 1;
+}
+
+int print_step_usage(unsigned id) {
+    struct usage usage = {0};
+    open_list();
+    visit_launchers(id, measure_launcher, &usage, 1, PID_MAX);
+    return puts(format_usage(&usage)) < 0;
 }

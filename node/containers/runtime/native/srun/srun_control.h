@@ -11,4 +11,6 @@ int limit_step(unsigned id, unsigned limit_s);
 
 int request_launchers(unsigned id, int request);
 
+int print_step_usage(unsigned id);
+
 #endif

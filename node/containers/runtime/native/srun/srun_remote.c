@@ -119,6 +119,9 @@ static void apply_directive(char *at) {
         case 'T':
             binding.threads_per_core = atoi(at + 1);
             break;
+        case 'M':
+            self.reports_usage = 1;
+            break;
         case 'O':
             overlaps = 1;
             break;
@@ -231,6 +234,7 @@ int run_rank(char **directives) {
     self.step = env_number("SLURM_STEP_ID", 0);
     self.quiet = 1; /* the MPI launcher reports the rank's exit code or signal */
     int code = run(&rank);
+    add_rank_usage(self.step, &self.usage);
     if (WIFSIGNALED(self.here->status)) {
         die_of(WTERMSIG(self.here->status));
     }

@@ -78,8 +78,7 @@ static int handles_signal(pid_t pid, int number) {
     return handled >> (number - 1) & 1;
 }
 
-/* Return the children of all threads of a process. The caller frees the list. */
-static pid_t *list_children(pid_t parent, size_t *count) {
+pid_t *list_children(pid_t parent, size_t *count) {
     char pattern[64];
     glob_t threads;
     pid_t *children = NULL;

@@ -31,4 +31,7 @@ void untie_task(struct task *task);
 /* Return whether a signal is a request to exit that a process can handle. */
 int is_termination(int number);
 
+/* Return the children of all threads of a process. The caller frees the list. */
+pid_t *list_children(pid_t parent, size_t *count);
+
 #endif

@@ -11,6 +11,7 @@
 #include <sys/resource.h>
 #include <unistd.h>
 
+#include "srun_shares.h"
 #include "srun_support.h"
 #include "step_marks.h"
 
@@ -113,89 +114,101 @@ void count_cpus(int *cpus, int nodes) {
     parse_counts(env_text("SLURM_JOB_CPUS_PER_NODE", "1"), cpus, nodes, 1);
 }
 
+void count_gpus(int *gpus, int nodes) {
+    parse_counts(env_text("SLURM_FOFOCA_GPUS_PER_NODE", env_text("SLURM_GPUS_ON_NODE", "0")), gpus, nodes, 0);
+}
+
 enum { STEP_IDS_PER_NODE = 1000000 };
 
-static int is_on(const struct step *step, int node) {
-    return step->nodes[node / 8] >> node % 8 & 1;
-}
+/* The record of the step that starts an MPI launcher's daemons, which belong to the launcher's step. */
+static struct step unlisted;
 
-static uint64_t first_gpus(uint64_t of, int count) {
-    return count > 0 && of ? (of & -of) | first_gpus(of & (of - 1), count - 1) : 0;
-}
+/* The further entries of the uneven step that this process has claimed. */
+static struct step *reservations[NODES_MAX];
 
-/* Return whether a node with `cpus` of the job's cores has memory for another step. An oversized step runs alone. */
-static int has_memory(int cpus, int64_t used_mb, int64_t needed_mb) {
-    if (!used_mb || !needed_mb) {
-        return 1;
-    }
-    int64_t total_mb = env_number("SLURM_MEM_PER_NODE", 0);
-    if (!total_mb) {
-        total_mb = (int64_t)env_number("SLURM_MEM_PER_CPU", 0) * cpus;
-    }
-    if (!total_mb) {
-        total_mb = (int64_t)env_number("SLURM_MEM_PER_GPU", 0) * env_number("SLURM_GPUS_ON_NODE", 0);
-    }
-    return !total_mb || used_mb + needed_mb <= total_mb;
-}
+static int reservation_count;
 
-/* Select nodes with enough free resources, store them in `nodes`, and return whether enough were found. `gpus` is
- * narrowed to the GPUs that are free on all selected nodes. */
-static int choose_nodes(int *nodes, const struct demand *demand, uint64_t *gpus) {
-    int all = count_nodes(), count = demand->node_count, cpus = demand->cpus;
-    const int *wanted = demand->wanted;
-    int64_t used_mb[NODES_MAX] = {0};
-    int capacity[NODES_MAX] = {0}, gpu_counts[NODES_MAX] = {0}, used[NODES_MAX] = {0}, found = 0;
-    uint64_t taken[NODES_MAX] = {0};
-    count_cpus(capacity, all);
-    parse_counts(env_text("SLURM_FOFOCA_GPUS_PER_NODE", env_text("SLURM_GPUS_ON_NODE", "0")), gpu_counts, all, 0);
-    for (int each = 0; each < STEPS_MAX; each++) {
-        struct step *step = &list->steps[each];
-        if (step->srun_pid && !is_locked(STEP + each)) {
+static void end_abandoned_steps(void) {
+    for (int slot = 0; slot < STEPS_MAX; slot++) {
+        struct step *step = &list->steps[slot];
+        if (step->srun_pid && !is_locked(STEP + slot)) {
             step->srun_pid = 0;
             step->code = 137;
             step->oom_ruled_out = 1;
             step->ended_ms = now_ms();
         }
-        for (int node = 0; step->srun_pid && node < all; node++) {
-            if (is_on(step, node)) {
-                used[node] += step->cpus;
-                used_mb[node] += step->running.memory_mb;
-                taken[node] |= __builtin_popcountll(step->gpus) > gpu_counts[node] ? ~0ULL : step->gpus;
-            }
-        }
     }
-    int candidates = wanted ? demand->wanted_count : all, with_cpus = 0, with_gpus = 0;
-    for (int index = 0; index < candidates; index++) {
-        int node = wanted ? wanted[index] : index;
-        with_gpus += gpu_counts[node] >= demand->gpus;
-        with_cpus += gpu_counts[node] >= demand->gpus && capacity[node] >= cpus;
-    }
-    /* If too few nodes are large enough, the step takes all cores or GPUs of a smaller one. */
-    for (int index = 0; found < count && index < candidates; index++) {
-        int node = wanted ? wanted[index] : index;
-        int needed_cpus = with_cpus >= count || cpus < capacity[node] ? cpus : capacity[node];
-        int takes_all_gpus = with_gpus < count && gpu_counts[node] < demand->gpus;
-        uint64_t own_gpus = first_gpus(~0ULL, gpu_counts[node]), free_gpus = own_gpus & ~taken[node];
-        int has_gpus = takes_all_gpus ? free_gpus == own_gpus : __builtin_popcountll(*gpus & free_gpus) >= demand->gpus;
-        if (capacity[node] - used[node] < needed_cpus || !has_gpus ||
-            !has_memory(capacity[node], used_mb[node], demand->memory_mb)) {
-            continue;
-        }
-        nodes[found++] = node;
-        if (!takes_all_gpus) {
-            *gpus &= free_gpus;
-        }
-    }
-    return found == count;
 }
 
-struct step *claim(int *nodes, const struct demand *demand) {
-    int count = demand->node_count, overlaps = demand->overlaps, slot = 0;
-    const int *wanted = demand->wanted;
-    uint64_t gpus;
-    static struct step unlisted;
+/* Return the entry that finished first, or NULL if all are in use. */
+static struct step *oldest_entry(void) {
+    struct step *oldest = NULL;
+    for (struct step *step = list->steps; step < list->steps + STEPS_MAX; step++) {
+        if (!step->srun_pid && (!oldest || step->ended_ms < oldest->ended_ms)) {
+            oldest = step;
+        }
+    }
+    return oldest;
+}
+
+/* Add an entry that this process holds, for a share's resources. The table must have a free entry. */
+static struct step *add_entry(unsigned id, const struct share *share) {
+    struct step *step = oldest_entry();
+    *step = (struct step){.id = id,
+                          .srun_pid = getpid(),
+                          .cpus = share->cpus,
+                          .running.memory_mb = share->memory_mb,
+                          .gpus = share->gpus};
+    lock(STEP + (step - list->steps), F_WRLCK);
+    return step;
+}
+
+static void add_node(struct step *step, int node) {
+    step->nodes[node / 8] |= 1 << node % 8;
+}
+
+/* Return the position of the first share that has the same resources as the one at `position`. */
+static int first_equal(const struct share *shares, int position) {
+    const struct share *own = &shares[position], *other = shares;
+    while (other->cpus != own->cpus || other->gpus != own->gpus || other->memory_mb != own->memory_mb) {
+        other++;
+    }
+    return other - shares;
+}
+
+static int count_distinct(const struct share *shares, int count) {
+    int distinct = 0;
+    for (int position = 0; position < count; position++) {
+        distinct += first_equal(shares, position) == position;
+    }
+    return distinct;
+}
+
+static int has_free_entries(const struct share *shares, int count) {
+    int distinct = count_distinct(shares, count), needed = distinct > 1 ? distinct + 1 : 1;
+    for (int slot = 0; needed && slot < STEPS_MAX; slot++) {
+        needed -= !list->steps[slot].srun_pid;
+    }
+    return !needed;
+}
+
+/* An entry has the same resources on all its nodes, so an uneven step needs one more for each size of share. */
+static void reserve_uneven(const struct share *shares, int count) {
+    static struct step *entries[NODES_MAX];
+    for (int position = 0; position < count; position++) {
+        int first = first_equal(shares, position);
+        if (first == position) {
+            entries[first] = reservations[reservation_count++] = add_entry(UINT32_MAX, &shares[first]);
+        }
+        add_node(entries[first], shares[position].node);
+    }
+}
+
+struct step *claim(struct share *shares, const struct demand *demand) {
+    int count = demand->node_count, overlaps = demand->overlaps;
     for (int each = 0; overlaps && each < count; each++) {
-        nodes[each] = wanted ? wanted[each] : each;
+        shares[each] = (struct share){.node = demand->wanted ? demand->wanted[each] : each,
+                                      .tasks = planned_share(demand, each).tasks};
     }
     if (overlaps && getenv(LAUNCHER_VARIABLE)) {
         unlisted.id = env_number("SLURM_STEP_ID", 0);
@@ -206,39 +219,32 @@ struct step *claim(int *nodes, const struct demand *demand) {
     }
     for (;; usleep(POLL_MS * 1000)) {
         lock(LIST, F_WRLCK);
-        gpus = ~0ULL;
-        if (overlaps || choose_nodes(nodes, demand, &gpus)) {
+        if (!overlaps || !oldest_entry()) {
+            end_abandoned_steps();
+        }
+        if ((overlaps || choose_shares(demand, shares)) && has_free_entries(shares, count)) {
             break;
         }
         lock(LIST, F_UNLCK);
-    }
-    /* Reuse the slot of the step that finished first. */
-    for (int each = 1; each < STEPS_MAX; each++) {
-        struct step *step = &list->steps[each], *best = &list->steps[slot];
-        if (!step->srun_pid && (best->srun_pid || step->ended_ms < best->ended_ms)) {
-            slot = each;
-        }
     }
     /* Each node has a list, because a step can start further steps there. Their ids must not collide. */
     if (!list->next) {
         list->next = env_number("FOFOCA_NODE_PLACE", 0) * STEP_IDS_PER_NODE;
     }
-    struct step *step = &list->steps[slot];
-    *step = (struct step){.id = list->next++,
-                          .srun_pid = getpid(),
-                          .tasks = demand->tasks,
-                          .cpus = overlaps ? 0 : demand->cpus,
-                          .takes_requests = demand->takes_requests,
-                          .running = {demand->limit_s, overlaps ? 0 : demand->memory_mb},
-                          .node_count = count,
-                          .started_ms = now_ms(),
-                          .gpus = overlaps ? 0 : first_gpus(gpus, demand->gpus)};
+    int is_even = count_distinct(shares, count) == 1;
+    struct step *step = add_entry(list->next++, is_even ? shares : &(struct share){0});
+    step->tasks = demand->tasks;
+    step->takes_requests = demand->takes_requests;
+    step->running.limit_s = demand->limit_s;
+    step->started_ms = now_ms();
     snprintf(step->name, sizeof step->name, "%s", demand->name);
     claimed_at_ms = monotonic_ms();
     for (int each = 0; each < count; each++) {
-        step->nodes[nodes[each] / 8] |= 1 << nodes[each] % 8;
+        add_node(step, shares[each].node);
     }
-    lock(STEP + slot, F_WRLCK);
+    if (!is_even) {
+        reserve_uneven(shares, count);
+    }
     lock(LIST, F_UNLCK);
     if (!overlaps) {
         lock(NEXT, F_UNLCK);
@@ -250,17 +256,79 @@ int64_t step_deadline(const struct step *step) {
     return step->running.limit_s && !step->timed_out ? claimed_at_ms + step->running.limit_s * 1000LL : 0;
 }
 
-void end_step(struct step *step, int code, int64_t cpu_ms, int64_t peak_kb) {
-    if (!step) {
+static uint16_t fraction(double part, double whole) {
+    return part < whole ? part / whole * UINT16_MAX + 0.5 : UINT16_MAX;
+}
+
+static void record_usage(struct step *step, const struct usage *usage) {
+    step->cpu_ms = usage->cpu_ms;
+    step->peak_kb = usage->peak_kb;
+    step->has_details = usage->peaks_kb > 0;
+    step->fractions.system_cpu = fraction(usage->system_ms, usage->cpu_ms);
+    step->fractions.average_peak = fraction(usage->peaks_kb, (double)usage->peak_kb * step->tasks);
+    step->peak_node = usage->peak_node;
+    step->io.read_bytes = usage->read_bytes;
+    step->io.written_bytes = usage->written_bytes;
+}
+
+/* Remove an entry that this process holds. Its lock must go too, because the next step can take the entry at once. */
+static void remove_entry(struct step *step) {
+    memset(step, 0, sizeof *step);
+    lock(STEP + (step - list->steps), F_UNLCK);
+}
+
+void end_step(struct step *step, int code, const struct usage *usage) {
+    if (step == &unlisted) {
+        add_rank_usage(step->id, usage);
+    }
+    if (!step || step == &unlisted) {
         return;
     }
     lock(LIST, F_WRLCK);
     step->code = code;
-    step->cpu_ms = cpu_ms;
-    step->peak_kb = peak_kb;
     step->ended_ms = now_ms();
     step->srun_pid = 0;
+    record_usage(step, usage);
+    while (reservation_count) {
+        remove_entry(reservations[--reservation_count]);
+    }
     lock(LIST, F_UNLCK);
+}
+
+static struct step *find_rank_usage(unsigned id) {
+    for (struct step *entry = list->steps; entry < list->steps + STEPS_MAX; entry++) {
+        if (entry->has_rank_usage && entry->id == id) {
+            return entry;
+        }
+    }
+    return NULL;
+}
+
+void add_rank_usage(unsigned step, const struct usage *usage) {
+    if (!list) {
+        return;
+    }
+    lock(LIST, F_WRLCK);
+    struct step *entry = find_rank_usage(step);
+    if (!entry && (entry = oldest_entry())) {
+        *entry = (struct step){.id = step, .has_rank_usage = 1, .ended_ms = now_ms()};
+    }
+    if (entry) {
+        add_usage(&entry->rank_usage, usage);
+    }
+    lock(LIST, F_UNLCK);
+}
+
+struct usage take_rank_usage(unsigned step) {
+    struct usage usage = {0};
+    lock(LIST, F_WRLCK);
+    struct step *entry = list ? find_rank_usage(step) : NULL;
+    if (entry) {
+        usage = entry->rank_usage;
+        remove_entry(entry);
+    }
+    lock(LIST, F_UNLCK);
+    return usage;
 }
 
 void cancel_claim(struct step *step) {

@@ -72,6 +72,10 @@ static void start(struct task *task, int local) {
     sigemptyset(&none);
     sigprocmask(SIG_SETMASK, &none, NULL);
     signal(SIGPIPE, SIG_DFL);
+    /* A shell ignores SIGINT and SIGQUIT for `srun ... &`, but Slurm's tasks inherit no disposition from srun. */
+    for (int number = is_compatible() ? 1 : NSIG; number < NSIG; number++) {
+        signal(number, SIG_DFL);
+    }
     prctl(PR_SET_PDEATHSIG, SIGKILL); /* a task must not outlive its srun */
     setsid();                         /* a signal to the process group then reaches the task's children */
     set_number("SLURM_PROCID", task->rank);
@@ -198,7 +202,7 @@ static void on_task_exit(struct task *task, int status) {
 
 static void reap(void) {
     int status;
-    for (pid_t pid; (pid = waitpid(-1, &status, WNOHANG)) > 0;) {
+    for (pid_t pid; (pid = reap_measured(&status, &self.usage)) > 0;) {
         for (struct task *task = self.here; task < self.here + self.local; task++) {
             if (task->pid == pid) {
                 on_task_exit(task, status);
@@ -418,6 +422,14 @@ int run(const int *ranks) {
     }
     wait_for_tasks();
     release_cpus();
+    if (!has_tasks) {
+        self.usage = take_rank_usage(self.step);
+    }
+    if (self.reports_usage) {
+        char event[192];
+        snprintf(event, sizeof event, "usage %s", format_usage(&self.usage));
+        report_event(event);
+    }
     if (highest_code() == 128 + SIGKILL && !self.suspects_oom) {
         report_event("oom-ruled-out");
         if (self.record) {

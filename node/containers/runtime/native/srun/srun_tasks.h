@@ -6,7 +6,9 @@
 #include <stdint.h>
 #include <sys/types.h>
 
-enum { TASKS_MAX = 4096, REPORT_DELAY_MS = 300 };
+#include "srun_steps.h"
+
+enum { REPORT_DELAY_MS = 300 };
 
 struct held_line {
     char *text;
@@ -32,6 +34,8 @@ struct local_step {
     int disable_status;  /* whether a single Ctrl-C reaches the tasks */
     int unbuffered;      /* whether --label copies incomplete lines */
     int events_file;     /* the descriptor for report_event(), or 0 */
+    int reports_usage;   /* whether the step's srun understands the event with `usage` */
+    struct usage usage;  /* of the tasks that have exited */
     int has_sent_kill;   /* whether srun itself has sent SIGKILL to the tasks */
     int suspects_oom;    /* whether a task may have been killed for lack of memory */
     int64_t oom_kills;   /* count_oom_kills() before the tasks started */
