@@ -938,6 +938,7 @@ class PartialResultDocument(TypedDict, total=False):
     billing_weights: ReadOnly[dict[str, float]]
     asked: ReadOnly[TermsDocument]
     not_started: ReadOnly[bool]
+    system_ns: ReadOnly[int | None]
 
 class PartialTaskDocument(TypedDict, total=False):
     index: ReadOnly[int]
@@ -1271,6 +1272,7 @@ class ResultDocument(TypedDict):
     billing_weights: NotRequired[dict[str, float]]
     asked: NotRequired[TermsDocument]
     not_started: NotRequired[bool]
+    system_ns: int | None
 
 class RevokedTokenDocument(TypedDict):
     id: str
@@ -1488,6 +1490,13 @@ class StepBody(TypedDict):
     job: Mapping[str, Any]
     needs: NotRequired[Sequence[str]]
 
+class StepDetailsDocument(TypedDict):
+    system_s: float
+    mean_peak_bytes: int
+    peak_node: str
+    read_bytes: int
+    written_bytes: int
+
 class StepDocument(TypedDict):
     id: int
     name: str
@@ -1501,6 +1510,7 @@ class StepDocument(TypedDict):
     time_limit_s: int
     timed_out: bool
     oom_ruled_out: bool
+    details: StepDetailsDocument | None
 
 class SubmittedDocument(TypedDict):
     id: int

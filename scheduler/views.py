@@ -277,7 +277,9 @@ def _with_usage_of_all_ranks(job: Job, element: TaskView) -> TaskView:
                 results.append(member_result)
         cpu_ns = sum(part.cpu_ns for part in results)
         peak_bytes = max(part.memory_peak_bytes for part in results)
-        return msgspec.structs.replace(result, cpu_ns=cpu_ns, memory_peak_bytes=peak_bytes)
+        measured_ns = [part.system_ns for part in results if part.system_ns is not None]
+        system_ns = sum(measured_ns) if len(measured_ns) == len(results) else None
+        return msgspec.structs.replace(result, cpu_ns=cpu_ns, system_ns=system_ns, memory_peak_bytes=peak_bytes)
 
     previous = tuple(
         msgspec.structs.replace(run, result=combined(run.result, run.attempt, run.layout or ()))

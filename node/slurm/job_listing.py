@@ -181,7 +181,10 @@ def _of_all_members(
     peak_bytes = max(member.get("memory_peak_bytes", 0) for member in results)
     cpu_ns = sum(member.get("cpu_ns", 0) for member in results)
     oom_killed = any(member.get("oom_killed") for member in results)
-    return {**result, "cpu_ns": cpu_ns, "memory_peak_bytes": peak_bytes, "oom_killed": oom_killed}
+    measured_ns = [system_ns for member in results if (system_ns := member.get("system_ns")) is not None]
+    system_ns = sum(measured_ns) if len(measured_ns) == len(results) else None
+    totals: PartialResultDocument = {"cpu_ns": cpu_ns, "system_ns": system_ns, "memory_peak_bytes": peak_bytes}
+    return {**result, **totals, "oom_killed": oom_killed}
 
 
 def _element_row(job: ListedJob, task: TaskDocument) -> JobRow:

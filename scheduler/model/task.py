@@ -131,6 +131,8 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     """Whether the attempt certainly failed before its command started, so that a retry cannot run it twice."""
     weights: tuple[tuple[str, float], ...] | None = None
     """The billing weights at the end of the attempt. Its home sets this field, except in releases before 0.6."""
+    system_ns: int | None = None
+    """The part of `cpu_ns` that was spent in the kernel, or None if it was not measured."""
 
     @property
     def success(self) -> bool:

@@ -152,7 +152,8 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     `asked` has the attempt's own `account`, `partition` and `qos` and its `cpu_milli`, `memory_bytes` and `extra`.
     For an attempt that was resized, these amounts are its last ones. `billing_weights` has the weights at the end of
     the attempt, unless a release before 0.6 recorded it. `not_started` is true if the attempt certainly failed before
-    its command started. Agents before 0.7 omit it.
+    its command started. Agents before 0.7 omit it. `system_ns` is the part of `cpu_ns` that was spent in the kernel, if
+    the node has measured it.
     """
 
     exit_code: int | None
@@ -172,6 +173,7 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     billing_weights: dict[str, float] | msgspec.UnsetType = msgspec.UNSET
     asked: TermsDocument | msgspec.UnsetType = msgspec.UNSET
     not_started: bool | msgspec.UnsetType = msgspec.UNSET
+    system_ns: int | None = None
 
 
 class NodeShareDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -578,12 +580,29 @@ class FrozenDocument(msgspec.Struct, frozen=True, kw_only=True):
     frozen: bool
 
 
+class StepDetailsDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """Further usage of a finished step.
+
+    - `system_s`: the part of the step's CPU time that was spent in the kernel.
+    - `mean_peak_bytes`: the mean of the tasks' memory peaks.
+    - `peak_node`: the node of the task with the highest peak.
+    - `read_bytes`, `written_bytes`: the most that one task has read and written, also through pipes.
+    """
+
+    system_s: float
+    mean_peak_bytes: int
+    peak_node: str
+    read_bytes: int
+    written_bytes: int
+
+
 class StepDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A step that `srun` started in a job. `ended_unix_s` is 0 while the step is running.
 
     - `time_limit_s`: the step's own time limit while it is running, or 0.
     - `timed_out`: whether the step was stopped at that limit.
     - `oom_ruled_out`: whether the step was killed, and lack of memory is known not to be the cause.
+    - `peak_bytes`: the memory of the largest process. It is 0 if the step's usage was not measured.
     """
 
     id: int
@@ -598,6 +617,7 @@ class StepDocument(msgspec.Struct, frozen=True, kw_only=True):
     time_limit_s: int = 0
     timed_out: bool = False
     oom_ruled_out: bool = False
+    details: StepDetailsDocument | None = None
 
 
 class TaskStepsDocument(msgspec.Struct, frozen=True, kw_only=True):

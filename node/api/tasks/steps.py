@@ -13,7 +13,7 @@ from node.api.framework.parameters import TASKS
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, call, route
 from node.api.framework.services import Services
-from node.api.schema.documents import StepDocument, TaskStepsDocument
+from node.api.schema.documents import StepDetailsDocument, StepDocument, TaskStepsDocument
 from node.api.schema.render import to_document
 from node.base.errors import Busy, PeerError
 from node.containers.allocations.task_logs.log_reading import LogReader
@@ -105,7 +105,11 @@ def _documents(job: JobAttempts, reports: Mapping[AllocationId, TaskSteps]) -> I
 
 
 def _step(step: JobStep, nodes: list[str]) -> StepDocument:
-    return to_document(StepDocument, step, nodes=[nodes[index] for index in step.nodes if index < len(nodes)])
+    names = [nodes[index] for index in step.nodes if index < len(nodes)]
+    details = None
+    if step.details is not None and step.details.peak_node < len(nodes):
+        details = to_document(StepDetailsDocument, step.details, peak_node=nodes[step.details.peak_node])
+    return to_document(StepDocument, step, nodes=names, details=details)
 
 
 @call(METHOD)

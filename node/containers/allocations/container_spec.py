@@ -359,6 +359,7 @@ def result(exit_: Exit, spec: JobSpec) -> Result:
         error=error,
         memory_peak_bytes=exit_.memory_peak_bytes,
         cpu_ns=exit_.cpu_ns,
+        system_ns=exit_.system_ns,
         started_unix_s=exit_.started_unix_s or 0.0,
         ended_unix_s=exit_.ended_unix_s,
         written=exit_.written,

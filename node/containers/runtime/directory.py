@@ -291,6 +291,7 @@ def parse_exit(fields: dict[str, str]) -> Exit:
         launch_failed=number("launch_failed") > 0,
         memory_peak_bytes=max(0, number("memory_peak_bytes")),
         cpu_ns=max(0, number("cpu_ns")),
+        system_ns=number("system_ns") if fields.get("system_ns", "").isdecimal() else None,
         started_unix_s=started_unix_s,
         ended_unix_s=number("ended_unix_ms") / 1000,
         error=fields.get("error") or None,

@@ -73,6 +73,8 @@ class Exit:
     """Whether the launcher reported that it did not start the command. The exit code is then the launcher's."""
     memory_peak_bytes: int = 0
     cpu_ns: int = 0
+    system_ns: int | None = None
+    """The part of `cpu_ns` that was spent in the kernel, or None if it was not measured."""
     started_unix_s: float | None = None
     ended_unix_s: float = 0.0
     error: str | None = None

@@ -15,6 +15,7 @@ from fofoca.documents import ExecBody
 from fofoca.transport.agents import Agents, parse_address
 from node.base.errors import ApiProblem, ClientError
 from node.command_support.exec_session import ExecSession, retry_while_unreachable
+from node.slurm.commands.step_usage import StepUsage
 from node.slurm.options.steps import (
     PROGRAM,
     SlurmAllocation,
@@ -85,6 +86,15 @@ class JobContainers:
             return run_in_task(self._agents, self._job, task, "--request", step, request) == 0
         except ClientError:
             return False
+
+    def sample_step(self, step: int, node_index: int) -> StepUsage:
+        """Return the usage so far of a step's tasks on a node. Raises ClientError."""
+        session = ExecSession(self._agents, self._job, self._request(node_index, (PROGRAM, "--sample", str(step))))
+        chunks = list(session.output())
+        *_, (_, _, code) = chunks
+        if code:
+            raise ClientError(f"{self.node_names[node_index]} did not report its usage")
+        return StepUsage.parse(b"".join(out for out, _, _ in chunks).decode(errors="replace"))
 
     def wait_for_node(self, node_index: int) -> None:
         """Inside a job, wait until a node's container responds again, or until the scheduler has given it up.

@@ -29,7 +29,17 @@ from node.slurm.options.job_selection import (
     only_owner,
 )
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
-from node.slurm.output.accounting import BRIEF, COLUMNS, DEFAULT, LONG, UNITS, AccountingRecord, fields, records
+from node.slurm.output.accounting import (
+    BRIEF,
+    COLUMNS,
+    DEFAULT,
+    LONG,
+    SLURM_LONG,
+    UNITS,
+    AccountingRecord,
+    fields,
+    records,
+)
 from node.slurm.output.columns import Field, print_field_names, print_lines, record_table
 from node.slurm.output.job_columns import format_timestamp, group_name
 from node.slurm.own_job import parse_current_job
@@ -94,8 +104,10 @@ def _columns(parsed: ParsedOptions) -> list[Field[AccountingRecord]]:
     formats = parsed.lists.get("format") or [os.environ.get("SACCT_FORMAT", "")]
     if "brief" in parsed:
         default_format = BRIEF
+    elif "long" in parsed:
+        default_format = SLURM_LONG if Site(AgentClient().request).slurm_compatible else LONG
     else:
-        default_format = LONG if "long" in parsed else DEFAULT
+        default_format = DEFAULT
     unit = parsed.get("units").upper()
     if unit not in ("", *UNITS):
         raise OptionError(f"error: Invalid units type {parsed.get('units')!r}; one of {', '.join(UNITS)}")

@@ -4,13 +4,17 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
+from functools import partial
 
+from node.base.errors import ClientError, NodeError
 from node.base.terminal.streams import verbatim
-from node.slurm.agent_client import AgentClient
+from node.slurm.agent_client import AgentClient, warn
+from node.slurm.commands.job_containers import JobContainers, step_agents
+from node.slurm.commands.step_usage import total_usage
 from node.slurm.jobs import UNFINISHED
 from node.slurm.options.job_selection import ResolvedIds, matches_selector, named_jobs
 from node.slurm.options.option_parser import OptionError, table_of
-from node.slurm.output.accounting import COLUMNS, fields, records
+from node.slurm.output.accounting import COLUMNS, AccountingRecord, Usage, fields, records
 from node.slurm.output.columns import print_field_names, record_table
 from node.slurm.own_job import parse_current_job
 from node.slurm.step_fetcher import StepFetcher
@@ -23,6 +27,7 @@ USAGE = "Usage: sstat [options] -j <job[.step]>\nUse --help for help"
 HELP_HEADING = "Usage: sstat [<OPTION>] -j <job[.step]>\n\nValid <OPTION> values are:"
 MORE_HELP = "\n\n-j, --jobs: A list of running jobs or steps, such as 1001,2001.0. Add -a to include the batch step."
 DEFAULT = "jobid,maxrss,averss,avecpu,ntasks"
+CONCURRENT_NODES_MAX = 16
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -50,6 +55,39 @@ def main(arguments: Sequence[str]) -> int:
     elif "allsteps" not in parsed:
         steps = (record for record in steps if record.step != "batch")
     steps = (record for record in steps if any(matches_selector(record.line, job, ranges) for job, ranges in wanted))
-    for text in record_table(columns, steps, parsed):
+    for text in record_table(columns, map(_with_current_usage, steps), parsed):
         print(verbatim(text))  # values are escaped, and the caller's delimiter may be a control character
     return 0
+
+
+def _with_current_usage(record: AccountingRecord) -> AccountingRecord:
+    """Measure a running step on its nodes. If that fails, its usage stays blank."""
+    if record.usage.cpu_s is not None or record.step == "batch":
+        return record
+    from concurrent.futures import ThreadPoolExecutor
+
+    from node.slurm.commands.allocation import read_allocation
+
+    agents = step_agents()
+    try:
+        allocation = read_allocation(agents, record.line.job["id"], record.line.index or 0)
+        containers = JobContainers(agents, allocation)
+        with ThreadPoolExecutor(CONCURRENT_NODES_MAX) as threads:
+            nodes = map(allocation.nodes.index, record.line.nodes)
+            parts = list(threads.map(partial(containers.sample_step, int(record.step)), nodes))
+    except (ClientError, NodeError) as error:
+        warn(f"cannot measure step {record.id}: {error}")
+        return record
+    total = total_usage(parts)
+    if not total.peak_kb:  # Its tasks have not started yet, or have just exited.
+        return record
+    usage = Usage(
+        cpu_s=total.cpu_ms / 1000,
+        system_s=total.system_ms / 1000,
+        peak_bytes=total.peak_kb << 10,
+        mean_peak_bytes=(total.peaks_kb << 10) // record.task_count,
+        peak_node=allocation.nodes[total.peak_node],
+        read_bytes=total.read_bytes,
+        written_bytes=total.written_bytes,
+    )
+    return record._replace(measured=usage)

@@ -7,7 +7,7 @@ import re
 import signal
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
 from fofoca.documents import StepDocument, TaskStepsDocument
 from node.slurm.cluster_name import cluster_name
@@ -20,9 +20,31 @@ from scheduler.model.formatting import format_elapsed
 DEFAULT = "jobid,jobname,partition,account,alloccpus,state,exitcode"
 BRIEF = "jobid,state,exitcode"
 LONG = "jobid,jobidraw,jobname,partition,maxrss,ntasks,alloccpus,elapsed,state,exitcode,reqmem,avecpu,alloctres"
+SLURM_LONG = (
+    "JobID,JobIDRaw,JobName,Partition,MaxVMSize,MaxVMSizeNode,MaxVMSizeTask,AveVMSize,MaxRSS,MaxRSSNode,MaxRSSTask,"
+    "AveRSS,MaxPages,MaxPagesNode,MaxPagesTask,AvePages,MinCPU,MinCPUNode,MinCPUTask,AveCPU,NTasks,AllocCPUS,Elapsed,"
+    "State,ExitCode,AveCPUFreq,ReqCPUFreqMin,ReqCPUFreqMax,ReqCPUFreqGov,ReqMem,ConsumedEnergy,MaxDiskRead,"
+    "MaxDiskReadNode,MaxDiskReadTask,AveDiskRead,MaxDiskWrite,MaxDiskWriteNode,MaxDiskWriteTask,AveDiskWrite,ReqTRES,"
+    "AllocTRES,TRESUsageInAve,TRESUsageInMax,TRESUsageInMaxNode,TRESUsageInMaxTask,TRESUsageInMin,TRESUsageInMinNode,"
+    "TRESUsageInMinTask,TRESUsageInTot,TRESUsageOutMax,TRESUsageOutMaxNode,TRESUsageOutMaxTask,TRESUsageOutAve,"
+    "TRESUsageOutTot"
+)
+"""The columns of `--long` with `slurm_compatible`."""
 
 Steps = Callable[[ListedJob], Sequence[TaskStepsDocument]]
 """Returns the response of `GET /v1/jobs/ID/steps` for a job."""
+
+
+class Usage(NamedTuple):
+    """The measured usage of a job or step. None means that a value was not measured, and is printed as a blank."""
+
+    cpu_s: float | None = None
+    system_s: float | None = None
+    peak_bytes: int | None = None
+    mean_peak_bytes: int | None = None
+    peak_node: str = ""
+    read_bytes: int | None = None
+    written_bytes: int | None = None
 
 
 class AccountingRecord(NamedTuple):
@@ -31,6 +53,7 @@ class AccountingRecord(NamedTuple):
     - `step`: the step's ID, or "" for the job itself.
     - `name`, `tasks`: the name and task count of a step that `srun` started.
     - `worst_code`: the highest exit code among the job's steps.
+    - `measured`: the usage of a step.
     """
 
     line: JobRow
@@ -38,6 +61,20 @@ class AccountingRecord(NamedTuple):
     name: str = ""
     tasks: int = 1
     worst_code: int = 0
+    measured: Usage | None = None
+
+    @property
+    def usage(self) -> Usage:
+        """The usage of the step, or the CPU time of the whole job. As in Slurm, a job has 0 until it finishes."""
+        if self.measured is not None:
+            return self.measured
+        cpu_s = (self.line.result.get("cpu_ns") or 0) / 1e9
+        system_ns = self.line.result.get("system_ns") if cpu_s else 0
+        return Usage(cpu_s, None if system_ns is None else min(cpu_s, system_ns / 1e9))
+
+    @property
+    def task_count(self) -> int:
+        return 1 if self.step == "batch" else max(1, self.tasks)
 
     @property
     def id(self) -> str:
@@ -94,10 +131,34 @@ def _steps(line: JobRow, task_reports: Sequence[TaskStepsDocument]) -> Iterator[
             result={"cpu_ns": task_report["cpu_s"] * 1e9, "memory_peak_bytes": task_report["memory_bytes"]}
         )
     if line.asked.get("directory"):
-        yield AccountingRecord(_batch(line), "batch", line.name, line.tasks)
+        yield AccountingRecord(_batch(line), "batch", line.name, line.tasks, measured=_script_usage(line, steps))
     else:
-        yield AccountingRecord(line, "0", line.name, line.tasks)
+        yield AccountingRecord(line, "0", line.name, line.tasks, measured=_script_usage(line, steps))
     yield from (_step(line, step) for step in steps)
+
+
+def _step_usage(step: StepDocument) -> Usage:
+    if not step["peak_bytes"]:
+        return Usage()
+    details = step.get("details")
+    if details:
+        return Usage(cpu_s=step["cpu_s"], peak_bytes=step["peak_bytes"], **details)
+    return Usage(cpu_s=step["cpu_s"], peak_bytes=step["peak_bytes"])
+
+
+def _script_usage(line: JobRow, steps: Sequence[StepDocument]) -> Usage:
+    """Return the CPU time that a job has used outside its measured steps, and the memory peak of a whole container."""
+    peak_bytes = line.result.get("memory_peak_bytes") or None
+    if not line.result.get("cpu_ns") and peak_bytes is None:
+        return Usage()
+    total = AccountingRecord(line).usage
+    # The report of a running job covers only its first node.
+    counted = [_step_usage(step) for step in steps if line.end_unix_s or step["nodes"] == list(line.nodes[:1])]
+    cpu_s = max(0.0, (total.cpu_s or 0.0) - sum(usage.cpu_s or 0.0 for usage in counted))
+    system_s = total.system_s
+    if system_s is not None:
+        system_s = min(cpu_s, max(0.0, system_s - sum(usage.system_s or 0.0 for usage in counted)))
+    return Usage(cpu_s, system_s, peak_bytes, peak_bytes, line.nodes[0] if len(line.nodes) == 1 else "")
 
 
 def _batch(line: JobRow) -> JobRow:
@@ -140,8 +201,6 @@ def _step(line: JobRow, step_report: StepDocument) -> AccountingRecord:
     result = {
         "exit_code": code,
         "signal": code - 128 if 128 < code < 128 + signal.NSIG else 0,
-        "cpu_ns": step_report["cpu_s"] * 1e9,
-        "memory_peak_bytes": step_report["peak_bytes"],
     }
     step_line = line.replace(
         state=state,
@@ -150,7 +209,10 @@ def _step(line: JobRow, step_report: StepDocument) -> AccountingRecord:
         end_unix_s=end_unix_s,
         result=result,
     )
-    return AccountingRecord(step_line, str(step_report["id"]), step_report["name"], step_report["tasks"])
+    usage = _step_usage(step_report)
+    return AccountingRecord(
+        step_line, str(step_report["id"]), step_report["name"], step_report["tasks"], measured=usage
+    )
 
 
 def _state(record: AccountingRecord) -> str:
@@ -171,16 +233,37 @@ def _canceller_uid(line: JobRow) -> int:
         return 0  # a user who has only a token is shown as root
 
 
-def _cpu(seconds: float) -> str:
+def _cpu(seconds: float | None) -> str:
     """Format CPU time as `MM:SS.mmm`, or as `HH:MM:SS` from one hour on."""
+    if seconds is None:
+        return ""
     if seconds >= 3600:
         return format_elapsed(seconds)
     minutes, rest = divmod(seconds, 60)
     return f"{int(minutes):02}:{rest:06.3f}"
 
 
-def _used(record: AccountingRecord, field: Literal["cpu_ns", "memory_peak_bytes"]) -> float:
-    return float(record.line.result.get(field) or 0) if record.step else 0.0
+def _user_cpu(record: AccountingRecord) -> str:
+    """Format the user time. It includes the system time if that was not measured."""
+    cpu_s, system_s, *_ = record.usage
+    return _cpu(None if cpu_s is None else cpu_s - (system_s or 0.0))
+
+
+def _mean_cpu(record: AccountingRecord) -> str:
+    cpu_s = record.usage.cpu_s
+    return format_elapsed(cpu_s / record.task_count) if record.step and cpu_s is not None else ""
+
+
+def _single_task(value: Callable[[AccountingRecord], str]) -> Callable[[AccountingRecord], str]:
+    """Wrap a column whose value is known only for a step with one task."""
+    return lambda record: value(record) if record.task_count == 1 else ""
+
+
+def _failed_node(line: JobRow) -> str:
+    """Return the nodes on which a job that ended as NODE_FAIL has lost tasks."""
+    members = [line.task] if line.index is not None else line.job.get("listed") or []
+    lost = dict.fromkeys(task["node"] for task in members if task.get("state") == "lost" and task["node"])
+    return ",".join(lost) if line.state == "NODE_FAIL" else ""
 
 
 def _limit(line: JobRow) -> str:
@@ -188,16 +271,31 @@ def _limit(line: JobRow) -> str:
     return "UNLIMITED" if limit_s is None else format_elapsed(limit_s)
 
 
-def _kilobytes(record: AccountingRecord) -> str:
-    peak = _used(record, "memory_peak_bytes")
-    return f"{int(peak) >> 10}K" if peak else ""
+def _kilobytes(count: int | None) -> str:
+    return "" if count is None else f"{count >> 10}K"
 
 
-def _tres(record: AccountingRecord) -> str:
-    """Format a step's usage as Slurm's trackable resources (TRES)."""
-    if not record.step:
+def _megabytes(count: int | None) -> str:
+    return "" if count is None else f"{count / (1 << 20):.2f}M"
+
+
+def _mean_peak_bytes(record: AccountingRecord) -> int | None:
+    return record.usage.peak_bytes if record.task_count == 1 else record.usage.mean_peak_bytes
+
+
+def _tres(which: str, record: AccountingRecord) -> str:
+    """Format the measured part of a step's usage as Slurm's trackable resources (TRES)."""
+    if not record.step or record.usage.cpu_s is None:
         return ""
-    return f"cpu={format_elapsed(_used(record, 'cpu_ns') / 1e9)},mem={_kilobytes(record) or '0'}"
+    cpu = _mean_cpu(record) if which == "Ave" or record.task_count == 1 else ""
+    memory_bytes = _mean_peak_bytes(record) if which != "Min" or record.task_count == 1 else None
+    if which == "Max":
+        memory_bytes = record.usage.peak_bytes
+    elif which == "Tot":
+        cpu = format_elapsed(record.usage.cpu_s)
+        memory_bytes = memory_bytes and memory_bytes * record.task_count
+    values = {"cpu": cpu, "mem": _kilobytes(memory_bytes)}
+    return ",".join(f"{name}={value}" for name, value in values.items() if value)
 
 
 def _job_only(value: Callable[[JobRow], str]) -> Callable[[AccountingRecord], str]:
@@ -228,9 +326,7 @@ def _raw_id(record: AccountingRecord) -> str:
 
 
 def _task_count(record: AccountingRecord) -> str:
-    if not record.step:
-        return ""
-    return "1" if record.step == "batch" else str(record.tasks)
+    return str(record.task_count) if record.step else ""
 
 
 _TABLE: tuple[tuple[str, int, Callable[[AccountingRecord], str]], ...] = (
@@ -260,16 +356,21 @@ _TABLE: tuple[tuple[str, int, Callable[[AccountingRecord], str]], ...] = (
     ("TimelimitRaw", 12, _job_only(lambda line: str(int(line.asked.get("time_limit_s") or 0) // 60))),
     ("CPUTime", 10, _of_line(lambda line: format_elapsed(line.cpu_time_s))),
     ("CPUTimeRAW", 10, _of_line(lambda line: str(line.cpu_time_s))),
-    ("TotalCPU", 10, lambda record: _cpu(float(record.line.result.get("cpu_ns") or 0) / 1e9)),
-    ("UserCPU", 10, lambda record: _cpu(float(record.line.result.get("cpu_ns") or 0) / 1e9)),
-    ("SystemCPU", 10, lambda _: "00:00:00"),
-    ("AveCPU", 10, lambda record: format_elapsed(_used(record, "cpu_ns") / 1e9) if record.step else ""),
-    ("MinCPU", 10, lambda record: format_elapsed(_used(record, "cpu_ns") / 1e9) if record.step else ""),
-    ("MaxRSS", 10, _kilobytes),
-    ("AveRSS", 10, _kilobytes),
-    ("MaxVMSize", 10, _kilobytes),
-    ("AveVMSize", 10, _kilobytes),
-    *((f"TRESUsageIn{which}", 14, _tres) for which in ("Ave", "Max", "Min", "Tot")),
+    ("TotalCPU", 10, lambda record: _cpu(record.usage.cpu_s)),
+    ("UserCPU", 10, _user_cpu),
+    ("SystemCPU", 10, lambda record: _cpu(record.usage.system_s)),
+    ("AveCPU", 10, _mean_cpu),
+    ("MinCPU", 10, _single_task(_mean_cpu)),
+    *((f"Max{name}", 10, lambda record: _kilobytes(record.usage.peak_bytes)) for name in ("RSS", "VMSize")),
+    *((f"Ave{name}", 10, lambda record: _kilobytes(_mean_peak_bytes(record))) for name in ("RSS", "VMSize")),
+    ("MaxRSSNode", 10, lambda record: record.usage.peak_node),
+    ("MaxRSSTask", 10, _single_task(lambda record: "0" if record.usage.peak_bytes else "")),
+    ("MaxDiskRead", 12, lambda record: _megabytes(record.usage.read_bytes)),
+    ("MaxDiskWrite", 12, lambda record: _megabytes(record.usage.written_bytes)),
+    ("AveDiskRead", 14, _single_task(lambda record: _megabytes(record.usage.read_bytes))),
+    ("AveDiskWrite", 14, _single_task(lambda record: _megabytes(record.usage.written_bytes))),
+    *((f"TRESUsageIn{which}", 14, partial(_tres, which)) for which in ("Ave", "Max", "Min", "Tot")),
+    ("FailedNode", 10, _job_only(_failed_node)),
     ("NodeList", 15, _of_line(lambda line: line.node_list or "None assigned")),
     ("Layout", 9, _layout),
     ("NNodes", 8, _of_line(lambda line: str(line.node_count))),
@@ -298,9 +399,9 @@ _TABLE: tuple[tuple[str, int, Callable[[AccountingRecord], str]], ...] = (
 )
 
 UNSUPPORTED_COLUMNS = (
-    "AssocID AveCPUFreq AveDiskRead AveDiskWrite AvePages BlockID ConsumedEnergyRaw Container DBIndex Extra FailedNode "
-    "Flags MaxDiskRead MaxDiskReadNode MaxDiskReadTask MaxDiskWrite MaxDiskWriteNode MaxDiskWriteTask MaxPages "
-    "MaxPagesNode MaxPagesTask MaxRSSNode MaxRSSTask MaxVMSizeNode MaxVMSizeTask McsLabel MinCPUNode MinCPUTask "
+    "AssocID AveCPUFreq AvePages BlockID ConsumedEnergyRaw Container DBIndex Extra Flags MaxDiskReadNode "
+    "MaxDiskReadTask MaxDiskWriteNode MaxDiskWriteTask MaxPages MaxPagesNode MaxPagesTask MaxVMSizeNode MaxVMSizeTask "
+    "McsLabel MinCPUNode MinCPUTask "
     "PlannedCPU PlannedCPURAW QOSRAW ReqCPUFreq ReqCPUFreqGov ReqCPUFreqMax ReqCPUFreqMin ReservationId SystemComment "
     "TRESUsageInMaxNode TRESUsageInMaxTask TRESUsageInMinNode "
     "TRESUsageInMinTask TRESUsageOutAve TRESUsageOutMax TRESUsageOutMaxNode TRESUsageOutMaxTask "
@@ -311,7 +412,10 @@ COLUMNS = {normalize_name(name): (Column(name, value), width) for name, width, v
 COLUMNS |= {normalize_name(name): (Column(name, lambda _: ""), 14) for name in UNSUPPORTED_COLUMNS.split()}
 
 
-IN_UNITS = frozenset({"MaxRSS", "AveRSS", "MaxVMSize", "AveVMSize", "ReqMem", "ReqTRES", "AllocTRES"})
+IN_UNITS = frozenset({
+    "MaxRSS", "AveRSS", "MaxVMSize", "AveVMSize", "MaxDiskRead", "AveDiskRead", "MaxDiskWrite", "AveDiskWrite",
+    "ReqMem", "ReqTRES", "AllocTRES",
+})  # fmt: skip
 UNITS = "KMGTP"
 
 

@@ -170,3 +170,47 @@ def test_array_of_multi_node_jobs_lists_the_nodes_of_each_element(shell: Shell) 
     job = sbatch(ana, "--array=0-1%1 -N2")
     shell.wait_for_task(job, "running")
     assert ana.output("squeue -h -o %K|%D|%C|%N") == "1%1|2|2|\n0|2|2|n[1-2]"
+
+
+@with_shell
+def test_squeue_forgets_a_named_job_after_min_job_age_if_compatible(shell: Shell) -> None:
+    ana = start(shell)
+    job = sbatch(ana)
+    shell.finish(job, 1)
+    shell.advance(200)
+    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
+    assert ana.output(f"squeue -h -t all -o %T -j {job}") == "FAILED"
+    assert ana.run(f"squeue -j {job}").code == 0
+    shell.advance(110)
+    for options in ("", "-t all"):
+        result = ana.run(f"squeue {options} -j {job}")
+        assert (result.code, result.err) == (1, "slurm_load_jobs error: Invalid job id specified\n")
+    assert ana.output(f"squeue -h -t all -j {job},{job}") == ""
+    shell.ok("settings", "set", "policy/default", "slurm_compatible=false")
+    assert ana.output(f"squeue -h -t all -o %T -j {job}") == "FAILED"
+
+
+@with_shell
+def test_sinfo_shows_reserved_nodes(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()] * 3)
+    for fields in ("Nodes=n1 Users=root Flags=MAINT", "Nodes=n2 Users=ana"):
+        shell.output(f"scontrol create reservation StartTime=now Duration=10 {fields}")
+    assert shell.output("sinfo -h -N -o '%t %T'").splitlines() == ["maint maint", "resv reserved", "idle idle"]
+    assert shell.output("sinfo -h -t maint -o %N") == "n1"
+    assert "State=IDLE+RESERVED " in shell.output("scontrol show node n2")
+    shell.advance(601)
+    assert shell.output("sinfo -h -o %t") == "idle"
+
+
+@with_shell
+def test_sacct_names_the_failed_node_and_has_slurms_long_format(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()] * 3)
+    ana = shell.login("ana")
+    job = sbatch(ana, "--no-requeue -N2 -w n2,n3")
+    shell.advance(5)
+    shell.cluster.hosts["n3"].power_cut()
+    shell.advance(400)
+    assert ana.output(f"sacct -nPX -o state,failednode -j {job}") == "NODE_FAIL|n3"
+    assert ana.output(f"sacct -nPX --long -j {job}").count("|") == 12
+    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
+    assert ana.output(f"sacct -nPX --long -j {job}").count("|") == 53
