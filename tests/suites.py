@@ -46,6 +46,7 @@ LONG = (
     "node/command_support/test_command_server.py",
     "node/images/test_canonical_tar.py",
     "node/ledger/test_damaged_ledger.py",
+    "node/slurm/test_step_shares.py",
     "node/slurm/test_steps.py",
     "node/test_limit_boundaries.py",
     "scheduler/executor/test_executor_properties.py",
@@ -70,6 +71,7 @@ REAL_PATHS = (
     "end_to_end/test_host_left_alone.py",
     "end_to_end/test_lxc_",
     "end_to_end/test_network.py",
+    "end_to_end/test_process_ids.py",
     "end_to_end/test_volumes_and_secrets.py",
     # Durability and high availability
     "end_to_end/test_cluster_backup.py::test_backup_is_restored_onto_three_new_hosts",

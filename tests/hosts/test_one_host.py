@@ -259,6 +259,18 @@ def test_array_reuses_containers_unless_an_element_leaves_a_fuse_mount(host: Hos
     assert output_of(host, "fuse", sbatch(host, "fuse", "--array=1-3%1", script)) == "read\n" * 3
 
 
+def test_scripts_have_different_process_ids(host: Host) -> None:
+    """This kernel has one pid_max for all namespaces."""
+    pid_max = host.run("sysctl -n kernel.pid_max").strip()
+    host.run("sysctl -w kernel.pid_max=32768")
+    try:
+        for options in ("", "", "--array=1-6%2", "--sandbox --array=1-4"):
+            ids = output_of(host, "ids", sbatch(host, "ids", options, "sleep 600 & echo $$")).split()
+    finally:
+        host.run(f"sysctl -w kernel.pid_max={pid_max}")
+    assert len(set(ids)) == len(ids) == 12
+
+
 def test_separate_jobs_reuse_a_container_with_their_own_limits_and_files(host: Host) -> None:
     script = (
         "echo $(stat -c %.9W /run/job) $SLURM_MEM_PER_NODE $(($(cat /sys/fs/cgroup/memory.max) >> 20)) "

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import os
+import signal
+import socket
 import subprocess
 import sys
 from pathlib import Path
@@ -51,3 +54,33 @@ def test_full_output_is_reported(option: str, tmp_path: Path) -> None:
 
 def test_full_stderr_keeps_the_exit_code(tmp_path: Path) -> None:
     assert run_shell("sbatch --nonsense 2>/dev/full", tmp_path).returncode == 255
+
+
+@pytest.mark.parametrize(
+    ("program", "arguments", "has_terminal", "status"),
+    [
+        (PROGRAM, ["squeue"], False, -signal.SIGINT),
+        ("from node.cli import main; main()", ["job", "ls"], True, -signal.SIGINT),
+        ("from node.cli import main; main()", ["job", "ls"], False, 130),
+    ],
+)
+def test_interrupted_command_dies_by_the_signal_unless_fofoca_has_no_terminal(
+    program: str, arguments: list[str], has_terminal: bool, status: int, tmp_path: Path
+) -> None:
+    controller, terminal = os.openpty()
+    with socket.socket(socket.AF_UNIX) as silent_agent, open(controller), open(terminal):
+        silent_agent.bind(f"{tmp_path}/agent")
+        silent_agent.listen()
+        silent_agent.settimeout(60)
+        process = subprocess.Popen(
+            ["/usr/bin/env", "--default-signal", sys.executable, "-I", "-c", program, *arguments],
+            env={"FOFOCA_API": f"unix://{tmp_path}/agent"},
+            stdin=terminal if has_terminal else subprocess.DEVNULL,
+            stdout=subprocess.DEVNULL,
+            stderr=subprocess.PIPE,
+        )
+        with silent_agent.accept()[0]:
+            process.send_signal(signal.SIGINT)
+            _, errors = process.communicate(timeout=60)
+    assert process.returncode == status
+    assert b"Traceback" not in errors
