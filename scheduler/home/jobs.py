@@ -20,6 +20,7 @@ from scheduler.home.bound_range import SAMPLES_MAX, BoundRange, RangeSizer
 from scheduler.home.failure_streaks import FailureStreaks, Streak
 from scheduler.home.gang_phases import GangBarrier, GangPhases
 from scheduler.home.lifecycle import FINAL, LIVE, Phase, phase_of, state_of
+from scheduler.home.queue_status import QueueStatus
 from scheduler.home.task_records import PACKED_TASKS_MIN, PackedRecords
 from scheduler.home.untried import UntriedTasks
 from scheduler.model.allocated import member_spec, task_request, task_spec
@@ -63,35 +64,6 @@ def check_range_count(chosen: Ranges) -> Ranges:
             "Select consecutive tasks, such as 0-24."
         )
     return chosen
-
-
-class QueueStatus(msgspec.Struct, gc=False):
-    """A job's queue state: the latest report to the leader, its response, and the latest directive that was
-    executed.
-    """
-
-    version: int = 0
-    wanted: int = 0
-    epoch: int = 0
-    directive_id: int = 0
-    position: int = -1
-    quota: str = ""
-    quota_dimension: str = ""
-    preempting_nodes: int = 0
-    start_s: float = inf
-    is_uncontested: bool = False
-    is_head: bool = False
-    directed_spec: JobSpec | None = None
-    """An array's spec in the partition of the directive that is being executed."""
-    raised_memory_bytes: int = 0
-    """The memory in the latest report if it was that of a retry with more memory, or else 0."""
-    resize_version: int = 0
-    """The report that changed `raised_memory_bytes`, until the leader has confirmed it. Otherwise 0."""
-
-    @property
-    def is_behind_others(self) -> bool:
-        """Whether the job waits for its turn. A head of the queue waits for nodes, at any position."""
-        return self.position > 0 and not self.is_head
 
 
 @dataclass(slots=True)

@@ -9,7 +9,8 @@ from msgspec.structs import replace
 
 from scheduler.home import budget_limits
 from scheduler.home.explain import Explanation, explain
-from scheduler.home.jobs import Job, QueueStatus
+from scheduler.home.jobs import Job
+from scheduler.home.queue_status import QueueStatus
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.job import JobSpec
 from scheduler.placement.diagnosis import DiagnosisCache
