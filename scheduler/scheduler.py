@@ -506,6 +506,7 @@ class Scheduler(Queries):
             ),
             messages.Ended: responses.on_ended,
             messages.Gone: responses.on_gone,
+            messages.CpuUsed: home.meters.on_cpu_used,
             messages.AllocationStatus: responses.on_allocation_status,
             messages.ReportUpdate: self._on_report_update,
             messages.ReportAck: self._on_report_ack,

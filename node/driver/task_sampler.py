@@ -75,6 +75,7 @@ def _task_use(name: str, before: Usage, after: Usage, elapsed_s: float) -> TaskU
     # The kernel's statistics can lag, so that new cache briefly appears as used. The supervisor's peak excludes it.
     resident_bytes = min(after.memory_bytes, after.peak_bytes or after.memory_bytes)
     memory_bytes = resident_bytes + after.swapped_bytes
+    cpu_ms = after.cpu_ns // 1_000_000
     return TaskUse(
-        AllocationId.parse(name), cpu_milli, waited_milli, memory_bytes, after.peak_bytes, after.refused_forks
+        AllocationId.parse(name), cpu_milli, waited_milli, memory_bytes, after.peak_bytes, after.refused_forks, cpu_ms
     )

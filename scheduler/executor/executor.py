@@ -23,6 +23,7 @@ from scheduler.executor.allocation import LocalAllocation, allocation_for, match
 from scheduler.executor.allocation_rows import AllocationRows
 from scheduler.executor.capacity import NodeCapacity
 from scheduler.executor.cpu_guard import CpuGuard
+from scheduler.executor.cpu_reports import CpuReports
 from scheduler.executor.disk_guard import DiskGuard
 from scheduler.executor.draining import DrainState
 from scheduler.executor.freezing import PreemptionFreezer
@@ -148,6 +149,7 @@ class Executor(Component):
         self.cpu_guard = CpuGuard(node, self.freezer, self._evict)
         self.disk_guard = DiskGuard(node, self._force_stop)
         self._process_limits = ProcessLimits(node)
+        self._cpu_reports = CpuReports(node)
         self.leases = LeaseHolder(shared)
         self.instances = InstanceAnnouncer(shared, self._allocations, service_peers)
         self._timers.handle(allocation_status=self.on_allocation_status_timer, result_expiry=self.on_result_expired)
@@ -227,6 +229,7 @@ class Executor(Component):
         old = self.reporter.measured
         self.reporter.measure(fx.now, event)
         self._process_limits.on_sample(fx, event.tasks or ())
+        self._cpu_reports.on_sample(fx, event.tasks or ())
         overloaded = self.learning.on_measured(fx, event)
         if overloaded is not None and self._config.learn_cpu:
             self.cpu_guard.on_sample(fx, event.tasks or (), overloaded=overloaded)

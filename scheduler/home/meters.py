@@ -2,7 +2,8 @@
 
 An attempt's time is divided into intervals, in each of which it holds a constant amount. A resize or new billing
 weights close an interval. So does the passing of `INTERVAL_S`, which bounds the usage that is lost with a home's disk.
-The time for which the node has frozen the attempt belongs to no interval.
+The time for which the node has frozen the attempt belongs to no interval. An interval also includes the CPU time that
+the node has reported since the previous one.
 
 Until an attempt exits, its time is the home's estimate from the monotonic clock. The node's result then corrects the
 last interval, so the total does not depend on message delays, clock differences or restarts of the home.
@@ -23,6 +24,7 @@ from scheduler.home.usage import Payer, UsageCounters, interval_usage
 from scheduler.model.attempt_terms import differing_terms
 from scheduler.model.condition import NO_CONDITION, FreezeTotals
 from scheduler.model.job import State
+from scheduler.model.messages import CpuUsed
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.task import AllocationId, Resize, Result
 from scheduler.model.usage import UsageTotals
@@ -46,6 +48,8 @@ class Meter(msgspec.Struct, frozen=True, gc=False, array_like=True):
     memory_bytes_s: float = 0.0
     is_withdrawn: bool = False
     """Whether the home gave the attempt up without knowing if, or until when, it ran."""
+    cpu_ms: int = 0
+    """The used CPU time that the closed intervals include."""
 
     def until(self, held_s: float, amount: Resources) -> Meter:
         """Return the meter after an interval with `amount`."""
@@ -76,6 +80,8 @@ class Meters(Component):
         self._live: dict[AllocationId, Meter] = {}
         self._started_s: dict[AllocationId, float] = {}
         """The monotonic start time of each attempt that is known to run."""
+        self._reported_cpu_ms: dict[AllocationId, int] = {}
+        """The latest CPU counter of each long-running attempt. The next interval includes its increase."""
         self._undated: dict[AllocationId, float] = {}
         """The attempts whose time before this home's restart is still omitted, and when it may be added."""
         self.clock_agrees: Callable[[float, float], bool] = lambda _now, _unix_s: True
@@ -115,6 +121,11 @@ class Meters(Component):
             self._undated[id_] = now + self._config.usage_interval_s
         else:
             self._add_time_before_restart(job, id_)  # A node's messages arrive only if the two clocks agree.
+
+    def on_cpu_used(self, _fx: Effects, node: str, report: CpuUsed) -> None:
+        for id_, cpu_ms in report.counters:
+            if id_ in self._live and self._jobs[id_.job].is_current(id_, node):
+                self._reported_cpu_ms[id_] = max(cpu_ms, self._reported_cpu_ms.get(id_, 0))
 
     def store_start(self, fx: Effects, job: Job, id_: AllocationId) -> None:
         """Write the start of a task on this host, which stays listed as running after a failover (`batch_grace.py`)."""
@@ -246,6 +257,8 @@ class Meters(Component):
         self._forget(fx, id_)
         if result is None:
             self._awaited.setdefault(job.id, {})[id_] = meter
+            if meter.cpu_ms:  # A result that arrives after a restart must not add this time again.
+                self.store_awaited(fx, id_)
 
     def withdrawn(self, fx: Effects, job: Job, id_: AllocationId, *, may_have_run: bool) -> None:
         """Handle an attempt that is not known to have started. If it did, its result adds the uncounted time.
@@ -290,6 +303,7 @@ class Meters(Component):
         self._live.pop(id_, None)
         self._started_s.pop(id_, None)
         self._undated.pop(id_, None)
+        self._reported_cpu_ms.pop(id_, None)
         if id_ in self._stored:
             self._stored.remove(id_)
             fx.delete(META, f"{METER}{id_}")
@@ -348,8 +362,9 @@ class Meters(Component):
         length_s = held_s - meter.counted_s
         payer = _payer(job, id_, result if result is not None and result.started_unix_s else meter)
         used = interval_usage(self._weights_of(payer), job.spec, amount, length_s, result, attempts)
-        self._counters.add(fx, job, payer, used)
-        return meter.until(held_s, amount) if result is None else meter
+        cpu_ms = max(meter.cpu_ms, used.cpu_ms or self._reported_cpu_ms.get(id_, 0))
+        self._counters.add(fx, job, payer, replace(used, cpu_ms=cpu_ms - meter.cpu_ms))
+        return replace(meter.until(held_s, amount), cpu_ms=cpu_ms) if result is None else meter
 
     @staticmethod
     def _request(job: Job, index: int, meter: Meter) -> Resources:

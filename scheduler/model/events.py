@@ -315,6 +315,8 @@ class TaskUse(msgspec.Struct, frozen=True, gc=False):
     """The highest memory usage since the task started, or 0 if it is unknown."""
     refused_forks: int = 0
     """How often the task's process limit has prevented a new process or thread since the task started."""
+    cpu_ms: int = 0
+    """The CPU time since the task started."""
 
     @property
     def wanted_milli(self) -> float:

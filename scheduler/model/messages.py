@@ -637,6 +637,12 @@ class UsageCharges(Item, frozen=True, tag="spent"):
     charges: Annotated[tuple[tuple[str, str, float], ...], msgspec.Meta(max_length=BATCH_MAX)]
 
 
+class CpuUsed(Item, frozen=True, tag="cpu"):
+    """Node to home: the CPU milliseconds that running attempts have used since they started. From cluster version 9."""
+
+    counters: Annotated[tuple[tuple[AllocationId, int], ...], msgspec.Meta(max_length=BATCH_MAX)]
+
+
 class QuotaUsageAck(Item, frozen=True, tag="tally!"):
     """Leader to home: acknowledges `QuotaUsage`."""
 
