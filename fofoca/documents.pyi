@@ -540,6 +540,16 @@ class HostNameDocument(TypedDict):
     retry_unix_s: float | None
     expires_soon: bool
 
+class HourDocument(TypedDict):
+    unix_s: int
+    cpu_ms: int
+    memory_kib_s: int
+    memory_peak_bytes: int
+    requests: int
+    received_bytes: int
+    sent_bytes: int
+    kills: int
+
 class ImageCopyDocument(TypedDict):
     node: str
     percent: int

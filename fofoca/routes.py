@@ -476,6 +476,9 @@ class _Routes(BaseApi):
     def list_usage(self, /, **query):
         return self.get("/v1/usage", **query)
 
+    def list_hourly_usage(self, /, **query):
+        return self.get("/v1/usage/hours", **query)
+
     def get_user(self, name, /, **query):
         return self.get(f"/v1/users/{segment(name)}", **query)
 

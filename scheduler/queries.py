@@ -26,6 +26,7 @@ from scheduler.ledger_queries import LedgerQueries
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.condition import SUSPENDED
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
+from scheduler.model.events import ContainerEnded
 from scheduler.model.job import JobKind, JobRecord, JobSpec, State
 from scheduler.model.job_id import home_number
 from scheduler.model.job_warning import JobWarning, WarningCode
@@ -34,7 +35,8 @@ from scheduler.model.ranges import Ranges
 from scheduler.model.resources import Resources, format_amount
 from scheduler.model.settings import DEFAULT_QOS, AnySetting, Partition, PreemptMode
 from scheduler.model.spec.queueing import Dependency
-from scheduler.model.task import Allocation, AllocationId
+from scheduler.model.task import Allocation, AllocationId, Result
+from scheduler.model.task_range import RangeId
 from scheduler.model.timeline import Timeline
 from scheduler.model.validate import validate
 from scheduler.node_lanes import allocatable_where, attempted_jobs, planned_bars
@@ -293,6 +295,20 @@ class Queries(LedgerQueries, WorkloadQueries):
         """Return `allocations` without the ranges. After a restart, the agent reconciles containers with them."""
         records = self._parts.executor.individual_allocations().values()
         return [local.allocation for local in records if local.result is None]
+
+    def live_allocation(self, id_: AllocationId) -> Allocation | None:
+        """Return a local allocation outside ranges, unless it has a result."""
+        local = self._parts.executor.individual_allocations().get(id_)
+        return local.allocation if local is not None and local.result is None else None
+
+    def annotated_result(self, event: ContainerEnded) -> Result:
+        """Return the result of a `live_allocation`, which shows whether this node killed it for lack of memory."""
+        executor = self._parts.executor
+        return executor.memory_guard.annotate_result(executor.individual_allocations()[event.id], event.result)
+
+    def range_owner(self, id_: RangeId) -> str:
+        """Return the user of a local range, or "" if this agent did not start it."""
+        return self._parts.executor.ranges.owner_of(id_)
 
     def running_allocations(self) -> list[Allocation]:
         """Return the allocations that can be entered, oldest first: running, not frozen and not in a range."""

@@ -59,6 +59,7 @@ from node.driver.home_service import HomeService
 from node.driver.host_list import HostList
 from node.driver.host_removal import HostRemoval
 from node.driver.host_views import Homes, Hosts
+from node.driver.hourly_usage import HourlyUsage
 from node.driver.interventions import InterventionFile
 from node.driver.load_history import LoadHistory
 from node.driver.members import Members
@@ -388,7 +389,8 @@ class Assembly:
         services = replace(services, address=self.containers.published_host(base), hooks=hooks)
         home = await self._home(driver, base)
         notifier = self._notifier(machine)
-        runner = AllocationRunner(services, driver.container_changed, nursery)
+        hourly_usage = HourlyUsage(self._directory.hourly_usage, machine)
+        runner = AllocationRunner(services, hourly_usage.observing(driver.container_changed), nursery)
         memory = self.containers.memory_watch(base, services.limiter)
         sessions = self._exec_sessions(base, runner)
         sites = self._sites(base, driver, home, sessions, nursery)
@@ -413,6 +415,7 @@ class Assembly:
         )
         load = LoadHistory(self._directory.load, machine, base.gossip)
         meter = self.containers.meter(base, hooks.startup_fault)
+        meter.tasks.on_scan = hourly_usage.on_scan
         nursery.start_soon(self.containers.follow_devices, base, services.devices, meter)
         home.activity = HomeActivity(base.peers.name, base.store, machine)
         usage_copies = UsageCopies(base.store, driver)
@@ -431,6 +434,7 @@ class Assembly:
             disk=self.containers.disk_watch(base, services.output),
             notifier=notifier,
             load=load,
+            hourly_usage=hourly_usage,
             files=files,
             hooks=hooks,
             usage_copies=usage_copies,

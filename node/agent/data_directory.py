@@ -41,6 +41,8 @@ class DataDirectory:
         """This node's events (node.peers.events.log)."""
         self.load = root / "load"
         """The load history of this node and the cluster (node.driver.load_history)."""
+        self.hourly_usage = root / "hours.db"
+        """The hourly usage of users and sites on this node (node.driver.hourly_file)."""
         self.notices = root / "notices"
         """Notifications that have not been sent yet (node.agent.notify.notifier)."""
         self.user_volumes = root / "volumes"

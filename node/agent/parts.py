@@ -25,6 +25,7 @@ from node.driver.home_service import HomeService
 from node.driver.host_list import HostList
 from node.driver.host_removal import HostRemoval
 from node.driver.host_views import Homes, Hosts
+from node.driver.hourly_usage import HourlyUsage
 from node.driver.load_history import LoadHistory
 from node.driver.members import Members
 from node.driver.usage import UsageMeter
@@ -104,6 +105,7 @@ class SchedulerParts:
     disk: DiskWatch
     notifier: Notifier
     load: LoadHistory
+    hourly_usage: HourlyUsage
     files: FileExchange
     hooks: NodeHooks
     usage_copies: UsageCopies

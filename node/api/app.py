@@ -15,6 +15,7 @@ from node.api.cluster import (
     console_logins,
     events,
     high_availability,
+    hourly,
     joining,
     keys,
     nodes,

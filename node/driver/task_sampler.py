@@ -1,6 +1,6 @@
-"""Sample the usage of each running container, for the tasks' history and the scheduler's usage model.
+"""Sample the usage of each running container, for the tasks' history, the hourly usage and the scheduler's model.
 
-One scan serves both. Scans become less frequent as the number of containers grows, which limits their cost. Nothing is
+One scan serves all. Scans become less frequent as the number of containers grows, which limits their cost. Nothing is
 missed in between, because CPU counters are cumulative and each supervisor tracks its task's memory peak.
 """
 
@@ -40,6 +40,7 @@ class TaskSampler:
         self._first: dict[str, _Reading] = {}
         """Each running container's first reading in the current period."""
         self.history = TaskHistory(lambda: self._latest)
+        self.on_scan: Callable[[float, Mapping[str, Usage]], None] = lambda _now_s, _containers: None
 
     def sample(self, now_s: float) -> tuple[TaskUse, ...] | None:
         """Scan the containers if that is due. At the end of a period, return their usage, and otherwise None.
@@ -65,6 +66,7 @@ class TaskSampler:
         self._first = {name: self._first.get(name) or _Reading(now_s, usage) for name, usage in self._latest.items()}
         self._next_scan_s = now_s + max(OBSERVED_MIN_S, SCAN_PAUSE_S * len(self._latest))
         self.history.sample(now_s)
+        self.on_scan(now_s, self._latest)
 
 
 def _task_use(name: str, before: Usage, after: Usage, elapsed_s: float) -> TaskUse:

@@ -81,8 +81,8 @@ class UsageMeter:
         counter_ns = containers.total().cpu_ns
         self._recent_cpu = _CpuRate(now_s, counter_ns)
         self._period_cpu = _CpuRate(now_s, counter_ns)
-        self._tasks = TaskSampler(containers.usage, period_s, now_s)
-        self.history = self._tasks.history
+        self.tasks = TaskSampler(containers.usage, period_s, now_s)
+        self.history = self.tasks.history
 
     def set_inventory(self, inventory: Inventory) -> None:
         """Report this capacity from the next sample on."""
@@ -117,7 +117,7 @@ class UsageMeter:
             host_used = self._host.sample()
             used = host_used if self._has_all_cores else Resources(used.cpu_milli, host_used.memory_bytes)
             free_bytes = min(free_bytes, available_bytes())
-        tasks = self._tasks.sample(now_s)
+        tasks = self.tasks.sample(now_s)
         tasks_total = None
         if tasks is not None:
             tasks_total = Resources(self._period_cpu.update(now_s, total.cpu_ns), total.memory_bytes)

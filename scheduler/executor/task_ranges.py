@@ -196,6 +196,10 @@ class NodeRanges(NodePart):
             retention_s = RESULT_RETENTION_S if local_range.unacknowledged else 0.0
             self._timers.set(("range_expiry", progress.id), fx.now + retention_s)
 
+    def owner_of(self, id_: RangeId) -> str:
+        task_range = self._ranges[id_].task_range if id_ in self._ranges else None
+        return task_range.owner if task_range is not None else ""
+
     def on_up(self, home: str) -> None:
         self._progress.resend_all(home)
 

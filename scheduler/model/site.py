@@ -17,6 +17,7 @@ from scheduler.model.resources import Resources
 
 REQUESTED_HOSTS_MAX = 20
 """The number of undeclared host names that a site remembers from requests. The most recent ones are retained."""
+SITE_VARIABLE = "FOFOCA_SITE"
 HOST_VARIABLE = "FOFOCA_SITE_HOST"
 PORT_VARIABLE = "FOFOCA_SITE_PORT"
 APPLICATION_VARIABLE = "FOFOCA_SITE_APPLICATION"

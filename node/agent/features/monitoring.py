@@ -7,6 +7,7 @@ from functools import partial
 from node.agent.features.wiring import Wiring
 from node.agent.parts import BaseParts, SchedulerParts
 from node.base.supervision import start_supervised
+from node.driver.hourly_usage import HourlyUsage
 from node.driver.load_history import LoadHistory
 from node.driver.task_history import TaskHistory
 from node.driver.timings import Measures, MeasureSource
@@ -16,6 +17,9 @@ def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
     wiring.nursery.start_soon(base.events.run)
     start_supervised(wiring.nursery, parts.load.run)
     wiring.api.add(LoadHistory, parts.load)
+    start_supervised(wiring.nursery, parts.hourly_usage.run)
+    parts.sites.metrics.on_site_request = parts.hourly_usage.on_request
+    wiring.api.add(HourlyUsage, parts.hourly_usage)
     wiring.api.add(TaskHistory, parts.meter.history)
     wiring.api.add(MeasureSource, MeasureSource(partial(_measures, base, parts)))
 

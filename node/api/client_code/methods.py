@@ -19,6 +19,7 @@ NAMES = {
     "GET /v1/jobs/{id}/logs": "get_logs",
     "GET /v1/search": "search_jobs",
     "GET /v1/settings/{kind}": "list_settings_of_kind",
+    "GET /v1/usage/hours": "list_hourly_usage",
     "GET /v1/version": "get_identity",
     "GET /v1/volume-backups": "list_backup_policies",
     "GET /v1/workflows": "list_workflows",

@@ -7,7 +7,7 @@ from typing import Any
 
 import msgspec
 
-from node.api.framework.forward import at_node
+from node.api.framework.forward import at_host
 from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler, route
@@ -46,15 +46,15 @@ class TrendDocument(msgspec.Struct, frozen=True, kw_only=True):
     steps: list[LoadDocument]
 
 
-async def _at_named(context: RequestContext, handle_locally: LocalHandler) -> Any:
-    return await at_node(context, handle_locally, context.text("node") or context.services.node)
+async def at_named_host(context: RequestContext, handle_locally: LocalHandler) -> Any:
+    return await at_host(context, handle_locally, context.text("node"))
 
 
 @route(
     "GET /v1/trends",
     Parameter("node", "string", "only this node"),
     Parameter("span", tuple(SPANS), "the period: the last 3 hours, day or week"),
-    at=_at_named,
+    at=at_named_host,
 )
 async def show(context: RequestContext, *, load: LoadHistory) -> TrendDocument:
     """Return the history of resource usage, queue length and task outcomes for the cluster or a node."""

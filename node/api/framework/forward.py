@@ -271,6 +271,13 @@ async def at_node(context: RequestContext, handle_locally: LocalHandler, name: s
         raise HostUnreachable(name, error.why) from None
 
 
+async def at_host(context: RequestContext, handle_locally: LocalHandler, name: str) -> Any:
+    """Handle a request for the data on a host's disk, which its failover agent lacks. "" stands for this node."""
+    if name and context.services.hosts.status(name).is_taken_over:
+        raise HostUnreachable(name, "only the host itself has this data")
+    return await at_node(context, handle_locally, name or context.services.node)
+
+
 async def at_leader(context: RequestContext, handle_locally: LocalHandler) -> Any:
     """Handle a request locally if this node is the queue leader, and otherwise forward it to the leader."""
     leader = context.services.jobs.machine.leader

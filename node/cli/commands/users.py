@@ -1,4 +1,4 @@
-"""`fofoca user`: show, suspend and resume users."""
+"""`fofoca user`: show users and their hourly usage, and suspend and resume them."""
 
 from __future__ import annotations
 
@@ -8,19 +8,22 @@ from typing import Literal
 
 import click
 
-from fofoca.documents import UserStatusDocument, WorkloadsDocument
+from fofoca.documents import HourDocument, UserStatusDocument, WorkloadsDocument
 from node.base.plain_text import printable
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 from node.command_support.risk_prompt import print_warning
 
+HOUR_S = 3600
+HOURS_MAX = 840
+
 
 @click.group()
 def user() -> None:
-    """Suspend and resume users (for operators).
+    """Show usage, and suspend and resume users.
 
-    A suspension applies to the whole cluster and survives restarts.
+    Only operators can suspend users. A suspension applies to the whole cluster and survives restarts.
     """
 
 
@@ -34,8 +37,12 @@ def describe_workloads(workloads: WorkloadsDocument) -> list[str]:
     return lines
 
 
+def _local_time(unix_s: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M", time.localtime(unix_s))
+
+
 def _since(document: UserStatusDocument) -> str:
-    return time.strftime("%Y-%m-%d %H:%M", time.localtime(document["suspended_unix_s"]))
+    return _local_time(document["suspended_unix_s"])
 
 
 def _print_user(document: UserStatusDocument) -> None:
@@ -56,6 +63,42 @@ def show(name: str) -> UserStatusDocument:
     response = connect.agents().get_user(name)
     if response.missing:
         print(f"fofoca: {response.missing} did not respond, so the list may be incomplete", file=sys.stderr)
+    return response.json()
+
+
+def _mean_memory(hour: HourDocument) -> str:
+    length_s = min(HOUR_S, max(1.0, time.time() - hour["unix_s"]))  # The current hour is shorter.
+    return output.size(round(hour["memory_kib_s"] * 1024 / length_s))
+
+
+_print_hours = output.Table[HourDocument](
+    HOUR=lambda hour: _local_time(hour["unix_s"]),
+    CPU_SECONDS=lambda hour: f"{hour['cpu_ms'] / 1000:.1f}",
+    MEAN_MEMORY=_mean_memory,
+    PEAK_MEMORY=lambda hour: output.size(hour["memory_peak_bytes"]),
+    REQUESTS=lambda hour: hour["requests"],
+    RECEIVED=lambda hour: output.size(hour["received_bytes"]),
+    SENT=lambda hour: output.size(hour["sent_bytes"]),
+    KILLS=lambda hour: hour["kills"],
+)
+
+
+@user.command("history", short_help="Show the hourly usage of a user, site or node.")
+@click.argument("name", required=False)
+@click.option("--site", metavar="KEY", help="Only this site.")
+@click.option("--node", metavar="NODE", help="Only this node.")
+@click.option("--hours", type=click.IntRange(1, HOURS_MAX), default=24, show_default=True, help="The number of hours.")
+@output.json_option(_print_hours)
+@connect.connection_options
+def history(name: str | None, site: str | None, node: str | None, hours: int) -> list[HourDocument]:
+    """Show the measured CPU and memory of tasks, and the requests to sites, for each hour with any usage.
+
+    Running tasks are included. Without NAME, operators see all users together, and other users see themselves.
+    PEAK MEMORY is that of the largest container. KILLS counts the containers that were killed for lack of memory.
+    """
+    response = connect.agents().list_hourly_usage(user=name, site=site, node=node, hours=hours)
+    if response.missing:
+        print_warning(f"No response from {response.missing}. The usage there is not included.")
     return response.json()
 
 

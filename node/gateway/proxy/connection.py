@@ -130,6 +130,7 @@ class ClientConnection:
         body_start = await self._first_chunks(request, body)
         awake = await self._state.waker.wake_site(request, sender, self._while_connected)
         entry.site = awake.view.key
+        entry.owner = awake.view.owner
         entry.cold_ms = awake.cold_ms
         if wants_address:
             return await self._send_address(request, body, awake, entry)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 import msgspec
@@ -24,6 +25,7 @@ class AccessLogEntry(msgspec.Struct):
     host: str = ""
     target: str = ""
     site: str = ""
+    owner: str = ""
     status: int = 0
     refused: str = ""
     why: str = ""
@@ -48,15 +50,19 @@ class GatewayMetrics:
     cut_short: int = 0
     tunnels: int = 0
     refused: Counter[str] = field(default_factory=Counter)
+    on_site_request: Callable[[str, str, int, int], None] | None = None
+    """Receives the owner and key of a request's site, and the received and sent bytes."""
 
     def as_dict(self) -> dict[str, int]:
-        values = {name: getattr(self, name) for name in self.__slots__ if name != "refused"}
+        values = {name: getattr(self, name) for name in self.__slots__ if name not in ("refused", "on_site_request")}
         for kind, count in self.refused.items():
             values[f"refused_{kind.replace('-', '_')}"] = count
         return values
 
     def add(self, entry: AccessLogEntry) -> None:
         self.requests += 1
+        if entry.site and self.on_site_request is not None:
+            self.on_site_request(entry.owner, entry.site, entry.received_bytes, entry.sent_bytes)
         if entry.cold_ms is not None:
             self.cold += 1
         if entry.status == GONE_STATUS:

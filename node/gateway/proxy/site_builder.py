@@ -17,7 +17,7 @@ from node.images.reference import check_reference
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.resources import Resources
-from scheduler.model.site import PORT_VARIABLE, Site
+from scheduler.model.site import PORT_VARIABLE, SITE_VARIABLE, Site
 from scheduler.model.spec.files import Files, Scratch, Volume
 from scheduler.model.spec.health import Health, HttpCheck
 from scheduler.model.spec.life import Life
@@ -121,7 +121,7 @@ def _spec(request: SiteRequest, chosen: ChosenApp) -> JobSpec:
     env = {
         **({"HOME": _home(request, chosen)} if request.home else {}),
         **{name: chosen.fill(value) for name, value in app.env.items()},
-        "FOFOCA_SITE": request.backend,
+        SITE_VARIABLE: request.backend,
         PORT_VARIABLE: str(chosen.port),
     }
     return JobSpec(

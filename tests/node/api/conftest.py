@@ -37,6 +37,7 @@ from node.containers.runtime.protocol import Usage
 from node.driver.host_list import HostList
 from node.driver.host_removal import HostRemoval
 from node.driver.host_views import Homes, Hosts
+from node.driver.hourly_usage import HourlyUsage
 from node.driver.load_history import LoadHistory
 from node.driver.start_forecasts import StartForecasts, compute_in_child
 from node.driver.task_history import TaskHistory
@@ -517,7 +518,7 @@ def _idle_components() -> dict[type, Any]:
     catalogue = SimpleNamespace(policies={}, count_damaged=int, latest=lambda _: None, state=lambda _: BackupState.NONE)
     return {
         **dict.fromkeys([BackupCollector, HighAvailability, Invitations, Rebalancer, VersionMonitor]),
-        **dict.fromkeys([ExecSessions, SharedRegistries, StoredSecrets, VolumeTransfers], object()),
+        **dict.fromkeys([ExecSessions, HourlyUsage, SharedRegistries, StoredSecrets, VolumeTransfers], object()),
         Catalogue: Catalogue(),
         LoadHistory: FakeLoad(),
         MeasureSource: MeasureSource(Measures),

@@ -17,6 +17,9 @@ export const toJob = (id) => (id ? h('a', { href: link(`jobs/${id}`) }, String(i
 
 export const toNode = (name) => name && h('a', { href: link(`cluster/${encodeURIComponent(name)}`) }, name);
 
+/** Link to the hourly usage of a `subject`, which has a site, a user or a node. */
+export const toHours = (text, subject) => h('a', { href: link('hours', subject), title: 'Show the hourly usage' }, text);
+
 export const whyLink = (id, pending) => h('a', { class: 'why-link', href: link(`jobs/${id}`, { why: 1 }) }, pending ? 'Why is this pending?' : 'Why this node?');
 
 export const reason = (text) => (text ? h('span', { class: 'why' }, text) : '');

@@ -4,6 +4,7 @@ import { link } from './url.js';
 import { backups, ingress } from './views/applications.js';
 import { capacity } from './views/capacity.js';
 import { cluster } from './views/cluster.js';
+import { hours } from './views/hours.js';
 import { images } from './views/images.js';
 import { job } from './views/job.js';
 import { node } from './views/node.js';
@@ -47,6 +48,7 @@ export const PAGES = {
   backups: { label: 'Backups', list: backups },
   images: { label: 'Images', list: images },
   usage: { label: 'Usage', list: usage },
+  hours: { parent: 'usage', list: hours },
 };
 
 /** The tabs of the header, each with its pages. A tab opens its first page. */

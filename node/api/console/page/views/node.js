@@ -6,7 +6,7 @@ import { h } from '../dom.js';
 import { bytes, cores, plural } from '../format.js';
 import { condition, isBuiltInLabel, isStale, statusText } from '../nodes.js';
 import { loadTasks, packing, packingLegend } from '../packing.js';
-import { badge, button, definitions, events, missing, table, time, toJob, whyLink } from '../components.js';
+import { badge, button, definitions, events, missing, table, time, toHours, toJob, whyLink } from '../components.js';
 import { taskLabel } from '../ranks.js';
 import { COLUMNS, amountOf, cells, resourcesOf } from '../resources.js';
 import { loadTrends, trends } from '../trends.js';
@@ -118,6 +118,7 @@ export function node(context, name) {
         labels(false),
         h('details', {}, h('summary', {}, 'Built-in labels'), labels(true))),
       trends(past, ['CPU', 'Memory', 'Running tasks', 'Finished tasks']),
+      !isStale(found) && h('p', {}, toHours('Hourly usage of tasks and sites', { node: name })),
       h('h2', {}, 'Tasks on this node'),
       held ? tasks() : loading(),
       h('h2', {}, 'Events'),

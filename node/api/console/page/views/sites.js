@@ -3,7 +3,7 @@
 import { perform } from '../actions.js';
 import { h } from '../dom.js';
 import { duration } from '../format.js';
-import { badge, reason, toJob, toNode } from '../components.js';
+import { badge, reason, toHours, toJob, toNode } from '../components.js';
 import { listView } from '../list_view.js';
 
 export function sites(context) {
@@ -17,7 +17,7 @@ export function sites(context) {
     key: (site) => site.key,
     columns: ['site', 'state', 'application', 'host names', 'node', '#job', '#idle for', 'reason'],
     cells: (site) => [
-      site.key, badge(site.phase), site.application, site.hosts.join(', '), toNode(site.node), toJob(site.job),
+      toHours(site.key, { site: site.key }), badge(site.phase), site.application, site.hosts.join(', '), toNode(site.node), toJob(site.job),
       site.job ? duration(Math.floor(site.idle_for_s)) : '', reason(site.reason),
     ],
     actions: {

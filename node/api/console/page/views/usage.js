@@ -3,7 +3,7 @@
 import { h } from '../dom.js';
 import { bytes, duration, percent, plural } from '../format.js';
 import { HEIGHT, axisMaximum, chart } from '../chart.js';
-import { bar, choice, filterField, missing, more, table } from '../components.js';
+import { bar, choice, filterField, missing, more, table, toHours } from '../components.js';
 
 const SHOWN_STEP = 200;
 const DAY_MS = 86_400_000;
@@ -74,11 +74,12 @@ export function usage(context) {
       const head = (row) => (jobs ? [row.job, row.name, row.account, row.user] : [row.day, row.account, row.user]);
       const lead = jobs ? ['#job', 'name', 'account', 'user'] : ['day', 'account', 'user'];
       const sums = { key: 'total', cells: [h('b', {}, 'total'), ...lead.slice(1).map(() => ''), ...counters(total(found))] };
-      const body = found.toReversed().slice(0, shown).map((row) => ({ key: head(row).join('\n'), cells: [...head(row), ...counters(row)] }));
+      const body = found.toReversed().slice(0, shown).map((row) => ({ key: head(row).join('\n'), cells: [...head(row).slice(0, -1), toHours(row.user, { user: row.user }), ...counters(row)] }));
       return [
         h('h1', {}, 'Usage'),
         h('section', { 'aria-label': 'Limits' }, h('h2', {}, 'Limits'), limits()),
-        h('h2', {}, 'Finished attempts'),
+        h('h2', {}, 'Recorded usage'),
+        h('p', {}, toHours('Measured usage by hour', {})),
         missing(unreachable, 'jobs submitted through these nodes are not counted'),
         isTruncated && h('p', { class: 'notice' }, 'Only the newest jobs are listed and filtered. Group by day to see totals.'),
         h('div', { class: 'controls' },
