@@ -151,6 +151,7 @@ def test_purchase_benchmark_runs(tmp_path):
         "headline.py",
         "queue/aged.py",
         "queue/etcd_memory.py",
+        "gateway/customers.py",
         "gateway/density.py",
         "gateway/frozen.py",
         "overcommit/real_node.py",
