@@ -91,3 +91,23 @@ class FailureStreaks:
         failure_rate = self.failures / (self.failures + successes + 1)
         # This is the smallest n for which failure_rate ** n is at most INTERRUPTED_SHARE.
         return ceil(log(INTERRUPTED_SHARE) / log(failure_rate))
+
+
+@dataclass(slots=True)
+class UnfitNode:
+    """A node that failed to run a task of the job and is avoided until `until_s`.
+
+    `times` counts its earlier exclusions.
+    """
+
+    why: str
+    until_s: float
+    times: int = 0
+    excluded: bool = True
+    failed_start: Result | None = None
+    """The result of the attempt that could not start there. It is reset when a later attempt starts."""
+
+    @property
+    def has_fault(self) -> bool:
+        """Whether the node itself reported a fault, which may be temporary, as the cause of the failed start."""
+        return self.failed_start is not None and self.failed_start.unfit

@@ -17,7 +17,7 @@ import msgspec
 
 from scheduler.core.records import JOBS, Rows, read_table, read_tasks_by_job
 from scheduler.home.bound_range import SAMPLES_MAX, BoundRange, RangeSizer
-from scheduler.home.failure_streaks import FailureStreaks, Streak
+from scheduler.home.failure_streaks import FailureStreaks, Streak, UnfitNode
 from scheduler.home.gang_phases import GangBarrier, GangPhases
 from scheduler.home.lifecycle import FINAL, LIVE, Phase, phase_of, state_of
 from scheduler.home.queue_status import QueueStatus
@@ -72,26 +72,6 @@ class LedgerWait:
 
     until_s: float
     deadline_s: float
-
-
-@dataclass(slots=True)
-class UnfitNode:
-    """A node that failed to run a task of the job and is avoided until `until_s`.
-
-    `times` counts its earlier exclusions.
-    """
-
-    why: str
-    until_s: float
-    times: int = 0
-    excluded: bool = True
-    failed_start: Result | None = None
-    """The result of the attempt that could not start there. It is reset when a later attempt starts."""
-
-    @property
-    def has_fault(self) -> bool:
-        """Whether the node itself reported a fault, which may be temporary, as the cause of the failed start."""
-        return self.failed_start is not None and self.failed_start.unfit
 
 
 def _failures(index: int, record: TaskRecord) -> Iterator[Failure]:

@@ -11,7 +11,8 @@ from itertools import islice
 
 from scheduler.core.effects import Effects
 from scheduler.core.timers import Timers
-from scheduler.home.jobs import Job, UnfitNode
+from scheduler.home.failure_streaks import UnfitNode
+from scheduler.home.jobs import Job
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.formatting import abbreviate_list, pluralize
 from scheduler.model.job import Constraint, Operator
