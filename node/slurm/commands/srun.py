@@ -38,6 +38,8 @@ def main(arguments: Sequence[str]) -> int:
     from_variables = from_environment("SRUN", SRUN, os.environ)
     if not job:  # inside a job, SLURM_* describes the job
         from_variables = from_environment("SLURM", SRUN, os.environ) | from_variables
+    elif "SLURM_KILL_BAD_EXIT" in os.environ:  # Only users set this one.
+        from_variables.setdefault("kill-on-bad-exit", os.environ["SLURM_KILL_BAD_EXIT"])
     components = effective_options(SRUN, typed, from_variables)
     parsed = components[0]
     if parsed.get("mpi") == "list":

@@ -201,6 +201,12 @@ def test_wait_lists_the_tasks_that_it_ends(job):
     assert "StepId=7.0 tasks 0,2-3: running\nsrun: StepId=7.0 task 1: exited\n" in errors
 
 
+def test_users_variable_makes_a_failed_task_stop_its_step(job):
+    job.environment |= {"SLURM_KILL_BAD_EXIT": "1"}
+    step = job.start("-n2", "sh", "-c", 'test "$SLURM_PROCID" = 0 || exit 3; exec sleep 600')
+    assert step.wait(30) != 0
+
+
 @pytest.mark.slow
 def test_hanging_task_epilog_is_killed(tmp_path):
     epilog = tmp_path / "epilog"

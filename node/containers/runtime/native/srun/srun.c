@@ -327,9 +327,9 @@ static int is_simple(int count, char **arguments) {
     /* Follow the job's mode, to preserve output from before a requeue. */
     const char *mode = getenv("SLURM_OPEN_MODE");
     self.append = mode && *mode == 'a';
-    const char *variables[] = {"SRUN_EXPORT_ENV", "SLURM_EXPORT_ENV",    "SLURM_MPI_TYPE",   "SLURM_GPUS_PER_TASK",
-                               "SLURM_GPU_BIND",  "SLURM_TRES_PER_TASK", "FOFOCA_COMPONENTS"};
-    for (int each = 0; each < 7; each++) {
+    const char *variables[] = {"SRUN_EXPORT_ENV", "SLURM_EXPORT_ENV",    "SLURM_MPI_TYPE",    "SLURM_GPUS_PER_TASK",
+                               "SLURM_GPU_BIND",  "SLURM_TRES_PER_TASK", "FOFOCA_COMPONENTS", "SLURM_KILL_BAD_EXIT"};
+    for (int each = 0; each < 8; each++) {
         const char *value = getenv(variables[each]);
         int is_overridden = export_list && strstr(variables[each], "_EXPORT_ENV");
         if (value && !is_overridden && strcmp(value, "ALL") && strcmp(value, "none")) {
