@@ -19,10 +19,11 @@ SBATCH = "sbatch --parsable --mem=100M -w n1"
 def start_in_used_container(user: User, name: str, script: str) -> str:
     """Submit jobs until one finds itself in a used container, and return its ID. Only that job runs `script`.
 
-    The other jobs run one step. A job has the PID 2 in its own container, and 3 if it is the first in a warm one.
+    The other jobs run one step. Only in a used container has the job's parent, the command runner, reaped children,
+    whose page faults are the 11th field of its status.
     """
     chosen = user.home / f"{name}.job"
-    guard = f"[ $$ -gt 3 ] && mkdir {name} || exec srun -J earlier true"
+    guard = f"[ $PPID = 2 ] && [ $(cut -d' ' -f11 /proc/2/stat) -gt 0 ] && mkdir {name} || exec srun -J earlier true"
     user.write(f"{name}.sh", f"#!/bin/bash\n{guard}\necho $SLURM_JOB_ID >{chosen}\n{script}\n")
     user.shell(f"for _ in $(seq 60); do [ -e {name} ] || {SBATCH} {name}.sh; done")
     return eventually("a job reuses a container", lambda: chosen.exists() and chosen.read_text().strip())
@@ -77,5 +78,5 @@ def test_cancelled_job_lets_its_step_finish_and_reports_the_cancellation(ana: Us
 
 def test_operator_can_turn_reuse_off(ana: User) -> None:
     with configured(ana, "[host]\nreuse_containers = false\n"):
-        ana.shell(f"for _ in 1 2 3 4; do {SBATCH} -W --open-mode=append -o off.out --wrap 'echo $$'; done")
-    assert (ana.home / "off.out").read_text() == "2\n" * 4
+        ana.shell(f"for _ in 1 2 3 4; do {SBATCH} -W --open-mode=append -o off.out --wrap 'echo $PPID'; done")
+    assert (ana.home / "off.out").read_text() == "1\n" * 4
