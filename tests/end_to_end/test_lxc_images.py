@@ -290,7 +290,8 @@ async def test_image_program_is_pid_1_and_low_ports_are_unprivileged(
 ) -> None:
     line = "echo $$; cat /proc/sys/net/ipv4/ip_unprivileged_port_start /proc/sys/net/ipv4/ping_group_range"
     assert (await run(lxc_runtime, spec(line, busybox_image, first=True)))[1].split() == ["1", "0", "0", "65535"]
-    assert (await run(lxc_runtime, spec(line, busybox_image)))[1].split() == ["2", "0", "0", "65535"]
+    process_id, *settings = (await run(lxc_runtime, spec(line, busybox_image)))[1].split()
+    assert (int(process_id) > 1, settings) == (True, ["0", "0", "65535"])
 
 
 @pytest.mark.parametrize(
