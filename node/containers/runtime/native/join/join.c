@@ -44,6 +44,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/mman.h>
+#include <sys/mount.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/wait.h>
@@ -240,20 +241,27 @@ static void set_sysctl(const char *path, const char *value) {
 
 static void move_pid_counter(void) {
     int counter = open("/proc/sys/kernel/ns_last_pid", O_WRONLY | O_CLOEXEC);
-    if (counter >= 0 && dprintf(counter, "%d", requested_first_pid - 1) > 0) {
+    if (counter < 0) {
+        return;
+    }
+    if (dprintf(counter, "%d", requested_first_pid - 1) > 0) {
         first_pid = requested_first_pid;
     }
-    if (counter >= 0) {
-        close(counter);
-    }
+    close(counter);
     requested_first_pid = 0;
+}
+
+/* At its first mount, the container's first process still has its privileges and a writable /proc/sys. On cgroup v2,
+ * it may never call `unshare`. */
+int mount(const char *source, const char *target, const char *kind, unsigned long flags, const void *options) {
+    if (requested_first_pid && getpid() == 1) {
+        move_pid_counter();
+    }
+    return syscall(SYS_mount, source, target, kind, flags, options);
 }
 
 int unshare(int flags) {
     int done = join_once() < 0 ? -1 : syscall(SYS_unshare, flags);
-    if (done == 0 && requested_first_pid && getpid() == 1) {
-        move_pid_counter();
-    }
     /* /proc/sys becomes read-only later. */
     if (done == 0 && flags & CLONE_NEWNET && getpid() == 1) {
         set_sysctl("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0");
