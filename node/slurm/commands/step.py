@@ -119,13 +119,14 @@ def _claim(
     is_compatible = is_compatible_job(allocation.variables)
     options = gpu_options(parsed.values, allocation.variables)
     planned_gpus = [node.wanted or 0 for node in gpus_on_nodes(parsed, request, allocation)]
+    total_gpus = sum(planned_gpus) if divisible_gpus(options) else 0
     claim = StepClaim(
         containers,
         request,
         name,
         overlaps=overlaps,
         whole="whole" in parsed,
-        gpus=GpuRequest(planned_gpus, gpus_of_task(options), divisible_gpus(options)),
+        gpus=GpuRequest(planned_gpus, gpus_of_task(options), total_gpus),
         limits=step_limits(parsed, request, is_compatible=is_compatible),
         on_event=control.on_claim_event,
     )

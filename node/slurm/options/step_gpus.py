@@ -92,8 +92,10 @@ def step_gpus(
     if options.keys().isdisjoint(GPU_OPTIONS):
         return [NodeGpus(count, None, of_node) for count, of_node in zip(tasks, of_nodes, strict=True)]
     wanted = [requested_extras(options, len(tasks), count * len(tasks))[GPU] for count in tasks]
-    if total_gpus(options) and (wanted[0] > min(of_nodes) or (divisible_gpus(options) and not rounds_up)):
+    if total_gpus(options) and wanted[0] > min(of_nodes):
         wanted = distribute_tasks(total_gpus(options), of_nodes)
+    elif divisible_gpus(options) > len(tasks) and not rounds_up:
+        wanted = distribute_tasks(divisible_gpus(options), of_nodes)
     for count, of_node in zip(wanted, of_nodes, strict=True):
         if count > of_node:
             raise OptionError(
