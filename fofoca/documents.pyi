@@ -1404,6 +1404,8 @@ class ServiceDocument(TypedDict):
     stopped_replicas: NotRequired[int]
     unconfirmed: NotRequired[int]
     final_failure: NotRequired[str]
+    monitoring: NotRequired[str]
+    update_failure: NotRequired[str]
     definition: NotRequired[dict[str, Any]]
     would_fail: NotRequired[str]
     warnings: NotRequired[list[str]]

@@ -4,11 +4,19 @@ from __future__ import annotations
 
 from fofoca.routes import API
 from node.base.errors import ApiProblem
-from node.operations.program import FAILED, Memo, Program, Step, is_temporary, problem, progress, result, unless_missing
-from node.operations.services import AwaitServices, RemoveService, RollBack, Scale
-
-EARLIER = "earlier services"
-"""The memo's key for the name, version and replicas of each service. The version is None for a new service."""
+from node.operations.program import (
+    FAILED,
+    Memo,
+    Program,
+    Step,
+    call,
+    is_temporary,
+    problem,
+    progress,
+    result,
+    unless_missing,
+)
+from node.operations.services import EARLIER, AwaitServices, RemoveService, RollBack, Scale
 
 
 class NoteServices(Step, frozen=True):
@@ -57,6 +65,12 @@ class RestoreServices(Step, frozen=True):
             raise problem(" ".join(errors), FAILED)
         yield result(f"{self.project}: rolled back")
 
+    def _working_version(self, name: str, version: int) -> Program[int]:
+        """Return `version`, or an earlier healthy one if it has failed during its monitoring period."""
+        stored = yield from call(API.list_service_versions(name, owner=self.owner))
+        healthy = [other["number"] for other in stored if other["outcome"] == "healthy" and other["number"] <= version]
+        return max(healthy, default=version)
+
     def _restore(self, name: str, version: int | None, replicas: int, memo: Memo) -> Program[None]:
         owner = self.owner
         status = yield from unless_missing(API.get_service(name, owner=owner))
@@ -64,6 +78,8 @@ class RestoreServices(Step, frozen=True):
             if version is not None:
                 raise problem(f"The service {name} was removed. Deploy the earlier file to restore it.")
             return
+        if version and status["version"] != version:
+            version = yield from self._working_version(name, version)
         if (status["version"], status["replicas"]) == (version, replicas):
             return
         # A service that never had a working version can only be stopped.

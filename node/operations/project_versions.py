@@ -43,11 +43,19 @@ class Member(msgspec.Struct, frozen=True):
         return number == self.version or _fingerprint(spec) == self.fingerprint
 
     def has_failed(self, service: Service | None) -> bool:
-        """Return whether the rollout failed after it was recorded, which happens in a detached deployment."""
+        """Return whether the rollout failed after it was recorded, in a detached deployment or its monitoring."""
         if service is None or service.born != self.born or service.version == self.version:
             return False
-        was_healthy = any(version.well for version in service.versions if version.number == self.version)
-        return self.version <= service.failed and bool(self.stored_version(service)) and not was_healthy
+        stored = [version for version in service.versions if version.number == self.version]
+        if any(version.well for version in stored):
+            return False
+        has_failed = self.version <= service.failed or any(version.on_trial for version in stored)
+        return has_failed and bool(self.stored_version(service))
+
+    def is_proved(self, service: Service | None) -> bool:
+        number = self.stored_version(service)
+        versions = service.versions if service is not None else ()
+        return any(version.well and not version.on_trial for version in versions if version.number == number)
 
     def is_current(self, service: Service | None) -> bool:
         number = self.stored_version(service)
@@ -111,7 +119,15 @@ def recorded(
         versions.append(ProjectVersion(last.number + 1, unix_s, members))
     if not services:
         return None
-    return Project(tuple(versions[-VERSION_HISTORY_MAX:]))
+    proved = [
+        version
+        for version in versions
+        if all(member.is_proved(services.get(name)) for name, member in version.members.items())
+    ]
+    recent = versions[-VERSION_HISTORY_MAX:]
+    if proved and proved[-1] not in recent:
+        recent[0] = proved[-1]
+    return Project(tuple(recent))
 
 
 def _default_target(project: Project, services: Mapping[str, Service]) -> ProjectVersion | None:

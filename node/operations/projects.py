@@ -75,7 +75,8 @@ class ProjectBody(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknow
 
     With `detach`, the operation does not wait for services on which no other depends. `shared_volumes` accepts
     several writers of one volume. `require_nodes` refuses a service that no node could run. With
-    `rollback_on_failure`, a failed deployment returns the services to their state at its start.
+    `rollback_on_failure`, the deployment lasts until the new versions are proved, and a failure returns the services to
+    their state at its start.
     """
 
     services: Annotated[list[ProjectService], msgspec.Meta(min_length=1, max_length=SERVICES_MAX)]
@@ -237,11 +238,12 @@ def plan_deployment(project: str, owner: str | None, body: ProjectBody, key: str
             continue
         steps.append(Deploy(service.name, service.definition, body.shared_volumes, service.force_recreate, owner=owner))
         if service.awaited == "service_healthy" or (service.awaited and not body.detach):
-            steps.append(AwaitServices((service.name,), only_started=service.awaited == "service_started", owner=owner))
+            only_started = service.awaited == "service_started"
+            steps.append(AwaitServices((service.name,), only_started, monitored=body.rollback_on_failure, owner=owner))
     full_names = {
         service.name: checked.services[service.name]["name"] for service in body.services if not service.runs_once
     }
-    steps.append(AwaitServices(tuple(full_names), detach=body.detach, owner=owner))
+    steps.append(AwaitServices(tuple(full_names), detach=body.detach, monitored=body.rollback_on_failure, owner=owner))
     depends_on = {}
     for service in body.services:
         if not service.runs_once:

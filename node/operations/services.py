@@ -27,6 +27,8 @@ from node.operations.program import (
 POLL_S = 10.0
 ROLLBACK_S_MAX = 60.0
 """How long to wait for the rollback to the previous version after a deployment has failed."""
+EARLIER = "earlier services"
+"""The memo's key for the name, version and replicas of each service. The version is None for a new service."""
 
 
 class Deploy(Step, frozen=True):
@@ -115,12 +117,14 @@ class AwaitServices(Step, frozen=True):
     """Wait for services that earlier steps have changed, and report each once.
 
     `only_started` accepts a service that runs but is unhealthy, because it may in turn need its dependents. A later
-    step must then wait for it again. `detach` reports the services without waiting.
+    step must then wait for it again. `detach` reports the services without waiting. `monitored` also waits until the
+    versions that have changed since `NoteServices` are proved.
     """
 
     names: tuple[str, ...]
     only_started: bool = False
     detach: bool = False
+    monitored: bool = False
 
     @property
     def title(self) -> str:
@@ -143,13 +147,15 @@ class AwaitServices(Step, frozen=True):
     def _await(self, memo: Memo, key: str) -> Program[None]:
         name, version = memo[key]
         status = yield from call(API.get_service(name, owner=self.owner))
+        earlier = {earlier_name: number for earlier_name, number, _ in memo.get(EARLIER, ())}
+        monitored = self.monitored and earlier.get(name) != version
         if not self.detach:
-            status = yield from follow(status, version, self.owner)
+            status = yield from follow(status, version, self.owner, monitored=monitored)
         if self.only_started and status["version"] == version and _unhealthy_reason(status):
             return
         yield result(summary(status))
         if not self.detach:
-            require_deployed(status, version)
+            require_deployed(status, version, monitored=monitored)
         del memo[key]
 
 
@@ -215,13 +221,20 @@ def remember(memo: Memo, key: str, status: ServiceDocument) -> None:
     memo[key] = status["name"], status["version"]
 
 
-def follow(status: ServiceDocument, version: int, owner: str | None) -> Program[ServiceDocument]:
-    """Report a deployment's progress until the service settles, possibly on another version. Return its last status."""
+def follow(
+    status: ServiceDocument, version: int, owner: str | None, *, monitored: bool = False
+) -> Program[ServiceDocument]:
+    """Report a deployment's progress until the service settles, possibly on another version. Return its last status.
+
+    With `monitored`, wait for the monitoring period even if the service does not request that.
+    """
     name = status["name"]
     reported = ""
     rollback_started_s = None
-    while not _is_settled(status, version):
+    while not _is_settled(status, version, monitored=monitored):
         activity = "waiting for the instances to exit" if _is_stopping(status) else status["doing"]
+        if not activity and status["state"] == "healthy":
+            activity = f"monitoring version {version}"
         if activity and activity != reported:
             reported = activity
             yield progress(f"{name}: {activity}")
@@ -235,12 +248,23 @@ def follow(status: ServiceDocument, version: int, owner: str | None) -> Program[
     return status
 
 
-def require_deployed(status: ServiceDocument, version: int) -> None:
+def require_deployed(status: ServiceDocument, version: int, *, monitored: bool = False) -> None:
     """Raise ApiProblem unless a settled service runs `version` and is healthy."""
     if status["version"] != version:
         raise problem(_deployment_error(status, version), FAILED)
     if reason := _unhealthy_reason(status):
         raise problem(f"{status['name']} is unhealthy but still running: {reason}", FAILED)
+    reason = status.get("update_failure", "") if _awaits_proof(status, version, monitored=monitored) else ""
+    if monitored:
+        reason = reason or status.get("final_failure", "")
+    if reason:
+        raise problem(f"Version {version} of {status['name']} has failed: {printable(reason).rstrip('.')}.", FAILED)
+
+
+def _awaits_proof(status: ServiceDocument, version: int, *, monitored: bool) -> bool:
+    if status["version"] != version or "monitoring" not in status:
+        return False
+    return monitored or status["monitoring"] == "awaited"
 
 
 def _unhealthy_reason(status: ServiceDocument) -> str:
@@ -251,8 +275,10 @@ def _unhealthy_reason(status: ServiceDocument) -> str:
     return ""
 
 
-def _is_settled(status: ServiceDocument, version: int) -> bool:
+def _is_settled(status: ServiceDocument, version: int, *, monitored: bool) -> bool:
     """Return whether the service is healthy, unhealthy, failed, or superseded by a newer version."""
+    if _awaits_proof(status, version, monitored=monitored):
+        return "update_failure" in status or bool(_unhealthy_reason(status))
     return (
         (status["state"] in ("healthy", "failed") and not _is_stopping(status))
         or status["version"] > version

@@ -62,6 +62,8 @@ class RolloutInstance:
     """Whether the instance receives requests, or would if no other were ready. It need not be ready itself."""
     unhealthy: bool = False
     """Whether the instance fails its health check and keeps running."""
+    was_lost: bool = False
+    """Whether the latest of the `failures` was that of the instance's host."""
     routed_by: str = ""
     """A node that cannot change its routes to this outdated instance, because its agent has stopped."""
 
@@ -87,6 +89,8 @@ class RolloutGoal:
     """The time since an instance last became ready, or 0 if there is no version to roll back to."""
     exceeded_limit: str = ""
     """A limit that one new instance exceeds on its own, so that stopping an old instance cannot help."""
+    paused: bool = False
+    """Whether the rollout has failed and must replace no further instances."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +146,9 @@ def next_step(goal: RolloutGoal, instances: Sequence[RolloutInstance]) -> Rollou
         to_evict = pick_surplus(candidates, spare)
     stop += surplus or to_evict
     done = len(old) == len(retained) and not start and not stop and len(ready) == len(new) == goal.replicas
+    if goal.paused and not done:
+        excess = pick_surplus(active, len(active) - goal.replicas - min(goal.at_once, goal.replicas))
+        return RolloutStep(stop=tuple(instance.job for instance in excess), activity="the failed update is paused")
     if done:
         activity = ""
     elif not stop and len(new) > goal.replicas:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from scheduler.model.condition import HealthState
 from scheduler.model.job import JobKind, JobSpec, OnLost, State
+from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.life import Restart
 from scheduler.model.spec.networking import HOST_NETWORK, PORTS_MAX
 from scheduler.model.spec.part import require
@@ -39,9 +40,11 @@ class ServiceVersion(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     spec: JobSpec
     """The spec that the instances run. Its published ports are opened on every node."""
     well: bool = False
-    """Whether the version has ever been healthy."""
+    """Whether the version has been healthy, unless it has since failed during its monitoring."""
     ran_alone: bool = False
     """Whether the service had at most one instance when another version replaced this one."""
+    on_trial: bool = False
+    """Whether the version has been healthy, but has not passed its monitoring period."""
 
 
 class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -57,7 +60,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     version: int
     """The desired version, or 0 if the first version failed."""
     proven: int = 0
-    """The latest version whose instances were all healthy."""
+    """The latest version whose instances were all healthy. It is not proved while it is `on_trial`."""
     replicas: int = 1
     at_once: int = 1
     failed: int = 0
@@ -67,7 +70,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     address_step: int = 0
     """How many candidate addresses the service skipped because older services had them."""
     fallback_replicas: int | None = None
-    """The most instances that run if the current rollout fails, because the policy forbids more of version `proven`."""
+    """The most instances that run if the current rollout fails, because the policy forbids more of `fallback`."""
     stopped_replicas: int = 0
     """The number of instances before a user stopped the service, or 0 if it is not stopped."""
     final_failure: str = ""
@@ -78,6 +81,10 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The idempotency keys of the latest restarts and rollbacks, so that no controller repeats them."""
     memory_peak_bytes: int = 0
     """The most memory that an instance used before an eviction, or 0. New instances are placed by it."""
+    proved_earlier: int = 0
+    """The last proved version while `proven` is on trial, or 0."""
+    update_failure: str = ""
+    """Why the desired version has failed, if it was not rolled back and has not been proved since."""
 
     @property
     def key(self) -> str:
@@ -91,8 +98,41 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         return None
 
     @property
+    def deploy(self) -> Deploy:
+        """The service options of the desired version."""
+        spec = self.spec_of(self.version)
+        return spec.deploy if spec is not None else Deploy()
+
+    @property
+    def has_trial(self) -> bool:
+        """Whether the version `proven` has not passed its monitoring period yet."""
+        return any(version.on_trial for version in self.versions if version.number == self.proven)
+
+    @property
+    def last_proved(self) -> int:
+        """The latest version that has passed its monitoring period, or 0."""
+        return self.proved_earlier if self.has_trial else self.proven
+
+    @property
+    def fallback(self) -> int:
+        """The target of an automatic rollback, or 0. Without a proved version, it is the latest healthy one."""
+        healthy = sorted((version.number for version in self.versions if version.well), reverse=True)
+        latest = self.proven if self.proven in healthy else 0
+        # A restart repeats a spec under a new number, and its instances need not be replaced.
+        proved = latest if latest and self.spec_of(latest) == self.spec_of(self.last_proved) else 0
+        candidates = (proved, self.last_proved, latest, *healthy, self.proven)
+        return next((number for number in candidates if number not in (0, self.version)), 0)
+
+    @property
+    def may_roll_back(self) -> bool:
+        """Whether a failure of the desired version would now cause an automatic rollback."""
+        if self.version != self.proven:
+            return self.deploy.rolls_back
+        return self.has_trial and self.deploy.awaits_proof and self.deploy.rolls_back and bool(self.fallback)
+
+    @property
     def previous(self) -> int:
-        """The rollback target: the latest stored earlier version that was healthy and has a different spec, or 0."""
+        """The target of a user's rollback: the latest earlier version that was healthy and has another spec, or 0."""
         spec = self.spec_of(self.version)
         candidates = (
             version
@@ -106,11 +146,32 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
 
         The failure of an earlier version is then no longer reported.
         """
-        versions = tuple(replace(version, well=version.well or version.number == number) for version in self.versions)
-        service = replace(self, versions=versions, proven=number, fallback_replicas=None)
+        is_proved = any(version.well and not version.on_trial for version in self.versions if version.number == number)
+        service = self._with_outcome(number, well=True, on_trial=not is_proved)
+        service = replace(service, proven=number, proved_earlier=0 if is_proved else self.last_proved)
+        if is_proved:
+            service = replace(service, fallback_replicas=None)
         if number > self.failed:
             return replace(service, failed=0, why="")
         return service
+
+    def with_passed_trial(self) -> Service:
+        """Return the service after `proven` has passed its monitoring period."""
+        service = replace(self._with_outcome(self.proven, well=True, on_trial=False), proved_earlier=0)
+        if self.version != self.proven:
+            return service
+        return replace(service, fallback_replicas=None, update_failure="")
+
+    def with_failed_trial(self) -> Service:
+        """Return the service after an instance of `proven` has failed during its monitoring period."""
+        return self._with_outcome(self.proven, well=False, on_trial=True)
+
+    def _with_outcome(self, number: int, *, well: bool, on_trial: bool) -> Service:
+        versions = (
+            replace(version, well=well, on_trial=on_trial) if version.number == number else version
+            for version in self.versions
+        )
+        return replace(self, versions=tuple(versions))
 
 
 class ServiceEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -69,7 +69,7 @@ class ServiceObserver(Component):
             if instance.job in unhealthy_jobs:
                 # Without a rollback target, unhealthy instances continue, as in Docker.
                 failures = FAILURES_MAX if service.proven else instance.failures
-                instance = replace(instance, unhealthy=True, failures=failures)
+                instance = replace(instance, unhealthy=True, failures=failures, was_lost=False)
             instances[index] = instance
         staying = {instance.job for instance in instances}
         leaving = {instance.id.job: (node, instance) for node, instance in announced if instance.id.job not in staying}
@@ -173,6 +173,7 @@ class ServiceObserver(Component):
             waits_s,
             unschedulable=unschedulable,
             failures=failures,
+            was_lost=job.last_failure is None or job.last_failure.result is None or job.last_failure.result.lost,
             why=reason,
             behind_others=is_behind_others,
             may_be_running=task.state is State.RUNNING or bool(job.missing or job.resumed),

@@ -176,7 +176,7 @@ def inherit_project(service: Service, spec: JobSpec) -> JobSpec:
 
 
 def differs_only_in_marks(old: JobSpec | None, new: JobSpec) -> bool:
-    """Return whether two specifications differ only in the project, completion, external volumes and secret sources.
+    """Return whether two specifications differ only in marks, such as the project, completion and monitoring.
 
     A service that was deployed before these fields existed gains them without a restart.
     """
@@ -184,7 +184,7 @@ def differs_only_in_marks(old: JobSpec | None, new: JobSpec) -> bool:
 
 
 def _unmarked(spec: JobSpec) -> JobSpec:
-    deploy = replace(spec.deploy, may_complete=False)
+    deploy = replace(spec.deploy, may_complete=False, monitor_s=None, failure_action=None)
     files = replace(spec.files, external_volumes=())
     return replace(spec, project="", deploy=deploy, files=files.without_secret_sources())
 

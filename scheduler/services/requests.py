@@ -283,7 +283,8 @@ class ServiceRequests(Component):
         if old is not None:
             stopped_replicas = 0 if new.replicas else old.replicas or old.stopped_replicas
             new = replace(new, fallback_replicas=self._fallback_replicas(old, new), stopped_replicas=stopped_replicas)
-            new = replace(new, final_failure="")
+            is_same_update = (new.version, new.deploy) == (old.version, old.deploy)
+            new = replace(new, final_failure="", update_failure=old.update_failure if is_same_update else "")
         if request_key:
             new = replace(new, request_keys=(*new.request_keys, request_key)[-REQUEST_KEYS_MAX:])
         emit_change_event(fx, old, new, by)
@@ -294,12 +295,12 @@ class ServiceRequests(Component):
 
         Admission checks only the new version, so a failed rollout must not multiply a version that the policy forbids.
         """
-        proven = new.spec_of(new.proven)
-        if proven is None or new.version == new.proven:
+        fallback = new.spec_of(new.fallback)
+        if fallback is None or not new.may_roll_back:
             return None
         if old.fallback_replicas is not None:
             return old.fallback_replicas
-        if new.replicas > old.replicas and user_bounds.exceeds(self._job_policy.settings.policy, proven):
+        if new.replicas > old.replicas and user_bounds.exceeds(self._job_policy.settings.policy, fallback):
             return old.replicas
         return None
 
@@ -333,7 +334,14 @@ class ServiceRequests(Component):
         if current_spec == event.spec and not event.force_restart:
             return replace(old, replicas=replicas, at_once=at_once)
         number = max(old.version, old.failed, *(version.number for version in old.versions)) + 1
-        needed = [version for version in old.versions if version.number in (old.version, old.proven, event.retained)]
+        needed_numbers = (
+            old.version,
+            old.proven,
+            old.last_proved,
+            replace(old, version=number).fallback,
+            event.retained,
+        )
+        needed = [version for version in old.versions if version.number in needed_numbers]
         optional = [version for version in old.versions if version not in needed and version.spec != event.spec]
         free_slots = max(0, VERSION_HISTORY_MAX - 1 - len(needed))
         stored = sorted([*needed, *optional[len(optional) - free_slots :]], key=lambda version: version.number)

@@ -65,11 +65,12 @@ def noting_replicas(old: Service | None, new: Service) -> Service:
 
 
 def rolled_back(service: Service) -> Service:
-    """Return a service at its proven version. No user is present to accept a second writer, so it gets none."""
-    reverted = replace(service, version=service.proven, fallback_replicas=None)
+    """Return a service at its fallback version. No user is present to accept a second writer, so it gets none."""
+    target = service.fallback
+    reverted = replace(service, version=target, proven=target, fallback_replicas=None, update_failure="")
     if service.fallback_replicas is not None:
         reverted = replace(reverted, replicas=min(service.replicas, service.fallback_replicas))
-    ran_alone = any(version.ran_alone for version in service.versions if version.number == service.proven)
+    ran_alone = any(version.ran_alone for version in service.versions if version.number == target)
     if ran_alone and _shared(reverted) - _shared(service):
         return replace(reverted, replicas=1)
     return reverted

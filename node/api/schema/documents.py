@@ -787,6 +787,9 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `stopped_replicas`: the number of instances that a stopped service had. It is absent while the service runs.
     - `unconfirmed`: the number of instances on unreachable nodes that still get the requests, if there are any.
     - `final_failure`: the failure of an instance that `no_restart` left stopped, if there is one.
+    - `monitoring`: present until the current version is proved. It is `awaited` if the deployment lasts until then,
+      and otherwise `background`.
+    - `update_failure`: why the current version has failed, if it was not rolled back and has not been proved since.
     - `definition`: the body that deploys the current version. It is present when one service is read without `wait_s`.
     - `starts`, `changes`: in a deployment plan, the number of additional instances and the fields that differ.
     - `would_fail`: in a deployment plan, the reason why the deployment would fail. It is absent if none is known.
@@ -820,6 +823,8 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     stopped_replicas: int | msgspec.UnsetType = msgspec.UNSET
     unconfirmed: int | msgspec.UnsetType = msgspec.UNSET
     final_failure: str | msgspec.UnsetType = msgspec.UNSET
+    monitoring: str | msgspec.UnsetType = msgspec.UNSET
+    update_failure: str | msgspec.UnsetType = msgspec.UNSET
     definition: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
     would_fail: str | msgspec.UnsetType = msgspec.UNSET
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
@@ -830,6 +835,7 @@ class ServiceVersionDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A stored version of a service.
 
     - `outcome`: healthy if all its instances have been ready, failed if its rollout failed, and otherwise unproven.
+      A version also becomes unproven if an instance fails during its monitoring period.
     - `definition`: the body that deploys it, with the service's current `replicas` and `at_once`.
     """
 

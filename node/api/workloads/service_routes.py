@@ -400,9 +400,17 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
         stopped_replicas=service.stopped_replicas or msgspec.UNSET,
         unconfirmed=view.unconfirmed or msgspec.UNSET,
         final_failure=service.final_failure or msgspec.UNSET,
+        monitoring=_monitoring(service),
+        update_failure=service.update_failure or msgspec.UNSET,
         instances=[_instance(context, instance) for instance in view.instances],
         warnings=warnings or msgspec.UNSET,
     )
+
+
+def _monitoring(service: Service) -> str | msgspec.UnsetType:
+    if not service.replicas or (service.version == service.proven and not service.has_trial):
+        return msgspec.UNSET
+    return "awaited" if service.deploy.awaits_proof else "background"
 
 
 def _instance(context: RequestContext, view: InstanceView) -> InstanceDocument:

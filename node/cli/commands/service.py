@@ -236,7 +236,7 @@ def deploy(plan: bool, **_options: Any) -> None:
 
     The command returns when all instances are healthy. New instances start before old ones stop, unless they need the
     same volume or capacity, or have --stop-first. If they do not become healthy, the exit code is 1, and the service
-    returns to its last healthy version, if any. With `--publish 8088:8080`, it is reachable on port 8088 of every node.
+    returns to its last proved version, if any. With `--publish 8088:8080`, it is reachable on port 8088 of every node.
 
     The command, image, options and variables keep their previous values unless you specify them. A file, in contrast,
     defines the whole service.
@@ -386,7 +386,7 @@ def _describe_problem(agents: Agents, service: ServiceDocument) -> str:
         service = agents.get_service(service["name"], owner=service["owner"]).json()
     reasons = (instance["reason"] for instance in service["instances"])
     activity = service["doing"] if not service["instances"] and service["replicas"] else ""
-    final_failure = service.get("final_failure", "")
+    final_failure = service.get("final_failure") or service.get("update_failure", "")
     for problem in (_describe_failed_deployment(service), *reasons, activity, final_failure):
         if problem:
             return problem

@@ -30,7 +30,7 @@ SERVICE_KEYS: Mapping[str, Keys] = {
     "deploy.resources.reservations": Keys("cpus memory devices"),
     "deploy.resources.reservations.devices": Keys("capabilities count driver", "options"),
     "deploy.restart_policy": Keys("condition", "delay max_attempts window"),
-    "deploy.update_config": Keys("parallelism order", "delay failure_action max_failure_ratio monitor"),
+    "deploy.update_config": Keys("parallelism order monitor failure_action", "delay max_failure_ratio"),
     "env_file": Keys("path required format"),
     "gpus": Keys("capabilities count driver", "options"),
     "healthcheck": Keys("test disable interval timeout start_period retries", "start_interval"),

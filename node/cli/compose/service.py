@@ -547,6 +547,8 @@ def _deploy(value: Any, file: ComposeFile) -> Table:
         "replicas": declared.get("replicas"),
         "at-once": at_once if at_once != "0" else None,
         "stop-first": stop_first or None,
+        "monitor": update.get("monitor"),
+        "failure-action": update.get("failure_action"),
         "constraint": rules,
         "per-node": "1" if is_global else placement.get("max_replicas_per_node"),
         "global": is_global or None,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import re
 
 from scheduler.model.spec.files import PATH_LENGTH_MAX
@@ -10,6 +11,15 @@ from scheduler.model.spec.part import Part, require
 
 ALIASES_MAX = 256
 _ALIAS = re.compile(r"[A-Za-z0-9._=-]{0,63}")
+MONITOR_S_MAX = 86_400.0
+
+
+class FailureAction(enum.StrEnum):
+    """The response to a failed update."""
+
+    ROLLBACK = "rollback"
+    PAUSE = "pause"
+    CONTINUE = "continue"
 
 
 class Deploy(Part, frozen=True):
@@ -31,6 +41,18 @@ class Deploy(Part, frozen=True):
     """The requests that the ingress sends to the service, as HOST[/PATH]:PORT."""
     no_restart: bool = False
     """Whether an instance that exits stays stopped, whatever its exit code."""
+    monitor_s: float | None = None
+    """How long a new version must run without a failure until it is proved, or None for the default."""
+    failure_action: FailureAction | None = None
+
+    @property
+    def awaits_proof(self) -> bool:
+        """Whether an update lasts until its version is proved, and fails if an instance fails before that."""
+        return self.monitor_s is not None or self.failure_action is not None
+
+    @property
+    def rolls_back(self) -> bool:
+        return self.failure_action in (None, FailureAction.ROLLBACK)
 
     @property
     def can_finish(self) -> bool:
@@ -51,6 +73,8 @@ def check(deploy: Deploy) -> None:
     require(
         not (deploy.no_restart and deploy.is_global), "deploy.no_restart", True, "A global service always restarts."
     )
+    is_valid = deploy.monitor_s is None or 0 <= deploy.monitor_s <= MONITOR_S_MAX
+    require(is_valid, "deploy.monitor_s", deploy.monitor_s, "Use a time of at most 24 hours.")
     count = len(deploy.aliases)
     require(count <= ALIASES_MAX, "deploy.aliases", count, f"A service can have at most {ALIASES_MAX} aliases.")
     for alias in deploy.aliases:

@@ -13,7 +13,7 @@ from tests.simulation.cluster import Cluster
 COLLECTIONS = ("jobs", "nodes", "settings", "services", "schedules", "secrets", "suspensions", "volumes", "sites")
 VOLATILE_FIELDS = {
     "reason", "why", "doing", "used", "peak", "leader", "keeper", "next_unix_s", "frozen_s", "idle_for_s", "used_bytes",
-    "revision", "used_by", "headroom",
+    "revision", "used_by", "headroom", "monitoring", "update_failure",
 }  # fmt: skip
 """Measurements, roles and descriptions of progress, which a restart may change."""
 
