@@ -429,10 +429,11 @@ class SiteController(Component):
         state = self._sites.get(key)
         if state is None:
             return
-        idle_s = fx.now - state.used_s
-        if state.phase is SitePhase.AWAKE and idle_s >= state.site.idle_s and not state.unfreezable:
+        # The sums are those of the timer. A difference could be rounded down, and the timer would fire without end.
+        freeze_s = state.used_s + state.site.idle_s
+        if state.phase is SitePhase.AWAKE and fx.now >= freeze_s and not state.unfreezable:
             self._steps.freeze(fx, state)
-        elif state.phase in (SitePhase.AWAKE, SitePhase.FROZEN) and idle_s >= state.site.idle_s + state.site.frozen_s:
+        elif state.phase in (SitePhase.AWAKE, SitePhase.FROZEN) and fx.now >= freeze_s + state.site.frozen_s:
             self._steps.stop(fx, state)
         elif state.phase is SitePhase.BROKEN:
             self._steps.wake_again(fx, state)
