@@ -1478,6 +1478,11 @@ class SiteDocument(TypedDict):
     idle_for_s: float
     open: int
     update_failed: bool
+    statistics: SiteStatisticsDocument | None
+
+class SiteIncidentDocument(TypedDict):
+    unix_s: float
+    text: str
 
 class SiteRequestBody(TypedDict):
     backend: str
@@ -1494,6 +1499,17 @@ class SiteRequestBody(TypedDict):
     weight: NotRequired[int]
     always_on: NotRequired[bool]
     min_instances: NotRequired[int | None]
+
+class SiteStatisticsDocument(TypedDict):
+    memory_limit_bytes: int
+    cpu_limit_milli: int
+    pids_max: int
+    request_bytes: int
+    memory_bytes: int
+    peak_bytes: int
+    kills: int
+    moves: int
+    incidents: list[SiteIncidentDocument]
 
 class SnapshotBody(TypedDict):
     snapshot: NotRequired[str | None]

@@ -14,9 +14,10 @@ from scheduler.components import Components
 from scheduler.executor.occupant import Occupant
 from scheduler.model.errors import SchedulerError
 from scheduler.model.job import JobKind, JobSpec
-from scheduler.model.rebalance import Demand, Inventory, Resident
+from scheduler.model.rebalance import SITE_PREFIX, Demand, Inventory, Resident
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.service import InstanceState, Service, service_key
+from scheduler.model.site import SITE_VARIABLE
 from scheduler.placement.affinity import affinity_constraints, tags
 from scheduler.placement.fit import first_unmet
 from scheduler.placement.requirements import requirements
@@ -78,13 +79,15 @@ def _resident(parts: Components, local: Occupant, templates: dict[str, Resident]
     """Describe a local task. `templates` caches the properties that the instances of a service share."""
     allocation = local.allocation
     spec = allocation.spec
+    if spec.site is not None and local.live:
+        return _site_resident(parts, local, now)
     resident = Resident(job=0, request=NOTHING, rules=tuple(affinity_rules(affinity_constraints(spec))))
     if spec.kind is JobKind.SERVICE and local.live and local.end_s == inf:
         key = service_key(allocation.owner, spec.name)
         service = parts.services.definitions.get(key) if spec.service is not None else None
         if service is None:
             name = f"{key} (job {allocation.id.job})"
-            resident = replace(resident, service=name, obstacle="it is a site or a job, not a deployed service")
+            resident = replace(resident, service=name, obstacle="it is a job, not a deployed service")
         else:
             resident = templates[key] = templates.get(key) or _template(parts, service, resident, now)
     return replace(
@@ -93,6 +96,26 @@ def _resident(parts: Components, local: Occupant, templates: dict[str, Resident]
         request=_occupied(spec, parts.executor.reporter.report().largest),
         used=_measured(parts, local) or Resources(spec.request.cpu_milli, spec.request.memory_bytes),
         tags=tags(allocation.id.job, spec),
+    )
+
+
+def _site_resident(parts: Components, local: Occupant, now: float) -> Resident:
+    """Describe a site's container, which needs its peak on another node. A frozen one needs no replacement."""
+    allocation = local.allocation
+    spec = allocation.spec
+    site = parts.executor.site_watch.sites[allocation.id]
+    name = SITE_PREFIX + dict(spec.env).get(SITE_VARIABLE, spec.name)
+    if site.is_frozen:
+        return Resident(allocation.id.job, NOTHING, service=name, obstacle="it is frozen", is_global=True)
+    cpu_milli = (_measured(parts, local) or spec.request).cpu_milli
+    return Resident(
+        job=allocation.id.job,
+        request=Resources(spec.request.cpu_milli, max(spec.request.memory_bytes, site.known_peak_bytes)),
+        used=Resources(cpu_milli, site.known_peak_bytes or spec.request.memory_bytes),
+        service=name,
+        obstacle="" if local.running else "it is starting",
+        tags=tags(allocation.id.job, spec),
+        rules=tuple(rule for rule in parts.job_policy.constraints(spec, now) if not rule.soft),
     )
 
 

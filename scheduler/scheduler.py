@@ -44,7 +44,7 @@ from scheduler.model.gossip import (
     with_load,
 )
 from scheduler.model.job_id import home_number
-from scheduler.model.rebalance import HoldRoom, MoveInstance
+from scheduler.model.rebalance import SITE_PREFIX, HoldRoom, MoveInstance, MoveStatus
 from scheduler.model.report import Report
 from scheduler.model.service import service_key
 from scheduler.model.timeline import Timeline
@@ -247,12 +247,16 @@ class Scheduler(Queries):
             events.RollBackService: services.on_roll_back,
             events.PinServiceAddress: services.on_pin_address,
             events.RemoveService: services.on_remove,
-            MoveInstance: self._parts.services.moves.on_move,
+            MoveInstance: self._on_move_instance,
             HoldRoom: self._parts.leader.rooms.on_hold,
             events.SetSchedule: self._parts.schedule_requests.on_set,
             events.ControlSchedule: self._parts.schedule_requests.on_control,
             ReencryptSecrets: lambda fx, event: on_reencrypt_secrets(self._parts, fx, event),
         }
+
+    def _on_move_instance(self, fx: Effects, event: MoveInstance) -> MoveStatus:
+        controller = self._parts.sites if event.service.startswith(SITE_PREFIX) else self._parts.services
+        return controller.moves.on_move(fx, event)
 
     def _site_event_handlers(self) -> dict[type[events.Event], Callable[[Effects, Any], Any]]:
         sites = self._parts.sites
@@ -525,6 +529,7 @@ class Scheduler(Queries):
             messages.SingletonResponse: home.on_dependency_message,
             messages.LeaseRequest: home.on_lease_request,
             messages.Evict: home.requeues.on_evict,
+            messages.SitesMeasured: self._parts.sites.measurements.on_measured,
             messages.PreemptTasks: home.requeues.on_preempt_tasks,
             messages.PreemptDeclined: executor.preemption.on_preempt_declined,
             messages.Preempt: executor.preemption.on_preempt,

@@ -26,6 +26,7 @@ from scheduler.placement import addresses
 from scheduler.placement.affinity import RUNNING_TAGS, affinity_constraints
 from scheduler.placement.fit import first_unmet, has_headroom, shortage
 from scheduler.placement.requirements import describe_missing, requirements
+from scheduler.placement.site_room import LOAD_MAX, expected_load
 from scheduler.settings.imposed_constraints import named_exclusions
 
 FENCE_ENTRIES_MAX = 100_000
@@ -115,9 +116,15 @@ class Admission(NodePart):
         deficit = shortage(request.spec.request, free)
         if deficit is not None:
             return deficit.dimension, deficit.need, deficit.free
-        if request.expects_headroom and not has_headroom(request.spec.request, self._capacity.headroom):
+        if request.expects_headroom and not self._has_headroom(request):
             return "the node's load has risen since its last report", 0, 0
         return self._blocked_by_hold(fx, home, request, free)
+
+    def _has_headroom(self, request: Admit) -> bool:
+        site = request.spec.site
+        if site is not None and expected_load(self._reporter.report(), site.expected_bytes) > LOAD_MAX:
+            return False
+        return has_headroom(request.spec.request, self._capacity.headroom)
 
     def _root_volume_in_use(self, request: Admit) -> str:
         """Return the job's root volume if another task has the same one. Two overlay mounts would corrupt it."""

@@ -42,6 +42,7 @@ from scheduler.executor.preemption import NodePreemption
 from scheduler.executor.preemption_notices import PreemptionNotices
 from scheduler.executor.process_limits import ProcessLimits
 from scheduler.executor.reporting import NodeReporter, ReporterHooks
+from scheduler.executor.site_watch import SiteWatch
 from scheduler.executor.sleeping_sites import SleepingSites
 from scheduler.executor.task_health import restarts_when_unhealthy
 from scheduler.executor.task_ranges import NodeRanges
@@ -128,6 +129,7 @@ class Executor(Component):
             cpu_owed=lambda: self.freezer.cpu_owed(),
             orphans=self.orphans.counts,
             drain_blockers=lambda: self.drain_state.describe_blockers(),
+            site_load=lambda: self.site_watch.load(),
             on_local_task_ended=on_local_task_ended,
         )
         self.reporter = NodeReporter(shared, self.capacity, hooks)
@@ -144,8 +146,9 @@ class Executor(Component):
         self.preemption: NodePreemption = NodePreemption(node, self.freezer)
         self._notices = PreemptionNotices(node, self._stop)
         self.pool_workers = NodePoolWorkers(node)
-        self.sleeping_sites = SleepingSites(node, self._evict)
-        self.memory_guard = MemoryGuard(node, self.freezer, self._evict, self.sleeping_sites)
+        self.site_watch: SiteWatch = SiteWatch(node)
+        self.sleeping_sites = SleepingSites(node, self._evict, self.site_watch)
+        self.memory_guard = MemoryGuard(node, self.freezer, self._evict, self.sleeping_sites, self.site_watch)
         self.cpu_guard = CpuGuard(node, self.freezer, self._evict)
         self.disk_guard = DiskGuard(node, self._force_stop)
         self._process_limits = ProcessLimits(node)
@@ -231,6 +234,7 @@ class Executor(Component):
         self._process_limits.on_sample(fx, event.tasks or ())
         self._cpu_reports.on_sample(fx, event.tasks or ())
         overloaded = self.learning.on_measured(fx, event)
+        self.site_watch.on_measured(fx, event)
         if overloaded is not None and self._config.learn_cpu:
             self.cpu_guard.on_sample(fx, event.tasks or (), overloaded=overloaded)
         self._update_overcommit_halt()
@@ -242,6 +246,7 @@ class Executor(Component):
             fx.notify(Notice(NoticeKind.NODE_FIT, "able to run tasks again", node=self._me))
 
     def on_memory_measured(self, fx: Effects, event: MemoryMeasured) -> None:
+        self.site_watch.on_memory_measured(fx, event)
         self.memory_guard.on_measured(fx, event)
         self._update_overcommit_halt()
 
@@ -348,7 +353,7 @@ class Executor(Component):
         if local is None or local.result is not None:
             return
         local.condition = event.condition
-        self.sleeping_sites.on_condition(local)
+        self.sleeping_sites.on_condition(fx, local)
         self.instances.on_changed(local)
         self._send_condition(fx, local)
         is_unhealthy = event.condition.health is HealthState.UNHEALTHY
@@ -623,6 +628,7 @@ class Executor(Component):
             id_, claim, fx.now + expected_run_s(spec, self._config), local.allocation.memory_peak_bytes
         )
         self.reporter.running_tags.add(id_, id_.job, spec)
+        self.site_watch.track(fx.now, local.allocation)
         self._current[(id_.job, id_.index)] = max(id_, self._current.get((id_.job, id_.index), id_))
         self._homes.setdefault(local.allocation.home, _HomeAllocations()).live[id_] = None
 
@@ -630,6 +636,7 @@ class Executor(Component):
         id_ = local.allocation.id
         self.capacity.release(id_)
         self.reporter.running_tags.drop(id_)
+        self.site_watch.untrack(id_)
         if self._current.get((id_.job, id_.index)) == id_:
             del self._current[(id_.job, id_.index)]
         if local.allocation.home in self._homes:

@@ -12,6 +12,7 @@ furthest above its request.
 Under pressure the guard escalates, and emits an event for each step:
 
 - Sleeping sites give up their memory first.
+- Awake sites move to other nodes (see `site_watch.py`). While any is moving, the following steps spare the sites.
 - If memory is still low, no task may grow beyond its request.
 - If memory is nearly exhausted, `relief.py` chooses a task to stop. If no task exceeds its request, a batch task of the
   lowest tier is frozen first.
@@ -37,6 +38,7 @@ from scheduler.executor.part import (
     emit_task_event,
     eviction_candidate,
 )
+from scheduler.executor.site_watch import SiteWatch
 from scheduler.executor.sleeping_sites import SleepingSites
 from scheduler.model.actions import CapMemory
 from scheduler.model.events import MemoryMeasured
@@ -74,9 +76,16 @@ FREEZE_MAX_S = 30.0
 
 class MemoryGuard(NodePart):
     def __init__(
-        self, node: NodeShared, freezer: PreemptionFreezer, stop_task: StopTaskCallback, sleeping_sites: SleepingSites
+        self,
+        node: NodeShared,
+        freezer: PreemptionFreezer,
+        stop_task: StopTaskCallback,
+        sleeping_sites: SleepingSites,
+        site_watch: SiteWatch,
     ) -> None:
         super().__init__(node)
+        self._site_watch = site_watch
+        self._spares_sites = False
         self._sleeping_sites = sleeping_sites
         self._freezer = freezer
         self._stop_task = stop_task
@@ -163,7 +172,7 @@ class MemoryGuard(NodePart):
             if is_site_job(spec):
                 self._sites.add(id_)
             consumers = len(self._caps) - max(0, len(self._sites) - 1)  # All sites count as one.
-            share = 0 if self._is_low else self._free // (consumers + 1)
+            share = 0 if self._is_restricted(id_) else self._free // (consumers + 1)
             self._cap(fx, id_, max(spec.request.memory_bytes, self._sizes.get(id_, 0)), share)
 
     def on_updated(self, fx: Effects, local: LocalAllocation) -> None:
@@ -194,6 +203,7 @@ class MemoryGuard(NodePart):
         has_sleeping_sites = bool(self._sleeping_sites.longest_asleep())
         self._free_bytes = free
         self._is_low = is_low and not has_sleeping_sites
+        self._spares_sites = self._is_low and self._site_watch.has_moves(fx.now)
         self._has_frozen = self._has_frozen and self._is_low
         used = {id_: size for id_, size in event.tasks if id_ in self._allocations and self._allocations[id_].live}
         burstable = {id_: size for id_, size in used.items() if _is_burstable(self._allocations[id_].allocation.spec)}
@@ -212,6 +222,10 @@ class MemoryGuard(NodePart):
     @property
     def _is_overcommitted(self) -> bool:
         return self._capacity.committed.memory_bytes > self._capacity.allocatable.memory_bytes
+
+    def _is_restricted(self, id_: AllocationId) -> bool:
+        """Return whether a task may not grow beyond its request."""
+        return self._is_low and not (self._spares_sites and id_ in self._sites)
 
     def _forget_unless_monitored(self) -> None:
         """Discard the last measurement while no task causes new ones. It includes tasks that have exited."""
@@ -235,18 +249,21 @@ class MemoryGuard(NodePart):
         """Divide the free memory among tasks, and return how many bytes each may grow until the next measurement.
 
         `burstable` maps each task to its current use in bytes. The shares are equal, except that tasks that have just
-        grown get more. One share is left unassigned as a reserve, and all shares are 0 while memory is low.
+        grown get more. One share is left unassigned as a reserve, and restricted tasks get none.
         """
         consumers: dict[AllocationId, Hashable] = {id_: SITES if id_ in self._sites else id_ for id_ in burstable}
         grown: Counter[Hashable] = Counter()
         for id_, size in burstable.items():
             grown[consumers[id_]] += max(0, size - self._sizes.get(id_, size))
         self._sizes |= burstable
-        distributable = 0 if self._is_low else self._free * len(grown) // (len(grown) + 1)
+        distributable = self._free * len(grown) // (len(grown) + 1)
         # Adding 1 keeps the total weight above zero.
         weights = {consumer: distributable + 1 + len(grown) ** 2 * size for consumer, size in grown.items()}
         total_weight = sum(weights.values())
-        return {id_: distributable * weights[consumer] // total_weight for id_, consumer in consumers.items()}
+        return {
+            id_: 0 if self._is_restricted(id_) else distributable * weights[consumer] // total_weight
+            for id_, consumer in consumers.items()
+        }
 
     def _cap(self, fx: Effects, id_: AllocationId, base_bytes: int, share_bytes: int) -> None:
         """Cap a task's memory at `base_bytes + share_bytes`, or remove the cap if that reaches the task's own limit.
@@ -257,12 +274,13 @@ class MemoryGuard(NodePart):
         if size_bytes >= _limit_bytes(self._allocations[id_].allocation.spec):
             size_bytes = 0
         old_bytes, was_hard = self._caps.get(id_, (0, False))
-        tolerance = old_bytes // CAP_TOLERANCE if self._is_low else share_bytes // HEADROOM_TOLERANCE
+        is_hard = self._is_restricted(id_)
+        tolerance = old_bytes // CAP_TOLERANCE if is_hard else share_bytes // HEADROOM_TOLERANCE
         is_similar = bool(old_bytes) == bool(size_bytes) and abs(old_bytes - size_bytes) <= tolerance
-        changes_hardness = size_bytes != 0 and self._is_low != was_hard
+        changes_hardness = size_bytes != 0 and is_hard != was_hard
         if old_bytes == UNKNOWN or not is_similar or changes_hardness:
-            self._caps[id_] = size_bytes, self._is_low
-            fx.act(CapMemory(id_, size_bytes, hard=self._is_low))
+            self._caps[id_] = size_bytes, is_hard
+            fx.act(CapMemory(id_, size_bytes, hard=is_hard))
 
     def _report_kills(self, fx: Effects, event: MemoryMeasured) -> None:
         """Emit an event for killed processes, because their task may survive them and still appear healthy."""
@@ -275,7 +293,7 @@ class MemoryGuard(NodePart):
                 emit_task_event(fx, self._me, local, NoticeKind.TASK_SQUEEZED, text)
 
     def _report_throttling(self, fx: Effects, id_: AllocationId, excess_bytes: int) -> None:
-        throttled = self._is_low and excess_bytes > 0
+        throttled = self._is_restricted(id_) and excess_bytes > 0
         if throttled and id_ not in self._throttled:
             self._throttled.add(id_)
             excess_text = format_amount("memory", excess_bytes)
@@ -311,7 +329,7 @@ class MemoryGuard(NodePart):
         all_within_request = victim is None or victim.excess_bytes <= 0
         if all_within_request and (not self._is_overcommitted or self._freeze(fx, used)):
             return
-        if victim is None:
+        if victim is None or (self._spares_sites and victim.key in self._sites):
             return
         assert isinstance(victim.key, AllocationId)
         local = self._allocations[victim.key]

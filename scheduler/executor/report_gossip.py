@@ -20,7 +20,7 @@ from scheduler.core.report_interval import busy_interval_s, idle_interval_s
 from scheduler.executor.report_size import LabelSplit, encode_bounded, split_labels
 from scheduler.model.actions import Publish
 from scheduler.model.gossip import LABELS_KEY, LOAD_KEY, REPORT_KEY, OverflowLabels, encode_gossip, load_of
-from scheduler.model.report import Report
+from scheduler.model.report import NO_SITES, Report
 from scheduler.model.resources import Resources
 from scheduler.settings.shared import Component, Shared
 
@@ -86,6 +86,7 @@ class ReportGossip(Component):
             (report.permitted, published.permitted),
             (report.used, published.used),
             (_usable_headroom(report), _usable_headroom(published)),
+            (_site_growth(report), _site_growth(published)),
         )
         for dimension, allocatable in report.allocatable.items():
             threshold = allocatable * CHANGE_PERMILLE // 1000
@@ -134,6 +135,10 @@ def _usable_headroom(report: Report) -> Resources:
     headroom = report.headroom
     free = report.free
     return Resources(min(headroom.cpu_milli, free.cpu_milli), min(headroom.memory_bytes, free.memory_bytes))
+
+
+def _site_growth(report: Report) -> Resources:
+    return Resources(memory_bytes=(report.sites or NO_SITES).growth_bytes)
 
 
 def _urgent_fields(report: Report) -> tuple[object, ...]:

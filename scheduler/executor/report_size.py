@@ -37,7 +37,7 @@ def split_labels(report: Report) -> LabelSplit:
     """Split a report's labels so that the report fits in a packet. Raises InvalidSpec if they are too large."""
     # The load is part of SPARE_BYTES. Counting it twice would stop an agent from restarting while tasks are running.
     idle = msgspec.structs.replace(report, committed=Resources(), used=Resources(), containers=0, spare=None)
-    bare = msgspec.structs.replace(idle, ends=(), tiers=(), trouble="", failing=None)
+    bare = msgspec.structs.replace(idle, ends=(), tiers=(), trouble="", failing=None, sites=None)
     bare = msgspec.structs.replace(bare, runs="", all_runs="", runs_digest=None)
     excess = len(encode_gossip(bare)) + SPARE_BYTES - REPORT_BYTES_MAX
     overflow: set[tuple[str, str]] = set()
@@ -70,7 +70,7 @@ def encode_bounded(report: Report) -> bytes:
         {"ends": (), "tiers": ()},
         no_tags,
         {"trouble": "", "failing": None},
-        {"spare": None},
+        {"spare": None, "sites": None},
         {"runs_digest": None},
     )
     for cleared_fields in reductions:

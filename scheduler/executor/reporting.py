@@ -28,7 +28,7 @@ from scheduler.executor.report_size import split_labels
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import ResourcesMeasured
 from scheduler.model.messages import ReportUpdate, TasksFailHere
-from scheduler.model.report import FAULT_CHARS_MAX, NO_REASON, ExpectedRelease, PreemptibleCapacity, Report
+from scheduler.model.report import FAULT_CHARS_MAX, NO_REASON, ExpectedRelease, PreemptibleCapacity, Report, SiteLoad
 from scheduler.model.resources import WHOLE, Resources
 from scheduler.placement.affinity import RunningTags
 from scheduler.settings.shared import Component, Shared
@@ -63,6 +63,8 @@ class ReporterHooks:
     """Returns the counts of orphaned tasks."""
     drain_blockers: Callable[[], str] = str
     """Returns a description of the tasks that block a drain."""
+    site_load: Callable[[], SiteLoad | None] = lambda: None
+    """Returns the demand of the node's sites."""
     on_local_task_ended: OnTaskEnded = lambda _fx, _node, _ended: None
     """Notifies a queue leader on this node that a task has exited."""
 
@@ -160,6 +162,7 @@ class NodeReporter(Component):
             outlook=outlook,
             spare=(headroom.cpu_milli, headroom.memory_bytes),
             gpu_reserve=self._config.gpu_reserve,
+            sites=self._hooks.site_load(),
         )
         report = self.running_tags.add_to(report)
         if not self._capacity.exclusive:

@@ -4,8 +4,8 @@ A frozen container's CPU and memory requests do not count as committed, much lik
 sites are reclaimed before memory or addresses run low, the longest-sleeping first. They are swapped out while swap
 space lasts, and stopped after that.
 
-A site needs capacity for its full request in order to wake. If the node no longer has it, the container is stopped and
-the site's controller starts another one elsewhere.
+A site needs capacity for its full request in order to wake, and headroom for its expected peak unless other nodes have
+no more. Otherwise the container is stopped, and the site's controller starts another one elsewhere.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from itertools import accumulate, islice
 from scheduler.core.effects import Effects
 from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.part import NodePart, NodeShared, StopTaskCallback
+from scheduler.executor.site_watch import SiteWatch
 from scheduler.model.actions import SwapOut
 from scheduler.model.events import MemoryMeasured
 from scheduler.model.resources import Resources
@@ -23,21 +24,19 @@ from scheduler.model.site import is_site_job
 from scheduler.model.task import AllocationId
 from scheduler.placement.fit import fits
 
-ADDRESS_USE_MAX = 0.8
-"""Fraction of the node's addresses that containers may use before sleeping sites are stopped.
-
-The rest is for new containers, because a released address cannot be reused for a few seconds.
-"""
 FREE_MEMORY_MIN = 0.2
 """Fraction of memory that sleeping sites must leave free.
 
 A page request can allocate 100 MB faster than they can be reclaimed.
 """
+FREE_MEMORY_MAX = 0.5
+"""Fraction of memory that is freed at most for waking sites with known peaks."""
 
 
 class SleepingSites(NodePart):
-    def __init__(self, node: NodeShared, stop_task: StopTaskCallback) -> None:
+    def __init__(self, node: NodeShared, stop_task: StopTaskCallback, watch: SiteWatch) -> None:
         super().__init__(node)
+        self._watch = watch
         self._stop_task = stop_task
         self._asleep: dict[AllocationId, bool] = {}
         """Whether each sleeping container is swapped out, ordered from the longest-sleeping."""
@@ -49,17 +48,19 @@ class SleepingSites(NodePart):
         """Return a list with the ID of the site container that has been frozen longest, or an empty list."""
         return list(islice(self._asleep, 1))
 
-    def on_condition(self, local: LocalAllocation) -> None:
+    def on_condition(self, fx: Effects, local: LocalAllocation) -> None:
         """Release the CPU and memory of a site's container when it freezes, and reserve them again when it thaws.
 
         This also covers a container that thaws without an earlier call of `wake`.
         """
         id_ = local.allocation.id
         if local.condition.frozen and local.live and is_site_job(local.allocation.spec):
-            self._asleep.setdefault(id_, False)
+            if id_ not in self._asleep:
+                self._asleep[id_] = False
+                self._watch.set_frozen(fx.now, id_, is_frozen=True)
             self._resize(id_, Resources(extra=local.allocation.spec.request.extra))
         elif local.live and not local.condition.frozen:
-            self._restore_reservation(local)
+            self._restore_reservation(fx, local)
 
     def wake(self, fx: Effects, id_: AllocationId) -> bool:
         """Restore the reservation of a container that is about to thaw.
@@ -69,18 +70,25 @@ class SleepingSites(NodePart):
         local = self._allocations.get(id_)
         if local is None or id_ not in self._asleep:
             return True
-        if local.live and fits(local.allocation.spec.request, self._capacity.free + self._capacity.reserved(id_)):
-            self._restore_reservation(local)
-            return True
-        self._stop(fx, local, "other tasks took its capacity while it was asleep")
-        return False
+        if not local.live or not fits(
+            local.allocation.spec.request, self._capacity.free + self._capacity.reserved(id_)
+        ):
+            self._stop(fx, local, "other tasks took its capacity while it was asleep")
+            return False
+        if self._watch.should_wake_elsewhere(fx.now, id_):
+            self._stop(fx, local, "other tasks took its memory headroom while it was asleep")
+            return False
+        self._restore_reservation(fx, local)
+        return True
 
     def reclaim_memory(self, fx: Effects, memory: MemoryMeasured, *, urgent: bool) -> None:
         """Swap out or stop sleeping sites until enough memory is free.
 
         If `urgent` is true there is no time to swap, and sites that are still in memory are stopped first.
         """
-        deficit = round(FREE_MEMORY_MIN * self._capacity.allocatable.memory_bytes) - memory.free_bytes
+        allocatable = self._capacity.allocatable.memory_bytes
+        growth_bytes = min(self._watch.imminent_growth_bytes(fx.now), FREE_MEMORY_MAX * allocatable)
+        deficit = round(max(FREE_MEMORY_MIN * allocatable, growth_bytes)) - memory.free_bytes
         if urgent:
             deficit = max(deficit, 1)
         if memory.swapping and not urgent:
@@ -94,6 +102,8 @@ class SleepingSites(NodePart):
         swappable = () if urgent else self._take_at_most(in_memory, memory.swap_free_bytes)
         if swappable:
             self._asleep |= dict.fromkeys(swappable, True)
+            for id_ in swappable:
+                self._watch.sites[id_].is_swapped = True
             fx.act(SwapOut(swappable))
             return
         if urgent and in_memory:
@@ -114,19 +124,15 @@ class SleepingSites(NodePart):
 
     def reclaim_addresses(self, fx: Effects) -> None:
         """Stop the longest-sleeping sites if new containers might otherwise find no free address."""
-        excess = self._capacity.containers - int(ADDRESS_USE_MAX * self._config.containers_max)
-        for id_ in list(self._asleep)[: max(0, excess)]:
+        for id_ in list(self._asleep)[: max(0, self._watch.excess_addresses)]:
             self._stop(fx, self._allocations[id_], "its address was reclaimed while it was asleep")
 
     def allocation_ended(self, id_: AllocationId) -> None:
         self._asleep.pop(id_, None)
 
     def _size(self, id_: AllocationId) -> int:
-        """Return a site's estimated memory use.
-
-        The estimate is its request, which is slightly too high, so the next measurement may have to reclaim more.
-        """
-        return self._allocations[id_].allocation.spec.request.memory_bytes
+        """Return a site's measured memory use, or its request if it has not been measured."""
+        return self._watch.sites[id_].size_bytes or self._allocations[id_].allocation.spec.request.memory_bytes
 
     def _take_at_least(self, ids: Iterable[AllocationId], size_bytes: int) -> list[AllocationId]:
         """Return the shortest prefix of `ids` that uses at least `size_bytes`, or all of them."""
@@ -146,9 +152,10 @@ class SleepingSites(NodePart):
         if local.live:
             self._stop_task(fx, local, reason, 0.0)  # without a grace period
 
-    def _restore_reservation(self, local: LocalAllocation) -> None:
+    def _restore_reservation(self, fx: Effects, local: LocalAllocation) -> None:
         if local.allocation.id in self._asleep:
             del self._asleep[local.allocation.id]
+            self._watch.set_frozen(fx.now, local.allocation.id, is_frozen=False)
             self._resize(local.allocation.id, local.allocation.spec.request)
 
     def _resize(self, id_: AllocationId, amount: Resources) -> None:

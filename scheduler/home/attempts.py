@@ -26,10 +26,12 @@ from scheduler.model.messages import BATCH_MAX, Admit, Reconcile, Stop, Tasks
 from scheduler.model.resources import Resources
 from scheduler.model.shape import Layout
 from scheduler.model.spec.script import as_sent
+from scheduler.model.spec.site import SiteMemory
 from scheduler.model.task import AllocationId, count_restarts
 from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.fit import has_headroom
 from scheduler.placement.node import UNKNOWN, Membership
+from scheduler.placement.site_room import LOAD_MAX, load_with
 from scheduler.settings.inherited import with_terms
 from scheduler.settings.shared import Component, Shared
 
@@ -79,10 +81,12 @@ class Attempts(Component):
         """Return the live attempts that are assigned to a node, oldest first."""
         return list(self._by_node.get(node, ()))
 
-    def direct_options(self, names: Iterable[str], amount: Resources) -> AdmitOptions:
+    def direct_options(self, names: Iterable[str], amount: Resources, site: SiteMemory | None = None) -> AdmitOptions:
         """Return the options with which the home itself places `amount` on each of the named nodes."""
-        nodes = map(self._view.get, names)
+        nodes = list(map(self._view.get, names))
         is_covered = all(node is not None and has_headroom(amount, node.headroom) for node in nodes)
+        if is_covered and site is not None:
+            is_covered = all(node is not None and load_with(node, site.expected_bytes) <= LOAD_MAX for node in nodes)
         return AdmitOptions(expects_headroom=is_covered)
 
     def request_admission(
@@ -98,6 +102,8 @@ class Attempts(Component):
         amount = self._view.occupied_by(node, self._jobs[id_.job].request_of(id_.index))
         self._view.claim(("ask", id_), node, amount, end_s, tags_in_flight(id_.job, spec))
         peak_bytes = evicted_peak_bytes(spec, self._jobs[id_.job].task(id_.index))
+        if spec.site is not None:
+            peak_bytes = max(peak_bytes, spec.site.expected_bytes)
         self._view.add_surplus(("ask", id_), peak_bytes - amount.memory_bytes)
         self.send_admit_request(fx, id_, node, options)
 

@@ -95,7 +95,7 @@ class FastPath(HomeComponent):
         for node, slots in placements.items():
             headroom = self._view.describe_headroom((node,))
             reason = f"placed on {node} by its home node{explanation}{headroom}"
-            options = self._attempts.direct_options((node,), job.spec.request * slots)
+            options = self._attempts.direct_options((node,), job.spec.request * slots, job.spec.site)
             self._ranges.fill(
                 fx, job, node, slots=min(slots, job.placeable), all_slots=all_slots, reason=reason, options=options
             )

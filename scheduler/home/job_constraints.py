@@ -16,6 +16,7 @@ from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.flexible import with_node_range
 from scheduler.placement.memory_need import await_peak, may_gain_headroom, prefer_headroom
 from scheduler.placement.requirements import requirements
+from scheduler.placement.site_room import prefer_site_room
 
 PEAK_FACTOR = 2
 """An eviction interrupts a task's growth, so the next node should have headroom for this multiple of its peak."""
@@ -44,6 +45,8 @@ def next_task_constraints(job: Job, of_spec: tuple[Constraint, ...], view: Clust
         constraints += _required_headroom(job)
     if job.spec.placement.depends_on_siblings:
         constraints += TopologySpread(job, view).constraints()
+    if job.spec.site is not None:
+        constraints += (prefer_site_room(job.spec.site.expected_bytes),)
     # The failures of other jobs do not override this job's own preferences.
     return (*constraints, *_prefer_others(set(job.failing_nodes) - handled))
 

@@ -16,7 +16,7 @@ from scheduler.model.events import (
     MemberLeft,
     MemberUp,
 )
-from scheduler.model.report import Report
+from scheduler.model.report import Report, SiteLoad
 from scheduler.model.resources import Resources
 
 
@@ -50,6 +50,7 @@ class Load(msgspec.Struct, frozen=True, gc=False, array_like=True):
     containers: int
     unix_s: int
     spare: tuple[int, int] | None = None
+    sites: SiteLoad | None = None
 
 
 LOAD_FIELDS = Load.__struct_fields__[2:]

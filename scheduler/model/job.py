@@ -36,6 +36,7 @@ from scheduler.model.spec.rows import Rows
 from scheduler.model.spec.script import Script
 from scheduler.model.spec.security import Security
 from scheduler.model.spec.service import ServiceMember
+from scheduler.model.spec.site import SiteMemory
 from scheduler.model.spec.sizing import Sizing
 from scheduler.model.spec.user import HOST_IMAGE, HostUser
 
@@ -267,6 +268,8 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
     """The shape that the job would have with `Policy.slurm_compatible`. Users cannot set this field."""
     nodes_needed: int = 0
     """The fewest idle nodes that hold the gang, if its range starts lower. Only lists use this estimate."""
+    site: SiteMemory | None = None
+    """The memory that a site's container is expected to need. Users cannot set this field."""
 
     @property
     def original_job(self) -> int:

@@ -516,6 +516,25 @@ class Evict(Item, frozen=True, tag="evict"):
     within_s: float = inf
 
 
+class SiteSample(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The usage of a site's container."""
+
+    id: AllocationId
+    memory_bytes: int
+    peak_bytes: int
+    cpu_milli: int
+    kills: int = 0
+    """The number of its processes that the kernel is known to have killed."""
+    target: Text = ""
+    """The node to which the site should move, because its own node is short of memory."""
+
+
+class SitesMeasured(Item, frozen=True, tag="sites"):
+    """Node to home: the usage of the home's sites. It is not retransmitted, because later samples supersede it."""
+
+    samples: Annotated[tuple[SiteSample, ...], msgspec.Meta(max_length=BATCH_MAX)]
+
+
 class Preempt(Item, frozen=True, tag="preempt"):
     """Leader to node: preempt tasks below `tier` until `amount` is free for a job that has a hold on the node.
 

@@ -10,6 +10,9 @@ from scheduler.model.events import Event
 from scheduler.model.job import Constraint
 from scheduler.model.resources import NOTHING, Resources
 
+SITE_PREFIX = "site "
+"""With a site's key, this takes the place of a service's OWNER/NAME."""
+
 
 class Resident(msgspec.Struct, frozen=True, omit_defaults=True):
     """A task on a host."""

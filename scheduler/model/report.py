@@ -57,6 +57,20 @@ class Outlook(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """
 
 
+class SiteLoad(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The demand of a node's sites that its commitments and its headroom do not show."""
+
+    growth_bytes: int = 0
+    """The further memory that the awake sites are expected to need."""
+    frozen_bytes: int = 0
+    """The memory that frozen sites occupy, and that the node can reclaim."""
+    dormant_bytes: int = 0
+    """The memory that the frozen sites are expected to need if they wake."""
+    lacks_addresses: bool = False
+    """Whether the node would stop a frozen site to get an address for another container."""
+
+
+NO_SITES = SiteLoad()
 TagsText = Annotated[str, msgspec.Meta(max_length=512)]
 FAULT_CHARS_MAX = 160
 REASON_CHARS_MAX = 100
@@ -122,6 +136,7 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The checksum of all tags, if `runs` omits some."""
     all_runs: str = ""
     """All tags, if `runs` omits some. Only direct messages have space for them, and gossip has not."""
+    sites: SiteLoad | None = None
 
     @property
     def lacks_tags(self) -> bool:

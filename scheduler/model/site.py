@@ -18,6 +18,8 @@ from scheduler.model.resources import Resources
 REQUESTED_HOSTS_MAX = 20
 """The number of undeclared host names that a site remembers from requests. The most recent ones are retained."""
 SITE_VARIABLE = "FOFOCA_SITE"
+PEAKS_SINCE = 9
+"""The cluster version from which nodes report the peaks of sites, and sites are placed and moved by them."""
 HOST_VARIABLE = "FOFOCA_SITE_HOST"
 PORT_VARIABLE = "FOFOCA_SITE_PORT"
 APPLICATION_VARIABLE = "FOFOCA_SITE_APPLICATION"
@@ -163,6 +165,33 @@ class SiteUse(msgspec.Struct, frozen=True, gc=False, array_like=True):
     cpu_ns: int
 
 
+class SiteHistory(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """The peak and the incidents of all of a site's containers."""
+
+    peak_bytes: int = 0
+    peak_unix_s: float = 0.0
+    since_unix_s: float = 0.0
+    """The time of the first measurement."""
+    kills: int = 0
+    """The number of containers that lost a process for lack of memory."""
+    moves: int = 0
+    incidents: tuple[tuple[float, str], ...] = ()
+    """The time and the description of the latest kills and moves, oldest first."""
+
+
+NO_HISTORY = SiteHistory()
+
+
+class SiteStatistics(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
+    """A site's limits, usage and history. The request and the usage are 0 while it has no container."""
+
+    limit: Resources
+    pids_max: int
+    request_bytes: int = 0
+    memory_bytes: int = 0
+    history: SiteHistory = NO_HISTORY
+
+
 class SiteRecord(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """A site's row in the ledger.
 
@@ -183,9 +212,10 @@ class SiteRecord(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     runs: int = 0
     next_runs: int = 0
     needs: Resources | None = None
-    """The CPU and memory usage when the site was last frozen."""
+    """The latest measured CPU and memory usage."""
     cron_job: int = 0
     """The latest job that ran the site's cron command."""
+    history: SiteHistory = NO_HISTORY
 
 
 class SiteView(msgspec.Struct, frozen=True, gc=False):
@@ -226,6 +256,7 @@ class SiteView(msgspec.Struct, frozen=True, gc=False):
     since: tuple[float, ...] = ()
     update_failed: bool = False
     """Whether the site keeps its container because the latest update or restart failed."""
+    statistics: SiteStatistics | None = None
 
     @property
     def settled(self) -> bool:

@@ -24,6 +24,7 @@ _SET_BY_THE_AGENT = (
     Option("", "user", API_ONLY, "The host account.", fast=RANGE, since=2),
     Option("", "attached", API_ONLY, "A client that reads the output.", since=2),
     Option("", "service", API_ONLY, "The service of an instance.", since=2),
+    Option("", "site", API_ONLY, "The expected memory of a site.", since=9),
 )
 """The rows for the fields of a spec that requests do not have."""
 # The order is reversed so that the first of several rows for a field wins.

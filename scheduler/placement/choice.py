@@ -30,6 +30,7 @@ from scheduler.placement.memory_need import (
     surplus_bytes,
 )
 from scheduler.placement.node import Node
+from scheduler.placement.site_room import preferred_nodes, site_need
 from scheduler.placement.stages import StagedSearch
 from scheduler.placement.topology import choose_gang_nodes, rule_in
 
@@ -269,6 +270,8 @@ class NodeChoice:
                 # If no node covers the need, the one with the most headroom comes closest.
                 most_bytes = self.engine.most_headroom_bytes(self.request, static, self._excluded(rules, per_node))
                 rules += (prefer_headroom(min(size_bytes, most_bytes)),)
+            elif size_bytes := site_need(preference):
+                rules += (self._best_for_site(static, self._excluded(rules, per_node), size_bytes),)
             elif self._first_stage(static, (*rules, preference), per_node) is not None:
                 rules += (preference,)
         if self.held:
@@ -277,6 +280,11 @@ class NodeChoice:
             if stage is not None and (stage == 0 or stage == self._first_stage(static, rules, per_node)):
                 return on_held
         return rules
+
+    def _best_for_site(self, static: Rules, excluded: _Excluded, need_bytes: int) -> Constraint:
+        usable = (node for node in self.nodes.values() if node.usable and node.name not in excluded)
+        nodes = preferred_nodes((node for node in usable if first_unmet(static, node.labels) is None), need_bytes)
+        return Constraint("node", Operator.IN, tuple(node.name for node in nodes), soft=True)
 
     def _first_stage(self, static: Rules, rules: Rules, per_node: int) -> int | None:
         """Return the stage of the best node that meets the rules, or None if no node does."""

@@ -15,6 +15,7 @@ from math import inf
 from scheduler.model.job import Constraint, Operator
 from scheduler.model.resources import Resources
 from scheduler.placement.node import Node
+from scheduler.placement.site_room import site_need
 
 LABEL = "memory headroom"
 PEAK_LABEL = "evicted peak"
@@ -35,7 +36,7 @@ def needed_bytes(rule: Constraint) -> int:
 
 def surplus_bytes(constraints: Iterable[Constraint], requested_bytes: int) -> int:
     """Return the memory that a task is expected to need beyond its request."""
-    expected_bytes = max(map(needed_bytes, constraints), default=0)
+    expected_bytes = max((needed_bytes(rule) or site_need(rule) for rule in constraints), default=0)
     return max(0, expected_bytes - requested_bytes)
 
 

@@ -37,7 +37,9 @@ from scheduler.model.site import ControlledSite, Site, SitePhase, SiteRecord, Si
 from scheduler.settings.shared import Component, Shared
 from scheduler.sites.claims import loses_to
 from scheduler.sites.hosts import with_claims
-from scheduler.sites.needs import LearnedSiteNeeds
+from scheduler.sites.measurements import SiteMeasurements
+from scheduler.sites.moves import SiteMoves
+from scheduler.sites.needs import SiteNeeds
 from scheduler.sites.replacement import SiteReplacement
 from scheduler.sites.site_cron import SiteCron
 from scheduler.sites.site_state import UP_PHASES, HomeJobs, SiteState, runs_definition
@@ -50,6 +52,9 @@ OUTDATED = -1
 
 START_FAILURES_MAX = 5
 """Number of container exits before first use that opens the circuit breaker."""
+
+REQUEST_GROWTH_MIN = 1.25
+"""A killed site gets a new job only if its request grows by this factor, because a new job resets the breaker."""
 
 BOUND_PHASES = (Phase.REQUESTED, Phase.ADMITTED, Phase.RUNNING)
 """The phases that a running task can have after its home node restarts, until its node reports it again."""
@@ -64,9 +69,11 @@ class SiteController(Component):
         self._check = check
         self._jobs = jobs
         self._sites = SiteTable(shared.config)
-        self._needs = LearnedSiteNeeds()
+        self._needs = SiteNeeds(shared)
         self._replacement = SiteReplacement(shared, jobs, self._sites, self._needs)
         self._steps = SiteSteps(shared, jobs, self._sites, self._replacement)
+        self.moves = SiteMoves(shared, jobs, self._sites, self._replacement, self._steps)
+        self.measurements = SiteMeasurements(shared, self._sites, self._needs, self._steps, self.moves)
         self._cron = SiteCron(shared, jobs, self._needs)
         self._timers.handle(site_cron=self.on_cron_timer, site_write=self.on_write_timer)
         self._timers.handle(site=self.on_timer, site_change=self.on_change_timer)
@@ -106,7 +113,8 @@ class SiteController(Component):
             state.revision = self._steps.initial_revision(fx)
             state.needs = record.needs
             state.cron_job = record.cron_job
-            self._needs.add_sample(state)
+            state.history = record.history
+            self._needs.add_sample(fx.now, state)
             self._sites.put(state)
             state.running_version = record.runs or state.desired_version
             state.next_version = record.next_runs or state.desired_version
@@ -135,6 +143,7 @@ class SiteController(Component):
             return
         self._sites.by_job[job.id] = state.site.key
         state.attempt = job.task(0).attempt
+        state.last_killed = job.id, state.attempt - 1
         state.ignored_failures = job.task(0).tries
         state.phase = SitePhase.LEAVING if job.record.cancelled else SitePhase.STARTING
         if phase_of(job.task(0)) is not Phase.WAITING and record.frozen and state.phase is SitePhase.STARTING:
@@ -165,7 +174,7 @@ class SiteController(Component):
             raise OperationNotAllowed(f"Site {site.key} belongs to another user.")
         else:
             site = with_claims(site, state.site, unix_s)
-            refusal = self._refusal(site, state, unix_s) if site.spec != state.site.spec else ""
+            refusal = self._refusal(fx, site, state) if site.spec != state.site.spec else ""
             if refusal:
                 site = site.with_container_of(state.site)
                 event = replace(event, stale_reason=refusal)
@@ -197,10 +206,11 @@ class SiteController(Component):
         self._steps.arm(state)
         return self.view(site.key, fx.now)
 
-    def _refusal(self, site: Site, state: SiteState, unix_s: float) -> str:
+    def _refusal(self, fx: Effects, site: Site, state: SiteState) -> str:
         """Return why the settings would refuse the container of a new definition, or ""."""
         try:
-            self._check(SubmitJob(site.owner, self._needs.container_spec(site, state), unix_s))
+            spec = self._needs.container_spec(fx.now, site, state)
+            self._check(SubmitJob(site.owner, spec, self._wall.unix_s(fx.now)))
         except SchedulerError as error:
             return str(error)
         return ""
@@ -365,8 +375,7 @@ class SiteController(Component):
             return
         state.unfreezable = not succeeded
         if use is not None:
-            self._needs.learn(state, use, state.last_awake_s)
-            self._steps.write_later(fx, state)
+            self.measurements.on_frozen(fx, state, use.memory_bytes)
         step = SiteStep.FROZE if succeeded else SiteStep.FAILED_TO_FREEZE
         self._steps.step(fx, state, step)
         if state.wake_pending and succeeded:
@@ -388,6 +397,7 @@ class SiteController(Component):
             return
         state = self._sites[key]
         job = self._jobs.get(job_id)
+        was_evicted = job is not None and self.measurements.on_job(fx, state, job)
         if job_id in state.retired:
             if job is None or phase_of(job.task(0)) not in BOUND_PHASES:  # it must not be restarted
                 self.on_retire_timer(fx, (key, job_id))
@@ -401,6 +411,8 @@ class SiteController(Component):
                 self._steps.probe(fx, state, job_id)
         elif job.task(0).attempt != state.attempt or phase_of(job.task(0)) not in BOUND_PHASES:
             self._on_container_restarting(fx, state, job)
+            if was_evicted and job_id == state.job and state.phase is SitePhase.STARTING:
+                self._restart_larger(fx, state, job)
 
     def on_evict(self, fx: Effects, job_id: int) -> bool:
         """Move or stop a site's container because its node is being drained.
@@ -499,6 +511,7 @@ class SiteController(Component):
             self._replacement.reject_successor(fx, state, reason)
         else:
             self._replacement.reconcile(fx, state)
+            self.moves.check_successor(fx, state)
         if not state.next_job:
             self._steps.write(fx, state)
             self._steps.arm(state)
@@ -514,6 +527,8 @@ class SiteController(Component):
         """
         if state.phase in (SitePhase.FROZEN, SitePhase.THAWING):
             was_thawing = state.phase is SitePhase.THAWING
+            if was_thawing:
+                state.add_incident(self._wall.unix_s(fx.now), f"restarted instead of thawed: {job.task(0).reason}")
             self._steps.stop(fx, state)
             state.wake_pending = was_thawing
             if job.finished:  # no container was left, so no further event will follow
@@ -533,6 +548,17 @@ class SiteController(Component):
         elif failure_count >= FAILURES_REPORTED:
             state.notify_changed(fx)
         self._steps.arm(state)
+
+    def _restart_larger(self, fx: Effects, state: SiteState, job: Job) -> None:
+        """Replace the job of a site that a memory shortage has killed, if its peak now merits a larger request."""
+        spec = self._needs.container_spec(fx.now, state.site, state, is_busy=True)
+        if state.next_job or spec.request.memory_bytes <= job.spec.request.memory_bytes * REQUEST_GROWTH_MIN:
+            return
+        try:
+            self._steps.replace_job(fx, state, state.site, is_replacement=True)
+        except SchedulerError as error:
+            state.reason = f"cannot raise its memory request: {error}"
+        self._steps.write(fx, state)
 
     def _on_job_finished(self, fx: Effects, state: SiteState, job: Job | None) -> None:
         self._sites.by_job.pop(state.job, None)

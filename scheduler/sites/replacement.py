@@ -1,4 +1,4 @@
-"""Replace a site's container without downtime when its node drains or its definition changes.
+"""Replace a site's container without downtime when it moves or its definition changes.
 
 A successor container is started and takes over once it is ready. The old container stops when its requests have
 completed or timed out. This is the rollout rule of services (see `core/rollout.py`), applied to one instance by the
@@ -22,8 +22,8 @@ from scheduler.model.site import Site, SitePhase
 from scheduler.model.spec.placement import Placement
 from scheduler.model.task import AllocationId
 from scheduler.settings.shared import Component, Shared
-from scheduler.sites.needs import LearnedSiteNeeds
-from scheduler.sites.site_state import HomeJobs, SiteState
+from scheduler.sites.needs import SiteNeeds
+from scheduler.sites.site_state import HomeJobs, SiteMove, SiteState
 from scheduler.sites.site_table import SiteTable
 
 DEBOUNCE_S = 2.0
@@ -44,20 +44,24 @@ EVICTED = -1
 class SiteReplacement(Component):
     """Manages the successor and replaced containers of all sites controlled here."""
 
-    def __init__(self, shared: Shared, jobs: HomeJobs, sites: SiteTable, needs: LearnedSiteNeeds) -> None:
+    def __init__(self, shared: Shared, jobs: HomeJobs, sites: SiteTable, needs: SiteNeeds) -> None:
         super().__init__(shared)
         self._needs = needs
         self._jobs = jobs
         self._sites = sites
         self._by_job = sites.by_job
 
-    def submit(self, fx: Effects, state: SiteState, site: Site, *, is_replacement: bool = False) -> int:
+    def submit(
+        self, fx: Effects, state: SiteState, site: Site, *, is_replacement: bool = False, target: str = ""
+    ) -> int:
         """Submit a job for a site's container, preferring nodes that run no other instance of the site.
 
         The controller supplies those nodes itself, because a node's report names only a few of its hundreds of tasks.
-        If this raises an error, nothing has changed.
+        The node `target` is preferred over all others. If this raises an error, nothing has changed.
         """
-        spec = self._needs.container_spec(site, state)
+        spec = self._needs.container_spec(fx.now, site, state, is_busy=is_replacement)
+        if target:
+            spec = replace(spec, constraints=(Constraint("node", Operator.IN, (target,), soft=True), *spec.constraints))
         jobs = (self._jobs.get(sibling.next_job or sibling.job) for sibling in self._sites.sibling_instances(site))
         sibling_nodes = {job.task(0).node for job in jobs if job is not None}
         sibling_nodes.discard("")  # A job that has not been placed has no node.
@@ -89,11 +93,12 @@ class SiteReplacement(Component):
     def reconcile(self, fx: Effects, state: SiteState) -> None:
         """Start a replacement container for a site if it needs one, and cancel a failed or outdated replacement."""
         step = self._next_step(state)
+        was_moving = state.moving
         if step.abort_reason:
             self.reject_successor(fx, state, step.abort_reason)
         if state.next_job in step.stop:
             self.cancel_successor(fx, state)
-        if step.start and not state.next_job:
+        if step.start and not state.next_job and (state.moving or not was_moving):
             self._start_successor(fx, state)
 
     def _next_step(self, state: SiteState) -> RolloutStep:
@@ -123,17 +128,25 @@ class SiteReplacement(Component):
             return
         state.next_version = state.desired_version
 
+    def start_move(self, fx: Effects, state: SiteState, move: SiteMove) -> None:
+        """Start a replacement container on a move's target. If this raises an error, nothing has changed."""
+        move.successor = state.next_job = self.submit(fx, state, state.site, is_replacement=True, target=move.target)
+        state.next_version = state.desired_version
+        state.moving = True
+
     def reject_successor(self, fx: Effects, state: SiteState, reason: str) -> None:
         """Cancel a replacement container that did not become healthy. The site retains its running definition."""
         if state.next_version != state.running_version:
             state.rejected_version = state.next_version
             state.reason = f"it stays what it was because the new container is unhealthy: {reason}"
             state.notify_changed(fx)
-        self.cancel_successor(fx, state)
+        self.cancel_successor(fx, state, reason)
 
     def take_over(self, fx: Effects, state: SiteState, id_: AllocationId) -> None:
         """Switch a site to its replacement container, which has become ready, and drain the old container."""
         old = state.job
+        if state.moving:
+            self._record_move(fx, state)
         state.job = state.next_job
         state.attempt = id_.attempt
         state.next_job = 0
@@ -147,6 +160,15 @@ class SiteReplacement(Component):
             self.drain(fx, state, old, drain_s)
         state.has_direct_clients = False
         state.notify_changed(fx)
+
+    def _record_move(self, fx: Effects, state: SiteState) -> None:
+        old, new = self._jobs.get(state.job), self._jobs.get(state.next_job)
+        if old is not None and new is not None:
+            source = old.task(0).node
+            move = state.move
+            reason = move.reason if move is not None and move.successor == new.id else f"{source} was drained"
+            text = f"moved from {source} to {new.task(0).node}: {reason}"
+            state.add_incident(self._wall.unix_s(fx.now), text, moves=1)
 
     def drain(self, fx: Effects, state: SiteState, job: int, report_delay_s: float) -> None:
         """Let a replaced container finish its requests. Gateways report those within `report_delay_s`."""
@@ -174,8 +196,11 @@ class SiteReplacement(Component):
         state.moving = False
         return bool(state.job)
 
-    def cancel_successor(self, fx: Effects, state: SiteState) -> None:
+    def cancel_successor(self, fx: Effects, state: SiteState, reason: str = "") -> None:
         job, state.next_job = state.next_job, 0
+        if job and state.move is not None and state.move.successor == job:
+            state.move.failure = reason or "the site was stopped or changed"
+            state.moving = False
         self._by_job.pop(job, None)
         self._jobs.cancel_unfinished(fx, job)
 

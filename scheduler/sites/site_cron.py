@@ -20,7 +20,7 @@ from scheduler.model.site import APPLICATION_VARIABLE, Site
 from scheduler.model.spec.life import Life
 from scheduler.model.spec.placement import Placement
 from scheduler.settings.shared import Component, Shared
-from scheduler.sites.needs import LearnedSiteNeeds
+from scheduler.sites.needs import SiteNeeds
 from scheduler.sites.site_state import HomeJobs, SiteState
 
 LIMIT_S = 3600.0
@@ -28,7 +28,7 @@ LIMIT_S = 3600.0
 
 
 class SiteCron(Component):
-    def __init__(self, shared: Shared, jobs: HomeJobs, needs: LearnedSiteNeeds) -> None:
+    def __init__(self, shared: Shared, jobs: HomeJobs, needs: SiteNeeds) -> None:
         super().__init__(shared)
         self._jobs = jobs
         self._needs = needs
@@ -49,16 +49,16 @@ class SiteCron(Component):
         last = self._jobs.get(state.cron_job)
         if last is None or last.finished:
             try:
-                submission = SubmitJob(state.site.owner, self._job(state), self._wall.unix_s(fx.now))
+                submission = SubmitJob(state.site.owner, self._job(fx.now, state), self._wall.unix_s(fx.now))
                 state.cron_job = self._jobs.submit(fx, submission)
             except SchedulerError as error:
                 text = format_notice_text(f"cannot run the cron command of site {state.site.key}", str(error))
                 fx.notify(Notice(NoticeKind.SCHEDULE_SKIPPED, text, owner=state.site.owner))
         self.arm(fx, state.site)
 
-    def _job(self, state: SiteState) -> JobSpec:
+    def _job(self, now: float, state: SiteState) -> JobSpec:
         site = state.site
-        spec = self._needs.container_spec(site, state)
+        spec = self._needs.container_spec(now, site, state)
         return replace(
             spec,
             name=f"cron-{spec.name.removeprefix('site-')}",
@@ -70,4 +70,5 @@ class SiteCron(Component):
             life=Life(),
             networking=replace(spec.networking, publish=()),
             placement=Placement(),
+            site=None,
         )

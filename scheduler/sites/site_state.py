@@ -16,7 +16,15 @@ from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.model.actions import SiteChanged
 from scheduler.model.events import CancelJob, SiteUsed, SubmitJob
 from scheduler.model.resources import Resources
-from scheduler.model.site import APPLICATION_VARIABLE, PORT_VARIABLE, Site, SitePhase, SiteRecord
+from scheduler.model.site import (
+    APPLICATION_VARIABLE,
+    NO_HISTORY,
+    PORT_VARIABLE,
+    Site,
+    SiteHistory,
+    SitePhase,
+    SiteRecord,
+)
 from scheduler.model.spec.networking import Protocol
 from scheduler.model.task import NO_ENDPOINT, AllocationId, Endpoint
 
@@ -24,6 +32,22 @@ _encode = msgspec.msgpack.Encoder().encode
 
 UP_PHASES = (SitePhase.STARTING, SitePhase.AWAKE, SitePhase.FREEZING, SitePhase.FROZEN, SitePhase.THAWING)
 """The phases in which a site has, or is getting, a container that is not being stopped."""
+
+
+INCIDENTS_MAX = 5
+
+
+@dataclass(slots=True)
+class SiteMove:
+    """A move of the container of `job` to the node `target` (see `moves.py`)."""
+
+    key: str
+    job: int
+    target: str
+    reason: str
+    since_s: float
+    successor: int = 0
+    failure: str = ""
 
 
 @dataclass(slots=True)
@@ -46,7 +70,9 @@ class SiteState:
     rejected_version: int = 0
     """The version that failed to become healthy."""
     moving: bool = False
-    """Whether the container's node is draining."""
+    """Whether the container must be replaced by one on another node."""
+    move: SiteMove | None = None
+    """The latest move that was not caused by a drain."""
     replaced_s: float = 0.0
     revision: int = 0
     phase: SitePhase = SitePhase.ASLEEP
@@ -76,12 +102,27 @@ class SiteState:
     reason: str = ""
     update_error: str = ""
     needs: Resources | None = None
-    """The resource usage at the last freeze."""
-    cpu_ns: int = 0
-    """The container's total CPU time at the last freeze."""
-    last_awake_s: float = 0.0
-    """How long the container was awake before the last freeze."""
+    """The latest measured usage."""
+    history: SiteHistory = NO_HISTORY
+    written_sizes: tuple[int, int] = (0, 0)
+    """The peak and the memory usage for which the site's row was last written."""
+    last_result: tuple[int, int] = (0, 0)
+    """The job and the attempt of the latest result that was recorded."""
+    last_killed: tuple[int, int] = (0, 0)
+    """The job and the attempt of the latest container that counts in `history.kills`."""
     cron_job: int = 0
+
+    @property
+    def is_moving_its_job(self) -> bool:
+        """Whether the latest move concerns the current container."""
+        return self.move is not None and self.move.job == self.job
+
+    def add_incident(self, unix_s: float, text: str, *, kills: int = 0, moves: int = 0) -> None:
+        history = self.history
+        incidents = (*history.incidents, (unix_s, text))[-INCIDENTS_MAX:]
+        self.history = msgspec.structs.replace(
+            history, kills=history.kills + kills, moves=history.moves + moves, incidents=incidents
+        )
 
     def notify_changed(self, fx: Effects, *, everywhere: bool = False) -> None:
         """Increment a site's revision, wake the callers that are waiting for it, and notify the gateways."""
@@ -101,6 +142,7 @@ class SiteState:
             next_runs=self.next_version,
             needs=self.needs,
             cron_job=self.cron_job,
+            history=self.history,
         )
 
 

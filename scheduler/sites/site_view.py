@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
-from scheduler.model.site import SitePhase, SiteView
+from scheduler.model.resources import Resources
+from scheduler.model.site import SitePhase, SiteStatistics, SiteView
 from scheduler.sites.site_state import HomeJobs, SiteState, location_of, running_application
 
 FAILURES_REPORTED = 2
@@ -17,6 +19,9 @@ def view_of(state: SiteState, jobs: HomeJobs, controller: str, now: float) -> Si
     job = jobs.get(state.job)
     application, port = running_application(job, site)
     node, address, port = location_of(job if awake else None, port)
+    is_frozen = state.phase in (SitePhase.FREEZING, SitePhase.FROZEN, SitePhase.THAWING)
+    if is_frozen and job is not None:
+        node = job.task(0).node
     reason, unschedulable, failing = _not_ready_reason(state, jobs)
     is_rejected = state.rejected_version != 0 and state.rejected_version == state.desired_version
     return SiteView(
@@ -43,6 +48,18 @@ def view_of(state: SiteState, jobs: HomeJobs, controller: str, now: float) -> Si
         since=site.since,
         update_failed=bool(state.update_error) or is_rejected,
         awake_for_s=max(0.0, now - state.awake_s) if awake else 0.0,
+        statistics=_statistics(state, job),
+    )
+
+
+def _statistics(state: SiteState, job: Job | None) -> SiteStatistics:
+    spec = state.site.spec if job is None else job.spec
+    return SiteStatistics(
+        limit=Resources(spec.limit.cpu_milli, spec.limit.memory_bytes or spec.request.memory_bytes),
+        pids_max=spec.pids_max,
+        request_bytes=job.spec.request.memory_bytes if job is not None else 0,
+        memory_bytes=state.needs.memory_bytes if job is not None and state.needs is not None else 0,
+        history=state.history,
     )
 
 

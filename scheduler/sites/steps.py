@@ -49,7 +49,6 @@ class SiteSteps(Component):
         state.job = self._replacement.submit(fx, state, site)
         state.attempt = 0
         state.ignored_failures = 0
-        state.cpu_ns = 0
         state.unfreezable = False
         state.wake_pending = False
         state.reason = ""
@@ -75,10 +74,13 @@ class SiteSteps(Component):
         The old definition may never fit on any node.
         """
         job = self._jobs.get(state.job)
-        if job is None or not job.waiting or state.next_job:
-            return
+        if job is not None and job.waiting and not state.next_job:
+            self.replace_job(fx, state, site)
+
+    def replace_job(self, fx: Effects, state: SiteState, site: Site, *, is_replacement: bool = False) -> None:
+        """Replace the job of a starting site that has no container. If this raises an error, nothing has changed."""
         old_job = state.job
-        state.job = self._replacement.submit(fx, state, site)
+        state.job = self._replacement.submit(fx, state, site, is_replacement=is_replacement)
         state.attempt = 0
         state.ignored_failures = 0
         state.running_version = definition_hash(site)
@@ -123,7 +125,6 @@ class SiteSteps(Component):
         fx.act(ProbeSite(site.key, id_, address, port, site.ready_path, site.ready_s))
 
     def freeze(self, fx: Effects, state: SiteState) -> None:
-        state.last_awake_s = fx.now - state.awake_s
         self.step(fx, state, SiteStep.FREEZE)
         state.wake_pending = False
         self.write(fx, state)

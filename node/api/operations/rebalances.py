@@ -9,7 +9,7 @@ import msgspec
 import trio
 
 from fofoca.routes import API
-from node.api.framework.forward import JOB_ID_MAX, at_leader, at_node
+from node.api.framework.forward import JOB_ID_MAX, at_leader, at_node, known_home
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.operations.tracking import OperationDocument, evaluate, start
@@ -18,7 +18,7 @@ from node.operations.program import call
 from node.operations.rebalancer import Rebalancer
 from node.operations.rebalancing import FIRST_FOR_S, KIND, steps_for
 from scheduler.model.condition import Text
-from scheduler.model.rebalance import HoldRoom, MoveInstance, MoveStatus, RebalancePlan, Room
+from scheduler.model.rebalance import SITE_PREFIX, HoldRoom, MoveInstance, MoveStatus, RebalancePlan, Room
 from scheduler.rebalance.planner import plan_balance, plan_packing, plan_room
 
 ACTION = "rebalance the cluster"
@@ -123,6 +123,8 @@ async def move(context: RequestContext, body: InstanceMoveBody) -> Any:
         event = MoveInstance(body.service, body.instance, body.target, key=body.key, reason=body.reason)
         return await context.services.jobs.request(event)
 
+    if body.service.startswith(SITE_PREFIX):
+        return await at_node(context, handle_locally, known_home(context.services, body.instance))
     controller = machine.service_keeper(body.service)
     if not machine.can_control_services(controller) or (context.forwarded and controller != context.services.node):
         return MoveStatus()  # Another node is taking over the service.

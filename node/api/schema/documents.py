@@ -723,8 +723,33 @@ class EventDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     by: str = ""
 
 
+class SiteIncidentDocument(msgspec.Struct, frozen=True):
+    """A kill, a move, or a restart in place of a thaw."""
+
+    unix_s: float
+    text: str
+
+
+class SiteStatisticsDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """A site's limits, memory use and latest incidents. A limit of 0 means none.
+
+    `request_bytes` and `memory_bytes` are 0 while the site has no container. `kills` counts the containers that lost a
+    process for lack of memory.
+    """
+
+    memory_limit_bytes: int
+    cpu_limit_milli: int
+    pids_max: int
+    request_bytes: int
+    memory_bytes: int
+    peak_bytes: int
+    kills: int
+    moves: int
+    incidents: list[SiteIncidentDocument]
+
+
 class SiteDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A site. While it is awake, `node`, `address` and `port` locate it.
+    """A site. While it is awake, `node`, `address` and `port` locate it. A frozen site has only a `node`.
 
     Otherwise `reason` explains why not, and `retry_s` is the retry delay. `update_failed` is true if the site keeps its
     container because the latest update or restart failed.
@@ -747,6 +772,7 @@ class SiteDocument(msgspec.Struct, frozen=True, kw_only=True):
     idle_for_s: float
     open: int
     update_failed: bool = False
+    statistics: SiteStatisticsDocument | None = None
 
 
 class InstanceDocument(msgspec.Struct, frozen=True, kw_only=True):

@@ -18,7 +18,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.rolling_cache import RollingCalls
 from node.api.framework.routes import MISSING, ResponseType, route
 from node.api.jobs.admission import Work, admit
-from node.api.schema.documents import SiteDocument
+from node.api.schema.documents import SiteDocument, SiteIncidentDocument, SiteStatisticsDocument
 from node.api.schema.render import to_document
 from node.base.errors import NotPermitted, UnknownSite
 from node.base.security.tokens import Role
@@ -27,7 +27,7 @@ from node.gateway.proxy.site_builder import build_site
 from node.gateway.proxy.site_request import Busy, SiteRequest, busy_s, check
 from node.gateway.sites.directory import SiteDirectory
 from scheduler.model.job import JobSpec
-from scheduler.model.site import SiteView
+from scheduler.model.site import SiteStatistics, SiteView
 from scheduler.model.spec_size import SERVICE_BYTES_MAX, check_total_size
 from scheduler.sites.hosts import REVERSE_PROXY, with_declared_hosts
 
@@ -167,7 +167,23 @@ async def applications(context: RequestContext, *, catalogue: Catalogue) -> list
 
 def document(view: SiteView) -> SiteDocument:
     times = {"retry_s": round(view.retry_s, 3), "idle_for_s": round(view.idle_for_s, 3)}
-    return to_document(SiteDocument, view, job=view.job or None, **times)
+    statistics = _statistics_document(view.statistics) if view.statistics is not None else None
+    return to_document(SiteDocument, view, job=view.job or None, statistics=statistics, **times)
+
+
+def _statistics_document(statistics: SiteStatistics) -> SiteStatisticsDocument:
+    history = statistics.history
+    return SiteStatisticsDocument(
+        memory_limit_bytes=statistics.limit.memory_bytes,
+        cpu_limit_milli=statistics.limit.cpu_milli,
+        pids_max=statistics.pids_max,
+        request_bytes=statistics.request_bytes,
+        memory_bytes=statistics.memory_bytes,
+        peak_bytes=history.peak_bytes,
+        kills=history.kills,
+        moves=history.moves,
+        incidents=[SiteIncidentDocument(*incident) for incident in history.incidents],
+    )
 
 
 async def _apply_action(

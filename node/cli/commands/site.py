@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from fofoca.documents import SiteDocument
+from fofoca.documents import SiteDocument, SiteStatisticsDocument
 from node.base.plain_text import printable
 from node.cli import output
 from node.cli.names import SITE
@@ -59,7 +59,7 @@ def list_sites(owner: str | None, as_json: bool) -> None:
 @output.json_option(lambda status: _print_site(status))
 @connect.connection_options
 def show_site(key: str) -> SiteDocument:
-    """Show a site's address, or the reason why it is not serving requests."""
+    """Show a site's address, or why it is not serving requests, and its limits, memory use, kills and moves."""
     return connect.agents().get_site(key).json()
 
 
@@ -67,11 +67,37 @@ def _print_site(status: SiteDocument) -> None:
     shown = {}
     for name, value in status.items():
         text = ", ".join(value) if isinstance(value, list) else value
-        if text not in ("", None, 0.0) or name == "open":
+        if name != "statistics" and (text not in ("", None, 0.0) or name == "open"):
             shown[f"{name}:"] = str(text)
+    statistics = status.get("statistics")
+    if statistics:
+        shown |= _describe_statistics(statistics)
     width = max(map(len, shown), default=0)
     for label, content in shown.items():
         print(f"{label:<{width}} {printable(content)}")
+    for incident in statistics["incidents"] if statistics else ():
+        when = time.strftime("%Y-%m-%d %H:%M:%S", time.localtime(incident["unix_s"]))
+        print(f"  {when}  {printable(incident['text'])}")
+
+
+def _describe_statistics(statistics: SiteStatisticsDocument) -> dict[str, str]:
+    limits = [f"{output.size(statistics['memory_limit_bytes'])} of memory"]
+    if statistics["cpu_limit_milli"]:
+        limits.append(f"{output.cores(statistics['cpu_limit_milli'])} CPU")
+    if statistics["pids_max"]:
+        limits.append(f"{statistics['pids_max']} processes")
+    sizes = {
+        "used": statistics["memory_bytes"],
+        "requested": statistics["request_bytes"],
+        "at its peak": statistics["peak_bytes"],
+    }
+    memory = ", ".join(f"{output.size(size_bytes)} {name}" for name, size_bytes in sizes.items() if size_bytes)
+    return {
+        "limits:": ", ".join(limits),
+        "memory:": memory or "not measured yet",
+        "kills:": str(statistics["kills"]),
+        "moves:": str(statistics["moves"]),
+    }
 
 
 @site.command("wake", short_help="Start or thaw sites.")

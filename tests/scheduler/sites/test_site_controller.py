@@ -683,13 +683,13 @@ def requested_resources(harness: SiteHarness, job: int) -> tuple[int, int, int]:
 def test_site_resource_request_follows_measured_usage_and_limit_is_unchanged() -> None:
     harness = SiteHarness()
     job = awake(harness)
-    assert requested_resources(harness, job) == (10, 24, 64), "a part, while nobody knows"
+    assert requested_resources(harness, job) == (10, 22, 64), "a part of the limit, until it is measured"
     harness.advance(301)
-    harness.call("on_frozen", KEY, job, True, SiteUse(16 << 20, int(3 * 1e9)))  # 10 millicores
+    harness.call("on_frozen", KEY, job, True, SiteUse(16 << 20, 0))
     harness.advance(901)
     harness.stop_container(job)
     again = harness.ensure().job
-    assert requested_resources(harness, again) == (20, 28, 64)
+    assert requested_resources(harness, again) == (10, 25, 64)
     assert harness.jobs[again].spec.limits.cpu_weight == 25, "its share of busy cores stays"
 
 
@@ -719,8 +719,8 @@ def test_resource_request_of_new_site_follows_application_usage_even_after_resta
     harness.advance(1)
     harness.controller = harness.make()
     harness.controller.restore(Effects(harness.now), harness.rows)
-    assert requested_resources(harness, harness.ensure(site("b:u:ana:1", "ana", application="php")).job)[1:] == (28, 64)
-    assert requested_resources(harness, harness.ensure(site("b:u:bo:1", "bo", application="java")).job)[1:] == (24, 64)
+    assert requested_resources(harness, harness.ensure(site("b:u:ana:1", "ana", application="php")).job)[1:] == (25, 64)
+    assert requested_resources(harness, harness.ensure(site("b:u:bo:1", "bo", application="java")).job)[1:] == (22, 64)
 
 
 def test_site_cron_runs_as_separate_job_while_site_sleeps() -> None:

@@ -1,0 +1,74 @@
+"""Record the usage and the kills of sites' containers, from their nodes' samples and from their results."""
+
+from __future__ import annotations
+
+from scheduler.core.effects import Effects
+from scheduler.home.jobs import Job
+from scheduler.model.messages import SitesMeasured
+from scheduler.model.resources import Resources, format_amount
+from scheduler.model.site import SitePhase
+from scheduler.model.task import Result
+from scheduler.settings.shared import Component, Shared
+from scheduler.sites.moves import SiteMoves
+from scheduler.sites.needs import SiteNeeds
+from scheduler.sites.site_state import SiteState
+from scheduler.sites.site_table import SiteTable
+from scheduler.sites.steps import SiteSteps
+
+
+class SiteMeasurements(Component):
+    def __init__(self, shared: Shared, sites: SiteTable, needs: SiteNeeds, steps: SiteSteps, moves: SiteMoves) -> None:
+        super().__init__(shared)
+        self._sites = sites
+        self._needs = needs
+        self._steps = steps
+        self._moves = moves
+
+    def on_measured(self, fx: Effects, node: str, item: SitesMeasured) -> None:
+        """Record a node's samples, and move the sites for which it has too little memory."""
+        for sample in item.samples:
+            state = self._sites.get(self._sites.by_job.get(sample.id.job, ""))
+            if state is None:
+                continue
+            is_serving = sample.id.job == state.job and state.phase is not SitePhase.STARTING
+            usage = Resources(sample.cpu_milli, sample.memory_bytes) if is_serving else None
+            self._record(fx, state, sample.peak_bytes, usage)
+            if sample.kills:
+                text = f"the kernel killed a process on {node}, because the node had too little memory for it"
+                self._record_kill(fx, state, (sample.id.job, sample.id.attempt), text)
+            if sample.target and is_serving:
+                self._moves.relieve(fx, state, node, sample.target)
+
+    def on_frozen(self, fx: Effects, state: SiteState, memory_bytes: int) -> None:
+        """Record the size of a frozen container, which may have been awake too briefly for a sample."""
+        cpu_milli = state.needs.cpu_milli if state.needs is not None else 0
+        self._record(fx, state, memory_bytes, Resources(cpu_milli, memory_bytes))
+
+    def on_job(self, fx: Effects, state: SiteState, job: Job) -> bool:
+        """Record the result of a job's latest attempt. Return whether its node has run out of memory for it."""
+        task = job.task(0)
+        latest = task.previous[-1] if task.previous and not task.state.final else task
+        result = latest.result
+        if result is None or state.last_result == (job.id, latest.attempt):
+            return False
+        state.last_result = job.id, latest.attempt
+        self._record(fx, state, result.memory_peak_bytes)
+        if result.oom_killed:
+            self._record_kill(fx, state, state.last_result, _describe_kill(job, latest.node, result))
+        return result.oom_killed and result.evicted
+
+    def _record(self, fx: Effects, state: SiteState, peak_bytes: int, usage: Resources | None = None) -> None:
+        if self._needs.record(fx.now, state, peak_bytes, usage):
+            self._steps.write_later(fx, state)
+
+    def _record_kill(self, fx: Effects, state: SiteState, container: tuple[int, int], text: str) -> None:
+        if container > state.last_killed:
+            state.last_killed = container
+            state.add_incident(self._wall.unix_s(fx.now), text, kills=1)
+            self._steps.write_later(fx, state)
+
+
+def _describe_kill(job: Job, node: str, result: Result) -> str:
+    if result.evicted:
+        return f"killed on {node}: {result.describe()}"
+    return f"killed on {node}: it reached its memory limit of {format_amount('memory', job.spec.limit.memory_bytes)}"

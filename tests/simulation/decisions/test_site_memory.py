@@ -1,0 +1,122 @@
+"""Sites reserve their peaks, and move when their node is short of memory or an operator rebalances."""
+
+from __future__ import annotations
+
+from tests.simulation.cluster import HostSpec, Run
+from tests.simulation.commands.shell import Shell, with_shell
+
+MIB = 1 << 20
+HOST = HostSpec(memory_bytes=512 * MIB)
+
+
+def key(user: str) -> str:
+    return f"b:u:{user}:1"
+
+
+def wake(shell: Shell, user: str, **fields: object) -> dict:
+    body = {"backend": key(user), "user": user, "application": "demo;port=8080", "memory_mib": 256, **fields}
+    site = shell.api().post_sites(body, wait_s="30").json()
+    assert site["phase"] == "awake"
+    return site
+
+
+def show(shell: Shell, user: str) -> dict:
+    return shell.api().get_site(key(user)).json()
+
+
+def container(shell: Shell, user: str) -> Run:
+    (run,) = shell.running(show(shell, user)["job"])
+    return run
+
+
+def crowd(shell: Shell, users: list[str], **fields: object) -> None:
+    """Wake sites on n1, and then open the other nodes."""
+    others = sorted(shell.cluster.hosts.keys() - {"n1"})
+    shell.ok("node", "cordon", *others)
+    shell.advance(2)
+    for user in users:
+        wake(shell, user, **fields)
+    shell.ok("node", "uncordon", *others)
+    shell.advance(2)
+
+
+def grow(shell: Shell, runs: list[Run], size_mib: int) -> None:
+    for step_mib in range(5, size_mib + 1, 5):
+        for run in runs:
+            run.used_bytes = step_mib * MIB
+        shell.advance(1)
+
+
+@with_shell
+def test_always_on_site_requests_its_peak_after_a_restart(shell: Shell) -> None:
+    shell.start_cluster([HOST])
+    wake(shell, "ana", always_on=True)
+    run = container(shell, "ana")
+    grow(shell, [run], 100)
+    shell.advance(15)
+    run.used_bytes = 5 * MIB
+    shell.advance(40)
+    shell.ok("site", "restart", key("ana"))
+    assert container(shell, "ana").allocation.spec.request.memory_bytes >> 20 in (109, 110)
+
+
+@with_shell
+def test_growing_site_moves_before_its_node_runs_out_of_memory(shell: Shell) -> None:
+    shell.start_cluster([HOST] * 3, ha=True)
+    users = ["ana", "bob", "eve"]
+    crowd(shell, users)
+    runs = [container(shell, user) for user in users]
+    grow(shell, runs, 140)
+    shell.advance(10)
+    (moved,) = [user for user in users if show(shell, user)["node"] != "n1"]
+    (stopped,) = [run for run in runs if run.ended_unix_s is not None]
+    assert container(shell, moved).started_unix_s < stopped.stopped_unix_s
+    text = shell.ok("site", "show", key(moved)).out
+    assert ": n1 was short of memory" in text
+    assert {"kills: 0", "moves: 1"} <= {" ".join(line.split()) for line in text.splitlines()}
+
+
+@with_shell
+def test_site_is_killed_if_no_node_has_room_and_restarts_with_its_peak(shell: Shell) -> None:
+    shell.start_cluster([HOST])
+    users = ["ana", "bob", "eve"]
+    for user in users:
+        wake(shell, user)
+    runs = [container(shell, user) for user in users]
+    grow(shell, runs, 170)
+    shell.advance(10)
+    (killed,) = [user for user in users if show(shell, user)["statistics"]["kills"]]
+    assert "killed on n1: " in shell.ok("site", "show", key(killed)).out
+    assert container(shell, killed).allocation.spec.request.memory_bytes > 170 * MIB
+
+
+@with_shell
+def test_frozen_site_shows_its_node_and_wakes_elsewhere_if_that_node_is_busy(shell: Shell) -> None:
+    shell.start_cluster([HOST] * 2)
+    crowd(shell, ["ana", "bob", "eve"], idle_minutes=0.5)
+    shell.advance(40)
+    assert shell.ok("site", "ls").out.count(" n1 ") == 3
+    frozen_job = show(shell, "ana")["job"]
+    assert wake(shell, "ana")["job"] == frozen_job
+    assert wake(shell, "bob")["node"] == "n2"
+    assert "restarted instead of thawed" in shell.ok("site", "show", key("bob")).out
+
+
+@with_shell
+def test_new_sites_avoid_nodes_with_frozen_sites(shell: Shell) -> None:
+    shell.start_cluster([HOST] * 2)
+    nodes = []
+    for user in ("ana", "bob", "eve", "joe"):
+        nodes.append(wake(shell, user, idle_minutes=0.1)["node"])
+        shell.advance(20)
+    assert sorted(nodes) == ["n1", "n1", "n2", "n2"]
+
+
+@with_shell
+def test_pack_moves_awake_sites_without_downtime(shell: Shell) -> None:
+    shell.start_cluster([HOST] * 3, ha=True)
+    users = ["ana", "bob", "eve"]
+    assert len({wake(shell, user)["node"] for user in users}) == 3
+    assert shell.ok("cluster", "rebalance", "--pack").out.count("Moved site b:u:") == 2
+    assert len({run.host for run in shell.cluster.runs() if run.ended_unix_s is None}) == 1
+    assert sorted(show(shell, user)["statistics"]["moves"] for user in users) == [0, 1, 1]
