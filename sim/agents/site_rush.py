@@ -32,7 +32,7 @@ STOP_S = 0.2
 HOLD_S = 30.0
 """The time after which a waiting request fails."""
 NIGHT_S = 600.0
-IDLE_S = 300.0
+IDLE_S = 45.0
 STAY_S = 60.0
 """How long the visitors stay after a site has had the time to grow."""
 DAY_S = 86_400.0
@@ -133,7 +133,7 @@ class _Replay(Machines):
         self.start_all()
         busy = self.kernel.random("busy").sample(list(self._sites), rush.busy)
         for day in range(rush.days):
-            self._pass_time(day * DAY_S + MEASURE_S - self.kernel.now, step_s=IDLE_S)
+            self._pass_time(day * DAY_S + MEASURE_S - self.kernel.now, step_s=NIGHT_S)
             self._result = RushResult(len(self.hosts))
             for number, key in enumerate(self._sites):
                 self.kernel.after(NIGHT_S * number / rush.sites, self._request, key)

@@ -8,6 +8,7 @@ from node.cli.sim.compare import compare
 from node.cli.sim.model import model
 from node.cli.sim.plan import plan
 from node.cli.sim.run import run
+from node.cli.sim.rush import rush
 from node.cli.sim.site import site
 from node.cli.sim.size import size
 from node.cli.sim.snapshot import snapshot
@@ -21,5 +22,5 @@ def sim() -> None:
     """Run deterministic simulations of the scheduler in virtual time. The same seed always produces the same run."""
 
 
-for command in (run, compare, plan, site, size, sweep, snapshot, what_if, model, gossip, world):
+for command in (run, compare, plan, site, size, rush, sweep, snapshot, what_if, model, gossip, world):
     sim.add_command(command)
