@@ -51,6 +51,7 @@ class WatchedSite:
     peak_bytes: int = 0
     reported_bytes: int = 0
     kills: int = 0
+    refused_forks: int = 0
     is_frozen: bool = False
     is_swapped: bool = False
     target: str = ""
@@ -137,6 +138,7 @@ class SiteWatch(NodePart):
         for use in event.tasks or ():
             if site := self.sites.get(use.id):
                 site.size_bytes = use.memory_bytes
+                site.refused_forks = use.refused_forks
                 site.peak_bytes = max(site.peak_bytes, use.memory_bytes, use.peak_bytes)
                 if not site.is_frozen or site.peak_bytes > site.reported_bytes:
                     due.append(site)
@@ -230,4 +232,4 @@ class SiteWatch(NodePart):
         # Sites are rarely busy together, and a start is not typical, so the mean rises from zero.
         cpu_milli = round(level.towards(0.0) * 1000) if level is not None else 0
         target = site.target if site.is_moving(now) else ""
-        return SiteSample(id_, site.size_bytes, site.peak_bytes, cpu_milli, site.kills, target)
+        return SiteSample(id_, site.size_bytes, site.peak_bytes, cpu_milli, site.kills, target, site.refused_forks)

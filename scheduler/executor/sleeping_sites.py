@@ -16,7 +16,7 @@ from itertools import accumulate, islice
 from scheduler.core.effects import Effects
 from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.part import NodePart, NodeShared, StopTaskCallback
-from scheduler.executor.site_watch import SiteWatch
+from scheduler.executor.site_watch import SiteWatch, WatchedSite
 from scheduler.model.actions import SwapOut
 from scheduler.model.events import MemoryMeasured
 from scheduler.model.resources import Resources
@@ -38,8 +38,8 @@ class SleepingSites(NodePart):
         super().__init__(node)
         self._watch = watch
         self._stop_task = stop_task
-        self._asleep: dict[AllocationId, bool] = {}
-        """Whether each sleeping container is swapped out, ordered from the longest-sleeping."""
+        self._asleep: dict[AllocationId, WatchedSite] = {}
+        """The sleeping containers, ordered from the longest-sleeping."""
 
     def __contains__(self, id_: AllocationId) -> bool:
         return id_ in self._asleep
@@ -56,7 +56,7 @@ class SleepingSites(NodePart):
         id_ = local.allocation.id
         if local.condition.frozen and local.live and is_site_job(local.allocation.spec):
             if id_ not in self._asleep:
-                self._asleep[id_] = False
+                self._asleep[id_] = self._watch.sites[id_]
                 self._watch.set_frozen(fx.now, id_, is_frozen=True)
             self._resize(id_, Resources(extra=local.allocation.spec.request.extra))
         elif local.live and not local.condition.frozen:
@@ -98,13 +98,10 @@ class SleepingSites(NodePart):
             return
         deficit -= sum(self._size(id_) for id_ in self._asleep if not self._allocations[id_].live)
         candidates = [id_ for id_ in self._asleep if self._allocations[id_].live]
-        in_memory = self._take_at_least((id_ for id_ in candidates if not self._asleep[id_]), deficit)
+        in_memory = self._take_at_least((id_ for id_ in candidates if not self._asleep[id_].is_swapped), deficit)
         swappable = () if urgent else self._take_at_most(in_memory, memory.swap_free_bytes)
         if swappable:
-            self._asleep |= dict.fromkeys(swappable, True)
-            for id_ in swappable:
-                self._watch.sites[id_].is_swapped = True
-            fx.act(SwapOut(swappable))
+            self._swap_out(fx, swappable)
             return
         if urgent and in_memory:
             victims = in_memory
@@ -117,10 +114,14 @@ class SleepingSites(NodePart):
         """Swap out all sleeping sites for which zram or zswap has space."""
         if not compressible_bytes:
             return
-        resident = [id_ for id_, is_swapped in self._asleep.items() if not is_swapped]
+        resident = [id_ for id_, site in self._asleep.items() if not site.is_swapped]
         if chosen := self._take_at_most(resident, compressible_bytes):
-            self._asleep |= dict.fromkeys(chosen, True)
-            fx.act(SwapOut(chosen))
+            self._swap_out(fx, chosen)
+
+    def _swap_out(self, fx: Effects, ids: tuple[AllocationId, ...]) -> None:
+        for id_ in ids:
+            self._asleep[id_].is_swapped = True
+        fx.act(SwapOut(ids))
 
     def reclaim_addresses(self, fx: Effects) -> None:
         """Stop the longest-sleeping sites if new containers might otherwise find no free address."""
@@ -132,7 +133,7 @@ class SleepingSites(NodePart):
 
     def _size(self, id_: AllocationId) -> int:
         """Return a site's measured memory use, or its request if it has not been measured."""
-        return self._watch.sites[id_].size_bytes or self._allocations[id_].allocation.spec.request.memory_bytes
+        return self._asleep[id_].size_bytes or self._allocations[id_].allocation.spec.request.memory_bytes
 
     def _take_at_least(self, ids: Iterable[AllocationId], size_bytes: int) -> list[AllocationId]:
         """Return the shortest prefix of `ids` that uses at least `size_bytes`, or all of them."""

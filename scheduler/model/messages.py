@@ -527,6 +527,8 @@ class SiteSample(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The number of its processes that the kernel is known to have killed."""
     target: Text = ""
     """The node to which the site should move, because its own node is short of memory."""
+    refused_forks: int = 0
+    """How often its process limit has prevented a new process or thread."""
 
 
 class SitesMeasured(Item, frozen=True, tag="sites"):

@@ -36,6 +36,11 @@ class SiteMeasurements(Component):
             if sample.kills:
                 text = f"the kernel killed a process on {node}, because the node had too little memory for it"
                 self._record_kill(fx, state, (sample.id.job, sample.id.attempt), text)
+            if sample.refused_forks and sample.id.job > state.limited_job:
+                state.limited_job = sample.id.job
+                text = f"reached its limit of {state.site.spec.pids_max} processes on {node}"
+                state.add_incident(self._wall.unix_s(fx.now), text)
+                self._steps.write_later(fx, state)
             if sample.target and is_serving:
                 self._moves.relieve(fx, state, node, sample.target)
 

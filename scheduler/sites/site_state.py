@@ -108,6 +108,8 @@ class SiteState:
     """The peak and the memory usage for which the site's row was last written."""
     last_result: tuple[int, int] = (0, 0)
     """The job and the attempt of the latest result that was recorded."""
+    limited_job: int = 0
+    """The latest job that has reached its process limit."""
     last_killed: tuple[int, int] = (0, 0)
     """The job and the attempt of the latest container that counts in `history.kills`."""
     cron_job: int = 0

@@ -724,7 +724,7 @@ class EventDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
 
 class SiteIncidentDocument(msgspec.Struct, frozen=True):
-    """A kill, a move, or a restart in place of a thaw."""
+    """A kill, a move, a restart in place of a thaw, or a process limit that was reached."""
 
     unix_s: float
     text: str
