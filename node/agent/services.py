@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from math import inf
 from pathlib import Path
 
@@ -10,6 +10,7 @@ import msgspec
 import trio
 
 from node.agent import dns
+from node.agent.dead_connections import DeadConnections
 from node.agent.separation import Separation
 from node.base import logs
 from node.base.errors import Busy
@@ -27,7 +28,7 @@ from node.network.services.service_ports import Routes, loopback_ports, routes_o
 from node.network.services.udp_flows import PROBE_INTERVAL_S, backends_of_instances
 from scheduler.model.events import PinServiceAddress
 from scheduler.model.messages import NodeInstances
-from scheduler.model.service import service_key
+from scheduler.model.service import Instance, service_key
 
 DEBOUNCE_S = 0.02
 RETRY_S = 1.0
@@ -101,13 +102,19 @@ class NodeServices:
             return
         self._network.subscribe(self._on_containers_changed)
         async with trio.open_nursery() as nursery:
-            await self._update_routes(self._network, self._separation, LoopbackPorts(nursery))
+            loopback = LoopbackPorts(nursery)
+            dead = DeadConnections(loopback, routed=self._network.routed)
+            dead.update(instance for _, instance in self._remote_instances(self._machine.last_announcements()))
+            nursery.start_soon(dead.run)
+            await self._update_routes(self._network, self._separation, loopback, dead)
 
     def _on_containers_changed(self) -> None:
         if self._network is not None and self._network.separated:
             self._wake.set()
 
-    async def _update_routes(self, network: ContainerNetwork, separation: Separation, loopback: LoopbackPorts) -> None:
+    async def _update_routes(
+        self, network: ContainerNetwork, separation: Separation, loopback: LoopbackPorts, dead: DeadConnections
+    ) -> None:
         while True:
             with trio.move_on_after(PROBE_INTERVAL_S if network.has_draining_backends else inf):
                 await self._wake.wait()
@@ -139,8 +146,25 @@ class NodeServices:
                 self._wake.set()
                 await trio.sleep(RETRY_S)
             else:
+                self._report_instances(dead, announcements, served)
                 await self._save_instances(network.directory, announcements)
             await trio.sleep(DEBOUNCE_S)
+
+    def _remote_instances(self, announcements: Iterable[tuple[str, NodeInstances]]) -> list[tuple[str, Instance]]:
+        remote = ((node, announcement) for node, announcement in announcements if node != self._node)
+        return [(node, instance) for node, announcement in remote for instance in announcement.instances]
+
+    def _report_instances(
+        self,
+        dead: DeadConnections,
+        announcements: Iterable[tuple[str, NodeInstances]],
+        served: Mapping[str, list[tuple[str, Instance]]],
+    ) -> None:
+        remote = self._remote_instances(announcements)
+        routed_ids = {instance.id for pairs in served.values() for _, instance in pairs}
+        unreachable = (instance for node, instance in remote if not self._machine.has_host(node))
+        doubtful = [instance for instance in unreachable if instance.id not in routed_ids]
+        dead.update((instance for _, instance in remote), doubtful)
 
     async def _save_instances(self, directory: Path, announcements: list[tuple[str, NodeInstances]]) -> None:
         if announcements == self._saved_instances:

@@ -1,4 +1,4 @@
-"""Deletes conntrack entries of UDP flows that lead to the wrong destination.
+"""Find and delete the conntrack entries of flows that lead to the wrong destination.
 
 The kernel translates only the first packet of a flow, and a UDP flow lasts as long as packets arrive. A client that
 keeps sending from one port would therefore never reach an instance that started later. The messages are defined in
@@ -21,6 +21,10 @@ _GET = 1 << 8 | 1
 _DELETE = 1 << 8 | 2
 _ORIGINAL = 1
 _REPLY = 2
+_PROTOCOL_INFO = 4
+_TCP_INFO = 1
+_TCP_STATE = 1
+_ESTABLISHED = b"\x03"
 _FILTER = 25
 _IP = 1
 _PROTOCOL = 2
@@ -39,9 +43,10 @@ _BY_SOURCE_AND_PROTOCOL = 0b1001
 Endpoint = tuple[str, int]
 
 
-class _Flow(NamedTuple):
-    """A tracked UDP flow."""
+class Flow(NamedTuple):
+    """A tracked UDP flow or established TCP connection."""
 
+    source: Endpoint
     destination: Endpoint
     """Where the client sends its packets."""
     backend: Endpoint
@@ -53,7 +58,7 @@ class _Flow(NamedTuple):
 def delete_udp_flows(backends: Collection[Endpoint]) -> None:
     """Delete the flows that lead to these backends. Port 0 matches every port. Raises OSError."""
     for flow in _flows_to(backends):
-        _delete(flow)
+        delete_flow(flow)
 
 
 def has_udp_flows(backend: Endpoint) -> bool:
@@ -61,30 +66,39 @@ def has_udp_flows(backend: Endpoint) -> bool:
     return any(_flows_to({backend}))
 
 
-def _flows_to(backends: Collection[Endpoint]) -> Iterator[_Flow]:
+def translated_connections(backends: Collection[Endpoint]) -> list[Flow]:
+    """Return the TCP connections that were redirected to these backends. Port 0 matches every port. Raises OSError."""
+    return [flow for flow in _flows_to(backends, socket.IPPROTO_TCP) if flow.destination != flow.backend]
+
+
+def _flows_to(backends: Collection[Endpoint], protocol: int = socket.IPPROTO_UDP) -> Iterator[Flow]:
     for address in {address for address, _ in backends}:
         packed = ip_address(address).packed
         family, source_kind = (socket.AF_INET, _IPV4_SOURCE) if len(packed) == 4 else (socket.AF_INET6, _IPV6_SOURCE)
         source = attribute(_IP | NESTED, attribute(source_kind, packed))
-        wanted = attribute(_REPLY | NESTED, source + _udp()) + _filter(_REPLY_FLAGS, _BY_SOURCE_AND_PROTOCOL)
-        for flow in _flows(family, wanted):
+        wanted = attribute(_REPLY | NESTED, source + _protocol(protocol)) + _filter(
+            _REPLY_FLAGS, _BY_SOURCE_AND_PROTOCOL
+        )
+        for flow in _flows(family, protocol, wanted):
             backend_address, _ = flow.backend
-            if flow.backend in backends or (backend_address, 0) in backends:
+            if backend_address == address and (flow.backend in backends or (address, 0) in backends):
                 yield flow
 
 
 def forget_misdirected(ports: Mapping[int, Collection[Endpoint]]) -> None:
     """Delete the flows to this host's UDP ports that lead to none of the port's backends. Raises OSError."""
     for (port, backends), family in product(ports.items(), (socket.AF_INET, socket.AF_INET6)):
-        wanted = attribute(_ORIGINAL | NESTED, _udp(attribute(_DESTINATION_PORT, port.to_bytes(2, "big"))))
-        for flow in _flows(family, wanted + _filter(_ORIGINAL_FLAGS, _BY_PROTOCOL_AND_DESTINATION_PORT)):
+        destination = _protocol(socket.IPPROTO_UDP, attribute(_DESTINATION_PORT, port.to_bytes(2, "big")))
+        wanted = attribute(_ORIGINAL | NESTED, destination)
+        wanted += _filter(_ORIGINAL_FLAGS, _BY_PROTOCOL_AND_DESTINATION_PORT)
+        for flow in _flows(family, socket.IPPROTO_UDP, wanted):
             flow_address, flow_port = flow.destination
             if flow_port == port and flow.backend not in backends and _is_local(family, flow_address):
-                _delete(flow)
+                delete_flow(flow)
 
 
-def _flows(family: int, wanted: bytes) -> Iterator[_Flow]:
-    """Yield tracked UDP flows. Kernels before 5.8 ignore the filter `wanted`, so callers must check each flow."""
+def _flows(family: int, protocol: int, wanted: bytes) -> Iterator[Flow]:
+    """Yield a protocol's flows. Kernels before 5.8 ignore the filter `wanted`, so callers must check each flow."""
     head = struct.pack("=BBH", family, 0, 0)
     if family == socket.AF_INET:
         source, destination = _IPV4_SOURCE, _IPV4_DESTINATION
@@ -100,12 +114,21 @@ def _flows(family: int, wanted: bytes) -> Iterator[_Flow]:
         tuples = _nested(message[len(head) :])
         original = _nested(tuples[_ORIGINAL])
         reply = _nested(tuples[_REPLY])
-        if _nested(original[_PROTOCOL])[_PROTOCOL_NUMBER][0] == socket.IPPROTO_UDP:
+        if _nested(original[_PROTOCOL])[_PROTOCOL_NUMBER][0] == protocol and _is_open(tuples):
             key = head + attribute(_ORIGINAL | NESTED, tuples[_ORIGINAL])
-            yield _Flow(endpoint(original, destination, _DESTINATION_PORT), endpoint(reply, source, _SOURCE_PORT), key)
+            client = endpoint(original, source, _SOURCE_PORT)
+            backend = endpoint(reply, source, _SOURCE_PORT)
+            yield Flow(client, endpoint(original, destination, _DESTINATION_PORT), backend, key)
 
 
-def _delete(flow: _Flow) -> None:
+def _is_open(entry: Mapping[int, bytes]) -> bool:
+    """Return whether an entry has no TCP state other than ESTABLISHED."""
+    tcp_info = _nested(entry.get(_PROTOCOL_INFO, b"")).get(_TCP_INFO, b"")
+    return _nested(tcp_info).get(_TCP_STATE, _ESTABLISHED) == _ESTABLISHED
+
+
+def delete_flow(flow: Flow) -> None:
+    """Delete a flow's entry. Raises OSError."""
     with suppress(FileNotFoundError):  # The flow has expired in the meantime.
         list(query_netlink(NETFILTER, _DELETE, ACKNOWLEDGED, flow.key))
 
@@ -119,8 +142,8 @@ def _is_local(family: int, address: str) -> bool:
     return True
 
 
-def _udp(ports: bytes = b"") -> bytes:
-    return attribute(_PROTOCOL | NESTED, attribute(_PROTOCOL_NUMBER, bytes([socket.IPPROTO_UDP])) + ports)
+def _protocol(number: int, ports: bytes = b"") -> bytes:
+    return attribute(_PROTOCOL | NESTED, attribute(_PROTOCOL_NUMBER, bytes([number])) + ports)
 
 
 def _filter(direction: int, flags: int) -> bytes:

@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+from unittest.mock import patch
+
 import pytest
 import trio
 
+from node.agent import dead_connections
+from node.network.services import tcp_resets
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
 
 WEB = "/v1/services/web"
@@ -103,3 +107,24 @@ async def test_update_that_must_stop_first_waits_for_a_silent_node(cluster):
     cluster.hosts["n3"].power_cut()
     await trio.sleep(40)
     assert running_releases(cluster) == ["v2"]
+
+
+@MODES
+@simulated
+async def test_connections_are_reset_only_after_their_instance_is_gone(cluster, mode):
+    await start(cluster, mode)
+    await deploy(cluster, "serve v1", replicas=2)
+    reset = set()
+    with (
+        patch.object(dead_connections, "translated_connections", return_value=["a connection"]),
+        patch.object(tcp_resets, "reset_connections", reset.update),
+        patch.object(tcp_resets, "responds", return_value=True) as responds,
+    ):
+        cluster.hosts["n2"].stop()
+        await trio.sleep(40)
+        assert not reset
+
+        responds.return_value = False
+        await trio.sleep(10)
+        ((address, _),) = reset
+        assert address == cluster.hosts["n2"].address or address.startswith(cluster.hosts["n2"].container_prefix)

@@ -6,6 +6,7 @@ these connections and copies their bytes. Only TCP is supported, and the ports a
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from contextlib import suppress
 from itertools import count
 
@@ -29,6 +30,12 @@ class LoopbackPorts:
         self._backends: dict[int, tuple[Backend, ...]] = {}
         self._scopes: dict[int, trio.CancelScope] = {}
         self._turn = count()
+        self._connections: dict[trio.CancelScope, Backend] = {}
+
+    def connections_to(self, backends: Collection[Backend]) -> list[trio.CancelScope]:
+        """Return the scopes that close the connections to these backends. Port 0 matches every port."""
+        connections = self._connections.items()
+        return [scope for scope, (host, port) in connections if (host, port) in backends or (host, 0) in backends]
 
     def update_routes(self, routes: Routes) -> None:
         """Listen on exactly the TCP ports in `routes`."""
@@ -69,9 +76,15 @@ class LoopbackPorts:
                 break
         else:
             return
-        async with instance, trio.open_nursery() as nursery:
-            nursery.start_soon(_copy, client, instance, nursery.cancel_scope)
-            nursery.start_soon(_copy, instance, client, nursery.cancel_scope)
+        scope = trio.CancelScope()
+        self._connections[scope] = (address, backend_port)
+        try:
+            with scope:
+                async with instance, trio.open_nursery() as nursery:
+                    nursery.start_soon(_copy, client, instance, scope)
+                    nursery.start_soon(_copy, instance, client, scope)
+        finally:
+            del self._connections[scope]
 
 
 async def _copy(source: trio.SocketStream, target: trio.SocketStream, connection_scope: trio.CancelScope) -> None:
