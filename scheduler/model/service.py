@@ -119,8 +119,8 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         healthy = sorted((version.number for version in self.versions if version.well), reverse=True)
         latest = self.proven if self.proven in healthy else 0
         # A restart repeats a spec under a new number, and its instances need not be replaced.
-        proved = latest if latest and self.spec_of(latest) == self.spec_of(self.last_proved) else 0
-        candidates = (proved, self.last_proved, latest, *healthy, self.proven)
+        repeated = self.proven if self.spec_of(self.proven) == self.spec_of(self.last_proved) else 0
+        candidates = (repeated, self.last_proved, latest, *healthy, self.proven)
         return next((number for number in candidates if number not in (0, self.version)), 0)
 
     @property
