@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -94,3 +96,40 @@ def test_lab_owner_can_submit_a_script(lab: CommandLine, tmp_path: Path) -> None
     job = lab.submit(tmp_path / "job.sh", "hello")
     lab.ok("wait", job)
     assert lab.ok("logs", job).out == f"hello {job} {Path.cwd()}\n"
+
+
+def test_command_runs_in_the_current_directory(lab: CommandLine, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("count.py").write_text("import sys; open('count', 'w').write(str(len(sys.argv)))")
+    assert "Did you mean count.py?" in lab("submit", "cout.py").err
+    assert "python3 count.py a`" in lab("submit", "count.py", "a").err
+    lab.ok("submit", "--wait", sys.executable, "count.py", "a")
+    assert Path("count").read_text() == "2"
+    assert lab("submit", "--wait", "false").code == 1
+    assert lab.ok("run", "--workdir", "/usr", "pwd").out == "/usr\n"
+
+
+def test_sync_transfers_only_changes_and_keeps_local_edits(lab: CommandLine, tmp_path: Path, monkeypatch) -> None:
+    def stored_bytes() -> int:
+        return sum(file["size_bytes"] for file in lab.ok("files", "ls", "--json").json)
+
+    (tmp_path / "project").mkdir()
+    monkeypatch.chdir(tmp_path / "project")
+    Path("big").write_bytes(os.urandom(2 << 20))
+    for name, text in {".gitignore": "secret\nout\n", "secret": "", "input": "1", "removed": ""}.items():
+        Path(name).write_text(text)
+    command = ("--sync", "sh", "-c", "ls; cp input out")
+    assert lab.ok("run", *command).out.split() == ["big", "input", "removed"]
+    before = stored_bytes()
+    Path("input").write_text("2")
+    Path("removed").unlink()
+    assert lab.ok("run", *command).out.split() == ["big", "input"]
+    assert Path("out").read_text() == "2"
+    assert stored_bytes() - before < 20_000
+
+    Path("input").write_text("3")
+    job = lab.submit(*command)
+    Path("out").write_text("mine")
+    lab.ok("wait", job)
+    assert "have changed here: out" in lab.ok("download", job).err
+    assert (Path("out").read_text(), Path(f"fofoca-{job}/out").read_text()) == ("mine", "3")

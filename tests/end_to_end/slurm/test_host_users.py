@@ -154,6 +154,17 @@ def test_token_cannot_submit_host_script(ana: User) -> None:
     assert f"Cannot run {script} without an image." in refused.err
 
 
+def test_command_reads_and_writes_the_current_directory(ana: User, tmp_path: Path, monkeypatch) -> None:
+    command = ("run", *SMALL, "bash", "-c", "echo $(id -u) $(cat input) > output")
+    ana.write("input", "account")
+    assert ana(*command).code == 0
+    assert (ana.home / "output").read_text() == f"{ana.uid} account\n"
+    monkeypatch.chdir(tmp_path)
+    Path("input").write_text("owner")
+    ana.fofoca.ok(*command)
+    assert Path("output").read_text() == "65534 owner\n"
+
+
 def test_lab_owner_runs_host_script_as_nobody_with_uploads(ana: User, tmp_path: Path) -> None:
     script = ana.write("owner.sh", "#!/bin/bash\necho $(id -u) $(cat data) > out\n")
     (tmp_path / "data").write_text("input")

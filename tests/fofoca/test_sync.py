@@ -1,0 +1,119 @@
+"""Tests for the selection of the files of --sync, and for merging its results."""
+
+import json
+import os
+import random
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from fofoca import sync
+from fofoca.command_words import named_paths, programs
+from fofoca.sync_manifest import MANIFEST, changed_files, fingerprint, walk
+
+PATTERNS = r"""*.log !keep.log /a a/ a/b **/b a/** a/**/x !a !b/ b/* !*/ ? [ax] [^a] \#x #x x\  *.[[:alpha:]]og ** /*"""
+NAMES = ("x", "keep.log", "y.log", "#x", "x ")
+
+
+@pytest.fixture(autouse=True)
+def cache(tmp_path, monkeypatch):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+
+
+def write(root: Path, files: dict[str, str]) -> Path:
+    for name, text in files.items():
+        (root / name).parent.mkdir(parents=True, exist_ok=True)
+        (root / name).write_text(text)
+    return root
+
+
+def selected(root: Path) -> set[str]:
+    return {name for name in sync._list_directory(root, {}) if not (root / name).is_dir()}
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+def test_selection_equals_gits(tmp_path):
+    root = write(tmp_path, {f"{parent}{name}": "" for parent in ("", "a/", "a/b/", "b/", "b/a/") for name in NAMES})
+    git = ["git", "-c", "core.excludesFile=/dev/null"]
+    subprocess.run([*git, "init", "-q"], cwd=root, check=True)
+    patterns = [pattern.replace("x\\", "x\\ ") for pattern in PATTERNS.split()]
+    generator = random.Random(0)
+    for _ in range(60):
+        rules = {name: "\n".join(generator.sample(patterns, 3)) for name in (".gitignore", "a/.gitignore")}
+        write(root, rules)
+        listing = subprocess.check_output([*git, "ls-files", "-zo", "--exclude-standard"], cwd=root, text=True)
+        assert selected(root) == set(listing.split("\0")[:-1]), rules
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_subdirectory_inherits_ignore_file_from_windows(tmp_path, encoding):
+    write(tmp_path, {".git/HEAD": "", "p/secret": "", "p/code.py": "", "p/x.log": "", "p/env/pyvenv.cfg": ""})
+    (tmp_path / ".gitignore").write_bytes("/p/secret\r\n*.log  \r\n".encode(encoding))
+    assert selected(tmp_path / "p") == {"code.py"}
+
+
+def test_oversized_directory_is_refused_unless_the_copy_is_automatic(tmp_path):
+    root = write(tmp_path / "p", {"code.py": "", "other": "", "data/huge": ""})
+    os.truncate(root / "data/huge", sync.BYTES_MAX + 1)
+    warnings = []
+    with pytest.raises(sync.DirectoryTooLarge, match=r"limit of 1 GiB\. Its largest entries are data"):
+        sync._select(root, ["code.py"], {}, warnings.append, is_automatic=False)
+    assert list(sync._select(root, ["code.py"], {}, warnings.append, is_automatic=True)) == ["code.py"]
+    assert "too large" in warnings[0]
+
+
+def task_results(project: Path, directory: Path, written: dict[str, str]) -> Path:
+    """Return the files that a task returns if it starts in a copy of the project and writes some files."""
+    shutil.copytree(project, directory, symlinks=True)
+    (directory / MANIFEST).write_text(json.dumps({name: fingerprint(project / name) for name, _ in walk(project)}))
+    write(directory, written)
+    changed = changed_files(directory, directory, 1 << 20)
+    assert sorted(changed) == sorted(written)
+    for name, _ in list(walk(directory)):
+        if name not in changed and not (directory / name).is_dir():
+            (directory / name).unlink()
+    return directory
+
+
+def test_results_replace_neither_local_changes_nor_each_other(tmp_path):
+    project = write(tmp_path / "p", {"edited": "old", "private": "old", "input": "old"})
+    common = {"edited": "job", "private": "job", "created": "job", "linked/file": "job"}
+    staged = {
+        label: task_results(project, tmp_path / label, common | {"clash": label, f"out/{label}": label})
+        for label in "01"
+    }
+    write(project, {"edited": "mine", "created": "mine"})
+    (project / "private").chmod(0o600)
+    (project / "linked").symlink_to(write(tmp_path / "elsewhere", {"other": ""}))
+    warnings = []
+    sync.merge_results(staged, project, 7, warnings.append)
+    files = {name: (project / name).read_text() for name, _ in walk(project) if (project / name).is_file()}
+    aside = {f"fofoca-7/{label}/{name}": "job" for label in "01" for name in ("edited", "created", "linked/file")}
+    assert files == aside | {
+        "edited": "mine", "created": "mine", "input": "old", "private": "job", "out/0": "0", "out/1": "1",
+        "fofoca-7/0/clash": "0", "fofoca-7/1/clash": "1", "fofoca-7/.gitignore": "*\n",
+    }  # fmt: skip
+    assert (project / "private").stat().st_mode & 0o777 == 0o600
+    assert os.listdir(tmp_path / "elsewhere") == ["other"]
+    assert len(warnings) == 2
+
+
+@pytest.mark.parametrize("damage", [lambda _: None, os.mkfifo, lambda path: path.write_text("[" * 10**5)])
+def test_damaged_manifest_makes_every_file_a_result(tmp_path, damage):
+    damage(write(tmp_path, {"file": ""}) / MANIFEST)
+    assert changed_files(tmp_path, tmp_path, 1 << 20) == ["file"]
+
+
+@pytest.mark.parametrize(
+    ("command", "started", "paths"),
+    [
+        (["env", "A=1", "python3", "--in=./data.csv"], ["python3"], ["data.csv"]),
+        (["sh", "-c", "cd /; echo 'a; b' | timeout 5 sort <data.csv\nR"], ["sh", "echo", "sort", "R"], ["data.csv"]),
+        (["sh", "run.sh", "..", "/etc"], ["sh", "./run.sh"], []),
+    ],
+)
+def test_programs_and_paths_of_a_command(tmp_path, command, started, paths):
+    write(tmp_path, {"data.csv": ""})
+    assert (programs(command), named_paths(command, tmp_path)) == (started, paths)
