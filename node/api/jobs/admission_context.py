@@ -10,6 +10,7 @@ import os
 import re
 import shutil
 import stat
+from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
@@ -105,9 +106,9 @@ def with_context(context: RequestContext, spec: JobSpec, submitter: Submitter | 
     if may_sync:
         raise _sync_required(submitter)
     env = {name: value for name, value in submitter.env.items() if not ACCOUNT_VARIABLES.fullmatch(name)}
-    warnings = []
+    account = rules.admin_account.name
+    warnings = list(_private_programs(command, submitter, account)) if rules.is_lab else []
     if not spec.files.has_work_directory:
-        account = rules.admin_account.name
         warnings.append(JobWarning(f"the command runs as the user {account}, who needs access to its files", ""))
     return _inheriting(on_host, replace(submitter, env=env)), warnings
 
@@ -199,6 +200,15 @@ def _is_open_to_all(directory: str, *, for_writing: bool) -> bool:
     except (OSError, ValueError):
         return False
     return can_enter and (can_write or not for_writing) and not private_directory(directory)
+
+
+def _private_programs(command: tuple[str, ...], submitter: Submitter, account: str) -> Iterator[JobWarning]:
+    """Warn about the submitter's programs that another account cannot start, such as a Python below /root."""
+    for program in programs(command):
+        path = shutil.which(program, path=submitter.env.get("PATH", os.defpath))
+        if path is not None and not _is_open_to_all(os.path.dirname(os.path.realpath(path)), for_writing=False):
+            text = f"the job runs as the user {account}, who cannot access {path}"
+            yield JobWarning(text if "/" in program else f"{text}. It uses the next {program} in PATH", "")
 
 
 def _runs_in_busybox(spec: JobSpec, command: tuple[str, ...], submitter: Submitter | None) -> bool:

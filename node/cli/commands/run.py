@@ -89,7 +89,10 @@ def run(
     _receive_results(accepted["id"], quiet=quiet)
     may_be_image = not given["image"] and not click.get_current_context().meta[job.DASHES]
     if code == COMMAND_NOT_FOUND and may_be_image and not quiet and not os.path.isfile(command[0]):
-        print(f"fofoca: If {command[0]} is an image, use --image {command[0]}.", file=sys.stderr)
+        hint = f"If {command[0]} is an image, use --image {command[0]}."
+        if connect.lab_runtime() == "lxc":
+            hint = f"This lab looks for programs in the image busybox and on this machine. {hint}"
+        print(f"fofoca: {hint}", file=sys.stderr)
     raise click.exceptions.Exit(code)
 
 

@@ -41,7 +41,7 @@ SUBMISSION_OPTIONS = (
     click.option(
         "--export",
         metavar="NAMES",
-        help="Environment variables to pass to a script: ALL, NONE, or a list such as A,B=1.  [default: ALL]",
+        help="Variables to pass to a job without an image: ALL, NONE, or a list such as A,B=1.  [default: ALL]",
     ),
     click.option("--strict", is_flag=True, help="Treat warnings as errors: reject the job and exit with code 2."),
 )
