@@ -114,14 +114,19 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         return self.proved_earlier if self.has_trial else self.proven
 
     @property
-    def fallback(self) -> int:
-        """The target of an automatic rollback, or 0. Without a proved version, it is the latest healthy one."""
+    def most_trusted(self) -> int:
+        """The last proved version other than the desired one. Without one, it is the latest healthy version, or 0."""
         healthy = sorted((version.number for version in self.versions if version.well), reverse=True)
         latest = self.proven if self.proven in healthy else 0
-        # A restart repeats a spec under a new number, and its instances need not be replaced.
-        repeated = self.proven if self.spec_of(self.proven) == self.spec_of(self.last_proved) else 0
-        candidates = (repeated, self.last_proved, latest, *healthy, self.proven)
+        candidates = (self.last_proved, latest, *healthy, self.proven)
         return next((number for number in candidates if number not in (0, self.version)), 0)
+
+    @property
+    def fallback(self) -> int:
+        """The target of an automatic rollback, or 0."""
+        # A restart repeats a spec under a new number, and its instances need not be replaced.
+        is_repeated = self.proven != self.version and self.spec_of(self.proven) == self.spec_of(self.most_trusted)
+        return self.proven if is_repeated else self.most_trusted
 
     @property
     def may_roll_back(self) -> bool:

@@ -334,13 +334,7 @@ class ServiceRequests(Component):
         if current_spec == event.spec and not event.force_restart:
             return replace(old, replicas=replicas, at_once=at_once)
         number = max(old.version, old.failed, *(version.number for version in old.versions)) + 1
-        needed_numbers = (
-            old.version,
-            old.proven,
-            old.last_proved,
-            replace(old, version=number).fallback,
-            event.retained,
-        )
+        needed_numbers = (old.version, old.proven, replace(old, version=number).most_trusted, event.retained)
         needed = [version for version in old.versions if version.number in needed_numbers]
         optional = [version for version in old.versions if version not in needed and version.spec != event.spec]
         free_slots = max(0, VERSION_HISTORY_MAX - 1 - len(needed))
