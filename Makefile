@@ -6,7 +6,7 @@ include tools/targets.mk
 help: ## List the targets
 	@awk -F ':.* ## ' '/^[a-z].*## / { printf "%-28s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: setup ## Run a guided tour of a local three-node cluster
+demo: $(RUN_STAMP) ## Install what Fofoca needs to run, and tour a local three-node cluster
 	@$(BIN)/fofoca lab demo
 
 # mypy uses only one core, so the tests run beside it.
@@ -26,7 +26,7 @@ test-ci: ## Run make test, the simulations and one real path for each feature
 test-release: ## Run all other tests, which takes hours (needs root)
 	@.ci/make-each $(RELEASE_PARTS)
 
-setup: $(STAMP) ## Create .venv and, as root on Debian or Ubuntu, install LXC
+setup: $(STAMP) ## Create .venv with the development tools and, as root on Debian or Ubuntu, install LXC
 	@tools/prepare-host
 
 docs: $(VENV)/.docs ## Build the manual in site/

@@ -3,6 +3,7 @@
 VENV := .venv
 BIN := $(VENV)/bin
 STAMP := $(VENV)/.complete
+RUN_STAMP := $(VENV)/.runs
 C_SOURCES := $(shell find node/containers/runtime/native -name "*.[ch]")
 # Distribute tests by file, because a file's tests share a lab. pytest-xdist's groups have no effect with pytest 9.2.
 PYTEST_ARGUMENTS ?= -n auto --dist loadfile --no-loadscope-reorder
@@ -26,14 +27,18 @@ RUN_PART = $(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --part=$(@:test-%=%)
 .PHONY: simulate requirements package-pins packaging-tools deb check-debian-upgrade
 .PHONY: confined-demo confined-test test-fast quick-tests $(CI_PARTS) $(RELEASE_PARTS)
 .PHONY: test-long long-tests long-tests-in-real-time long-simulations extended-tests
-.PHONY: packages-for-tests host-for-tests host-images test-hosts test-hosts-short
+.PHONY: packages-for-demo packages-for-tests host-for-tests host-images test-hosts test-hosts-short
 .PHONY: test-references test-system-container test-compose-project test-executor
 
 # If a C compiler is available, the setup also builds the helper programs that start containers.
+$(RUN_STAMP): requirements/run.txt requirements/build.txt pyproject.toml tools/make-venv $(C_SOURCES) | packages-for-demo
+	@tools/make-venv $(VENV) requirements/run.txt requirements/build.txt
+	@touch $@
+
 $(STAMP): requirements/development.txt pyproject.toml tools/make-venv $(C_SOURCES)
 	@tools/prepare-host
-	@tools/make-venv $(VENV)
-	@touch $@
+	@tools/make-venv $(VENV) requirements/development.txt
+	@touch $@ $(RUN_STAMP)
 
 quick-tests: setup
 	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not long"
@@ -84,6 +89,9 @@ long-tests-in-real-time: test-real-paths test-end-to-end test-older-releases
 long-simulations: test-simulations test-models
 
 extended-tests: test-browsers test-alerts test-packages test-benchmarks
+
+packages-for-demo:
+	@tools/prepare-host demo
 
 packages-for-tests: setup
 	@tools/prepare-host test

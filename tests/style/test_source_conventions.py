@@ -86,7 +86,7 @@ def test_no_file_names_package_registry_host(folder: str) -> None:
 
 
 def test_every_requirement_is_pinned_with_hash() -> None:
-    for name in ("run.txt", "development.txt", "docs.txt"):
+    for name in ("run.txt", "build.txt", "development.txt", "docs.txt"):
         text = (ROOT / "requirements" / name).read_text().replace("\\\n", " ")
         pins = [line for line in text.splitlines() if line.strip() and not line.lstrip().startswith("#")]
         assert pins
