@@ -50,7 +50,7 @@ IMAGE = "busybox"
 def up(plan: LabPlan, progress: Progress) -> Lab:
     """Start a lab and wait until all nodes see each other. On failure, everything is removed again."""
     with locked():
-        _refuse_second_lab()
+        refuse_second_lab()
         if list(cleanup.leftovers()):
             progress("removing the leftovers of an earlier lab")
             _clean()
@@ -162,7 +162,7 @@ def import_busybox(lab: Lab) -> ImageDocument | None:
     return stored
 
 
-def _refuse_second_lab() -> None:
+def refuse_second_lab() -> None:
     lab = state.load()
     if lab is not None and any(state.is_on(node) for node in lab.nodes):
         raise LabMisuse(

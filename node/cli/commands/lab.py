@@ -316,9 +316,9 @@ def log(name: str, lines: int) -> None:
     help="Runtime for tasks.",
 )
 def demo(runtime: str) -> None:
-    """Run a demo in which three nodes share work and survive the loss of an agent and a host.
+    """Run a tour of a real program, bin-packing, overcommit, a host failure and a simulation.
 
-    The demo cleans up afterwards.
+    The tour prints each command that it runs, and cleans up afterwards.
     """
     from node.lab import demo as tour
 

@@ -21,7 +21,6 @@ READERS = (
     "fofoca/operations.py",
     "node/cli/commands/run.py",
     "node/command_support/task_pages.py",
-    "node/lab/demo_tables.py",
     "node/operations/job_outcome.py",
     "node/slurm/commands/sbatch.py",
 )
