@@ -82,6 +82,7 @@ class VersionMonitor:
         is_host: bool,
     ) -> None:
         self._local = local
+        self._version_at_start = local.number
         self._gossip = gossip
         self._peers = peers
         self._hosts = hosts
@@ -219,7 +220,7 @@ class VersionMonitor:
             log.warning("cannot store the cluster version; will retry", version=number, why=str(error))
             await trio.sleep(RETRY_S if self._local.is_stored else 0)
             return
-        if number > self._local.number > UNDECIDED:
+        if number == CURRENT > self._version_at_start > UNDECIDED:  # A new host has nothing to roll back to.
             log.info("the cluster version has risen; a rollback is no longer possible", version=number)
         self._local.activate(number)
         self._gossip.require_protocol(self._local.protocol_min)
