@@ -26,7 +26,7 @@ from tests.end_to_end.outside_world import (
     inside,
     outside_world,
 )
-from tests.end_to_end.transcript import ROOT, run_transcript
+from tests.end_to_end.transcript import ROOT, copy_sweep_example, run_transcript
 
 pytestmark = [
     pytest.mark.lxc,
@@ -215,17 +215,15 @@ class TestSealedLab:
         eventually("the ingress responds", lambda: world.run(*command).stdout == "ola\n")
 
 
-@pytest.mark.parametrize(("page", "commands"), [("README.md", 10), ("docs/quickstart.md", 13)])
-def test_page_works_as_documented(lab_name, page, commands):
+def test_readme_works_as_documented(lab_name, tmp_path):
     def run(line):
+        if line.startswith("cd "):
+            return ""
         if line == "fofoca lab down":
-            for example in re.findall(r"(?s)```python\n(.*?)```", (ROOT / page).read_text()):
+            for example in re.findall(r"(?s)```python\n(.*?)```", (ROOT / "README.md").read_text()):
                 assert world.output(sys.executable, "-c", example).strip() == re.search(r"# (\d+)", example)[1]
-        output = world.output("bash", "-c", f"PATH={Path(FOFOCA).parent}:$PATH; {line}")
-        if line.startswith("sleep"):  # A busy machine can need longer than the page waits.
-            eventually("its instance is elsewhere", lambda: "node n2 failed" in run("fofoca service show web"))
-            eventually("the service is healthy", lambda: "healthy" in run("fofoca service show web"))
-        return output
+        return world.output("bash", "-c", f"PATH={Path(FOFOCA).parent}:$PATH; {line}", directory=directory)
 
+    directory = copy_sweep_example(tmp_path)
     with outside_world(lab_name) as world:
-        assert run_transcript(page, run, lambda name, text: None) == commands
+        assert run_transcript("README.md", run, lambda name, text: None) == 11

@@ -59,6 +59,12 @@ def run_example(name: str, directory: Path, environment: dict[str, str]) -> str:
     return "".join(outputs)
 
 
+def copy_sweep_example(directory: Path) -> Path:
+    """Copy the example that the README and the quick start change to. Their `cd` must then be skipped."""
+    shutil.copytree(ROOT / "examples/parameter-sweep", directory, dirs_exist_ok=True, ignore=lambda *_: ["results"])
+    return directory
+
+
 def commands_of(page: str, section: str) -> list[str]:
     """Return the commands in a section that lists commands without their output."""
     text = (ROOT / page).read_text().partition(f"## {section}\n")[2].partition("\n## ")[0]
@@ -77,4 +83,4 @@ def _steps(page: str) -> Iterator[tuple[str, list[str]]]:
 
 def _pattern(line: str) -> str:
     words = re.escape(" ".join(line.split())).replace(r"\ ", r"[ \t]+").replace(r"\.\.\.", ".*")
-    return re.sub(r"\d+", r"(\\d+)", words)
+    return r"[ \t]*" + re.sub(r"\d+", r"(\\d+)", words)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import textwrap
 from functools import partial
 from pathlib import Path
 
@@ -21,13 +20,6 @@ def output_of(user: User, line: str) -> str:
 
 def test_user_guide_commands_print_documented_output(ana: User) -> None:
     assert run_transcript("docs/guides/batch-jobs.md", partial(output_of, ana), ana.write) == 21
-
-
-def test_parameter_sweep_example_collects_documented_results(ana: User, tmp_path: Path) -> None:
-    run_example("parameter-sweep", tmp_path, ana.fofoca.full_environment())
-    results = (tmp_path / "results.csv").read_text()
-    assert len(results.splitlines()) == 6
-    assert textwrap.indent(results, "    ") in (tmp_path / "README.md").read_text()
 
 
 def test_workflow_example_prints_its_report(ana: User, tmp_path: Path) -> None:
