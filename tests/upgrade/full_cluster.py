@@ -67,6 +67,10 @@ OPTION_EXAMPLES: list[Body] = [
         "queueing": {"exclusive": True},
         "sizing": {"memory_per": "all", "only_memory": True},
     },
+    *(
+        {"argv": [], "script": {"text": "#!/bin/sh\ntrue\n"}, "env": {"SLURM_SUBMIT_DIR": "/", variable: "1"}}
+        for variable in ("SLURM_GPUS", "SLURM_GPUS_PER_TASK", "SLURM_THREADS_PER_CORE")  # as released clients send
+    ),
     {"retry_memory_bytes": 1 << 30},
     {"rows": {"columns": ["rate"], "values": [["3"], ["5"]]}},
     {"array": "0-3", "network": "none", "reuse": True},
