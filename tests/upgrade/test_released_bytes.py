@@ -119,4 +119,6 @@ def lack_of_outcome(api: Agents, job_id: int) -> list[object]:
     reasons = api.explain_job(job_id).json()["reasons"]
     if job["state"] != "pending" or any(reason["kind"] != "not-accepting" for reason in reasons):
         return []
+    if "components need" in job["tasks"][0]["reason"]:  # This reason has no structured form.
+        return []
     return [job, reasons]
