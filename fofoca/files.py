@@ -102,11 +102,11 @@ def download(
 
     `job_id` can select tasks, as in "12001.0-9". Each task of an array or a gang gets a subdirectory that is named
     after its index, or ELEMENT/RANK in an array of gangs. The results of `--sync` are merged into the directory instead
-    (see `sync.merge_results`). Raises NoArtifacts, or ClientError if the artifacts cannot be fetched or written.
+    (see `merge_results`). Raises NoArtifacts, or ClientError if the artifacts cannot be fetched or written.
     """
     import tempfile
 
-    from fofoca.sync import merge_results
+    from fofoca.sync_results import merge_results
 
     job, digests = _artifacts(agents, job_id)
     if not digests:

@@ -1,4 +1,4 @@
-"""Send a directory with a job, and merge the job's results into it. All functions block.
+"""Send a directory with a job, for `--sync`. All functions block.
 
 A cache file for each directory lists the archives that were sent before. A later job reuses them, and adds an archive
 of the changed files on top. Losing the cache costs only another transfer.
@@ -6,23 +6,20 @@ of the changed files on top. Losing the cache costs only another transfer.
 
 from __future__ import annotations
 
-import hashlib
 import json
 import os
-import stat
-import tempfile
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from fofoca import gitignore
 from fofoca.archives import ArchiveError, pack_bytes, pack_entries, upload_name
 from fofoca.command_words import named_paths
 from fofoca.errors import ClientError
 from fofoca.files import Progress, Warn, upload_archive
-from fofoca.sync_manifest import DIRECTORY, MANIFEST, fingerprint, read_manifest, walk
+from fofoca.sync_cache import SentArchive, SyncCache
+from fofoca.sync_manifest import DIRECTORY, MANIFEST, fingerprint, walk
 from fofoca.transport.agents import Agents
 
 BYTES_MAX = 1 << 30
@@ -38,39 +35,6 @@ Listing = dict[str, os.stat_result]
 
 class DirectoryTooLarge(ArchiveError):
     """A directory exceeds BYTES_MAX or FILES_MAX."""
-
-
-class _Sent(NamedTuple):
-    """An uploaded archive, with the fingerprints of its files."""
-
-    digest: str
-    size_bytes: int
-    files: dict[str, str]
-
-
-class _Cache:
-    """The archives that were sent from a directory, and the fingerprints of the results that arrived in it."""
-
-    def __init__(self, directory: Path) -> None:
-        root = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-        self._path = Path(root, "fofoca", "sync", hashlib.sha256(os.fsencode(directory)).hexdigest()[:32])
-        try:
-            stored = json.loads(self._path.read_bytes())
-            self.archives = [_Sent(*archive) for archive in stored["archives"]]
-            self.results: dict[str, str] = dict(stored["results"])
-        except (OSError, ValueError, TypeError, KeyError):
-            self.archives = []
-            self.results = {}
-
-    def save(self) -> None:
-        with suppress(OSError):  # The cache is only an optimization.
-            self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-            with tempfile.NamedTemporaryFile("w", dir=self._path.parent, delete=False) as file:
-                json.dump({"archives": self.archives, "results": self.results}, file)
-            os.replace(file.name, self._path)
-
-
-# --- Sending
 
 
 def with_directory(
@@ -187,7 +151,7 @@ def _send(
 ) -> list[str]:
     """Upload the files that the cluster lacks and the manifest. Return the digests of all archives, in order."""
     current = {name: fingerprint(root / name) for name in listing}
-    cache = _Cache(root)
+    cache = SyncCache(root)
     archives = _reusable(agents, cache.archives, current)
     provided = {name: value for archive in archives for name, value in archive.files.items()}
     for names in _groups({name: listing[name] for name in sorted(current) if provided.get(name) != current[name]}):
@@ -197,7 +161,7 @@ def _send(
                 raise ArchiveError(f"{name} changed while it was being read. Try again, or list it in .gitignore.")
         upload_archive(agents, archive, progress, names[0])
         archives = [earlier for earlier in archives if earlier.digest != archive.digest]
-        archives.append(_Sent(archive.digest, archive.size_bytes, {name: current[name] for name in names}))
+        archives.append(SentArchive(archive.digest, archive.size_bytes, {name: current[name] for name in names}))
     cache.archives = archives
     # New results may replace ignored results of earlier jobs, unless the user has edited those.
     cache.results = {name: value for name, value in cache.results.items() if os.path.lexists(root / name)}
@@ -206,7 +170,7 @@ def _send(
     return [*(archive.digest for archive in archives), upload_archive(agents, pack_bytes({MANIFEST: manifest}))]
 
 
-def _reusable(agents: Agents, archives: Sequence[_Sent], current: Mapping[str, str]) -> list[_Sent]:
+def _reusable(agents: Agents, archives: Sequence[SentArchive], current: Mapping[str, str]) -> list[SentArchive]:
     """Return the earlier archives that are still useful. A later archive can replace a file, but not remove it."""
     candidates = [
         archive
@@ -236,67 +200,3 @@ def _groups(listing: Listing) -> Iterator[list[str]]:
         size_bytes += status.st_size
     if names:
         yield names
-
-
-# --- Receiving
-
-
-def merge_results(staged: Mapping[str, Path], directory: Path, job_id: int, warn: Warn) -> list[Path]:
-    """Move the extracted results of tasks into a directory, and return their paths. Raises OSError.
-
-    `staged` has each task's files by its label, which is "" for the only task of a job. A result that would replace
-    a changed local file, or that differs between tasks, is moved to fofoca-ID/LABEL instead.
-    """
-    versions = defaultdict[str, dict[str, str]](dict)
-    originals = {}
-    for label, source in staged.items():
-        manifest = read_manifest(source)
-        for name, _ in walk(source):
-            if (value := fingerprint(source / name)) != DIRECTORY:
-                versions[name][label] = value
-                originals[name] = manifest.get(name, "")
-    cache = _Cache(directory.resolve())
-    aside = directory / f"fofoca-{job_id}"
-    paths = []
-    conflicts = defaultdict[str, list[str]](list)
-    for name, by_task in sorted(versions.items()):
-        label, value = next(iter(by_task.items()))
-        if len(set(by_task.values())) > 1:
-            conflicts["differ between tasks"].append(name)
-        elif _move(staged[label], directory, name, replaceable=(value, originals[name])):
-            cache.results[name] = value
-            paths.append(directory / name)
-            continue
-        else:
-            conflicts["would replace files that have changed here"].append(name)
-        for label, value in by_task.items():
-            target = f"{aside.name}/{label}/{name}" if label else f"{aside.name}/{name}"
-            if not _move(staged[label], directory, name, replaceable=(value,), target=target):
-                raise ArchiveError(f"Cannot write {directory / target} without losing data. Use another directory.")
-            paths.append(directory / target)
-    cache.save()
-    for reason, names in conflicts.items():
-        others = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
-        warn(f"these results are in {aside}, because they {reason}: {', '.join(names[:NAMED_MAX])}{others}")
-    if conflicts and not os.path.lexists(aside / ".gitignore"):
-        (aside / ".gitignore").write_text("*\n")  # Later jobs do not need these files.
-    return paths
-
-
-def _move(source: Path, directory: Path, name: str, replaceable: Sequence[str], target: str = "") -> bool:
-    """Move a file, unless its target has a fingerprint that is not `replaceable` or is below a link or a file."""
-    relative = Path(target or name)
-    for parent in reversed(relative.parents[:-1]):
-        if os.path.lexists(directory / parent) and not stat.S_ISDIR((directory / parent).lstat().st_mode):
-            return False
-        (directory / parent).mkdir(exist_ok=True)
-    path = directory / relative
-    existing = fingerprint(path)
-    if existing == DIRECTORY or (existing and existing not in replaceable):
-        return False
-    if existing != replaceable[0]:
-        if existing.startswith("f:") and not (source / name).is_symlink():
-            executable = (source / name).stat().st_mode & 0o111
-            (source / name).chmod(path.stat().st_mode & 0o666 | executable)  # A private file stays private.
-        os.replace(source / name, path)
-    return True

@@ -12,6 +12,7 @@ import pytest
 from fofoca import sync
 from fofoca.command_words import named_paths, programs
 from fofoca.sync_manifest import MANIFEST, changed_files, fingerprint, walk
+from fofoca.sync_results import merge_results
 
 PATTERNS = r"""*.log !keep.log /a a/ a/b **/b a/** a/**/x !a !b/ b/* !*/ ? [ax] [^a] \#x #x x\  *.[[:alpha:]]og ** /*"""
 NAMES = ("x", "keep.log", "y.log", "#x", "x ")
@@ -88,7 +89,7 @@ def test_results_replace_neither_local_changes_nor_each_other(tmp_path):
     (project / "private").chmod(0o600)
     (project / "linked").symlink_to(write(tmp_path / "elsewhere", {"other": ""}))
     warnings = []
-    sync.merge_results(staged, project, 7, warnings.append)
+    merge_results(staged, project, 7, warnings.append)
     files = {name: (project / name).read_text() for name, _ in walk(project) if (project / name).is_file()}
     aside = {f"fofoca-7/{label}/{name}": "job" for label in "01" for name in ("edited", "created", "linked/file")}
     assert files == aside | {

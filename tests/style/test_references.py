@@ -8,7 +8,7 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 NAMED = re.compile(r"(?<![\w./$*-])((?:[\w-]+/)*[\w-]+\.(?:py|c|md))(?![\w(])")
-FOREIGN = re.compile(r"^(kernel|doc)/|^(app|main|manage|train|tool|who|program)\.\w+$")
+FOREIGN = re.compile(r"^(kernel|doc)/|^(analyze|app|main|manage|train|tool|who|program)\.\w+$")
 """Matches files of Linux and LXC, and example programs of users."""
 
 

@@ -30,6 +30,8 @@ EXCEPTIONS = {
     ("fofoca/functions/loaded_code.py", "namespace"): "the variables of a module or class",
     ("fofoca/functions/worker/initializer.py", "received"): "the global variables of a pickled function",
     ("fofoca/requirements.py", "tools"): "a part of a pyproject.toml",
+    ("fofoca/submitter.py", "job"): "a job's body",
+    ("fofoca/sync.py", "jobs"): "the bodies of jobs",
     ("fofoca/workflows.py", "document"): "a workflow file",
     ("node/cli/commands/compose_volumes.py", "mount"): "a part of a job's body",
     ("node/cli/commands/queue.py", "row"): "sums with a column for each custom resource",
