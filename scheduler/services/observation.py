@@ -63,14 +63,14 @@ class ServiceObserver(Component):
         serving_jobs = {instance.id.job for _, instance in self._table.serving(service.key, service.version)}
         serving_jobs.update(instance.id.job for _, instance in announced if instance.is_reserve)
         routed_by = self.routed_by_silent_nodes(service, now)
-        for index, instance in enumerate(instances):
-            if instance.job in routed_by or (instance.job in serving_jobs and not instance.ready):
-                instance = replace(instance, serves=True, routed_by=routed_by.get(instance.job, ""))
-            if instance.job in unhealthy_jobs:
+        for index, observed in enumerate(instances):
+            job_id = observed.job
+            if job_id in routed_by or (job_id in serving_jobs and not observed.ready):
+                instances[index] = replace(observed, serves=True, routed_by=routed_by.get(job_id, ""))
+            if job_id in unhealthy_jobs:
                 # Without a rollback target, unhealthy instances continue, as in Docker.
-                failures = FAILURES_MAX if service.proven else instance.failures
-                instance = replace(instance, unhealthy=True, failures=failures, was_lost=False)
-            instances[index] = instance
+                failures = FAILURES_MAX if service.proven else observed.failures
+                instances[index] = replace(instances[index], unhealthy=True, failures=failures, was_lost=False)
         staying = {instance.job for instance in instances}
         leaving = {instance.id.job: (node, instance) for node, instance in announced if instance.id.job not in staying}
         for job_id, (node, instance) in leaving.items():
