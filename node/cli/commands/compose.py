@@ -104,7 +104,7 @@ class UpCommand(click.Command):
 @project_options()
 @click.option("--detach", "-d", is_flag=True, help="Do not wait until the services are healthy.")
 @click.option("--wait", is_flag=True, help="Wait until the services are healthy, even with --detach.")
-@click.option("--rollback-on-failure", is_flag=True, help="If the deployment fails, undo its changes to the services.")
+@click.option("--rollback-on-failure", is_flag=True, help="Monitor the new versions, and undo a failed deployment.")
 @click.option("--plan", "--dry-run", "plan", is_flag=True, help="Show what would happen, without changing anything.")
 @click.option("--scale", multiple=True, metavar="SERVICE=N", help="Run N instances instead of the number in the file.")
 @click.option(
