@@ -53,6 +53,8 @@ def lab(released_code, tmp_path):
         lab.run_present_on(frozenset({UPGRADED}))
         lab.fofoca.environment["FOFOCA_API"] = lab.url(UPGRADED)
         yield lab
+        for node in NODES:  # pytest shows this only after a failure
+            print(f"--- {node}", Path(lab.node(node).log).read_text()[-5_000:], sep="\n")
     finally:
         lab.fofoca("lab", "down", timeout_s=120)
 
@@ -110,6 +112,7 @@ def offer_held_jobs_to_released_nodes(lab: MixedLab) -> None:
             assert not problems, str(problems)
             started_count += api.get_job(job).json()["state"] != "pending"
             api.cancel_job(job)
+    lab.fofoca.ok("node", "uncordon", UPGRADED)
     assert started_count >= 50
 
 
