@@ -68,6 +68,8 @@ UNKNOWN = -1
 """Marks a cap that a previous agent may have set."""
 SITES = "sites"
 """The key that represents all sites when free memory is divided."""
+SITES_ALONE_PERCENT = 80
+"""The sites' share of the free memory on a node without other tasks."""
 OVER_REQUEST_GRACE_S = 0.0
 EVICTION_GRACE_S = 2.0
 FREEZE_MAX_S = 30.0
@@ -172,7 +174,7 @@ class MemoryGuard(NodePart):
             if is_site_job(spec):
                 self._sites.add(id_)
             consumers = len(self._caps) - max(0, len(self._sites) - 1)  # All sites count as one.
-            share = 0 if self._is_restricted(id_) else self._free // (consumers + 1)
+            share = 0 if self._is_restricted(id_) else self._distributable(consumers) // consumers
             self._cap(fx, id_, max(spec.request.memory_bytes, self._sizes.get(id_, 0)), share)
 
     def on_updated(self, fx: Effects, local: LocalAllocation) -> None:
@@ -245,18 +247,24 @@ class MemoryGuard(NodePart):
             return self._free_bytes
         return max(0, self._capacity.allocatable.memory_bytes - self._capacity.committed.memory_bytes)
 
+    def _distributable(self, consumers: int) -> int:
+        """Return the free memory without the reserve, which is one consumer's share unless the node has only sites."""
+        if consumers == 1 and self._capacity.containers == len(self._site_watch.sites):
+            return self._free * SITES_ALONE_PERCENT // 100
+        return self._free * consumers // (consumers + 1)
+
     def _shares(self, burstable: Mapping[AllocationId, int]) -> dict[AllocationId, int]:
         """Divide the free memory among tasks, and return how many bytes each may grow until the next measurement.
 
         `burstable` maps each task to its current use in bytes. The shares are equal, except that tasks that have just
-        grown get more. One share is left unassigned as a reserve, and restricted tasks get none.
+        grown get more. Restricted tasks get none.
         """
         consumers: dict[AllocationId, Hashable] = {id_: SITES if id_ in self._sites else id_ for id_ in burstable}
         grown: Counter[Hashable] = Counter()
         for id_, size in burstable.items():
             grown[consumers[id_]] += max(0, size - self._sizes.get(id_, size))
         self._sizes |= burstable
-        distributable = self._free * len(grown) // (len(grown) + 1)
+        distributable = self._distributable(len(grown))
         # Adding 1 keeps the total weight above zero.
         weights = {consumer: distributable + 1 + len(grown) ** 2 * size for consumer, size in grown.items()}
         total_weight = sum(weights.values())

@@ -7,6 +7,7 @@ other sites of its application. The expected memory, by which the site is placed
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from typing import NamedTuple
 
@@ -49,7 +50,7 @@ class _Usage(NamedTuple):
 def peak_at(history: SiteHistory, unix_s: float) -> int:
     """Return a site's peak. As in overcommit, a peak that never recurs fades within weeks."""
     steps = max(0.0, unix_s - history.peak_unix_s) * KNOWN_STEPS / DAY_S
-    return round(history.peak_bytes * PEAK_DECAY**steps)
+    return round(history.peak_bytes * math.pow(PEAK_DECAY, steps))
 
 
 class SiteNeeds(Component):

@@ -13,7 +13,7 @@ from node.command_support.exit_codes import TASK_FAILED, CommandError
 from scheduler.model.formatting import pluralize
 
 if TYPE_CHECKING:
-    from sim.agents.site_rush import Rush
+    from sim.agents.site_rush import Rush, RushResult
 
 HOSTS_MAX = 100
 DURATION_MAX_S = 3600.0
@@ -88,7 +88,7 @@ def _read_rush(peak: str, idle: str, limit: str, arrival: str, growth: str, **co
     return scenario
 
 
-_print_results = output.Table["RushResult"](
+_print_results: output.Table[RushResult] = output.Table(
     HOSTS=lambda result: result.hosts,
     FROZEN=lambda result: result.frozen,
     THAWS=lambda result: result.thaws,

@@ -160,7 +160,7 @@ def test_critical_memory_stops_resident_sleeping_sites_without_waiting_for_swap(
 
 
 @pytest.mark.parametrize("free_mib", [220, 60])
-def test_site_may_use_half_of_free_memory_regardless_of_site_count(free_mib: int) -> None:
+def test_site_may_use_most_of_free_memory_regardless_of_site_count(free_mib: int) -> None:
     cluster = Cluster(nodes=1, run_mean_s=1e6)
     site = container(1 / 64)
     assert isinstance(site, JobSpec)
@@ -175,7 +175,7 @@ def test_site_may_use_half_of_free_memory_regardless_of_site_count(free_mib: int
     woken = handle(now, WakeSiteTask(ids[9]))
     awake = (*ids[10:], ids[9]) if woken.answer else ids[10:]
     caps = [action for action in (*measured.actions, *woken.actions) if isinstance(action, CapMemory)]
-    assert caps == [CapMemory(id_, (16 + free_mib // 2) * MIB, hard=False) for id_ in awake]
+    assert caps == [CapMemory(id_, (16 + free_mib * 4 // 5) * MIB, hard=False) for id_ in awake]
 
 
 def test_batch_task_frozen_by_owner_keeps_its_capacity() -> None:
