@@ -10,6 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from math import inf
+from statistics import median_low
 
 from scheduler.core.effects import Effects
 from scheduler.executor.headroom import PEAK_SETTLE_S, SETTLE_S
@@ -32,6 +33,11 @@ The rest is for new containers, because a released address cannot be reused for 
 """
 REPORTED_GROWTH = 1.25
 """A site that has outgrown its request is reported without delay whenever its peak has risen by this factor."""
+RUSH_S = 5.0
+"""Sites that wake within this time count as waking together."""
+STEADY_FREE_MIN = 0.15
+STEADY_GROWTH = 0.02
+"""Above this share of free memory, sites move only once they have grown by this further share of the node."""
 MOVE_S = 30.0
 """How long a move is expected to take at most. The memory guard spares the site meanwhile."""
 MOVE_AGAIN_S = 120.0
@@ -87,6 +93,8 @@ class SiteWatch(NodePart):
         self._load: SiteLoad | None = None
         self._measured_s = 0.0
         self._searched_s = -inf
+        self._first_deficit_bytes = 0
+        """The deficit at the first measurement of the current shortage, or 0 if there is no shortage."""
 
     # --- Queries
 
@@ -104,9 +112,19 @@ class SiteWatch(NodePart):
         return any(site.is_moving(now) for site in self._awake())
 
     def imminent_growth_bytes(self, now: float) -> int:
-        """Return the memory that the sites which have just woken need in order to reach their measured peaks."""
-        waking = (site for site in self._awake() if now - site.woken_s < SETTLE_S)
-        return sum(max(0, site.known_peak_bytes - site.size_bytes) for site in waking)
+        """Return the memory that the sites which have just woken are about to allocate.
+
+        Each is assumed to reach its measured peak. If several have outgrown their requests at once, a rush has begun,
+        and those that woke with them are assumed to follow.
+        """
+        waking = [site for site in self._awake() if now - site.woken_s < SETTLE_S]
+        grown = [site.size_bytes for site in waking if now - site.woken_s < RUSH_S and site.excess_bytes > 0]
+        rush_bytes = median_low(grown) if len(grown) > 1 else 0
+        growth_bytes = 0
+        for site in waking:
+            peak_bytes = max(site.known_peak_bytes, rush_bytes if now - site.woken_s < RUSH_S else 0)
+            growth_bytes += max(0, peak_bytes - site.size_bytes)
+        return growth_bytes
 
     def should_wake_elsewhere(self, now: float, id_: AllocationId) -> bool:
         site = self.sites[id_]
@@ -161,10 +179,9 @@ class SiteWatch(NodePart):
             if site := self.sites.get(id_):
                 site.kills += count
                 due[id_] = site
-        deficit = round((1 - LOAD_MAX) * self._capacity.allocatable.memory_bytes) - event.free_bytes
-        if deficit > 0 and fx.now - self._searched_s >= SEARCH_S and self._cluster_version.allows(PEAKS_SINCE):
+        if fx.now - self._searched_s >= SEARCH_S and self._cluster_version.allows(PEAKS_SINCE):
             self._searched_s = fx.now
-            self._choose_moves(fx.now, deficit)
+            self._choose_moves(fx.now, self._deficit_bytes(event.free_bytes))
             due |= {site.allocation.id: site for site in self._awake() if site.is_moving(fx.now)}
         self._report(fx, due.values())
 
@@ -194,14 +211,21 @@ class SiteWatch(NodePart):
             if has_capacity and self._view.is_feasible_on(node.name, spec.request, rules):
                 yield node
 
+    def _deficit_bytes(self, free_bytes: int) -> int:
+        """Return the memory that should move to other nodes. A node that is nearly full but steady keeps its sites."""
+        allocatable = self._capacity.allocatable.memory_bytes
+        free_bytes += sum(site.size_bytes for site in self.sites.values() if site.is_frozen and not site.is_swapped)
+        deficit = max(0, round((1 - LOAD_MAX) * allocatable) - free_bytes)
+        self._first_deficit_bytes = min(deficit, self._first_deficit_bytes or deficit)
+        is_growing = deficit - self._first_deficit_bytes > STEADY_GROWTH * allocatable
+        return deficit if is_growing or free_bytes < STEADY_FREE_MIN * allocatable else 0
+
     def _choose_moves(self, now: float, deficit_bytes: int) -> None:
         """Choose targets for the sites that are furthest above their requests, which a shortage would kill first."""
         planned_bytes = Counter[str]()
         candidates = []
-        for site in self.sites.values():
-            if site.is_frozen:
-                deficit_bytes -= 0 if site.is_swapped else site.size_bytes
-            elif site.is_moving(now):
+        for site in self._awake():
+            if site.is_moving(now):
                 deficit_bytes -= site.size_bytes
                 planned_bytes[site.target] += site.size_bytes
             elif site.excess_bytes > 0 and now - site.move_requested_s > MOVE_AGAIN_S:

@@ -29,8 +29,8 @@ FREE_MEMORY_MIN = 0.2
 
 A page request can allocate 100 MB faster than they can be reclaimed.
 """
-FREE_MEMORY_MAX = 0.5
-"""Fraction of memory that is freed at most for waking sites with known peaks."""
+FREE_MEMORY_MAX = 0.75
+"""Fraction of memory that is freed at most for the growth of waking sites."""
 
 
 class SleepingSites(NodePart):

@@ -26,6 +26,7 @@ def sizes(*hosts_mib: int) -> list[int]:
         (EQUAL, 40, 40, 0.0, 0.1, 1),
         (EQUAL, 40, 55, 0.0, 0.1, 2),
         (EQUAL, 9, 200, 0.0, 1.0, 1),
+        ((256, 256, 256), 6, 100, 5.0, 0.1, 1),
         ((512, 1024, 2048), 40, 55, 5.0, 1.0, 1),
     ],
 )
@@ -35,6 +36,12 @@ def test_no_request_fails_in_a_rush(
     rush = Rush(60, busy, 256 * MIB, 2 * MIB, peak_mib * MIB, arrival_s, growth_s, days)
     result = replay(rush, sizes(*hosts_mib))
     assert (result.frozen, result.failures) == (60, 0)
+
+
+@pytest.mark.slow
+def test_frozen_sites_yield_their_memory_before_a_rush_needs_it() -> None:
+    rush = Rush(100, 20, 256 * MIB, 12 * MIB, 40 * MIB, arrival_s=0.0, growth_s=0.5)
+    assert replay(rush, sizes(512, 512, 512)).failures == 0
 
 
 @pytest.mark.slow
