@@ -531,7 +531,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         former_terms=job.record.former_terms,
         resize=job.resizes.get(index),
         evictions=tuple(evictions(record)),
-        raised_memory_bytes=record.memory_bytes or 0,
+        raised_memory_bytes=record.memory_bytes,
         previous_limits_s=previous_limits_s,
         layout=record.layout if record.node else (),
         own_terms=_own_terms(job, record, since_unix_s),

@@ -224,11 +224,11 @@ class Job:
         return bool(self._retries and self.record.spec.retry_memory_bytes) and self.has_raised_memory(self._retries[0])
 
     def has_raised_memory(self, index: int) -> bool:
-        return (self.task(index).memory_bytes or 0) > self.spec.request.memory_bytes
+        return self.task(index).memory_bytes > self.spec.request.memory_bytes
 
     def with_task_memory(self, spec: JobSpec, index: int) -> JobSpec:
         """Return one of the job's specs with the memory that a task has reached by running out of it."""
-        memory_bytes = self.task(index).memory_bytes or 0
+        memory_bytes = self.task(index).memory_bytes
         return resized(spec, memory_bytes=memory_bytes) if memory_bytes > spec.request.memory_bytes else spec
 
     @property

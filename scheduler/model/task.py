@@ -291,8 +291,8 @@ class TaskRecord(msgspec.Struct, frozen=True, gc=False):
     """The latest attempt's layout, if `JobSpec.has_layouts`. Rank 0 has all nodes, and other ranks only their own."""
     terms: AttemptTerms | None = None
     """The latest attempt's partition. It is None without one, and for attempts from release 0.7 or older."""
-    memory_bytes: int | msgspec.UnsetType = msgspec.UNSET
-    """The least memory for the task's next attempts, if `retry_memory_bytes` has raised it."""
+    memory_bytes: int = 0
+    """The least memory for the task's next attempts, if `retry_memory_bytes` has raised it. Otherwise 0."""
 
     def terms_of(self, attempt: int) -> AttemptTerms | None:
         for previous in self.previous:
