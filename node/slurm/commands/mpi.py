@@ -27,6 +27,8 @@ ELF_SCAN_BYTES = 4 << 20
 """The number of bytes at the start of an ELF file that are searched for library names."""
 LAUNCHER_VARIABLE = "FOFOCA_MPI_LAUNCHER"
 """The variable that stops srun.c from counting the daemons as a step."""
+STARTS_DAEMONS_VARIABLE = "FOFOCA_STARTS_DAEMONS"
+"""The variable that makes srun.c wait for the usage of the ranks on other nodes."""
 TASK_OPTIONS = ("label", "output", "error", "input", "kill-on-bad-exit", "wait")
 """Options that apply to the tasks and not to their launcher."""
 
@@ -94,4 +96,5 @@ def wrap_in_launcher(
         **node_variables,
         "SLURM_MPI_TYPE": "none",
         LAUNCHER_VARIABLE: "1",
+        STARTS_DAEMONS_VARIABLE: "1",
     }

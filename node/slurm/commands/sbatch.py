@@ -7,6 +7,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from fofoca.documents import TaskDocument
 from node.base.errors import NodeError
 from node.base.host.login_environment import login_environment
 from node.base.notation.output_paths import missing_directory_warnings
@@ -185,5 +186,13 @@ def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
     if finished_job["state"] == "succeeded":
         return 0
     finished_job = with_all_tasks(finished_job, lambda first: agent.get_job(job, first=first))
-    codes = [task["exit_code"] or (0 if task["state"] == "succeeded" else 1) for task in finished_job["tasks"]]
-    return max(codes, default=1)
+    site = Site(agent.request)
+    return max((_exit_code(task, site) for task in finished_job["tasks"]), default=1)
+
+
+def _exit_code(task: TaskDocument, site: Site) -> int:
+    """Return the exit code of `--wait` for one task. Slurm's is 1 for a script that died by a signal."""
+    result = task.get("result")
+    if result and result["signal"] and site.slurm_compatible:
+        return 1
+    return task["exit_code"] or (0 if task["state"] == "succeeded" else 1)

@@ -118,7 +118,7 @@ void count_gpus(int *gpus, int nodes) {
     parse_counts(env_text("SLURM_FOFOCA_GPUS_PER_NODE", env_text("SLURM_GPUS_ON_NODE", "0")), gpus, nodes, 0);
 }
 
-enum { STEP_IDS_PER_NODE = 1000000 };
+enum { STEP_IDS_PER_NODE = 1000000, DAEMONS_WAIT_MS = 2000 };
 
 /* The record of the step that starts an MPI launcher's daemons, which belong to the launcher's step. */
 static struct step unlisted;
@@ -212,6 +212,7 @@ struct step *claim(struct share *shares, const struct demand *demand) {
     }
     if (overlaps && getenv(LAUNCHER_VARIABLE)) {
         unlisted.id = env_number("SLURM_STEP_ID", 0);
+        lock(DAEMONS + unlisted.id, F_RDLCK);
         return &unlisted;
     }
     if (!overlaps) {
@@ -317,6 +318,14 @@ void add_rank_usage(unsigned step, const struct usage *usage) {
         add_usage(&entry->rank_usage, usage);
     }
     lock(LIST, F_UNLCK);
+}
+
+int await_daemons(unsigned step) {
+    int64_t deadline_ms = monotonic_ms() + DAEMONS_WAIT_MS;
+    while (is_locked(DAEMONS + step) && !is_due(deadline_ms)) {
+        usleep(POLL_MS * 1000);
+    }
+    return !is_locked(DAEMONS + step);
 }
 
 struct usage take_rank_usage(unsigned step) {

@@ -16,8 +16,8 @@ enum { STEPS_MAX = 1024, NODES_MAX = 1024, TASKS_MAX = 4096, POLL_MS = 5, PID_MA
 
 #define LAUNCHER_VARIABLE "FOFOCA_MPI_LAUNCHER"
 
-/* Lock offsets: the table, the next step, the controller, and one per step. */
-enum { LIST, NEXT, CONTROLLER, STEP };
+/* Lock offsets: the table, the next step, the controller, one per entry, and one per step ID for its MPI daemons. */
+enum { LIST, NEXT, CONTROLLER, STEP, DAEMONS = STEP + STEPS_MAX };
 
 /* node/containers/runtime/steps.py depends on this layout. So does the srun of earlier releases, which shares the table
  * in a job that runs through an upgrade. It leaves the flags and `running` at 0.
@@ -146,6 +146,9 @@ void end_step(struct step *step, int code, const struct usage *usage);
 /* Collect the usage of MPI ranks in this node's table. The srun that started their launcher or its daemon takes it. */
 void add_rank_usage(unsigned step, const struct usage *usage);
 struct usage take_rank_usage(unsigned step);
+
+/* Wait briefly until the daemons of a step's MPI launcher have delivered their usage. Return whether they have. */
+int await_daemons(unsigned step);
 
 /* Remove a step from the table, as if it had never been claimed. */
 void cancel_claim(struct step *step);

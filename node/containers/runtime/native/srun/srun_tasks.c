@@ -10,6 +10,7 @@
 #include <sys/prctl.h>
 #include <sys/signalfd.h>
 #include <sys/stat.h>
+#include <sys/syscall.h>
 #include <sys/wait.h>
 #include <time.h>
 #include <unistd.h>
@@ -24,6 +25,7 @@
 #include "ulimits.h"
 
 #define WRAPPER_VARIABLE "FOFOCA_TASK_WRAPPER"
+#define STARTS_DAEMONS_VARIABLE "FOFOCA_STARTS_DAEMONS"
 
 enum { KILL_DELAY_MS = 2000, ABORT_MS = 1000, DRAIN_MS = 500, RANKS_LENGTH = 512 };
 
@@ -94,6 +96,10 @@ static void start(struct task *task, int local) {
     bind_task(task->rank, local);
     if (self.limits) {
         set_soft_limits(self.limits);
+    }
+    /* As in Slurm, a task inherits no other files of the script. An MPI rank needs those of its launcher. */
+    if (self.record && is_compatible()) {
+        syscall(SYS_close_range, 3, ~0U, 0);
     }
     _exit(exec_command());
 }
@@ -413,6 +419,8 @@ int run(const int *ranks) {
     mark_process(self.step, has_tasks ? MARK_LAUNCHER : 0);
     self.is_wrapped = has_tasks && getenv(WRAPPER_VARIABLE);
     unsetenv(WRAPPER_VARIABLE);
+    int starts_daemons = getenv(STARTS_DAEMONS_VARIABLE) != NULL;
+    unsetenv(STARTS_DAEMONS_VARIABLE);
     self.oom_kills = count_oom_kills();
     for (; self.running < self.local; self.running++) {
         start(&self.here[self.running], self.first_local + self.running);
@@ -423,6 +431,8 @@ int run(const int *ranks) {
     wait_for_tasks();
     release_cpus();
     if (!has_tasks) {
+        /* mpirun can exit before the srun of its daemons. */
+        self.reports_usage &= !starts_daemons || await_daemons(self.step);
         self.usage = take_rank_usage(self.step);
     }
     if (self.reports_usage) {
