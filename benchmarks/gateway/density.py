@@ -311,9 +311,6 @@ def main() -> None:
         sites, plan = json.load(sys.stdin)
         print(json.dumps(visit(sites, plan, request_via_gateway)))
         return
-    if sys.argv[1:2] == ["--once"]:
-        print(json.dumps([request_via_gateway(site) for site in range(*map(int, sys.argv[2:]))]))
-        return
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--trace", type=Path, metavar="FILE")
     parser.add_argument("--sites", type=int, default=1000)

@@ -12,8 +12,8 @@ Requires root, LXC and mmdebstrap. The benchmark cleans up after itself.
 from __future__ import annotations
 
 import argparse
-import json
 import re
+import subprocess
 import sys
 import tempfile
 import time
@@ -23,10 +23,11 @@ from statistics import median
 
 from benchmarks.gateway import density
 from benchmarks.gateway.density import Response, fofoca
+from benchmarks.gateway.inside import api
 from node.base.host.swap import read_swap
 
 WARM_UP_SITES = 4
-SETTLE_S = 15.0
+SETTLE_S = 12.0
 """Longer than the interval at which the agent compresses frozen sites."""
 
 
@@ -44,12 +45,11 @@ def used_kib() -> Counter[str]:
 
 def request(sites: range) -> list[Response]:
     """Request each site once through the gateway, and wait until all are frozen."""
-    client = [sys.executable, density.__file__, "--once", str(sites.start), str(sites.stop)]
-    responses = [Response(*fields) for fields in json.loads(fofoca("lab", "exec", "n1", "--", *client))]
+    responses = list(map(density.request_via_gateway, sites))
     if any(response.status != 200 or not response.cold for response in responses):
         raise SystemExit(f"Not every request woke its site: {responses}")
-    while {site["phase"] for site in json.loads(fofoca("site", "ls", "--json"))} != {"frozen"}:
-        time.sleep(density.IDLE_S)
+    while {site["phase"] for site in api("GET", "/v1/sites")} != {"frozen"}:
+        time.sleep(1)
     time.sleep(SETTLE_S)
     return responses
 
@@ -66,7 +66,8 @@ def measure(count: int) -> None:
     frozen = request(sites)
     if [response.instance for response in frozen] != [response.instance for response in new]:
         raise SystemExit("Some sites were stopped instead of frozen. Use fewer --sites.")
-    fofoca("site", "sleep", *(f"b:u:u{site}:1" for site in sites))
+    for site in sites:
+        api("POST", f"/v1/sites/b:u:u{site}:1/sleep")
     time.sleep(SETTLE_S)
     stopped = request(sites)
     frozen_ms = median(response.first_byte_ms for response in frozen)
@@ -77,13 +78,18 @@ def measure(count: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--sites", type=int, default=30)
+    parser.add_argument("--client", action="store_true", help=argparse.SUPPRESS)
     options = parser.parse_args()
+    if options.client:
+        measure(options.sites)
+        return
+    client = ["env", "-C", Path(__file__).parents[2], sys.executable, "-m", "benchmarks.gateway.frozen", "--client"]
     with tempfile.TemporaryDirectory() as directory:
         catalogue, root = density.php_files(Path(directory))
         try:
             fofoca("lab", "up", "--nodes", "1", "--catalogue", str(catalogue))
             fofoca("image", "import", "php", str(root))
-            measure(options.sites)
+            subprocess.run([density.FOFOCA, "lab", "exec", "n1", "--", *client, f"--sites={options.sites}"], check=True)
         finally:
             fofoca("lab", "down")
 
