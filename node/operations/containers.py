@@ -236,7 +236,7 @@ class AwaitContainer(Step, frozen=True):
                 reason = activity or status["doing"]
                 raise problem(f"The container {name} cannot start on its new node: {reason}.", FAILED)
             if self.running and now_s - checked_s > PLACEMENT_S:
-                yield from self._check_volumes(status)
+                yield from self._check_volumes()
                 checked_s = now_s  # The check queries all nodes, so it must be rare.
             if activity not in ("", reported):
                 reported = activity
@@ -247,8 +247,9 @@ class AwaitContainer(Step, frozen=True):
         if not self.quiet:
             yield result(f"{name}: {goal}")
 
-    def _check_volumes(self, status: ServiceDocument) -> Program[None]:
+    def _check_volumes(self) -> Program[None]:
         """Raise ApiProblem if the container waits for a volume that is gone or too large."""
+        status = yield from call(API.get_service(self.name, owner=self.owner))  # A long poll omits the definition.
         limit_bytes = status.get("definition", {}).get("files", {}).get("root_bytes")
         for name, volume in (yield from volumes_of(self.owner)).items():
             size_bytes = volume.get("size_bytes") or 0
