@@ -10,8 +10,6 @@ import re
 from collections.abc import Collection
 from pathlib import Path, PurePosixPath
 
-from msgspec.structs import replace
-
 from node.cli.lxc_import.values import Unsupported, format_bytes, parse_bytes
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.spec import files
@@ -66,10 +64,9 @@ class Mounts:
         sizes = [parse_bytes(option.removeprefix("size=")) for option in options if option.startswith("size=")]
         size_bytes = sizes[-1] if sizes else None
         if target == SHARED_MEMORY:
-            self._accept(replace(self._files, shm_bytes=size_bytes or 0))
+            self._accept(shm_bytes=size_bytes)
         else:
-            tmpfs = Tmpfs(target=target, size_bytes=size_bytes or TMPFS_BYTES)
-            self._accept(replace(self._files, tmpfs=(*self._files.tmpfs, tmpfs)))
+            self._accept(tmpfs=(Tmpfs(target=target, size_bytes=size_bytes or TMPFS_BYTES),))
         return ""
 
     def _add_copy(self, source: Path, target: str, *, read_only: bool) -> str:
@@ -84,11 +81,18 @@ class Mounts:
         if name in self.sources:
             name += f"-{len(self.sources)}"
         volume = Volume(name=PERSONAL_VOLUMES_ROOT, folder=name, target=target, read_only=read_only)
-        self._accept(replace(self._files, volumes=(*self._files.volumes, volume)))
+        self._accept(volumes=(volume,))
         self.sources[name] = source
         return f"The container gets a copy in the volume {name}. To share a volume instead, add --volume NAME:{target}"
 
-    def _accept(self, mounts: Files) -> None:
+    def _accept(
+        self, volumes: tuple[Volume, ...] = (), tmpfs: tuple[Tmpfs, ...] = (), shm_bytes: int | None = None
+    ) -> None:
+        """Add mounts. Raises Unsupported if a job could not have them together with the earlier ones."""
+        earlier = self._files
+        mounts = Files(
+            volumes=earlier.volumes + volumes, tmpfs=earlier.tmpfs + tmpfs, shm_bytes=shm_bytes or earlier.shm_bytes
+        )
         try:
             files.check(mounts)
         except InvalidSpec as error:
