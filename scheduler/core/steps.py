@@ -15,7 +15,7 @@ from scheduler.core.timers import Timers
 T = TypeVar("T")
 Steps = Generator[None, None, T]
 
-STEP_INTERVAL_S = 0.02
+STEP_INTERVAL_S = 0.01
 
 
 def in_steps(items: Iterable[T], batch_size: int, handle: Callable[[list[T]], None]) -> Steps[None]:

@@ -20,7 +20,7 @@ from scheduler.settings.associations import charged_account, qos_setting, usage_
 from scheduler.settings.store import ClusterSettings
 
 DAY_S = 86_400
-ROWS_PER_STEP = 2_000
+ROWS_PER_STEP = 1_000
 KEYS_PER_STEP = 500
 """The batch sizes for summing rows, and for work that reads the settings. Each takes a few milliseconds."""
 _DEFINED = "defined"
