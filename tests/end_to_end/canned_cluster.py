@@ -30,7 +30,7 @@ VIEWS = (
     "cluster", "cluster?as=table", "cluster?as=promises", "cluster/n1", "cluster/n3", "queue/waiting", "queue/ended",
     f"jobs/{LARGE}", "jobs/13001", "submit", "timeline", "workflows", f"workflows/{WORKFLOW}", "services",
     "services/ana/crash-loop", "containers", "sites", "schedules", "volumes", "images", "usage",
-    "projects", "operations", "ingress", "backups", "capacity",
+    "projects", "operations", "ingress", "backups", "capacity", "hours?user=ana",
 )  # fmt: skip
 """Every page of the console, for a cluster of four nodes."""
 
@@ -140,6 +140,12 @@ class _CannedResponses:
             return timeline(self.nodes, self.now, query)
         if words[0] == "workflows":
             return workflow(self.now) if words[1:] else {"total": 1, "workflows": [workflow(self.now)]}
+        if words == ["usage", "hours"]:
+            counters = ("cpu_ms", "memory_kib_s", "memory_peak_bytes", "requests", "received_bytes", "sent_bytes")
+            return [
+                {"unix_s": (self.now // 3600 - ago) * 3600, "kills": ago % 2, **dict.fromkeys(counters, 9000 * ago)}
+                for ago in range(20, 0, -1)
+            ]
         if words[0] == "trends":
             return self._trends(query)
         if words[0] == "nodes" and len(words) > 1:

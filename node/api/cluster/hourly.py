@@ -15,7 +15,7 @@ from node.api.framework.routes import MISSING, route
 from node.base.errors import NotPermitted, UnknownSite, shorten
 from node.base.security.tokens import check_user_name
 from node.driver.hourly_file import KEEP_HOURS, Hour
-from node.driver.hourly_usage import HOUR_S, HourlyUsage
+from node.driver.hourly_usage import HOUR_S, SITE_KEY_MAX, HourlyUsage
 from node.gateway.sites.directory import SiteDirectory
 
 
@@ -70,6 +70,8 @@ async def _user(context: RequestContext, sites: SiteDirectory) -> str:
         return "" if caller.operator else caller.name
     # Another user's site must be indistinguishable from a missing one.
     unknown = UnknownSite(f"Site {shorten(site)} not found. For a removed site, also specify its user.")
+    if len(site) > SITE_KEY_MAX:
+        raise unknown
     try:
         owner = (await sites.show(site)).owner
     except UnknownSite:

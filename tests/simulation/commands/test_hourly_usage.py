@@ -5,6 +5,7 @@ import json
 import pytest
 
 from node.base.errors import ApiProblem
+from node.gateway.proxy.metrics import AccessLogEntry
 from scheduler.home.meters import INTERVAL_S
 from tests.simulation.cluster import IMAGE, HostSpec
 from tests.simulation.commands.shell import with_shell
@@ -52,7 +53,29 @@ def test_history_counts_running_and_short_tasks_once_across_restarts(shell):
     assert by_node == total(shell, "cpu_ms") == pytest.approx(total(ana, "cpu_ms") + total(ben, "cpu_ms"), abs=5)
     assert total(ben, "cpu_ms", f"--node {run.host}") <= total(ben, "cpu_ms")
     assert "Only operators" in ben.run("fofoca user history ana").err
-    assert "Site 'b:u:ana:1' not found" in ben.run("fofoca user history --site b:u:ana:1").err
+
+
+@with_shell
+def test_site_history_sums_the_requests_of_all_gateways_and_survives_a_stop(shell):
+    shell.start_cluster([HostSpec()] * 2)
+    ana, ben = shell.with_token("ana"), shell.with_token("ben")
+    key = "b:u:ana:1"
+    ana.api().post("/v1/sites?wait_s=30", {"backend": key, "user": "ana", "application": "demo;port=8080"})
+    submit(ana, "sleep 9999")
+    shell.advance(10)
+    for host in shell.cluster.hosts.values():
+        host.parts.sites.metrics.add(AccessLogEntry("192.0.2.9", site=key, owner="ana", sent_bytes=700))
+    shell.cluster.hosts["n2"].stop()
+    shell.advance(20)
+    shell.start_hosts("n2")
+    shell.wait_for_all_nodes()
+    for caller in (ana, shell):
+        assert (total(caller, "requests", f"--site {key}"), total(caller, "sent_bytes", f"--site {key}")) == (2, 1400)
+    assert 0 < total(ana, "memory_kib_s", f"--site {key}") < total(ana, "memory_kib_s")
+    assert f"Site '{key}' not found" in ben.run(f"fofoca user history --site {key}").err
+    assert total(ben, "requests", f"ben --site {key}") == 0
+    ana.ok("site", "rm", key)
+    assert total(shell, "requests", f"ana --site {key}") == 2
 
 
 @with_shell
