@@ -394,7 +394,6 @@ class Assembly:
         memory = self.containers.memory_watch(base, services.limiter)
         sessions = self._exec_sessions(base, runner)
         sites = self._sites(base, driver, home, sessions, nursery)
-        prefetcher = ImagePrefetcher(machine.upcoming_images, base.images.ensure_content, nursery)
         node_services = NodeServices(self._name, driver, self._service_control(home, base), base.network)
         handlers = ActionHandlers(
             runner=runner,
@@ -402,7 +401,7 @@ class Assembly:
             home=home,
             sites=sites.local_sites,
             service_changed=node_services.changed,
-            prefetch=prefetcher.changed if "rootfs" in base.runtime.features else lambda _key: None,
+            prefetch=self._prefetch(base, machine, nursery),
             objects=ClusterObjects(driver, base.store),
             outbox=Outbox(base.peers, driver.received, driver.wait_for_backlog, nursery),
             publish=GossipThrottle(base.gossip.set_state, nursery).publish,
@@ -413,9 +412,7 @@ class Assembly:
             run_claims=RunClaims(base.store, driver, nursery),
             interventions=InterventionFile(self._directory.interventions),
         )
-        load = LoadHistory(self._directory.load, machine, base.gossip)
-        meter = self.containers.meter(base, hooks.startup_fault)
-        meter.tasks.on_scan = hourly_usage.on_scan
+        meter = self.containers.meter(base, hooks.startup_fault, hourly_usage)
         nursery.start_soon(self.containers.follow_devices, base, services.devices, meter)
         home.activity = HomeActivity(base.peers.name, base.store, machine)
         usage_copies = UsageCopies(base.store, driver)
@@ -433,7 +430,7 @@ class Assembly:
             memory=memory,
             disk=self.containers.disk_watch(base, services.output),
             notifier=notifier,
-            load=load,
+            load=LoadHistory(self._directory.load, machine, base.gossip),
             hourly_usage=hourly_usage,
             files=files,
             hooks=hooks,
@@ -443,6 +440,11 @@ class Assembly:
             homes=homes,
             ingress=IngressDirectory(base.store, base.credentials, machine),
         )
+
+    @staticmethod
+    def _prefetch(base: BaseParts, machine: Scheduler, nursery: trio.Nursery) -> Callable[[str], None]:
+        prefetcher = ImagePrefetcher(machine.upcoming_images, base.images.ensure_content, nursery)
+        return prefetcher.changed if "rootfs" in base.runtime.features else lambda _key: None
 
     def _sites(
         self, base: BaseParts, driver: SchedulerDriver, home: HomeService, sessions: ExecSessions, nursery: trio.Nursery

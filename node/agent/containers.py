@@ -48,6 +48,7 @@ from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.allocations.work_directories import WorkDirectories
 from node.containers.runtime.factory import RuntimeKind, lxc_problems
 from node.containers.runtime.runtime import Runtime
+from node.driver.hourly_usage import HourlyUsage
 from node.driver.task_sampler import PERIOD_S
 from node.driver.usage import UsageMeter
 from node.files.exchange import FileExchange
@@ -301,7 +302,7 @@ class NodeContainers:
         routed = base.network is not None and self._config.network.mode == "routed"
         return "" if routed else base.gossip.address[0]
 
-    def meter(self, base: BaseParts, startup_fault: Callable[[], str]) -> UsageMeter:
+    def meter(self, base: BaseParts, startup_fault: Callable[[], str], hourly_usage: HourlyUsage) -> UsageMeter:
         runtime = base.runtime
         network = base.network
         policy = base.limit_policy
@@ -325,7 +326,7 @@ class NodeContainers:
         step_s = self._config.resources.overcommit_step_s
         period_s = min(PERIOD_S, step_s / SAMPLES_PER_STEP_MIN)
         allowance_labels = cache(partial(base.grants.allowances.labels, runtime.features))
-        return UsageMeter(
+        meter = UsageMeter(
             inventory=base.inventory,
             labels=labels,
             host=sampler,
@@ -336,3 +337,5 @@ class NodeContainers:
             startup_fault=startup_fault,
             has_all_cores=self._config.resources.cpu_milli is None,
         )
+        meter.tasks.on_scan = hourly_usage.on_scan
+        return meter
