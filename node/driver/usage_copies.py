@@ -104,6 +104,15 @@ class UsageCopies:
 
     async def _offer(self, key: str, copy: UsageDay) -> None:
         self._latest_bytes = len(copy.encoded_rows)
+        while True:
+            await self._pause()
+            stored = self._table.get(key)
+            copy = merged(stored, copy)
+            await self._pause()
+            if self._table.get(key) is stored:
+                self._table.offer_soon(key, copy)
+                return
+
+    async def _pause(self) -> None:
         if self._latest_bytes > LARGE_DAY_BYTES:
             await trio.sleep(STEP_INTERVAL_S)
-        self._table.offer_soon(key, merged(self._table.get(key), copy))
