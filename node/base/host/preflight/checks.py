@@ -505,7 +505,7 @@ def _compression(host: HostView) -> Iterator[Finding]:
         state=compressor or "none",
         passed=compressor,
         severity=Severity.NOTE,
-        meaning="if this host runs sites, zram lets it keep about twice as many of them frozen",
+        meaning="if this host runs sites, zram lets it compress the frozen ones and keep more of them",
         fix=fix,
     )
     is_merging = host.text("/sys/kernel/mm/ksm/run") == "1"
