@@ -121,13 +121,14 @@ class MemoryGuard(NodePart):
 
         These are the tasks that may exceed their request, or all tasks if memory is overcommitted. Frozen site
         containers cannot grow and are excluded. If that leaves no task, the site that has been frozen longest is
-        returned, if any.
+        returned, if any. Every awake site is included, because the agent counts its swapped pages against its limit.
         """
         overcommitted = self._is_overcommitted
         guarded = [
             id_
             for id_, local in self._running()
-            if (overcommitted or _is_burstable(local.allocation.spec)) and id_ not in self._sleeping_sites
+            if (overcommitted or _is_burstable(local.allocation.spec) or is_site_job(local.allocation.spec))
+            and id_ not in self._sleeping_sites
         ]
         return guarded or self._sleeping_sites.longest_asleep()
 
