@@ -42,7 +42,9 @@ BATCHES_PER_SLOT = 2
 BATCHES_MAX = 10_000
 BUFFERED = "_buffered"
 """The end of the token of a job that runs only a part of a map."""
-RESERVED_OPTIONS = ("array", "nodes", "tasks_per_node", "kind", "reuse", "dependency", "kill_on_invalid_dep")
+RESERVED_OPTIONS = (
+    "array", "each_row", "each_line", "nodes", "tasks_per_node", "kind", "reuse", "dependency", "kill_on_invalid_dep",
+)  # fmt: skip
 PER_CALL_OPTIONS = ("retries", "time", "artifact", "artifacts", "hold", "begin", "fields")
 """The options whose meaning would change if calls shared a job."""
 COLD_OPTIONS = ("retries", "artifact", "artifacts", "hold", "begin", "resume")

@@ -148,7 +148,7 @@ class JobCommand(click.Command):
     accepts_image_argument = True
     only_in_full_help: tuple[str, ...] = ("env_file", "timezone", "overlap", "missed", "pip", "node_api", "ca_file")
     """The common and command-specific options that the short help omits."""
-    also_in_short_help: tuple[str, ...] = ("upload", "artifact", "retries", "chdir")
+    also_in_short_help: tuple[str, ...] = ("each_row", "upload", "artifact", "retries", "chdir")
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the common options. For --help-all, also write the other options, grouped by topic."""
