@@ -52,7 +52,7 @@ GENERAL = (
         "Run a task for each row of a CSV file. {COLUMN} in the command becomes the row's value.",
            "See [Parameter sweeps](../guides/sweeps.md).", since=9),
     Option("each-line", "rows", Value("lines", "FILE"),
-        "Run a task for each line of a file. {} in the command becomes the line.", since=9),
+        "Run a task for each line of a file. {} in the command becomes the line.", since=9, common=True),
     Option("", "rows.columns", API_ONLY, "Names of the columns.", since=9),
     Option("", "rows.values", API_ONLY, "Rows, as lists of strings. Task N gets row N, counting from 1.", since=9),
     Option("time", "time_limit_s", TIME,
