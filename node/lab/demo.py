@@ -136,7 +136,7 @@ class Tour:
         if (scripts / "fofoca").exists() and not shutil.which("fofoca"):
             self._print(f"    export PATH={shlex.quote(str(scripts))}:$PATH", "green")
         self._print("    fofoca lab up", "green")
-        self._print("    fofoca run python3 YOUR_PROGRAM.py", "green")
+        self._print("    fofoca run YOUR_COMMAND", "green")
         self._print("\nThe quick start, docs/quickstart.md, continues from there.")
 
     def _type(self, line: str, only: str = "") -> str:
