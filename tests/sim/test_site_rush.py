@@ -26,7 +26,6 @@ def sizes(*hosts_mib: int) -> list[int]:
         (EQUAL, 40, 40, 0.0, 0.1, 1),
         (EQUAL, 40, 55, 0.0, 0.1, 2),
         (EQUAL, 9, 200, 0.0, 1.0, 1),
-        ((256, 256, 256), 6, 100, 5.0, 0.1, 1),
         ((512, 1024, 2048), 40, 55, 5.0, 1.0, 1),
     ],
 )
@@ -36,6 +35,12 @@ def test_no_request_fails_in_a_rush(
     rush = Rush(60, busy, 256 * MIB, 2 * MIB, peak_mib * MIB, arrival_s, growth_s, days)
     result = replay(rush, sizes(*hosts_mib))
     assert (result.frozen, result.failures) == (60, 0)
+
+
+@pytest.mark.slow
+def test_steady_sites_stay_on_a_nearly_full_node() -> None:
+    result = replay(Rush(6, 6, 256 * MIB, 2 * MIB, 100 * MIB, arrival_s=5.0, growth_s=0.1), sizes(256, 256, 256))
+    assert (result.thaws + result.starts, result.failures) == (6, 0)
 
 
 @pytest.mark.slow
