@@ -30,6 +30,8 @@ CLIENT_RESULTS = HERE / "clients.json"
 CLIENT_TIMEOUT_S = 300
 REQUEUE_SCRIPT = HERE / "requeue.sh"
 REQUEUE_OUTPUT = HERE / "requeue.txt"
+SURROUNDINGS_SCRIPT = HERE / "surroundings.sh"
+SURROUNDINGS_OUTPUT = HERE / "surroundings.txt"
 
 _VOLATILE_PATTERNS = (
     (r"\b20\d\d-\d\d-\d\dT\d\d:\d\d:\d\d", "TIME"),
@@ -144,8 +146,9 @@ def main() -> None:
         version = subprocess.check_output(["sinfo", "--version"], text=True, env=environment).strip()
         prefix = ["runuser", "-u", user, "--", "env", "-i", config, f"HOME=/home/{user}", "PATH=/usr/bin:/bin"]
         write_reference(ANSWERS, version, run_cases(prefix, user, directory / "asked"))
-        requeue = [*prefix, "bash", "-c", REQUEUE_SCRIPT.read_text()]
-        REQUEUE_OUTPUT.write_bytes(subprocess.check_output(requeue, cwd=f"/home/{user}", timeout=TIMEOUT_S))
+        for script, output in ((REQUEUE_SCRIPT, REQUEUE_OUTPUT), (SURROUNDINGS_SCRIPT, SURROUNDINGS_OUTPUT)):
+            command = [*prefix, "bash", "-c", script.read_text()]
+            output.write_bytes(subprocess.check_output(command, cwd=f"/home/{user}", timeout=TIMEOUT_S))
         if SOURCES:
             results = {name: run_client(name, prefix, user, directory / "client", environment) for name in CLIENTS}
             write_reference(CLIENT_RESULTS, version, results)
