@@ -35,7 +35,8 @@ GENERAL = (
            default="the command's name", common=True, slurm="job-name", fast=TEMPLATE),
     Option("image", "image", Value("image", "NAME"),
         "Container image, or a stack of images such as 'app;runtime;base'.",
-           "Use `NAME[:TAG]`, a digest, or a stack of up to eight images. Nodes that run containers require an image.",
+           "Use `NAME[:TAG]`, a digest, or a stack of up to eight images. Without an image, a local account's job "
+           "uses the node's software.",
            common=True, compose="image", fast=TEMPLATE),
     Option("cpu", "cpu_milli", CORES, "CPU cores to reserve for each task, such as 250m or 1.5.",
         "The API field is in thousandths of a core.",
@@ -554,7 +555,7 @@ SCRIPT = (
     Option("chdir", "script.directory", Value("folder", "DIRECTORY"), "Working directory of the task.",
            "If the directory does not exist, the task reports that and runs in `/tmp`. For users without an account on "
            "the node, this sets the working directory of a command (a job without `text`), which defaults to the "
-           "image's.", default="the current directory for scripts", short="D",
+           "image's.", default="the current directory, unless a command has an image", short="D",
            compose="working_dir", docker="workdir", since=2, fast=TEMPLATE),
     Option("output", "script.stdout", text("FILE"),
         "Also write standard output to this file. The name can contain %j (job ID), %A (array ID), %a (array index), "
