@@ -29,7 +29,7 @@ from node.lab.errors import LabFailure
 
 POLL_S = 0.25
 TIMEOUT_S = 60.0
-SVG_COLUMNS = 100
+SVG_COLUMNS = 105
 HOME_NODE = "n1"
 """The node that accepts the jobs. It must not fail, because the lab is not highly available."""
 OTHER_CLUSTER_VARIABLES = ("FOFOCA_API", "FOFOCA_TOKEN", "FOFOCA_CONTEXT")
@@ -134,7 +134,8 @@ class Tour:
     def _print_next_commands(self) -> None:
         scripts = Path(sys.executable).parent
         if (scripts / "fofoca").exists() and not shutil.which("fofoca"):
-            self._print(f"    export PATH={shlex.quote(str(scripts))}:$PATH", "green")
+            directory = "$PWD/.venv/bin" if scripts == Path.cwd() / ".venv/bin" else shlex.quote(str(scripts))
+            self._print(f"    export PATH={directory}:$PATH", "green")
         self._print("    fofoca lab up", "green")
         self._print("    fofoca run YOUR_COMMAND", "green")
         self._print("\nThe quick start, docs/quickstart.md, continues from there.")
