@@ -16,7 +16,11 @@ from node.lab.errors import LabFailure
 def locked() -> Iterator[None]:
     """Hold the lab's lock. If the lab no longer exists afterwards, the lock file is removed."""
     path = layout.lock_path()
-    path.parent.mkdir(parents=True, exist_ok=True)
+    try:
+        path.parent.mkdir(parents=True, exist_ok=True)
+    except OSError as error:
+        advice = "Set XDG_CACHE_HOME to a directory that you can write to."
+        raise LabFailure(f"Cannot create {path.parent} for the lab: {error.strerror}. {advice}") from None
     descriptor = _take_lock(path)
     try:
         yield
