@@ -37,14 +37,14 @@ from scheduler.model.events import SubmitJob
 from scheduler.model.evictions import evictions
 from scheduler.model.job import Constraint, JobSpec, Operator, State
 from scheduler.model.messages import Admit, StopInstance
-from scheduler.model.notice import Notice, NoticeKind, format_notice_text
+from scheduler.model.notice import NoticeKind
 from scheduler.model.service import REPLICAS_MAX, Instance, Service, service_key
-from scheduler.model.spec.deploy import FailureAction
 from scheduler.model.system_container import POWEROFF_EXIT_CODE
 from scheduler.model.task import Allocation, TaskRecord
 from scheduler.placement.image_locality import image_prefixes
 from scheduler.placement.requirements import IMAGES, PREFETCH, requirements
 from scheduler.services.definitions import SERVICE_KIND, Definitions
+from scheduler.services.events import emit_service_event
 from scheduler.services.global_mode import RECOUNT_INTERVAL_S, is_global, is_temporarily_unavailable
 from scheduler.services.instance_spec import (
     fits_in_place_of,
@@ -56,11 +56,10 @@ from scheduler.services.instance_spec import (
 )
 from scheduler.services.instances import InstanceTable
 from scheduler.services.limits import exceeded_limit
-from scheduler.services.monitoring import MONITOR_S, VersionTrial
+from scheduler.services.monitoring import UpdateMonitor, is_paused
 from scheduler.services.moves import InstanceMoves
 from scheduler.services.observation import ServiceObserver
 from scheduler.services.restart_spread import choose_restart_nodes, needs_restart_node, update_ledger_wait
-from scheduler.services.shared_volumes import rolled_back
 from scheduler.settings.job_policy import OWNER_SUSPENDED, PRIORITY_MAX
 from scheduler.settings.shared import Component, Shared
 from scheduler.sites.site_state import HomeJobs
@@ -97,7 +96,6 @@ class ServiceProgress:
     finished: dict[int, str] = field(default_factory=dict)
     """The jobs that stay stopped and still count as replicas, each with its failure or ""."""
     failure_reason: str = ""
-    trial: VersionTrial | None = None
     pause_until_s: float = 0.0
     activity: str = ""
     """The current activity, as shown to users."""
@@ -126,6 +124,7 @@ class ServiceController(Component):
         self.table = InstanceTable(shared)
         self.observer = ServiceObserver(shared, self.table, jobs)
         self.moves = InstanceMoves(shared, jobs, self.definitions, self._adopt, self._stop)
+        self._monitor = UpdateMonitor(shared, self.definitions)
         self._progress: dict[str, ServiceProgress] = {}
         self._dirty: dict[str, bool] = {}
         """The services to reconcile, and whether each has a change to publish."""
@@ -244,7 +243,7 @@ class ServiceController(Component):
                 progress.reached = 0
                 progress.pause_until_s = 0.0
                 progress.reached_s = fx.now
-                progress.trial = None
+                self._monitor.forget(service.key)
 
     def on_failover_timer(self, fx: Effects, key: str) -> None:
         """Take over a service whose controller has been unreachable for the grace period, if this node is next in
@@ -331,6 +330,7 @@ class ServiceController(Component):
         self._jobs.cancel_unfinished(fx, *(job.id for job in removed_jobs))
         if service is None or service.keeper != self._me:
             self.moves.forget(key)
+            self._monitor.forget(key)
         if service is None:
             return
         for job in local:
@@ -347,7 +347,6 @@ class ServiceController(Component):
             self._spread_restarts(fx.now, service, local)
         if service.keeper != self._me:
             self.progress(key).finished.clear()
-            self.progress(key).trial = None
             self.definitions.schedule_failover(fx, service)
         elif service.owner in self._job_policy.suspended:
             self._stop_all(fx, service)
@@ -458,7 +457,8 @@ class ServiceController(Component):
             return
         instances = self.observer.instances(service, self.local_jobs(key), fx.now)
         instances = self.moves.advance(fx, service, instances)
-        if self._monitor(fx, service, instances):
+        final_failure = progress.failure_reason if progress.failures.pop(service.proven, 0) else ""
+        if self._monitor.advance(fx, service, instances, final_failure):
             return
         if progress.version != service.version:
             progress.version = service.version
@@ -483,7 +483,7 @@ class ServiceController(Component):
             replicas=_replicas_now(service, in_place=shares_files),
             at_once=service.at_once,
             proven=service.version == service.proven or bool(service.update_failure),
-            paused=_is_paused(service),
+            paused=is_paused(service),
             served=progress.ready_peak,
             failures=progress.failures.get(service.version, 0),
             in_place=in_place,
@@ -495,7 +495,7 @@ class ServiceController(Component):
         if not (step.start and fx.now < progress.pause_until_s):  # During the pause, the reason for it stays visible.
             progress.activity = step.activity
         if step.abort_reason:
-            self._fail_update(fx, service, progress.failure_reason or step.abort_reason)
+            self._monitor.fail_update(fx, service, progress.failure_reason or step.abort_reason)
             return
         if (step.start or step.stop) and step.activity != progress.reported_activity:
             progress.reported_activity = step.activity
@@ -512,51 +512,6 @@ class ServiceController(Component):
             emit_service_event(fx, service, NoticeKind.SERVICE_HEALTHY, healthy_text)
         if not step.done or has_old:
             self._timers.set(("service", key), fx.now + RECONCILE_INTERVAL_S)
-
-    def _monitor(self, fx: Effects, service: Service, instances: list[RolloutInstance]) -> bool:
-        """Monitor the latest healthy version, even if it is being replaced. Return whether the definition changed."""
-        progress = self.progress(service.key)
-        spec = service.spec_of(service.proven)
-        if spec is None or not service.has_trial or not service.replicas:
-            progress.trial = None
-            return False
-        instances = [instance for instance in instances if instance.version == service.proven and not instance.leaving]
-        if progress.trial is None or progress.trial.version != service.proven:
-            progress.trial = VersionTrial(service.proven, instances, fx.now)
-        period_s = MONITOR_S if spec.deploy.monitor_s is None else spec.deploy.monitor_s
-        failure = progress.trial.observe(instances, fx.now, period_s)
-        if progress.failures.pop(service.proven, 0):
-            failure = progress.failure_reason
-            progress.trial = None
-        if failure and service.version == service.proven and not service.update_failure:
-            self._fail_update(fx, service.with_failed_trial(), failure)
-            return True
-        proved_s = progress.trial.proved_s(period_s) if progress.trial is not None else None
-        changed = service
-        if failure:
-            changed = service.with_failed_trial()
-        elif proved_s is not None and fx.now >= proved_s:
-            changed = service.with_passed_trial()
-        elif proved_s is not None:
-            self._timers.set(("service_trial", service.key), proved_s)
-        if changed != service:
-            self.definitions.write(fx, service.key, changed, status_only=True)
-        return changed != service
-
-    def _fail_update(self, fx: Effects, service: Service, reason: str) -> None:
-        """Roll the desired version back, or only record its failure if it must keep running."""
-        kind = NoticeKind.SERVICE_FAILED
-        text = f"deployment of version {service.version} failed: {reason}"
-        if service.may_roll_back:
-            changed = replace(rolled_back(service), failed=service.version, why=reason)
-            text += f"; rolling back to version {changed.version}" if changed.version else ""
-        else:
-            changed = replace(service, update_failure=reason)
-            if not service.deploy.awaits_proof:
-                kind = NoticeKind.SERVICE_STEP
-                text = f"version {service.version} is not proved yet: {reason}"
-        self.definitions.write(fx, service.key, changed, status_only=True)
-        emit_service_event(fx, service, kind, text)
 
     def _step_after_fetch(
         self, service: Service, goal: RolloutGoal, instances: list[RolloutInstance], waited_s: float
@@ -729,12 +684,6 @@ def _record_exit(service: Service | None, progress: ServiceProgress, job: int, v
         progress.failure_reason = failure
 
 
-def _is_paused(service: Service) -> bool:
-    """Return whether a failed rollout must not continue. With `no_restart`, it would repeat the failed instances."""
-    has_failed = bool(service.update_failure) and service.version != service.proven
-    return has_failed and (service.deploy.failure_action is FailureAction.PAUSE or service.deploy.no_restart)
-
-
 def _replicas_now(service: Service, *, in_place: bool) -> int:
     """Return the number of instances to aim for in the next step of a rollout.
 
@@ -768,7 +717,3 @@ def conflicting_versions(service: Service, instances: Sequence[RolloutInstance])
         return set()
     other_versions = {instance.version for instance in instances if instance.version != service.version}
     return {version for version in other_versions if share_files(spec, service.spec_of(version))}
-
-
-def emit_service_event(fx: Effects, service: Service, kind: NoticeKind, text: str, by: str = "") -> None:
-    fx.notify(Notice(kind, format_notice_text(text), owner=service.owner, service=service.name, by=by))
