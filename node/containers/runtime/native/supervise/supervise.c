@@ -31,6 +31,7 @@
 #include <stdlib.h>
 #include <string.h>
 #include <sys/ioctl.h>
+#include <sys/mman.h>
 #include <sys/prctl.h>
 #include <sys/signalfd.h>
 #include <sys/stat.h>
@@ -335,7 +336,16 @@ int finish(void) {
     return 1;
 }
 
+/* The static buffers span megabytes and are mostly unused. With transparent huge pages, the first write to one would
+ * take 2 MiB for each container. PR_SET_THP_DISABLE is not used, because the container would inherit it. */
+static void avoid_huge_pages(void) {
+    extern char __bss_start[], _end[];
+    char *first_page = __bss_start - (size_t)__bss_start % sysconf(_SC_PAGESIZE);
+    madvise(first_page, _end - first_page, MADV_NOHUGEPAGE); /* fails only if the kernel has no huge pages */
+}
+
 int main(int count, char **arguments) {
+    avoid_huge_pages();
     if (count == 3 && !strcmp(arguments[1], "--join")) {
         return !write_text(arguments[2], "cgroup.procs", "0");
     }
