@@ -45,7 +45,7 @@ REQUESTS = {
 DROPS_JOBS = (
     _features(_LIMITED, "submitted_jobs_max")
     | _features(_GROUPS, "user_submitted_jobs_max")
-    | {"user.jobs_max", "qos.account_submitted_jobs_max", "partition.requeue"}
+    | {"user.jobs_max", "account.jobs_max", "qos.account_submitted_jobs_max", "partition.requeue"}
 )
 """The settings that drop more jobs on a busier cluster. In a search, they would favour clusters that are too small."""
 USAGE_RESETS = _features(_LIMITED, "usage_reset_unix_s")
@@ -106,7 +106,7 @@ WITHOUT_EFFECT = (
     # The remaining fields do not concern the scheduling of batch jobs.
     | _features("job", "carried")
     | _features("partition", "default_for_services sandbox propagate")
-    | _features("account", "jobs_max description organization coordinators")
+    | _features("account", "description organization coordinators")
     | _features("qos", "description")
     | _features("safety", "refuse_risky final_removal")
     | _features("policy", "services service_users freeze resize bursting stop_grace_max_s service_stop_grace_max_s")
