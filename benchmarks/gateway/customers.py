@@ -28,6 +28,8 @@ from benchmarks.queue import lab
 from node.lab import layout
 from scheduler.home.usage import DAY_S, UsageKey, UsageTotals
 
+WARM_UP_SITES = 100
+"""The sites before the first measurement. A new agent still imports modules and installs programs."""
 MEASURED_SITES = 100
 SETTLE_S = 2.0
 CHECK_INTERVAL_S = 0.02
@@ -50,10 +52,10 @@ def serve(client: lab.Client, customers: range) -> float:
 
 def measure_starts(customers: int) -> None:
     with lab.lab(1, 64, "lxc") as client:
-        serve(client, range(1))  # The first request imports the API.
-        new_ms = serve(client, range(1, MEASURED_SITES + 1))
-        served = max(customers, MEASURED_SITES + 1)
-        serve(client, range(MEASURED_SITES + 1, served))
+        serve(client, range(WARM_UP_SITES))
+        new_ms = serve(client, range(WARM_UP_SITES, WARM_UP_SITES + MEASURED_SITES))
+        served = max(customers, WARM_UP_SITES + MEASURED_SITES)
+        serve(client, range(WARM_UP_SITES + MEASURED_SITES, served))
         aged_ms = serve(client, range(served, served + MEASURED_SITES))
         (agent,) = lab.agents()
         mounts = len(Path(f"/proc/{agent.pid}/mounts").read_text().splitlines())
