@@ -10,7 +10,6 @@ The executor sees only individual attempts. It has no access to whole jobs, queu
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
 from math import inf
 
 from msgspec.structs import replace
@@ -44,11 +43,12 @@ from scheduler.executor.process_limits import ProcessLimits
 from scheduler.executor.reporting import NodeReporter, ReporterHooks
 from scheduler.executor.site_watch import SiteWatch
 from scheduler.executor.sleeping_sites import SleepingSites
+from scheduler.executor.status_reports import StatusReports
 from scheduler.executor.task_health import restarts_when_unhealthy
 from scheduler.executor.task_ranges import NodeRanges
 from scheduler.executor.updates import ContainerUpdates
 from scheduler.model.actions import RemoveContainer, RunCommand, StartContainer, StopContainer
-from scheduler.model.condition import NO_CONDITION, HealthState
+from scheduler.model.condition import HealthState
 from scheduler.model.config import RESULT_RETENTION_S, SETTLE_S, expected_run_s
 from scheduler.model.events import (
     ContainerCondition,
@@ -63,10 +63,8 @@ from scheduler.model.events import (
 )
 from scheduler.model.job_warning import warning_code
 from scheduler.model.messages import (
-    BATCH_MAX,
     Admit,
     Admitted,
-    AllocationStatus,
     ConditionChanged,
     Ended,
     EndedAck,
@@ -94,14 +92,6 @@ UNCLAIMED_S = 10.0
 """Time to wait for the timelines of a home node that has just started a task. They can arrive after its request."""
 
 
-@dataclass(slots=True)
-class _HomeAllocations:
-    """The live allocations of one home node, and the position of the next status batch."""
-
-    live: dict[AllocationId, None] = field(default_factory=dict)
-    next_sent: int = 0
-
-
 class Executor(Component):
     """The executor role of one node."""
 
@@ -115,7 +105,6 @@ class Executor(Component):
         self._allocations: dict[AllocationId, LocalAllocation] = {}
         self._rows = AllocationRows()
         self._current: dict[tuple[int, int], AllocationId] = {}
-        self._homes: dict[str, _HomeAllocations] = {}
         self._results = self._retransmitter("ends", self._send_results, follows_load=True)
         self._homes_to_notify: dict[str, None] = {}
         """Home nodes of tasks that finished during this event. Each gets one report ahead of the results."""
@@ -153,9 +142,10 @@ class Executor(Component):
         self.disk_guard = DiskGuard(node, self._force_stop)
         self._process_limits = ProcessLimits(node)
         self._cpu_reports = CpuReports(node)
+        self._statuses = StatusReports(node, self.freezer)
         self.leases = LeaseHolder(shared)
         self.instances = InstanceAnnouncer(shared, self._allocations, service_peers)
-        self._timers.handle(allocation_status=self.on_allocation_status_timer, result_expiry=self.on_result_expired)
+        self._timers.handle(result_expiry=self.on_result_expired)
         self._timers.handle(orphan=self.on_orphan_timer, unclaimed=self.on_timelines)
         self._timers.handle(instance_stop=self.on_instance_stop_timer, lease_requests=self.on_lease_requests_timer)
 
@@ -220,8 +210,7 @@ class Executor(Component):
                 self.instances.on_restored(local)
                 if record.allocation.single:
                     self.leases.acquire(fx, record.allocation)
-        for home in self._homes:
-            self._timers.set_if_unset(("allocation_status", home), fx.now)
+        self._statuses.on_restored(fx)
 
     def on_measured(self, fx: Effects, event: ResourcesMeasured) -> None:
         """Update the report and the overcommit model from a measurement of the node's resources.
@@ -439,11 +428,10 @@ class Executor(Component):
         lost, regained = self.orphans.reconcile(fx, home)
         for id_ in lost:
             self._results.acknowledge(home, id_)
-            if home in self._homes:
-                self._homes[home].live.pop(id_, None)
+            self._statuses.remove(home, id_)
         for id_ in regained:
             if self._allocations[id_].result is None:
-                self._homes.setdefault(home, _HomeAllocations()).live[id_] = None
+                self._statuses.add(home, id_)
             else:
                 self._results.send(home, id_)
         if lost or regained:
@@ -473,8 +461,7 @@ class Executor(Component):
         self._results.resend_all(name)
         self.ranges.on_up(name)
         self.reporter.leader_updates.on_up(name)
-        if name in self._homes:
-            self._timers.set(("allocation_status", name), fx.now)
+        self._statuses.on_up(fx, name)
 
     def on_home_unreachable(self, fx: Effects, name: str) -> None:
         """Drop the capacity holds and preemption requests that depend on a home node that has become unreachable."""
@@ -484,9 +471,7 @@ class Executor(Component):
 
     def on_forgotten(self, name: str) -> None:
         """Forget a home node that has failed permanently. Its results are retained for a while in case it returns."""
-        if name in self._homes and not self._homes[name].live:
-            del self._homes[name]
-            self._timers.cancel(("allocation_status", name))
+        self._statuses.on_forgotten(name)
 
     def on_new_epoch(self, fx: Effects, leader: str, epoch: int) -> None:
         """Report to a new queue leader, and let earlier capacity holds expire unless it renews them."""
@@ -518,32 +503,6 @@ class Executor(Component):
         local = self._allocations.get(id_)
         if local is not None and local.result is not None:
             self._forget(fx, local)
-
-    def on_allocation_status_timer(self, fx: Effects, home: str) -> None:
-        """Send a home node the status of the next batch of its allocations."""
-        state = self._homes.get(home)
-        if state is None or not state.live:
-            self._homes.pop(home, None)
-            return
-        ids = list(state.live)
-        start = state.next_sent if state.next_sent < len(ids) else 0
-        batch = ids[start : start + BATCH_MAX]
-        state.next_sent = start + len(batch)
-        if self._view.alive(home):
-            allocations = [self._allocations[id_] for id_ in batch]
-            conditions = tuple(self.freezer.condition(allocation) for allocation in allocations)
-            if all(condition == NO_CONDITION for condition in conditions):
-                conditions = ()
-            running = tuple(allocation.running for allocation in allocations)
-            endpoints = tuple(allocation.endpoint for allocation in allocations)
-            if any(running):
-                started_unix_s = tuple(allocation.started_unix_s for allocation in allocations)
-            else:
-                started_unix_s = ()
-            fx.send(home, AllocationStatus(tuple(batch), running, endpoints, conditions, started_unix_s))
-        has_more_batches = state.next_sent < len(ids)
-        pause_s = self._config.holding_interval_s
-        self._timers.set(("allocation_status", home), fx.now + (pause_s / 100 if has_more_batches else pause_s))
 
     def flush(self, fx: Effects) -> None:
         self.freezer.return_cpu(fx)
@@ -630,7 +589,7 @@ class Executor(Component):
         self.reporter.running_tags.add(id_, id_.job, spec)
         self.site_watch.track(fx.now, local.allocation)
         self._current[(id_.job, id_.index)] = max(id_, self._current.get((id_.job, id_.index), id_))
-        self._homes.setdefault(local.allocation.home, _HomeAllocations()).live[id_] = None
+        self._statuses.add(local.allocation.home, id_)
 
     def _untrack(self, local: LocalAllocation) -> None:
         id_ = local.allocation.id
@@ -639,8 +598,7 @@ class Executor(Component):
         self.site_watch.untrack(id_)
         if self._current.get((id_.job, id_.index)) == id_:
             del self._current[(id_.job, id_.index)]
-        if local.allocation.home in self._homes:
-            self._homes[local.allocation.home].live.pop(id_, None)
+        self._statuses.remove(local.allocation.home, id_)
 
     def _send_report(self, fx: Effects, home: str) -> None:
         """Send this node's resource report to `home` and to the queue leader, ahead of the response to `home`."""

@@ -11,18 +11,15 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
 from scheduler.core.records import SERVICES
 from scheduler.core.rollout import (
-    FAILURES_MAX,
     RolloutGoal,
     RolloutInstance,
     RolloutStep,
-    are_on_distinct_nodes,
     next_step,
 )
 from scheduler.core.versioned_map import VersionedMap
@@ -39,7 +36,6 @@ from scheduler.model.job import Constraint, JobSpec, Operator, State
 from scheduler.model.messages import Admit, StopInstance
 from scheduler.model.notice import NoticeKind
 from scheduler.model.service import REPLICAS_MAX, Instance, Service, service_key
-from scheduler.model.system_container import POWEROFF_EXIT_CODE
 from scheduler.model.task import Allocation, TaskRecord
 from scheduler.placement.image_locality import image_prefixes
 from scheduler.placement.requirements import IMAGES, PREFETCH, requirements
@@ -59,6 +55,14 @@ from scheduler.services.limits import exceeded_limit
 from scheduler.services.monitoring import UpdateMonitor, is_paused
 from scheduler.services.moves import InstanceMoves
 from scheduler.services.observation import ServiceObserver
+from scheduler.services.progress import (
+    ServiceProgress,
+    conflicting_versions,
+    has_powered_off,
+    record_exit,
+    replicas_now,
+    stops_first,
+)
 from scheduler.services.restart_spread import choose_restart_nodes, needs_restart_node, update_ledger_wait
 from scheduler.settings.job_policy import OWNER_SUSPENDED, PRIORITY_MAX
 from scheduler.settings.shared import Component, Shared
@@ -73,35 +77,6 @@ PREFETCH_S_MAX = 300.0
 ROUNDS_MAX = 4
 NO_SERVICES = VersionedMap(0).digest
 SOME_SERVICES = b"some"
-
-
-@dataclass(slots=True)
-class ServiceProgress:
-    """This node's record of a service's rollout."""
-
-    version: int = 0
-    ready_peak: int = 0
-    """The highest number of instances that could serve at once since `version` became the desired one."""
-    reached: int = 0
-    """The highest number of ready instances of `version`. `reached_s` is when it was reached."""
-    reached_s: float = 0.0
-    placed_peak: int = 0
-    """The highest number of instances that were placed at once, capped at the desired number."""
-    vacated_nodes: list[str] = field(default_factory=list)
-    """Nodes whose instance was stopped so that a new instance can take over its files."""
-    jobs: dict[int, None] = field(default_factory=dict)
-    """The instances whose home is this node."""
-    failures: dict[int, int] = field(default_factory=dict)
-    """The failures of finished jobs, by version."""
-    finished: dict[int, str] = field(default_factory=dict)
-    """The jobs that stay stopped and still count as replicas, each with its failure or ""."""
-    failure_reason: str = ""
-    pause_until_s: float = 0.0
-    activity: str = ""
-    """The current activity, as shown to users."""
-    reported_activity: str = ""
-    revision: int = 0
-    """A counter that increases whenever the status changes."""
 
 
 class ServiceController(Component):
@@ -418,12 +393,12 @@ class ServiceController(Component):
     def _subtract_finished(self, fx: Effects, service: Service, progress: ServiceProgress) -> bool:
         """Lower the replicas by the instances that must stay stopped. Return whether the definition changed."""
         for job in self.local_jobs(service.key):
-            if _has_powered_off(job):
+            if has_powered_off(job):
                 self._jobs.cancel_unfinished(fx, job.id)
                 progress.finished[job.id] = ""
         for exit_ in self.table.take_exits(service):
             if self._jobs.get(exit_.id.job) is None:
-                _record_exit(service, progress, exit_.id.job, exit_.version, exit_.failure)
+                record_exit(service, progress, exit_.id.job, exit_.version, exit_.failure)
         new_jobs = sorted(progress.finished.keys() - service.finished_jobs)
         failures = [progress.finished[job_id] for job_id in new_jobs if progress.finished[job_id]]
         failure = failures[0] if failures else ""
@@ -480,7 +455,7 @@ class ServiceController(Component):
         has_old = any(instance.version != service.version or instance.must_replace for instance in instances)
         goal = RolloutGoal(
             version=service.version,
-            replicas=_replicas_now(service, in_place=shares_files),
+            replicas=replicas_now(service, in_place=shares_files),
             at_once=service.at_once,
             proven=service.version == service.proven or bool(service.update_failure),
             paused=is_paused(service),
@@ -665,55 +640,6 @@ class ServiceController(Component):
             return
         task = job.task(0)
         if task.state is not State.SUCCEEDED:
-            _record_exit(service, progress, job.id, job.spec.service.version, task.reason or task.state.value)
+            record_exit(service, progress, job.id, job.spec.service.version, task.reason or task.state.value)
         elif job.spec.deploy.can_finish:
             progress.finished[job.id] = ""
-
-
-def _record_exit(service: Service | None, progress: ServiceProgress, job: int, version: int, failure: str) -> None:
-    """Record the final exit of an instance. A failure during a deployment counts against that deployment."""
-    deployed = None
-    if service is not None and version == service.version == service.proven and not service.may_roll_back:
-        deployed = service.spec_of(version)
-    if not failure:
-        progress.finished[job] = ""
-    elif deployed is not None and deployed.deploy.no_restart:
-        progress.finished[job] = f"instance {job} failed and will not be restarted: {failure}"
-    else:
-        progress.failures[version] = progress.failures.get(version, 0) + FAILURES_MAX
-        progress.failure_reason = failure
-
-
-def _replicas_now(service: Service, *, in_place: bool) -> int:
-    """Return the number of instances to aim for in the next step of a rollout.
-
-    A user volume is on one node. Further instances can start there only after the old one has released the volume.
-    """
-    spec = service.spec_of(service.version)
-    if spec is None:
-        return 0
-    if in_place and spec.files.personal_volumes:
-        return min(service.replicas, 1)
-    return service.replicas
-
-
-def _has_powered_off(job: Job) -> bool:
-    """Return whether a system container has exited because of `poweroff`."""
-    result = job.last_failure.result if job.last_failure is not None else None
-    return result is not None and result.exit_code == POWEROFF_EXIT_CODE and bool(job.spec.files.root_volume)
-
-
-def stops_first(service: Service, instances: Sequence[RolloutInstance]) -> bool:
-    """Return whether a rollout involves a version that must never run beside its replacement, as in a rollback."""
-    specs = [service.spec_of(version) for version in {service.version, *(instance.version for instance in instances)}]
-    return len(specs) > 1 and any(spec is not None and spec.deploy.stop_first for spec in specs)
-
-
-def conflicting_versions(service: Service, instances: Sequence[RolloutInstance]) -> set[int]:
-    """Return the versions that must not share a node with the desired version, because they write to the same files."""
-    spec = service.spec_of(service.version)
-    # Instances that share a node already share their files. That no longer applies once only one instance is wanted.
-    if spec is None or (service.replicas > 1 and not are_on_distinct_nodes(instances)):
-        return set()
-    other_versions = {instance.version for instance in instances if instance.version != service.version}
-    return {version for version in other_versions if share_files(spec, service.spec_of(version))}

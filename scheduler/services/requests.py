@@ -42,13 +42,14 @@ from scheduler.model.service import (
 from scheduler.model.spec.part import require
 from scheduler.model.spec_size import OBJECT_BYTES_MAX, SERVICE_BYTES_MAX, check_total_size
 from scheduler.placement.node import Membership
-from scheduler.services.controller import ServiceController, conflicting_versions
+from scheduler.services.controller import ServiceController
 from scheduler.services.events import emit_service_event
 from scheduler.services.global_mode import ignored_replicas, replicas_for_request
 from scheduler.services.instance_spec import instance_spec, share_files, shared_node_warnings
 from scheduler.services.instances import SILENCE_S_MAX
 from scheduler.services.limits import exceeded_limit
 from scheduler.services.observation import is_exposed
+from scheduler.services.progress import conflicting_versions
 from scheduler.services.projects import (
     alias_conflicts,
     belongs_to_other_project,
