@@ -28,7 +28,9 @@ from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
 from scheduler.model.spec.gang import Gang, GangAmount
 from scheduler.model.spec.health import Health, HttpCheck
 from scheduler.model.spec.life import Life
+from scheduler.model.spec.rows import Rows
 from scheduler.model.spec.script import Script
+from scheduler.model.spec.sizing import Sizing
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGE = DOCS / "reference/http-api.md"
@@ -94,7 +96,11 @@ def _fields(section: str) -> Iterator[str]:
     """Yield the Markdown table for the fields of a job section, or for the top-level fields if `section` is `job`."""
     prefix = "" if section == "job" else f"{section}."
     sample_job = JobBody(
-        gang=Gang(per_task=GangAmount()), script=Script(), life=Life(health=Health(http=HttpCheck(80)))
+        gang=Gang(per_task=GangAmount()),
+        script=Script(),
+        sizing=Sizing(),
+        rows=Rows((), ()),
+        life=Life(health=Health(http=HttpCheck(80))),
     )
     rows = [
         option

@@ -104,6 +104,11 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         return spec.deploy if spec is not None else Deploy()
 
     @property
+    def awaits_proof(self) -> bool:
+        """Whether a deployment of the desired version lasts until that version is proved."""
+        return self.deploy.awaits_proof
+
+    @property
     def has_trial(self) -> bool:
         """Whether the version `proven` has not passed its monitoring period yet."""
         return any(version.on_trial for version in self.versions if version.number == self.proven)
@@ -133,7 +138,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
         """Whether a failure of the desired version would now cause an automatic rollback."""
         if self.version != self.proven:
             return self.deploy.rolls_back
-        return self.has_trial and self.deploy.awaits_proof and self.deploy.rolls_back and bool(self.fallback)
+        return self.has_trial and self.awaits_proof and self.deploy.rolls_back and bool(self.fallback)
 
     @property
     def previous(self) -> int:

@@ -112,7 +112,7 @@ class UpdateMonitor(Component):
             text += f"; rolling back to version {changed.version}" if changed.version else ""
         else:
             changed = replace(service, update_failure=reason)
-            if not service.deploy.awaits_proof:
+            if not service.awaits_proof:
                 kind = NoticeKind.SERVICE_STEP
                 text = f"version {service.version} is not proved yet: {reason}"
         self._definitions.write(fx, service.key, changed, status_only=True)

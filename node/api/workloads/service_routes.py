@@ -410,7 +410,7 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
 def _monitoring(service: Service) -> str | msgspec.UnsetType:
     if not service.replicas or (service.version == service.proven and not service.has_trial):
         return msgspec.UNSET
-    return "awaited" if service.deploy.awaits_proof else "background"
+    return "awaited" if service.awaits_proof else "background"
 
 
 def _instance(context: RequestContext, view: InstanceView) -> InstanceDocument:

@@ -290,8 +290,9 @@ class GangTasks(Iterable[TimedStream]):
 
 
 def _may_gain_output(job: JobDocument, selection: JobTasks) -> bool:
-    is_script = job["asked"].get("directory") and not job["asked"].get("command")
-    if not is_open_ended(job) or is_script:  # A script writes through its rank 0.
+    if not is_open_ended(job):
+        return False
+    if job["asked"].get("directory") and not job["asked"].get("command"):  # A script writes through its rank 0.
         return False
     return is_gang_array(job) or not selection.tasks
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 import socket
@@ -82,7 +83,7 @@ def _listen(address: str, port: int) -> socket.socket:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         return socket.create_server((address, port), family=family, backlog=socket.SOMAXCONN)
     except OSError as error:
-        reason = (error.strerror or str(error)).partition(" (")[0]
+        reason = os.strerror(error.errno) if error.errno and error.errno > 0 else error.strerror
         raise CommandError(
             f"Cannot listen on port {port} of {address}: {reason}. Choose another with LOCAL:PORT, or any with :PORT."
         ) from None

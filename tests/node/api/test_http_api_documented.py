@@ -73,7 +73,7 @@ def test_every_event_kind_is_documented():
     rows = [part for row in re.findall(r"^\| (`[a-z]+\..*?) \|", TEXT, re.MULTILINE) for part in row.split(";")]
     documented = set()
     for row in rows:
-        subject, *rest = re.findall(r"`([a-z.]+)`", row)
+        subject, *rest = re.findall(r"`([a-z.-]+)`", row)
         documented |= {f"{subject}{suffix}" for suffix in rest} or {subject}
     assert documented == {kind.value for kind in NoticeKind}
 

@@ -46,12 +46,12 @@ def files_in(directory):
     return {path.name: path.read_bytes() for path in directory.iterdir() if path.is_file()}
 
 
-def test_create_reports_that_it_resets_strict_defaults(welcoming, fofoca, tmp_path):
+def test_create_starts_without_strict_defaults(welcoming, fofoca, tmp_path):
     path = tmp_path / "agent.toml"
     path.write_text("[limits]\nstrict_defaults = true\n")
     created = fofoca("cluster", "create", "--address", "192.168.1.11", "--config", str(path))
     assert not agent_config.load(path).limits.strict_defaults
-    assert "set limits.strict_defaults = true" in created.err
+    assert (created.code, created.err) == (0, "")
 
 
 def test_repeated_create_changes_nothing(welcoming, fofoca, tmp_path):

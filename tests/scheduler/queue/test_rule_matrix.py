@@ -26,6 +26,7 @@ from scheduler.model.settings import (
 )
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import After, Dependency
+from scheduler.model.spec.script import Script
 from scheduler.model.spec.sizing import Sizing
 from tests.scheduler.cluster import MIB
 from tests.scheduler.queue.rule_cluster import LAB, SHAPES, TASK, RuleCluster, queued
@@ -45,7 +46,7 @@ each_shape = pytest.mark.parametrize("shape", SHAPES.values(), ids=SHAPES)
 def limited(spec: JobSpec, rule: str) -> JobSpec:
     if rule == "qos memory" and spec.queueing.exclusive:
         # Without its own amount, an exclusive job counts its node's whole memory, which always exceeds this limit.
-        return replace(spec, sizing=Sizing())
+        return replace(spec, argv=(), script=Script(text="#!/bin/sh\n"), sizing=Sizing())
     if rule == "gpus":
         return replace(spec, request=spec.request + Resources(extra=(("gpu", 1),)))
     return queued(spec, licences={"tool": 1}) if rule == "licence" else spec
