@@ -8,6 +8,7 @@ import shlex
 from collections.abc import Sequence
 
 _SHELLS = ("sh", "ash", "bash")
+_INTERPRETER = re.compile(r"python[\d.]*|sh|ash|bash|Rscript|perl|ruby|julia|node")
 _PUNCTUATION = "();<>|&`\n"
 _SEPARATOR = re.compile(r"[();|&`\n]+")
 _BEFORE_PROGRAM = re.compile(r"if|then|elif|else|while|until|do|exec|env|time|timeout|nice|nohup|[!{]|[-\d].*|\w+=.*")
@@ -29,12 +30,24 @@ def programs(command: Sequence[str]) -> list[str]:
     return found
 
 
-def named_paths(command: Sequence[str], directory: str | os.PathLike[str]) -> list[str]:
-    """Return the relative paths below `directory` that exist and are words of a command, or values of its options."""
+def named_paths(command: Sequence[str], directory: str | os.PathLike[str], *, outside: bool = False) -> list[str]:
+    """Return the relative paths below `directory` that exist and are words of a command, or values of its options.
+
+    `outside` adds the paths that start with `../`.
+    """
     words = (word for words in _simple_commands(command) for word in words)
     paths = dict.fromkeys(os.path.normpath(word.rpartition("=")[2]) for word in words)
-    below = (path for path in paths if not os.path.isabs(path) and path.split(os.sep)[0] not in (".", ".."))
-    return [path for path in below if os.path.exists(os.path.join(directory, path))]
+    relative = (path for path in paths if not os.path.isabs(path) and path not in (".", ".."))
+    selected = (path for path in relative if outside or not path.startswith("../"))
+    return [path for path in selected if os.path.exists(os.path.join(directory, path))]
+
+
+def program_file(command: Sequence[str]) -> str:
+    """Return the path without which a command cannot start: its program, or its interpreter's script. It can be ""."""
+    words = next((words for words in _simple_commands(command) if words and words != [command[0]]), list(command))
+    if words and _INTERPRETER.fullmatch(os.path.basename(words[0])):
+        return next((os.path.normpath(word) for word in words[1:] if word != "-u"), "")
+    return os.path.normpath(words[0]) if words and "/" in words[0] else ""
 
 
 def _simple_commands(command: Sequence[str]) -> list[list[str]]:

@@ -136,6 +136,7 @@ class AskedDocument(TypedDict):
     project: NotRequired[str]
     workflow: NotRequired[str]
     original_job: NotRequired[int]
+    sync_manifest: NotRequired[str]
 
 class AssociationDocument(TypedDict):
     kind: Literal["association"]
@@ -1246,6 +1247,7 @@ class RerunBody(TypedDict):
     new_ids: NotRequired[bool | None]
     memory_bytes: NotRequired[int | None]
     time_limit_s: NotRequired[float | None]
+    uploads: NotRequired[Mapping[str, Sequence[str]]]
 
 class ReservationDocument(TypedDict):
     kind: Literal["reservation"]
@@ -1557,6 +1559,7 @@ class SubmitterBody(TypedDict):
     umask: NotRequired[int]
     env: NotRequired[Mapping[str, str]]
     command: NotRequired[Sequence[str]]
+    waits: NotRequired[bool]
 
 class TaskDocument(TypedDict):
     index: int

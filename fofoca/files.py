@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from itertools import chain
@@ -22,6 +23,9 @@ COPY_BYTES_PER_S_MIN = 1 << 20
 """The slowest expected transfer between nodes. An upload is acknowledged only after a second node has it."""
 ATTEMPTS_MAX = 3
 TASKS_PER_PAGE = 10_000
+STOP_WAIT_S = 60.0
+"""How long a download waits for cancelled tasks to exit and store the results of `--sync`."""
+STOP_POLL_S = 0.3
 
 Progress = Callable[[str, int, int], None]
 """Receives the name of a transfer, the number of bytes transferred so far, and the total or 0 if it is unknown."""
@@ -108,7 +112,13 @@ def download(
 
     from fofoca.sync_results import merge_results
 
-    job, digests = _artifacts(agents, job_id)
+    job, digests, is_stopping = _artifacts(agents, job_id)
+    deadline = time.monotonic() + STOP_WAIT_S
+    while is_stopping and time.monotonic() < deadline:
+        time.sleep(STOP_POLL_S)
+        job, digests, is_stopping = _artifacts(agents, job_id)
+    if is_stopping:
+        warn(f"cancelled tasks have not stored their results yet. Run `fofoca job download {job_id}` later")
     if not digests:
         raise NoArtifacts(_describe_no_artifacts(job))
     has_many_tasks = bool(job["asked"].get("array") or job["asked"].get("nodes"))
@@ -182,8 +192,9 @@ def fetch(
             return
 
 
-def _artifacts(agents: Agents, job_id: int | str) -> tuple[JobDocument, dict[int, str]]:
-    """Return a job's document, and the digest of the artifacts of each task that has any."""
+def _artifacts(agents: Agents, job_id: int | str) -> tuple[JobDocument, dict[int, str], bool]:
+    """Return a job's document, the digest of each task's artifacts, and whether cancelled tasks will add results."""
+    is_stopping = False
     digests = dict[int, str]()
     first = 0
     ranks = None  # Older agents reject this parameter, and have no arrays of gangs.
@@ -196,9 +207,11 @@ def _artifacts(agents: Agents, job_id: int | str) -> tuple[JobDocument, dict[int
             result = task.get("result")
             if result and result.get("artifacts"):
                 digests[task["index"]] = result["artifacts"]
+            if task["state"] == "cancelled" and task["node"] and not result:
+                is_stopping |= all(earlier["attempt"] != task["attempt"] for earlier in task["previous"])
         first += TASKS_PER_PAGE
         if len(job["tasks"]) < TASKS_PER_PAGE:
-            return job, digests
+            return job, digests, is_stopping and "sync_manifest" in job["asked"]
 
 
 def _describe_no_artifacts(job: JobDocument) -> str:

@@ -96,6 +96,33 @@ def _has_files(job: Mapping[str, Any]) -> bool:
     return any(map(job.get("files", {}).get, ("uploads", "artifacts", "inputs")))
 
 
+def _lacks_program(job: Mapping[str, Any], directory: str | os.PathLike[str], warn: Warn) -> bool:
+    """Return whether a command without an image needs the directory, because its uploads omit its local program.
+
+    Any other local file that it names can be an output, so that only causes a warning.
+    """
+    from fnmatch import fnmatchcase
+
+    from fofoca.archives import upload_name
+    from fofoca.command_words import named_paths, program_file
+
+    files = job.get("files", {})
+    if job.get("image") or "script" in job or files.get("inputs") or not (job.get("argv") and _has_files(job)):
+        return False
+    provided = [*(upload_name(path, directory) for path in files.get("uploads", ())), *files.get("artifacts", ())]
+    missing = [
+        path
+        for path in named_paths(job["argv"], directory)
+        if os.path.isfile(os.path.join(directory, path))
+        and not any(name in ("", path) or fnmatchcase(path, name) or path.startswith(f"{name}/") for name in provided)
+    ]
+    if program_file(job["argv"]) in missing:
+        return True
+    for path in missing:
+        warn(f"{path} is not among the uploads. If the job reads it, add --sync")
+    return False
+
+
 def with_uploads(
     agents: Agents,
     body: Mapping[str, Any],
@@ -109,11 +136,12 @@ def with_uploads(
     from fofoca.files import upload
 
     jobs = jobs_of(body)
-    paths = dict.fromkeys(path for job in jobs for path in job.get("files", {}).get("uploads", ()))
-    if sync:
+    is_automatic = not sync and _lacks_program(body, directory, warn)
+    if sync or is_automatic:
         from fofoca.sync import with_directory
 
-        jobs = with_directory(agents, jobs, directory, warn, progress)
+        return with_jobs(body, with_directory(agents, jobs, directory, warn, progress, is_automatic=is_automatic))
+    paths = dict.fromkeys(path for job in jobs for path in job.get("files", {}).get("uploads", ()))
     digests = dict(zip(paths, upload(agents, paths, progress, directory), strict=True))
     for index, job in enumerate(jobs):
         if uploads := job.get("files", {}).get("uploads"):

@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import json
 import os
+import shlex
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from fofoca import gitignore
-from fofoca.archives import ArchiveError, pack_bytes, pack_entries, upload_name
+from fofoca.archives import ArchiveError, pack_bytes, pack_entries, read_files, upload_name
 from fofoca.command_words import named_paths
 from fofoca.errors import ClientError
-from fofoca.files import Progress, Warn, upload_archive
+from fofoca.files import Progress, Warn, fetch, upload, upload_archive
 from fofoca.sync_cache import SentArchive, SyncCache
 from fofoca.sync_manifest import DIRECTORY, MANIFEST, fingerprint, walk
 from fofoca.transport.agents import Agents
@@ -37,6 +38,18 @@ class DirectoryTooLarge(ArchiveError):
     """A directory exceeds BYTES_MAX or FILES_MAX."""
 
 
+class Copy(NamedTuple):
+    """The description of a copy. The manifest has it under its own name, so that a rerun can make the copy again."""
+
+    directory: str
+    named: list[str]
+    """The paths that the commands name."""
+    is_automatic: bool
+    uploads: dict[str, str]
+    """The digest of each separate upload, by its local path."""
+    archives: list[str]
+
+
 def with_directory(
     agents: Agents,
     jobs: Sequence[Mapping[str, Any]],
@@ -48,7 +61,7 @@ def with_directory(
 ) -> list[dict[str, Any]]:
     """Upload a directory, and return the bodies of jobs that start in a copy of it and return their results.
 
-    The `files.uploads` of the jobs must still be local paths, which the caller uploads afterwards. `is_automatic` means
+    The `files.uploads` of the jobs must still be local paths, and are uploaded too. `is_automatic` means
     that the user did not request the copy. It then always includes the files that the commands name, and only those if
     the directory is a home directory or too large.
 
@@ -58,21 +71,50 @@ def with_directory(
     if agents.get_cluster_version().json()["active"] < 9:
         raise ClientError("--sync needs cluster version 9. Until the upgrade is complete, use --upload and --artifact.")
     commands = (job.get("argv") or job.get("script", {}).get("arguments", ()) for job in jobs)
-    named = list(dict.fromkeys(path for command in commands for path in named_paths(command, root)))
-    uploads = {path for job in jobs for path in job.get("files", {}).get("uploads", ())}
-    try:
-        manifest = {name: value for path in uploads for name, value in _upload_fingerprints(path, root)}
-        listing = _select(root, [path for path in named if path not in manifest], manifest, warn, is_automatic)
-        digests = _send(agents, root, listing, manifest, progress)
-    except OSError as error:
-        raise ArchiveError(f"Cannot upload {error.filename or root}: {error.strerror}.") from None
+    named = list(dict.fromkeys(path for command in commands for path in named_paths(command, root, outside=True)))
+    uploads = {path: "" for job in jobs for path in job.get("files", {}).get("uploads", ())}
+    copy, manifest = _make_copy(agents, Copy(str(root), named, is_automatic, uploads, []), warn, progress)
     bodies = []
     for job in jobs:
         files = dict(job.get("files", {}))
-        files["uploads"] = [*files.get("uploads", ()), *digests]
+        files["uploads"] = [*(copy.uploads[path] for path in files.get("uploads", ())), *copy.archives, manifest]
         files["artifacts"] = [*files.get("artifacts", ()), MANIFEST]
         bodies.append({**job, "files": files})
     return bodies
+
+
+def copy_again(agents: Agents, manifest: str, warn: Warn, progress: Progress | None = None) -> dict[str, list[str]]:
+    """Upload the current directory as for the job that has the manifest with this digest.
+
+    Returns the replacements for each of that job's uploads, or none if the job has a copy of another directory.
+    """
+    try:
+        entries = json.loads(read_files(fetch(agents, manifest), manifest)[MANIFEST])
+        old = Copy(*json.loads(entries[MANIFEST]))
+    except (KeyError, TypeError, ValueError):  # Another client has made the manifest. The node warns about the copy.
+        return {}
+    if old.directory != str(Path.cwd()):
+        warn(f"the job was submitted in {old.directory}. Fetch its new results there with `fofoca job download`")
+        return {}
+    new, new_manifest = _make_copy(agents, old, warn, progress)
+    replacements = {digest: list[str]() for digest in old.archives}
+    replacements |= {digest: [new.uploads[path]] for path, digest in old.uploads.items()}
+    return replacements | {manifest: [*new.archives, new_manifest]}
+
+
+def _make_copy(agents: Agents, copy: Copy, warn: Warn, progress: Progress | None) -> tuple[Copy, str]:
+    """Upload the files of a copy. Return its description with the current digests, and the digest of its manifest."""
+    root = Path(copy.directory)
+    try:
+        uploaded = {name: value for path in copy.uploads for name, value in _upload_fingerprints(path, root)}
+        listing = _select(root, copy.named, uploaded, warn, copy.is_automatic)
+        archives, fingerprints = _send(agents, root, listing, progress)
+    except OSError as error:
+        raise ArchiveError(f"Cannot upload {error.filename or root}: {error.strerror}.") from None
+    digests = dict(zip(copy.uploads, upload(agents, copy.uploads, progress, root), strict=True))
+    copy = copy._replace(uploads=digests, archives=archives)
+    manifest = json.dumps({**fingerprints, **uploaded, MANIFEST: json.dumps(copy)}, sort_keys=True).encode()
+    return copy, upload_archive(agents, pack_bytes({MANIFEST: manifest}))
 
 
 def _upload_fingerprints(path: str, root: Path) -> Iterator[tuple[str, str]]:
@@ -86,14 +128,27 @@ def _upload_fingerprints(path: str, root: Path) -> Iterator[tuple[str, str]]:
 
 
 def _select(root: Path, named: Sequence[str], uploaded: Mapping[str, str], warn: Warn, is_automatic: bool) -> Listing:
-    """Return the files to send."""
-    named_files = [path for path in named if (root / path).is_file()]
-    if not is_automatic:
-        listing = _list_directory(root, uploaded)
-        for path in named_files:
-            if path not in listing:
-                warn(f"{path} is not sent, because it is ignored or below a link. To send it, add `--upload {path}`")
-        return listing
+    """Return the files to send, and warn about the named paths that the task will not find."""
+    named = [path for path in named if path not in uploaded]
+    listing = _list_automatic(root, named, uploaded, warn) if is_automatic else _list_directory(root, uploaded)
+    # An upload below a link needs a real directory in the link's place.
+    for parent in {str(parent) for name in uploaded for parent in Path(name).parents}:
+        if (root / parent).is_symlink():
+            listing.pop(parent, None)
+    for path in named:
+        target = os.path.relpath(os.path.realpath(root / path), root)
+        advice = f"To send it, add `--upload {shlex.quote(path)}`"
+        if path.startswith("../"):
+            name = shlex.quote(upload_name(path, root))
+            warn(f"{path} is outside the directory that the job gets. {advice}, and write {name} in the command")
+        elif target.startswith("../"):
+            warn(f"{path} is not sent, because a link leads outside the directory. {advice}")
+        elif (root / path).is_file() and not (target in listing or target in uploaded):
+            warn(f"{path} is not sent, because it is ignored. {advice}")
+    return listing
+
+
+def _list_automatic(root: Path, named: Sequence[str], uploaded: Mapping[str, str], warn: Warn) -> Listing:
     listing = {}
     reason = "it is a home or root directory" if root in (Path.home(), Path(root.anchor)) else ""
     if not reason:
@@ -103,8 +158,8 @@ def _select(root: Path, named: Sequence[str], uploaded: Mapping[str, str], warn:
             reason = "it is too large"
     if reason:
         warn(f"the job gets only the files that its command names, and no copy of {root}, because {reason}")
-    for path in named_files:
-        if (root / path).parent.resolve() == (root / path).parent:
+    for path in named:
+        if (root / path).is_file() and (root / path).parent.resolve() == (root / path).parent:
             listing[path] = (root / path).lstat()
     _check_size(root, listing)
     return listing
@@ -146,10 +201,8 @@ def _check_size(root: Path, listing: Listing) -> None:
     )
 
 
-def _send(
-    agents: Agents, root: Path, listing: Listing, uploaded: Mapping[str, str], progress: Progress | None
-) -> list[str]:
-    """Upload the files that the cluster lacks and the manifest. Return the digests of all archives, in order."""
+def _send(agents: Agents, root: Path, listing: Listing, progress: Progress | None) -> tuple[list[str], dict[str, str]]:
+    """Upload the files that the cluster lacks. Return the digests of all archives in order, and the fingerprints."""
     current = {name: fingerprint(root / name) for name in listing}
     cache = SyncCache(root)
     archives = _reusable(agents, cache.archives, current)
@@ -166,8 +219,7 @@ def _send(
     # New results may replace ignored results of earlier jobs, unless the user has edited those.
     cache.results = {name: value for name, value in cache.results.items() if os.path.lexists(root / name)}
     cache.save()
-    manifest = json.dumps({**cache.results, **current, **uploaded}, sort_keys=True).encode()
-    return [*(archive.digest for archive in archives), upload_archive(agents, pack_bytes({MANIFEST: manifest}))]
+    return [archive.digest for archive in archives], cache.results | current
 
 
 def _reusable(agents: Agents, archives: Sequence[SentArchive], current: Mapping[str, str]) -> list[SentArchive]:

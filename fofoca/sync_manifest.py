@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import os
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 MANIFEST = ".fofoca-sync"
@@ -17,6 +17,11 @@ MANIFEST_BYTES_MAX = 64 << 20
 DIRECTORY = "d"
 """The fingerprint of every directory."""
 _NEVER_SYNCED = (".git", "__pycache__", ".fofoca")
+
+
+def manifest_digest(uploads: Sequence[str], artifacts: Sequence[str]) -> str:
+    """Return the digest of a job's manifest, which is its last upload, or "" if the job does not run in a copy."""
+    return uploads[-1] if uploads and MANIFEST in artifacts else ""
 
 
 def walk(

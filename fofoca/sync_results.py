@@ -41,8 +41,10 @@ def merge_results(staged: Mapping[str, Path], directory: Path, job_id: int, warn
             cache.results[name] = value
             paths.append(directory / name)
             continue
-        else:
+        elif originals[name]:
             conflicts["would replace files that have changed here"].append(name)
+        else:
+            conflicts["would replace ignored or new files, which the job did not receive"].append(name)
         for label, value in by_task.items():
             target = f"{aside.name}/{label}/{name}" if label else f"{aside.name}/{name}"
             if not _move(staged[label], directory, name, replaceable=(value,), target=target):

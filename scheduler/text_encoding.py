@@ -34,7 +34,9 @@ _ARCHIVE_MAGIC = {
     "7-Zip": re.compile(rb"7z\xbc\xaf\x27\x1c"),
 }
 _NON_TEXT_MAGIC = {
-    "is a spreadsheet; save it as CSV": re.compile(rb"(?s)PK\x03\x04.*(?:Content_Types|opendocument)|\xd0\xcf\x11\xe0"),
+    "is a spreadsheet; save it as CSV": re.compile(
+        rb"(?s)PK\x03\x04.*(?:Content_Types|opendocument|docProps/|_rels/|xl/work)|\xd0\xcf\x11\xe0"
+    ),
     "is a Parquet file; convert it to CSV": re.compile(rb"PAR1"),
     "is a PDF file": re.compile(rb"%PDF"),
     "is a web page; the download may have required a login": re.compile(rb"(?i)\s*<(?:!doctype )?html"),

@@ -9,6 +9,7 @@ import shutil
 import sys
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from itertools import takewhile
 from pathlib import Path
 from typing import Any
 
@@ -25,12 +26,18 @@ INTERPRETERS = {
     ".pl": "perl", ".rb": "ruby", ".jl": "julia", ".js": "node",
 }  # fmt: skip
 NAMED_MAX = 8
+ASSIGNMENT = re.compile(r"[A-Za-z_]\w*=")
 
 
 def check_program(command: Sequence[str]) -> None:
     """Raise CommandError if a command starts with a misspelled script, or with a local file that is not a program."""
     program = command[0]
     suffix = Path(program).suffix
+    assignments = list(takewhile(ASSIGNMENT.match, command))
+    if assignments and not os.path.exists(program):
+        options = [word for assignment in assignments for word in ("--env", assignment)]
+        corrected = _command_line(command, command[len(assignments) :], options)
+        raise CommandError(f"Cannot run {program}: it is a variable. Run `{corrected}`.")
     if os.path.isabs(program) or shutil.which(program):
         return
     if not os.path.isfile(program):
@@ -62,11 +69,13 @@ def missing_image(command: Sequence[str], body: Mapping[str, Any]) -> CommandErr
     image = _likely_image(command, body, names)
     options = ["--image", image or "IMAGE"]
     is_project = Path.cwd() not in (Path.home(), Path("/"))
-    if is_project and "every" not in body and not body.get("files", {}).get("uploads"):
+    if is_project and "every" not in body and not any(map(click.get_current_context().params.get, ("sync", "upload"))):
         options.append("--sync")
     corrected = _command_line(command, command, options)
     if not image:
-        text += " No image seems to have this program. Add one with `fofoca image import` or `fofoca image build`."
+        is_admin = connect.agents().get_identity().json()["role"] == "admin"
+        step = "Add one" if is_admin else "Ask an administrator to add one"
+        text += f" No image seems to have this program. {step} with `fofoca image import NAME FILE`."
     elif others := [name for name in names if name != image]:
         text += f" Other images are {abbreviate_list(others, NAMED_MAX)}."
     action = "To run it in an image, with a copy of this directory" if "--sync" in options else "To run it in an image"
@@ -76,7 +85,7 @@ def missing_image(command: Sequence[str], body: Mapping[str, Any]) -> CommandErr
 def _likely_image(command: Sequence[str], body: Mapping[str, Any], names: Sequence[str]) -> str:
     """Return the image that most likely has a command's programs, or "". `names` starts with the largest image."""
     first_line = body.get("script", {}).get("text", "").partition("\n")[0]
-    started = programs(first_line.removeprefix("#!").split() or command)
+    started = programs(re.sub(r"^#!\s*(\S*/env\b)?", "", first_line).split() or command)
     stems = {re.sub(r"[\d.]+$", "", os.path.basename(program)) for program in started}
     for name in names:
         if stems.intersection(re.split(r"[^a-z]+", name.partition(":")[0])):

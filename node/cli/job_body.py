@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any, Literal, TypeVar, overload
@@ -92,6 +93,8 @@ def with_submitter(
     body = submitter.with_submitter(body, directory, env)
     if session:
         body["submitter"]["command"] = session
+    if click.get_current_context().params.get("wait"):
+        body["submitter"]["waits"] = True
     return body
 
 
@@ -130,7 +133,8 @@ def _with_packages(body: dict[str, Any], pip: tuple[str, ...]) -> dict[str, Any]
 
 def with_uploads(body: dict[str, Any], directory: Path, *, sync: bool) -> dict[str, Any]:
     """Upload the local paths of a job or workflow, which start at `directory`, and return the body with digests."""
-    if not sync and not any(job.get("files", {}).get("uploads") for job in submitter.jobs_of(body)):
+    files = [job.get("files", {}) for job in submitter.jobs_of(body)]
+    if not sync and not any(part.get("uploads") or part.get("artifacts") for part in files):
         return body
     from node.cli.progress import transfer_progress
 
@@ -152,9 +156,9 @@ def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[
     if file is None:
         body = body_of(command, options)
         # An upload, a volume or an earlier job can provide the program.
-        if not context.meta.get(DASHES, True) and body.keys().isdisjoint(
-            ("image", "files", "script", "queueing", "rows")
-        ):
+        is_local = body.keys().isdisjoint(("image", "files", "script", "queueing", "rows"))
+        is_assignment = "argv" in body and re.fullmatch(r"[A-Za-z_]\w*=[^/]*", command[0])
+        if is_assignment or (is_local and not context.meta.get(DASHES, True)):
             from node.cli.command_mistakes import check_program
 
             check_program(command)

@@ -85,6 +85,8 @@ class Stream:
     """If true, later attempts are not printed."""
     held: bool = False
     """If true, the task's command waits for the reader even while the reader makes no progress."""
+    on_retry: Callable[[int, int], None] | None = None
+    """Receives the task and the attempt before the output of a later attempt is printed."""
     offset: int = 0
     size: int | None = None
     newest: int = 0
@@ -103,7 +105,10 @@ class Stream:
         """Print the next chunk. Return False if no more output is available yet."""
         response = self._request(CHUNK_BYTES, wait_s)
         self.last_response_at = time.monotonic()
-        self.attempt = int(response.headers.get("x-attempt", 0))
+        attempt = int(response.headers.get("x-attempt", 0))
+        if self.on_retry is not None and attempt > 1 and attempt != self.attempt:
+            self.on_retry(self.task, attempt)
+        self.attempt = attempt
         self.newest = int(response.headers.get("x-newest-attempt", self.attempt))
         self.offset = int(response.headers.get("x-next-offset", self.offset + len(response.body)))
         self.size = int(response.headers["x-size"]) if "x-size" in response.headers else None

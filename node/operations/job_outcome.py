@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from fofoca.documents import JobDocument, TaskDocument
 from node.base.plain_text import printable
+from scheduler.model.formatting import format_size
 
 FAILED_TASKS_SHOWN = 3
 
@@ -21,6 +22,17 @@ def describe_outcome(job: JobDocument) -> str:
         parts.append(f"and {unsuccessful_count - len(parts)} more")
     details = ": " + "; ".join(parts) if parts else ""
     return f"job {job['id']} ({job['name']}) {job['state']}" + details
+
+
+def memory_advice(job: JobDocument) -> list[str]:
+    """Return one line with the next step if a batch job's last failure was a lack of memory, and otherwise none."""
+    failure = job.get("last_failure")
+    if job["state"] != "failed" or not failure or not failure["reason"].startswith("out of memory"):
+        return []
+    request = job["asked"]
+    size_bytes = max(request.get("memory_bytes", 0), request.get("retry_memory_bytes", 0))
+    rerun = f"fofoca job rerun {job['id']} --failed --memory {format_size(2 * size_bytes)}"
+    return [f"To give it more memory, run `{rerun}`, or submit it with a larger --memory or --retry-memory."]
 
 
 def _describe_task(task: TaskDocument) -> str:

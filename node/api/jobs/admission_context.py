@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import stat
 from collections.abc import Iterator
@@ -43,12 +44,14 @@ class Submitter(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The current directory, umask and environment of a client on a node, for its commands without an image.
 
     `command` is the command of an interactive session, whose job runs only a placeholder.
+    `waits` is true if the client waits for the job, and can then fetch the results from a copy of the directory.
     """
 
     directory: str
     umask: int = 0o022
     env: dict[str, str] = {}
     command: tuple[str, ...] = ()
+    waits: bool = False
 
     def __post_init__(self) -> None:
         if "\0" in self.directory + self.env.get("PATH", "") or not all(map(VARIABLE.fullmatch, self.env)):
@@ -107,9 +110,11 @@ def with_context(context: RequestContext, spec: JobSpec, submitter: Submitter | 
         raise _sync_required(submitter)
     env = {name: value for name, value in submitter.env.items() if not ACCOUNT_VARIABLES.fullmatch(name)}
     account = rules.admin_account.name
-    warnings = list(_private_programs(command, submitter, account)) if rules.is_lab else []
+    warnings = list(_private_programs(context, command, submitter, account)) if rules.is_lab else []
     if not spec.files.has_work_directory:
         warnings.append(JobWarning(f"the command runs as the user {account}, who needs access to its files", ""))
+        if rules.is_lab:
+            warnings += _closed_directory(context, spec.script.directory if spec.script else submitter.directory)
     return _inheriting(on_host, replace(submitter, env=env)), warnings
 
 
@@ -163,12 +168,29 @@ def _as_script_of_nobody(
     assert spec.script is not None
     if spec.script.stdout == os.devnull and submitter is None:  # srun and salloc need no output file.
         return spec, []
-    # The submitter of an attached job waits for its results.
-    needs_copy = may_sync and not _is_open_to_all(spec.script.directory, for_writing=spec.attached)
-    if needs_copy and submitter is not None and spec.script.directory == submitter.directory:
-        raise _sync_required(submitter)
+    directory = spec.script.directory
+    if may_sync and submitter is not None and directory == submitter.directory:
+        waits = spec.attached or submitter.waits
+        if not _is_open(context, directory, for_writing=waits):
+            raise _sync_required(submitter)
+    warnings = [] if spec.files.has_work_directory else list(_closed_directory(context, directory, may_sync=may_sync))
     spec, warning = _with_output_in_logs(context, spec, submitter, stdout=os.devnull, account="nobody")
-    return spec, [warning]
+    return spec, [warning, *warnings]
+
+
+def _closed_directory(context: RequestContext, directory: str, *, may_sync: bool = False) -> Iterator[JobWarning]:
+    """Warn if a job of the lab's owner cannot write to its directory. A schedule cannot have a copy instead."""
+    if not directory or _is_open(context, directory, for_writing=True):
+        return
+    problem = "cannot write to" if _is_open(context, directory, for_writing=False) else "will fail to enter"
+    advice = "To get the files that it writes, add --sync"
+    if not may_sync:
+        target = shlex.quote(f"/home/{os.path.basename(directory) or 'job'}-jobs")
+        is_project = directory not in ("/", "/root", "/tmp")  # noqa: S108 (a name only)
+        create = f"cp -rT {shlex.quote(directory)} {target}" if is_project else f"mkdir -p {target}"
+        advice = f"Run `{create} && chown -R nobody {target} && cd {target}`, and submit it there"
+        advice += "" if is_project else " with its files"
+    yield JobWarning(f"the job {problem} {directory}, because it runs as the user nobody. {advice}", "")
 
 
 def _with_output_in_logs(
@@ -191,22 +213,31 @@ def _with_output_in_logs(
     return replace(spec, script=replace(script, stdout=stdout, stderr="")), JobWarning(text, WarningCode.LAB_SCRIPT)
 
 
-def _is_open_to_all(directory: str, *, for_writing: bool) -> bool:
-    """Return whether a job of any account can enter a directory, and optionally write to it."""
+def _is_open(context: RequestContext, directory: str, *, for_writing: bool) -> bool:
+    """Return whether a job of the lab's owner can enter a directory, and optionally write to it."""
+    account = context.services.admission.admin_account
+
+    def permits(path: Path, bit_of_others: int) -> bool:
+        status = path.stat()
+        is_owner = account is not None and status.st_uid == account.uid
+        return bool(status.st_mode & (bit_of_others << 6 if is_owner else bit_of_others))
+
     path = Path(directory)
     try:
-        can_enter = all(parent.stat().st_mode & stat.S_IXOTH for parent in (path, *path.parents))
-        can_write = bool(path.stat().st_mode & stat.S_IWOTH)
+        can_enter = all(permits(parent, stat.S_IXOTH) for parent in (path, *path.parents))
+        can_write = permits(path, stat.S_IWOTH) and path.is_relative_to("/home")  # The sandbox is otherwise read-only.
     except (OSError, ValueError):
         return False
     return can_enter and (can_write or not for_writing) and not private_directory(directory)
 
 
-def _private_programs(command: tuple[str, ...], submitter: Submitter, account: str) -> Iterator[JobWarning]:
+def _private_programs(
+    context: RequestContext, command: tuple[str, ...], submitter: Submitter, account: str
+) -> Iterator[JobWarning]:
     """Warn about the submitter's programs that another account cannot start, such as a Python below /root."""
     for program in programs(command):
         path = shutil.which(program, path=submitter.env.get("PATH", os.defpath))
-        if path is not None and not _is_open_to_all(os.path.dirname(os.path.realpath(path)), for_writing=False):
+        if path is not None and not _is_open(context, os.path.dirname(os.path.realpath(path)), for_writing=False):
             text = f"the job runs as the user {account}, who cannot access {path}"
             yield JobWarning(text if "/" in program else f"{text}. It uses the next {program} in PATH", "")
 

@@ -1,11 +1,12 @@
-"""Give a rerun another memory request or time limit, as if it had been submitted with it."""
+"""Give a rerun another memory request, time limit or uploads, as if it had been submitted with them."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace
 
+from fofoca.sync_manifest import manifest_digest
 from node.base.errors import Conflict, InvalidValue
 from scheduler.core.clock import format_time
 from scheduler.home.deadlines import latest_start_unix_s
@@ -26,6 +27,28 @@ def with_memory(spec: JobSpec, memory_bytes: int) -> JobSpec:
     if spec.limit.memory_bytes == spec.request.memory_bytes:  # A rerun has no option for the limit.
         spec = replace(spec, limit=replace(spec.limit, memory_bytes=memory_bytes))
     return resized(spec, memory_bytes=memory_bytes)
+
+
+def with_uploads(spec: JobSpec, replacements: Mapping[str, tuple[str, ...]]) -> JobSpec:
+    """Return a spec in which each upload is replaced with the digests that `replacements` has for it."""
+    if not replacements or _has_old_copy(spec, replacements):  # Replacing a part of a copy would break it.
+        return spec
+    uploads = tuple(new for old in spec.files.uploads for new in replacements.get(old, (old,)))
+    return replace(spec, files=replace(spec.files, uploads=uploads))
+
+
+def _has_old_copy(spec: JobSpec, replacements: Mapping[str, tuple[str, ...]]) -> bool:
+    return manifest_digest(spec.files.uploads, spec.files.artifacts) not in ("", *replacements)
+
+
+def describe_old_copies(specs: list[JobSpec], replacements: Mapping[str, tuple[str, ...]]) -> Iterator[str]:
+    """Yield a warning for each job of a rerun that starts in its earlier copy of the submitter's directory."""
+    for spec in specs:
+        if _has_old_copy(spec, replacements):
+            yield (
+                f"{spec.name} runs in the old copy of its directory, without your later edits (to use the current "
+                "files, run `fofoca job rerun` in that directory, with the ID of its latest job)"
+            )
 
 
 def without_missed_deadlines(specs: list[JobSpec], unix_s: float) -> tuple[list[JobSpec], list[str]]:

@@ -13,17 +13,24 @@ import msgspec
 from msgspec.structs import replace
 
 from node.api.framework.forward import at_home
+from node.api.framework.host_accounts import require_account
 from node.api.framework.parameters import STRICT
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler, route
 from node.api.jobs.admission import Work, admit
 from node.api.jobs.admission_context import Submitter
 from node.api.jobs.job_routes import KEY_LENGTH_MAX, idempotency_key
-from node.api.jobs.rerun_changes import describe_lost_increases, with_changes, without_missed_deadlines
+from node.api.jobs.rerun_changes import (
+    describe_lost_increases,
+    describe_old_copies,
+    with_changes,
+    with_uploads,
+    without_missed_deadlines,
+)
 from node.api.jobs.submission_home import HOME, KEY, at_requested_home
 from node.api.jobs.warnings import WARNINGS_MAX
 from node.api.schema.job_schema import JobBody, job_spec
-from node.base.errors import Conflict, InvalidValue
+from node.base.errors import Conflict, InvalidValue, NotPermitted
 from node.base.notation.task_ranges import parse_ranges
 from node.driver.home_service import HomeService
 from scheduler.home.job_table import JobTable
@@ -65,6 +72,7 @@ class RerunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     default.
     `hold` holds the first of the new jobs.
     `memory_bytes` and `time_limit_s` replace the values of the job in the path, but not those of other steps.
+    `uploads` maps the digest of an upload to the digests that replace it. Only the job's owner can use it.
     """
 
     failed: bool = False
@@ -75,6 +83,7 @@ class RerunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     new_ids: bool | None = None
     memory_bytes: int | None = None
     time_limit_s: float | None = None
+    uploads: dict[str, tuple[str, ...]] = {}
 
 
 class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -195,6 +204,12 @@ def _requested_specs(context: RequestContext, body: RerunBody, steps: list[Step]
     specs = [as_submitted(home.machine.cluster_settings, step.spec) for step in steps]
     specs = with_changes(specs, context.job.spec, memory_bytes=body.memory_bytes, time_limit_s=body.time_limit_s)
     specs, warnings = without_missed_deadlines(specs, time.time())
+    if body.uploads and context.principal.name != context.job.owner:
+        raise NotPermitted(f"Cannot replace the files of job {context.job.id}. Only its owner can do that.")
+    for spec in specs if body.uploads else ():
+        require_account(context.principal, spec, f"replace the files of job {context.job.id}")
+    warnings += describe_old_copies(specs, body.uploads)
+    specs = [with_uploads(spec, body.uploads) for spec in specs]
     if body.hold:
         specs[0] = replace(specs[0], queueing=replace(specs[0].queueing, hold=True))
     if body.requeue:

@@ -290,6 +290,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     - `after_any`: whether one satisfied dependency is sufficient.
     - `workflow`: an identifier that the steps of one workflow share.
     - `original_job`: the job whose ID this rerun has in Slurm's variables and file names.
+    - `sync_manifest`: the digest of the upload that lists the files of `--sync`, if the job runs in such a copy.
     - `tasks` to `gid`: the properties of a batch script and its user.
     - `whole_node`: the part of a node that the job uses exclusively: `all`, `memory`, `cores` (with the requested
       memory per core) or `cores-only`.
@@ -350,6 +351,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     project: str = ""
     workflow: str = ""
     original_job: int = 0
+    sync_manifest: str = ""
 
 
 class WaitingDocument(msgspec.Struct, frozen=True, kw_only=True):

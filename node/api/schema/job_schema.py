@@ -204,7 +204,7 @@ def _check(job: JobBody) -> None:
     memory_bytes = max(job.memory_bytes, job.limit.memory_bytes)
     if 0 < job.retry_memory_bytes <= memory_bytes and not job.queueing.exclusive:
         expected = f"Use more than the memory of the first attempt, which is {format_size(memory_bytes)}."
-        raise InvalidValue("retry_memory_bytes", job.retry_memory_bytes, expected)
+        raise InvalidValue("retry_memory_bytes", format_size(job.retry_memory_bytes), expected)
     if job.network not in NETWORKS:
         raise InvalidValue("network", job.network, f"Use one of {', '.join(NETWORKS)}.")
     for name in job.env:

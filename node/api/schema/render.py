@@ -10,6 +10,7 @@ from typing import Any, TypeVar, cast
 
 import msgspec
 
+from fofoca.sync_manifest import manifest_digest
 from node.api.schema.documents import (
     AskedDocument,
     ExplanationDocument,
@@ -169,6 +170,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         workflow=spec.workflow,
         project=spec.project,
         original_job=spec.original_job,
+        sync_manifest=manifest_digest(spec.files.uploads, spec.files.artifacts),
     )
 
 

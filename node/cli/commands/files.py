@@ -17,6 +17,7 @@ from node.cli.arguments import FINISHED_JOB_ID, READ_JOB_TASKS, JobTasks
 from node.cli.progress import transfer_progress
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.command_support.repeated_commands import require_own_process
 from node.command_support.risk_prompt import print_warning
 from scheduler.model import released_reasons
 from scheduler.model.formatting import abbreviate_list
@@ -81,10 +82,11 @@ def receive_results(job_id: int, directory: str, *, quiet: bool = False) -> None
 )
 @click.option("--memory", metavar="SIZE", help="Request this memory for each task, or for each node of a script.")
 @click.option("--time", "time_limit", metavar="TIME", help="Use this time limit, such as 90m or 2h.")
+@click.option("--wait", is_flag=True, help="Wait for the new jobs, and exit with code 1 unless they succeeded.")
 @click.option("--json", "as_json", is_flag=True, help="Print the new job IDs by name.")
 @connect.connection_options
 def rerun(
-    job: int, failed: bool, new_ids: bool | None, memory: str | None, time_limit: str | None, as_json: bool
+    job: int, failed: bool, new_ids: bool | None, memory: str | None, time_limit: str | None, wait: bool, as_json: bool
 ) -> None:
     """Submit a finished job again, and print the ID of each new job.
 
@@ -92,11 +94,21 @@ def rerun(
     depend on them run again. An existing output file is renamed to FILE.before-ID, with the ID of the new job.
 
     --memory and --time change only the job or step with this ID. The limits for new jobs apply.
+
+    A job that ran in a copy of the current directory gets its current files. With --wait, the results return to it.
     """
+    from node.cli.commands.submit import finish
+
+    if wait:
+        require_own_process()
     options = {"memory": memory, "time": time_limit}
     changes = job_body.fields_of(options, (row for row in OPTIONS if row.name in options))
+    body = rerun_body(failed, new_ids, **changes)
+    if uploads := _current_files(job):
+        body["uploads"] = uploads
+        click.get_current_context().meta[job_body.SYNCED] = True
     with job_body.errors_with_option_names() if changes else nullcontext():
-        accepted = _request_rerun(job, rerun_body(failed, new_ids, **changes))
+        accepted = _request_rerun(job, body)
     output.print_warnings(accepted)
     for dependent in accepted.get("dependents", ()):
         click.echo(f"A cancelled job that depends on job {job} was submitted again as job {dependent}.", err=True)
@@ -105,6 +117,23 @@ def rerun(
         output.print_json(ids)
     else:
         print(*ids.values(), sep="\n")
+    finish(list(ids.values()), ".", wait=wait)
+
+
+def _current_files(job_id: int) -> dict[str, list[str]]:
+    """Upload the current directory if the caller's job ran in a copy of it. Return the replacements for its uploads."""
+    from fofoca.sync import copy_again
+
+    agents = connect.agents()
+    try:
+        job = agents.get_job(job_id, count=0).json()
+        manifest = job["asked"].get("sync_manifest")
+        if not manifest or job["owner"] != agents.get_identity().json()["user"]:
+            return {}
+    except ApiProblem:  # The request for the rerun reports this in its own terms.
+        return {}
+    with transfer_progress("uploading") as progress:
+        return copy_again(agents, manifest, print_warning, progress)
 
 
 def _request_rerun(job: int, body: RerunBody) -> NamedJobsDocument:

@@ -31,6 +31,7 @@ from node.command_support.exit_codes import TEMPORARY_FAILURE, CommandError
 from node.command_support.expected_starts import describe_expected_start
 from node.command_support.job_actions import JobResult
 from node.command_support.task_pages import fetch_full_job, tasks_from
+from node.operations.job_outcome import memory_advice
 from scheduler.model.ranges import index_ranges, ranges_contain
 
 if TYPE_CHECKING:
@@ -116,6 +117,7 @@ def _print_job(agents: Agents, job: JobTasks, wide: bool) -> None:
         print(_describe_request(response["asked"], response.get("full_command", ()), is_short))
         _print_layouts(shown, response["asked"], is_short)
         _print_advice(response, tasks)
+        _print_summary(memory_advice(response))
     output.print_warnings(response)
 
 
@@ -207,6 +209,8 @@ def _print_explanation(response: ExplanationDocument) -> None:
         print(f"  task {task_label(task['index'])}: {printable(task['reason'])}")
     if len(tasks) > TASKS_EXPLAINED_MAX:
         print(f"  ... and more tasks (`fofoca job show {response['id']}` shows them)")
+    if last_failure and last_failure["reason"].startswith("out of memory"):
+        _print_summary(f"  {line}" for line in memory_advice(connect.agents().get_job(response["id"], count=0).json()))
     if start := _describe_start(response):
         print(f"  expected start: {start}")
 

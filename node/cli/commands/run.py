@@ -8,7 +8,8 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from math import inf
 from typing import Any, NoReturn
 
@@ -27,7 +28,7 @@ from node.command_support import connect
 from node.command_support.exit_codes import INCOMPLETE, INTERRUPTED, PIPE_CLOSED, TASK_FAILED
 from node.command_support.task_pages import fetch_all_ranks, is_open_ended, with_all_tasks
 from node.command_support.waiting import RETRY_S, is_retryable, wait_for
-from node.operations.job_outcome import describe_outcome
+from node.operations.job_outcome import describe_outcome, memory_advice
 from scheduler.model.job_name import job_name
 from scheduler.model.placeholders import PLACEHOLDER_SCRIPT
 
@@ -85,7 +86,10 @@ def run(
     if interactive or tty:
         _with_terminal(command, given, interactive=interactive, tty=tty)
     accepted = job_body.submit_job(command, given, pip=pip, attached=1)
-    code = follow_output(accepted, quiet=quiet)
+    try:
+        code = follow_output(accepted, quiet=quiet)
+    except click.exceptions.Exit as interruption:  # The job is cancelled, and may have written files.
+        code = interruption.exit_code
     _receive_results(accepted["id"], quiet=quiet)
     may_be_image = not given["image"] and not click.get_current_context().meta[job.DASHES]
     if code == COMMAND_NOT_FOUND and may_be_image and not quiet and not os.path.isfile(command[0]):
@@ -115,9 +119,10 @@ def follow_output(accepted: SubmittedDocument, *, quiet: bool, stdout_fd: int = 
     job_id: int = accepted["id"]
     agents = connect.agents()
     previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    on_retry = None if quiet else _retry_reporter(agents, job_id)
     outputs = [
-        _OutputThread(agents, job_id, "stdout", descriptor=stdout_fd),
-        _OutputThread(agents, job_id, "stderr", descriptor=2),
+        _OutputThread(agents, job_id, "stdout", stdout_fd, on_retry),
+        _OutputThread(agents, job_id, "stderr", 2, on_retry),
     ]
     try:
         for output in outputs:
@@ -133,10 +138,27 @@ def follow_output(accepted: SubmittedDocument, *, quiet: bool, stdout_fd: int = 
     finally:
         signal.signal(signal.SIGTERM, previous_handler)
     if finished_job["state"] != "succeeded" and not quiet:
-        print(f"fofoca: {describe_outcome(finished_job)}", file=sys.stderr)
+        print(f"fofoca: {describe_outcome(finished_job)}", *memory_advice(finished_job), sep="\n  ", file=sys.stderr)
     if exit_code := job_exit_code(finished_job):
         return exit_code
     return INCOMPLETE if any(output.incomplete for output in outputs) else 0
+
+
+def _retry_reporter(agents: Agents, job_id: int) -> Callable[[int, int], None]:
+    """Return a function of a task's index and attempt that prints, once, why the earlier attempts have ended."""
+    reported = set[tuple[int, int]]()
+    lock = threading.Lock()
+
+    def report(index: int, attempt: int) -> None:
+        with lock, contextlib.suppress(AgentUnreachable, ApiProblem):  # The output matters more than this note.
+            for task in agents.get_job(f"{job_id}.{index}").json()["tasks"][:1]:
+                for earlier in task["previous"]:
+                    if earlier["attempt"] < attempt and (index, earlier["attempt"]) not in reported:
+                        reported.add((index, earlier["attempt"]))
+                        text = f"attempt {earlier['attempt']} of task {index} ended: {printable(earlier['reason'])}"
+                        print(f"fofoca: {text}", file=sys.stderr)
+
+    return report
 
 
 def _with_terminal(command: tuple[str, ...], options: dict[str, Any], *, interactive: bool, tty: bool) -> NoReturn:
@@ -231,8 +253,11 @@ class _OutputThread(threading.Thread):
     `pipe_closed` is set if the reader closed the pipe. `incomplete` is set if some output is missing.
     """
 
-    def __init__(self, agents: Agents, job_id: int, name: str, descriptor: int) -> None:
+    def __init__(
+        self, agents: Agents, job_id: int, name: str, descriptor: int, on_retry: Callable[[int, int], None] | None
+    ) -> None:
         super().__init__(daemon=True)
+        self._on_retry = on_retry
         self._agents = agents
         self._job_id = job_id
         self._name = name
@@ -280,7 +305,5 @@ class _OutputThread(threading.Thread):
         self._may_gain_tasks = is_open_ended(job) and job["state"] in ("pending", "running")
         indices = {task["index"] for task in job["tasks"]}
         prefixed = is_open_ended(job) or len(indices) > 1
-        return [
-            Stream(self._agents, self._job_id, index, self._name, prefixed, self._descriptor, attempt=1, held=True)
-            for index in sorted(indices - known)
-        ]
+        stream = partial(Stream, self._agents, self._job_id, attempt=1, held=True, on_retry=self._on_retry)
+        return [stream(index, self._name, prefixed, self._descriptor) for index in sorted(indices - known)]

@@ -83,7 +83,7 @@ def submit(
         }
         incompatible |= {f"--{name}": value for name, value in times.items()}
         ids = _submit_workflow(workflow, given, incompatible, as_json)
-        _finish(ids, os.path.dirname(workflow) or ".", wait=wait)
+        finish(ids, os.path.dirname(workflow) or ".", wait=wait)
         return
     if every is not None:
         _create_schedule(command, given, times, test_only=test_only, as_json=as_json)
@@ -104,7 +104,7 @@ def submit(
         output.print_json(accepted)
     else:
         print(accepted["id"])
-    _finish([accepted["id"]], ".", wait=wait)
+    finish([accepted["id"]], ".", wait=wait)
 
 
 def _create_schedule(
@@ -119,7 +119,7 @@ def _create_schedule(
         print(summary(schedule_status, dry_run=test_only))
 
 
-def _finish(ids: list[int], directory: str, *, wait: bool) -> None:
+def finish(ids: list[int], directory: str, *, wait: bool) -> None:
     """Wait for submitted jobs if that was requested, and receive the results of --sync."""
     sys.stdout.flush()
     if not wait:
@@ -129,14 +129,16 @@ def _finish(ids: list[int], directory: str, *, wait: bool) -> None:
         return
     from node.cli.commands.files import receive_results
     from node.command_support.waiting import wait_for
-    from node.operations.job_outcome import describe_outcome
+    from node.operations.job_outcome import describe_outcome, memory_advice
 
     has_failed = False
     for job_id in ids:
         finished_job = wait_for(connect.agents(), job_id, None, known=True)
         assert finished_job is not None  # There is no deadline.
         if finished_job["state"] != "succeeded":
-            print(f"fofoca: {describe_outcome(finished_job)}", file=sys.stderr)
+            print(
+                f"fofoca: {describe_outcome(finished_job)}", *memory_advice(finished_job), sep="\n  ", file=sys.stderr
+            )
             has_failed = True
     if job_body.is_synced():
         for job_id in reversed(ids):  # A later step has the newer version of a file.

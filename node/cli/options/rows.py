@@ -20,6 +20,7 @@ FILE_BYTES_MAX = 4 * TABLE_BYTES_MAX
 TOO_LARGE = f"has more than {ROWS_MAX:,} rows or {TABLE_BYTES_MAX >> 20} MiB, which is the limit; split it"
 DELIMITERS = ",;\t|"
 NUMBER = re.compile(r"[-+]?[0-9][0-9.,]*(e[-+]?[0-9]+)?", re.IGNORECASE)
+DECIMAL_COMMA = re.compile(r"[-+]?[0-9][0-9.]*,[0-9]+(e[-+]?[0-9]+)?", re.IGNORECASE)
 
 NumberedRow = tuple[int, list[str]]
 """A line number and the values that start in that line."""
@@ -87,6 +88,9 @@ def _parse_csv(text: str) -> dict[str, Any]:
 
     def rows() -> Iterator[NumberedRow]:
         for number, record in records:
+            # A spreadsheet whose delimiter is the semicolon does not quote a decimal comma.
+            if len(names) == 1 and len(record) == 2 and DECIMAL_COMMA.fullmatch(",".join(record)):
+                record[:] = [",".join(record)]
             named = [value for name, value in zip(names, record, strict=False) if name]
             filled = sum(bool(value.strip()) for value in record)
             if len(named) < len(columns) or filled > sum(bool(value.strip()) for value in named):

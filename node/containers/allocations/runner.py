@@ -19,6 +19,7 @@ from dataclasses import dataclass, field, replace
 import msgspec
 import trio
 
+from fofoca.sync_manifest import MANIFEST
 from node.base import logs
 from node.base.errors import NodeError
 from node.base.host.user_ranges import HOST_SUFFIX
@@ -732,8 +733,9 @@ def _command_ids(spec: JobSpec, image: ImageStack | None) -> tuple[int, int]:
 
 
 def _has_artifacts(live: _LiveContainer, outcome: Result) -> bool:
-    """Return whether to store an attempt's artifacts. Those of a stopped attempt matter only as a checkpoint."""
-    is_wanted = live.stop_grace_s is None or live.allocation.spec.files.resume
+    """Return whether to store an attempt's artifacts. A stopped attempt needs them as a checkpoint, or for --sync."""
+    files = live.allocation.spec.files
+    is_wanted = live.stop_grace_s is None or files.resume or MANIFEST in files.artifacts
     return outcome.success or (outcome.exit_code is not None and is_wanted)
 
 

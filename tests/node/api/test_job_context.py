@@ -61,3 +61,16 @@ async def test_command_runs_where_a_script_would(cluster: FakeCluster, monkeypat
     directory = spec.script.directory if spec.script else ""
     assert (spec.image, account, directory, dict(spec.env).get("A")) == expected
     assert dict(spec.env)["B"] == "own"
+
+
+async def test_script_of_root_gets_a_copy_or_advice_if_it_cannot_write(cluster: FakeCluster, monkeypatch):
+    monkeypatch.setattr(Authenticator, "principal", lambda *_: ROOT)
+    node = cluster["n1"]
+    for name, value in ROOT_LAB.items():
+        monkeypatch.setitem(vars(node.services.admission), name, value)
+    job = {"image": "host", "script": {"text": "#!/bin/sh\n", "directory": "/etc"}, "submitter": SUBMITTER}
+    async with node.client() as client:
+        waiting = await client.post("/v1/jobs", json=job | {"submitter": SUBMITTER | {"waits": True}})
+        detached = await client.post("/v1/jobs", json=job)
+    assert "add --sync" in detached.text
+    assert waiting.json()["code"] == SYNC

@@ -90,3 +90,17 @@ def test_option_is_refused_where_it_could_have_no_effect(shell: Shell) -> None:
         refused = shell.run(f"{SUBMIT} --retry-memory {options} -- serve")
         assert refused.code != 0
         assert "--retry-memory" in refused.err
+
+
+@with_shell
+def test_advice_after_running_out_of_memory_works(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    job = int(shell.output(f"{SUBMIT} -- serve"))
+    shell.advance(5)
+    kill(shell, job, 0)
+    advice = f"fofoca job rerun {job} --failed --memory 512M"
+    for verb in ("show", "explain"):
+        assert advice in shell.ok("job", verb, job).err
+    rerun = int(shell.output(advice))
+    shell.advance(5)
+    assert sizes(shell, rerun) == {0: 512}
