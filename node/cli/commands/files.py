@@ -10,17 +10,17 @@ import click
 from fofoca import files as transfers
 from fofoca.documents import FileDocument, NamedJobsDocument, RerunBody
 from fofoca.workflows import rerun_body
-from node.base.errors import ApiProblem, ClientError
+from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from node.cli import job_body, output
 from node.cli.arguments import FINISHED_JOB_ID, READ_JOB_TASKS, JobTasks
+from node.cli.job_results import finish
 from node.cli.progress import transfer_progress
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.command_support.repeated_commands import require_own_process
 from node.command_support.risk_prompt import print_warning
 from scheduler.model import released_reasons
-from scheduler.model.formatting import abbreviate_list
 from scheduler.model.options import OPTIONS
 
 SHORT_DIGEST = slice(len("sha256:"), len("sha256:") + 12)
@@ -58,19 +58,6 @@ def download(job: JobTasks, directory: str, as_json: bool) -> None:
         )
 
 
-def receive_results(job_id: int, directory: str, *, quiet: bool = False) -> None:
-    """Merge the results of a finished job with --sync into a directory, and list them on stderr."""
-    try:
-        with transfer_progress("downloading") as progress:
-            paths = transfers.download(connect.agents(), job_id, directory, progress, print_warning)
-    except transfers.NoArtifacts:  # No task has run, and the caller reports why.
-        return
-    except ClientError as error:
-        raise CommandError(f"{error} To fetch the results later, run `fofoca job download {job_id}`.") from None
-    if paths and not quiet:
-        click.echo(f"fofoca: results: {printable(abbreviate_list([str(path) for path in paths], 5))}", err=True)
-
-
 @click.command(short_help="Run a finished job or workflow again.")
 @click.argument("job", type=FINISHED_JOB_ID, metavar="ID")
 @click.option("--failed", is_flag=True, help="Repeat only the tasks and steps that did not succeed.")
@@ -97,8 +84,6 @@ def rerun(
 
     A job that ran in a copy of the current directory gets its current files. With --wait, the results return to it.
     """
-    from node.cli.commands.submit import finish
-
     if wait:
         require_own_process()
     options = {"memory": memory, "time": time_limit}

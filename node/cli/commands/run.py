@@ -102,7 +102,7 @@ def run(
 
 def _receive_results(job_id: int, *, quiet: bool) -> None:
     if job_body.is_synced():
-        from node.cli.commands.files import receive_results
+        from node.cli.job_results import receive_results
 
         receive_results(job_id, ".", quiet=quiet)
 

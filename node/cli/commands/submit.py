@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import sys
 from typing import Any
 
 import click
@@ -11,9 +10,9 @@ import click
 from fofoca.documents import ForecastDocument
 from node.cli import job_body, output
 from node.cli.explanation import cause_lines, conclusion_lines
+from node.cli.job_results import finish
 from node.cli.options import job
 from node.command_support import connect
-from node.command_support.exit_codes import TASK_FAILED
 from node.command_support.repeated_commands import require_own_process
 
 
@@ -117,34 +116,6 @@ def _create_schedule(
         output.print_json(schedule_status)
     else:
         print(summary(schedule_status, dry_run=test_only))
-
-
-def finish(ids: list[int], directory: str, *, wait: bool) -> None:
-    """Wait for submitted jobs if that was requested, and receive the results of --sync."""
-    sys.stdout.flush()
-    if not wait:
-        if job_body.is_synced():
-            hint = f"To get the results when it has finished, run `fofoca job download {ids[-1]}`."
-            print(f"fofoca: The job runs in a copy of the directory. {hint}", file=sys.stderr)
-        return
-    from node.cli.commands.files import receive_results
-    from node.command_support.waiting import wait_for
-    from node.operations.job_outcome import describe_outcome, memory_advice
-
-    has_failed = False
-    for job_id in ids:
-        finished_job = wait_for(connect.agents(), job_id, None, known=True)
-        assert finished_job is not None  # There is no deadline.
-        if finished_job["state"] != "succeeded":
-            print(
-                f"fofoca: {describe_outcome(finished_job)}", *memory_advice(finished_job), sep="\n  ", file=sys.stderr
-            )
-            has_failed = True
-    if job_body.is_synced():
-        for job_id in reversed(ids):  # A later step has the newer version of a file.
-            receive_results(job_id, directory)
-    if has_failed:
-        raise click.exceptions.Exit(TASK_FAILED)
 
 
 def _submit_workflow(path: str, given: dict[str, Any], incompatible: dict[str, Any], as_json: bool) -> list[int]:
