@@ -41,6 +41,7 @@ READING = {
     "job queue": {"": ""},
     "job show": {"{held}": "held", "{running}": "running", "{finished}": "succeeded", "{failed}": "failed"},
     "job wait": {"{finished}": ""},
+    "job workflows": {"": ""},
     "key ls": {"": ""},
     "logs": {"{running}": "hello"},
     "node backup": {"node.backup": "from n1"},
@@ -138,12 +139,12 @@ CHANGING = {
 """The commands that change the cluster, by group."""
 
 LOCAL = {
-    "": "agent completion login logout",
+    "": "agent completion console login logout",
     "app": "check",
     "key": "create",
     "lab": "console create cut demo down exec heal kill logs ls rm show start up",
     "node": "check repair restore",
-    "sim": "gossip run site size sweep world",
+    "sim": "compare gossip run site size sweep world",
     "sim model": "lublin services",
     "slurm": "install",
 }
