@@ -27,10 +27,16 @@ def search_python_path_last() -> None:
 
 
 def main() -> None:
-    search_python_path_last()
-    from node import cli
+    try:
+        search_python_path_last()
+        from node import cli
 
-    cli.main()
+        cli.main()
+    except KeyboardInterrupt:  # This repeats `cli.run_command`, whose import may have been interrupted.
+        if not any(map(os.isatty, range(3))):
+            sys.exit(130)
+        sys.excepthook = lambda *_: None
+        raise
 
 
 def _run_module() -> None:

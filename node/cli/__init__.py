@@ -49,7 +49,16 @@ def _is_short(args: list[str]) -> bool:
 
 def run_command() -> NoReturn:
     """Run the command in `sys.argv`. This is the entry point of the command server's workers."""
-    args = sys.argv[1:]
+    try:
+        _import_and_run(sys.argv[1:])
+    except KeyboardInterrupt:  # Ctrl-C can precede the import of `error_handling`.
+        if not any(map(os.isatty, range(3))):
+            sys.exit(130)
+        sys.excepthook = lambda *_: None
+        raise
+
+
+def _import_and_run(args: list[str]) -> NoReturn:
     if not _is_short(args):
         repeated_commands.require_own_process()
     retain_modules()

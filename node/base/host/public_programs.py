@@ -43,6 +43,17 @@ PRECOMPILED = {
     "scheduler": ("", "model"),
 }
 """The subpackages to precompile, because scripts call the commands that import them in loops."""
+QUIET_INTERRUPT = """\
+def report(kind, *details):
+    if kind is not KeyboardInterrupt:
+        sys.__excepthook__(kind, *details)
+    elif sys.argv[0].rpartition("/")[2] == "fofoca" and not any(map(posix.isatty, range(3))):
+        posix._exit(130)
+sys.excepthook = report"""
+"""Handles Ctrl-C during a script's imports. Python dies by the signal after this hook has returned.
+
+All scripts need the same text before their import of `main`, because it identifies their command server.
+"""
 INTERPRETER_LINE_MAX = 255
 VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 
@@ -71,7 +82,8 @@ def write(
         module, _, function = entry.partition(":")
         lines = (
             _interpreter_line(python, launchers.get(name)),
-            "import gc, sys",
+            "import gc, posix, sys",
+            QUIET_INTERRUPT,
             "gc.set_threshold(500_000)",  # most commands exit before a collection pays off
             f"sys.path += {search_path!r}",
             f"from {module} import {function}",
