@@ -150,6 +150,8 @@ def from_environment(prefix: str, table: OptionTable, environment: Mapping[str, 
     for name, value in environment.items():
         if not name.startswith(f"{prefix}_"):
             continue
+        if name == "SRUN_DEBUG" and value in ("0", "1", "2", "3"):
+            continue  # Every step exports its log level, and only those above the default of 3 are verbose.
         suffix = name.removeprefix(f"{prefix}_")
         option = _VARIABLES.get(suffix, suffix.lower().replace("_", "-"))
         if option in table.options and option not in HELP:

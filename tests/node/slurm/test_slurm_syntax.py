@@ -179,3 +179,8 @@ def test_environment_variables_set_options():
 
 def test_directive_needs_no_space_after_sbatch() -> None:
     assert script_components("#!/bin/sh\n#SBATCH--mem=64G\n#SBATCH-n2\n")[0].values == {"mem": "64G", "ntasks": "2"}
+
+
+def test_default_debug_level_of_a_parent_step_is_not_verbose() -> None:
+    assert from_environment("SRUN", SBATCH, {"SRUN_DEBUG": "3"}) == {}
+    assert "verbose" in from_environment("SRUN", SBATCH, {"SRUN_DEBUG": "4"})
