@@ -124,6 +124,7 @@ class AskedDocument(TypedDict):
     uid: NotRequired[int | None]
     gid: NotRequired[int | None]
     whole_node: NotRequired[str]
+    whole_node_memory_bytes_max: NotRequired[int]
     submit_line: NotRequired[str]
     is_placeholder: NotRequired[bool]
     memory_per_cpu_bytes: NotRequired[int]

@@ -250,10 +250,26 @@ class JobRow:
             return sum(int(size.get("memory_bytes", 0)) for size in sizes)
         if self.asked.get("components") and not self.asked.get("whole_node"):
             return sum(int(request["memory_bytes"]) * count for request, count in self._requests())
+        if self.asked.get("whole_node") == "cores":
+            return self._memory_of_cores_bytes(requested=requested)
         per_node = self.memory_bytes
         if requested:
             per_node = per_node * self.requested_cpus // self.cpus
         return per_node * self.node_count
+
+    def _memory_of_cores_bytes(self, *, requested: bool) -> int:
+        """Return the total memory of an exclusive job that requested it per core. It divides last, to stay exact."""
+        total_bytes = int(self.asked.get("memory_bytes", 0)) * (self.asked.get("tasks_per_node") or 1) * self.node_count
+        if flexible := self._flexible_totals():
+            total_bytes = flexible.memory_bytes
+        sizes = self._sizes()
+        if requested or not sizes:
+            return total_bytes
+        cpus = self.requested_cpus
+        return sum(min(total_bytes * cores, self._usable_bytes(size) * cpus) for cores, size in sizes) // cpus
+
+    def _usable_bytes(self, node_bytes: int) -> int:
+        return min(node_bytes, self.asked.get("whole_node_memory_bytes_max") or node_bytes)
 
     def total_extra(self, *, requested: bool = False) -> dict[str, int]:
         """Return the allocated or requested custom resources across all nodes. An exclusive script gets all GPUs."""
@@ -328,10 +344,10 @@ class JobRow:
         whole_node = self.asked.get("whole_node", "")
         sizes = self._sizes()
         if whole_node in ("memory", "all") and sizes:
-            return min(size for _, size in sizes)
+            return self._usable_bytes(min(size for _, size in sizes))
         if whole_node != "cores":
             return requested_bytes
-        return requested_bytes * self.cpus // self.requested_cpus
+        return self._memory_of_cores_bytes(requested=False) // self.node_count
 
     @property
     def memory_per_cpu_bytes(self) -> int:

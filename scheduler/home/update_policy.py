@@ -19,6 +19,7 @@ from scheduler.settings.fixed_layouts import spread_if_too_large, with_needed_no
 from scheduler.settings.imposed_constraints import without_reserved_nodes
 from scheduler.settings.inherited import with_terms
 from scheduler.settings.job_policy import JobPolicy
+from scheduler.settings.memory_bounds import with_bounded_memory
 
 
 def permitted_update(
@@ -37,6 +38,7 @@ def permitted_update(
         unreserved = without_reserved_nodes(replace(new, queueing=old.queueing))
         new = policy.with_reservation(owner, replace(new, constraints=unreserved.constraints))
     if not event.operator and (new.request, new.gang) != (old.request, old.gang):
+        new = new if job.slots else with_bounded_memory(policy.settings, owner, new)
         policy.check_resized(owner, new)
         live_terms = filter(None, (job.tasks[index].terms for index in job.live))
         for partition in sorted({terms.partition for terms in live_terms} - {new.queueing.partition}):

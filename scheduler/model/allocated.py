@@ -43,7 +43,8 @@ def exclusive_amount(spec: JobSpec, request: Resources, node: Resources) -> Reso
             scaled = memory_bytes * cpu_milli // max(1, request.cpu_milli)
         else:
             scaled = node.memory_bytes
-        memory_bytes = max(memory_bytes, min(scaled, node.memory_bytes))
+        ceiling_bytes = spec.sizing.memory_bytes_max if spec.sizing is not None else 0
+        memory_bytes = max(memory_bytes, min(scaled, node.memory_bytes, ceiling_bytes or scaled))
     if has_all_gpus(spec):
         gpus = {name: count for name, count in node.extra if name.partition("/")[0] == GPU}
     else:

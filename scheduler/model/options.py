@@ -596,6 +596,7 @@ SCRIPT = (
            fast=TEMPLATE),
     *(Option("", f"sizing.{field}", API_ONLY, text, fast=TEMPLATE) for field, text in (
         ("only_memory", "Whether an exclusive job gets only its nodes' memory, as with `--mem=0`."),
+        ("memory_bytes_max", "Most memory of an exclusive job per node. The home node sets it from the partition."),
         ("has_task_count", "Whether `script.tasks` was requested, and is not just one task per node."),
         ("tasks_per_node", "Number of tasks that were requested per node."),
         ("tasks_per_gpu", "Number of tasks that were requested per GPU."),

@@ -31,7 +31,8 @@ COUNT_VARIABLES = {
     "cpus_per_task": "SLURM_CPUS_PER_TASK",
     "cpus_per_gpu": "SLURM_CPUS_PER_GPU",
 }
-GPU_VARIABLES = ("SLURM_GPUS", "SLURM_GPUS_PER_NODE", "SLURM_GPUS_PER_SOCKET", "SLURM_GPUS_PER_TASK")
+TOTAL_GPUS = "SLURM_GPUS"
+GPU_VARIABLES = (TOTAL_GPUS, "SLURM_GPUS_PER_NODE", "SLURM_GPUS_PER_SOCKET", "SLURM_GPUS_PER_TASK")
 """These repeat the text of the job's GPU options, so clients still send them."""
 TRES_PER_TASK = "SLURM_TRES_PER_TASK"
 AMOUNT_VARIABLES = frozenset({CPUS_ON_NODE, *MEMORY_VARIABLES.values()})
@@ -105,7 +106,7 @@ def _inferred_sizing(spec: JobSpec, env: Mapping[str, str]) -> Sizing:
         unit = MemoryUnit.NODE
     is_per_node = "SLURM_GPUS_PER_NODE" in env
     has_task_gpus = not is_per_node and ("SLURM_GPUS_PER_TASK" in env or "gpu" in env.get(TRES_PER_TASK, ""))
-    _, _, total_gpus = env.get("SLURM_GPUS", "").rpartition(":")
+    _, _, total_gpus = env.get(TOTAL_GPUS, "").rpartition(":")
     return Sizing(
         memory_per=unit,
         only_memory=only_memory,

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from scheduler.model.allocated import GPU
 from scheduler.model.job import JobSpec
-from scheduler.model.request_variables import without_gpu_variables
+from scheduler.model.request_variables import TOTAL_GPUS, without_gpu_variables
 from scheduler.model.resources import WHOLE_NODE, Resources
 from scheduler.model.spec.gang import GANG_NODES_MAX, ONE_GPU, Gang, GangAmount, UnusedShape
 from scheduler.model.spec.part import require
@@ -74,11 +74,11 @@ def _limit(former: JobSpec, request: Resources) -> Resources:
     memory_bytes = former.limit.memory_bytes
     is_implied = former.sizing is not None and memory_bytes in (0, former.request.memory_bytes, SCRIPT_LIMIT_BYTES_MIN)
     if is_implied and request.memory_bytes != former.request.memory_bytes:
-        memory_bytes = _script_limit_bytes(request)
+        memory_bytes = script_limit_bytes(request)
     return Resources(cpu_milli, memory_bytes and max(memory_bytes, request.memory_bytes))
 
 
-def _script_limit_bytes(request: Resources) -> int:
+def script_limit_bytes(request: Resources) -> int:
     return SCRIPT_LIMIT_BYTES_MIN if request.memory_bytes < SCRIPT_LIMIT_BYTES_MIN else 0
 
 
@@ -104,7 +104,7 @@ def _with_memory_unit(spec: JobSpec, unit: MemoryUnit, *, has_started: bool) -> 
         return spec
     require(unit is not MemoryUnit.ALL, "sizing.memory_per", "all", "Use node, core or gpu.")
     if sizing.memory_per is MemoryUnit.ALL or spec.limit.memory_bytes == NO_LIMIT_BYTES:
-        spec = replace(spec, limit=replace(spec.limit, memory_bytes=_script_limit_bytes(spec.request)))
+        spec = replace(spec, limit=replace(spec.limit, memory_bytes=script_limit_bytes(spec.request)))
     if sizing.only_memory:
         shared = replace(spec.request, extra=tuple(_without(dict(spec.request.extra), {WHOLE_NODE}).items()))
         spec = replace(spec, request=shared, queueing=replace(spec.queueing, exclusive=False))
@@ -137,8 +137,10 @@ def _with_extra(spec: JobSpec, extra: Mapping[str, int]) -> JobSpec:
         elif not gpus:
             unit = MemoryUnit.NODE if sizing.memory_per is MemoryUnit.GPU else sizing.memory_per
             sizing = replace(sizing, cpus_per_gpu=0, memory_per=unit)
-        sizing = replace(sizing, total_gpus=0, has_task_gpus=False, tasks_per_gpu=0)
-        spec = replace(spec, sizing=sizing, env=without_gpu_variables(spec.env))
+        env = without_gpu_variables(spec.env)
+        if gpus and TOTAL_GPUS in dict(spec.env) and (gang is None or not gang.nodes_max):
+            env = tuple(sorted((*env, (TOTAL_GPUS, str(gpus * (gang.nodes if gang else 1))))))
+        spec = replace(spec, sizing=replace(sizing, total_gpus=0, has_task_gpus=False, tasks_per_gpu=0), env=env)
     return replace(spec, request=replace(request, extra=tuple(sorted(counts.items()))), gang=gang, unused_shape=None)
 
 
@@ -165,6 +167,8 @@ def _with_counts(spec: JobSpec, nodes: int | None, nodes_max: int | None, tasks:
     if spec.script is None:
         nodes_max = gang.nodes_max if nodes_max is None else nodes_max
         return replace(spec, gang=replace(gang, nodes=gang.nodes if nodes is None else nodes, nodes_max=nodes_max))
+    if (nodes or nodes_max) and spec.sizing is not None and not (spec.sizing.total_gpus or gang.gpus):
+        spec = replace(spec, env=tuple(variable for variable in spec.env if variable[0] != TOTAL_GPUS))
     if tasks is not None and spec.sizing is not None:
         spec = replace(spec, sizing=replace(spec.sizing, has_task_count=True))
     if gang.is_flexible:

@@ -43,6 +43,7 @@ from scheduler.settings.associations import (
 from scheduler.settings.exclusive_jobs import AS_REQUESTED, ExclusiveDemand
 from scheduler.settings.gang_memory import with_bounded_shares
 from scheduler.settings.inherited import inherit, inherited_from, positions_of, without_inherited
+from scheduler.settings.memory_bounds import with_bounded_memory
 from scheduler.settings.quotas import (
     Violation,
     check_partition_size,
@@ -107,6 +108,7 @@ class JobPolicy:
         if (account, name, qos) != (queueing.account, queueing.partition, queueing.qos) or queueing.inherited:
             queueing = msgspec.structs.replace(queueing, account=account, partition=name, qos=qos, inherited=None)
             spec = msgspec.structs.replace(spec, queueing=queueing)
+        spec = with_bounded_memory(self.settings, owner, spec)
         spec = self._apply_default_time_limit(owner, spec, partition or _NO_PARTITION)
         if partition is not None:
             spec = self._apply_partition(owner, account, spec, name, partition)
@@ -355,6 +357,7 @@ class JobPolicy:
             self._check_access(partition, queueing.partition, owner, charged, qos)
         spec = msgspec.structs.replace(spec, queueing=msgspec.structs.replace(queueing, account=account, qos=qos))
         self.with_reservation(owner, spec)
+        spec = with_bounded_memory(self.settings, owner, spec)
         return self._apply_default_time_limit(owner, spec, partition or _NO_PARTITION)
 
     def partition_groups(self, spec: JobSpec) -> tuple[str, tuple[str, ...]]:
@@ -368,13 +371,12 @@ class JobPolicy:
         partition = self.settings.get(Partition, name)
         if partition is not None:
             check_partition_size(self.settings, owner, spec)
+            allowed = _within_memory_limits(spec, name, partition)
             expected = f"Partition {name} needs more cores for this amount of memory."
-            require(
-                _within_memory_limits(spec, name, partition) == spec,
-                "memory_bytes",
-                spec.request.memory_bytes,
-                expected,
-            )
+            if allowed.request != spec.request:
+                cores = allowed.request.cpu_milli // 1000
+                expected += f" Request {cores} cores per node in the same update, or less memory."
+            require(allowed == spec, "memory_bytes", spec.request.memory_bytes, expected)
 
     def change_partition(self, owner: str, spec: JobSpec, former_name: str) -> JobSpec:
         """Return the spec after a change of partition. The job keeps its time limit.
@@ -393,7 +395,7 @@ class JobPolicy:
         spec = without_inherited(spec, inherited)
         name, partition = self._partition(spec)
         queueing = msgspec.structs.replace(spec.queueing, partition=name)
-        spec = msgspec.structs.replace(spec, queueing=queueing)
+        spec = with_bounded_memory(self.settings, owner, msgspec.structs.replace(spec, queueing=queueing))
         spec = self._apply_partition(owner, queueing.account, spec, name, partition or Partition())
         return msgspec.structs.replace(spec, priority=max(-PRIORITY_MAX, min(PRIORITY_MAX, spec.priority)))
 

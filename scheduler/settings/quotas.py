@@ -237,6 +237,15 @@ def quotas_of(settings: ClusterSettings, owner: str, account: str, qos: str, par
     return {name: limits for name, limits in quotas.items() if limits}
 
 
+def limits_memory(settings: ClusterSettings, owner: str, spec: JobSpec) -> bool:
+    """Return whether a quota, a budget or a per-job limit applies to the job's memory."""
+    shape = job_shape(owner, spec)
+    quotas = quotas_of(settings, *shape.quota_scope).values()
+    if any(dimension.startswith("memory") for limits in quotas for dimension in limits):
+        return True
+    return any(dimension == "job-memory" for _, dimension, _ in _job_limits(settings, shape))
+
+
 def _qos_quotas(qos: str, owner: str, account: str) -> tuple[str, ...]:
     return f"qos/{qos}", f"qos/{qos}:{owner}", f"qos/{qos}@{account}"
 

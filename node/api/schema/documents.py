@@ -294,6 +294,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     - `tasks` to `gid`: the properties of a batch script and its user.
     - `whole_node`: the part of a node that the job uses exclusively: `all`, `memory`, `cores` (with the requested
       memory per core) or `cores-only`.
+    - `whole_node_memory_bytes_max`: the most memory that its partition gives such a job on a node.
     - `is_placeholder`: whether the script only reserves nodes for `salloc` or `srun`.
     - `submit_line`: the Slurm command line that submitted the job, if any.
     - `memory_per_cpu_bytes`, `script_tasks_per_node`: a script's memory per core and tasks per node, as submitted.
@@ -339,6 +340,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     uid: int | None = None
     gid: int | None = None
     whole_node: str = ""
+    whole_node_memory_bytes_max: int = 0
     submit_line: str = ""
     is_placeholder: bool = False
     memory_per_cpu_bytes: int = 0

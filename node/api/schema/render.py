@@ -160,6 +160,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         uid=user.uid if user is not None else None,
         gid=user.gid if user is not None else None,
         whole_node=whole_node(spec) if queueing.exclusive else "",
+        whole_node_memory_bytes_max=spec.sizing.memory_bytes_max if spec.sizing and queueing.exclusive else 0,
         submit_line=variables.get(SUBMIT_LINE, ""),
         memory_per_cpu_bytes=_memory_per_cpu_bytes(spec),
         script_tasks_per_node=spec.sizing.tasks_per_node if spec.sizing is not None else 0,

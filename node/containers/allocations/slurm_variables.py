@@ -67,6 +67,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "CLUSTER_NAME": cluster,
         "NODE_ALIASES": "(null)",
         "OPEN_MODE": "a" if script.append else None,
+        "JOB_RESERVATION": spec.queueing.reservation or None,
         "JOB_QOS": spec.queueing.qos or "normal",
         "PRIO_PROCESS": dict(spec.env).get("SLURM_PRIO_PROCESS", 0),
         "TOPOLOGY_ADDR": node,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import time
 from collections.abc import Mapping
 from typing import Any
@@ -126,6 +127,8 @@ def _sizes(fields: Mapping[str, str], spec: AskedDocument, nodes_max: int, is_co
     for name, unit, factor in (("MinMemoryNode", "node", 1), ("MinMemoryCPU", "core", cores)):
         if name in fields:
             size = factor * parse_memory(fields[name], name)
+            if not size:
+                raise InvalidValue(name, fields[name], "Set an amount, or submit the job again with --mem=0.")
             body |= {"memory_bytes": size, "limit": {"memory_bytes": max(size, LIMIT_BYTES_MIN)}}
             body["sizing"] = {"memory_per": unit}
     if (gres := fields.get("Gres", fields.get("TresPerNode"))) is not None:
@@ -180,6 +183,14 @@ def _time_limit_s(value: str, spec: AskedDocument) -> float | None:
         raise OptionError("error: The job has no time limit to adjust. Specify a limit without + or -.")
     change_s = parse_time(value[1:]) or 0.0
     return limit_s - change_s if value.startswith("-") else limit_s + change_s
+
+
+def in_typed_terms(message: str, fields: Mapping[str, str]) -> str:
+    """Return the API's message with the typed memory field in place of `memory_bytes`."""
+    name = next((name for name in ("MinMemoryCPU", "MinMemoryNode") if name in fields), None)
+    if name is None:
+        return message
+    return re.sub(r"memory_bytes: \d+", lambda _: f"{name}={fields[name]}", message)
 
 
 def rejection_message(problem: ApiProblem, state: str) -> str:

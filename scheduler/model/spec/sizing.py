@@ -43,6 +43,8 @@ class Sizing(Part, frozen=True):
     """Whether a node's tasks share the cores of one task."""
     one_thread_per_core: bool = False
     is_heterogeneous: bool = False
+    memory_bytes_max: int = 0
+    """The most memory that an exclusive job gets on a node. The home node sets it from the job's partition."""
 
 
 def check(sizing: Sizing, *, is_exclusive: bool) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 from pathlib import Path
+from typing import Any
 
 from node.base.config.sections import RuntimeSection
 from node.containers.allocations.container_spec import OfferedResources, base_limits
@@ -29,7 +30,7 @@ def sbatch(user: Shell, options: str) -> int:
     return int(user.output(f"sbatch --parsable -H -t 10 {options} --wrap true"))
 
 
-def effects(shell: Shell, job: int) -> object:
+def effects(shell: Shell, job: int) -> tuple[bool, list[Any], str]:
     """Run a job after one that occupies all nodes. Return its forecast, its containers and its charge."""
     blocker = int(shell.output("fofoca submit --image busybox --nodes 2 --exclusive --time 1h -- serve"))
     shell.advance(2)
@@ -169,3 +170,73 @@ def test_rerun_drops_a_deadline_that_has_passed(shell: Shell) -> None:
 def test_squeue_shows_the_memory_per_node_of_a_job_that_needs_several(shell: Shell) -> None:
     ana = start_site(shell)
     assert ana.output(f"squeue -h -j {sbatch(ana, '-n8')} -o %m").strip() == "2G"
+
+
+def memory_limit_and_charge(shell: Shell, job: int) -> tuple[int, int]:
+    _, [(_, limit_bytes, _, _)], tres = effects(shell, job)
+    return limit_bytes, parse_memory(dict(item.split("=") for item in tres.strip().split(","))["mem"])
+
+
+@with_shell
+def test_exclusive_script_cannot_exceed_its_charge_under_a_memory_limit(shell: Shell) -> None:
+    ana = start_site(shell)
+    assert memory_limit_and_charge(shell, sbatch(ana, "--exclusive")) == (1 << 50, 2 << 30)
+    shell.ok("settings", "set", "user/ana", "resources_max=memory=3G")
+    assert memory_limit_and_charge(shell, sbatch(ana, "--exclusive")) == (2 << 30, 2 << 30)
+
+
+@with_shell
+def test_submitted_and_moved_jobs_stay_within_the_memory_of_their_partition(shell: Shell) -> None:
+    ana = start_site(shell)
+    shell.ok("settings", "set", "partition/q", "memory_per_cpu=300M")
+    for maximum in ("memory_per_cpu_max=200M", "memory_per_node_max=800M", "job_resources_max=memory=800M"):
+        name = maximum.partition("=")[0]
+        shell.ok("settings", "set", f"partition/{name}", maximum)
+        for options in ("--exclusive", "--mem=0", "--exclusive --mem=0", "--exclusive --mem-per-cpu=400M"):
+            moved = sbatch(ana, f"-p q {options}")
+            ana.output(f"scontrol update JobId={moved} Partition={name}")
+            for job in (moved, sbatch(ana, f"-p {name} {options}")):
+                limit_bytes, charged_bytes = memory_limit_and_charge(shell, job)
+                assert limit_bytes >> 20 == charged_bytes >> 20 <= 800, (maximum, options, job == moved)
+    returned = sbatch(ana, "-p q --mem=0")
+    for name in ("memory_per_node_max", "q"):
+        ana.output(f"scontrol update JobId={returned} Partition={name}")
+    assert effects(shell, returned) == effects(shell, sbatch(ana, "-p q --mem=0"))
+
+
+@with_shell
+def test_variables_follow_updates_of_gpus_and_reservation(shell: Shell) -> None:
+    ana = start_site(shell)
+    shell.output("fofoca node reserve first --nodes n1 --for 1h --user ana")
+    job = sbatch(ana, "--gpus=1 --mem-per-gpu=100")
+    ana.output(f"fofoca job update {job} --gpus 2 --reservation first")
+    ana.output(f"scontrol release {job}")
+    shell.advance(5)
+    (run,) = shell.running(job)
+    variables = dict(run.allocation.spec.env) | slurm_variables(run.allocation, "n1", "hpc", 4)
+    assert (variables.get("SLURM_GPUS"), variables.get("SLURM_JOB_RESERVATION")) == ("2", "first")
+
+
+@with_shell
+def test_refused_memory_update_names_the_typed_field_and_the_remedy(shell: Shell) -> None:
+    ana = start_site(shell)
+    shell.ok("settings", "set", "partition/p", "memory_per_cpu_max=200M", "default=true")
+    job = sbatch(ana, "--mem=100M")
+    for typed, remedy in (("MinMemoryNode=0", "--mem=0"), ("MinMemoryNode=800", "4 cores")):
+        error = ana.run(f"scontrol update JobId={job} {typed}").err
+        assert "MinMemoryNode" in error
+        assert remedy in error
+        assert "memory_bytes" not in error
+    ana.output(f"scontrol update JobId={job} MinMemoryNode=800 NumCPUs=4")
+
+
+@with_shell
+def test_memory_of_an_exclusive_job_is_not_rounded_down(shell: Shell) -> None:
+    shell.start_cluster([NODE] * 3)
+    ana = shell.login("ana")
+    job = sbatch(ana, "--exclusive -n10 --mem-per-cpu=1G")
+    assert "mem=10G" in ana.output(f"scontrol show job {job}")
+    ana.output(f"scontrol release {job}")
+    shell.advance(5)
+    assert "mem=10G" in ana.output(f"sacct -nXP -j {job} -o reqtres")
+    assert "mem=12G" in ana.output(f"sacct -nXP -j {job} -o alloctres")
