@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import glob
 import os
 import re
 import shlex
 from collections.abc import Sequence
+from itertools import pairwise
 
 _SHELLS = ("sh", "ash", "bash")
 _INTERPRETER = re.compile(r"python[\d.]*|sh|ash|bash|Rscript|perl|ruby|julia|node")
 _PUNCTUATION = "();<>|&`\n"
 _SEPARATOR = re.compile(r"[();|&`\n]+")
 _BEFORE_PROGRAM = re.compile(r"if|then|elif|else|while|until|do|exec|env|time|timeout|nice|nohup|[!{]|[-\d].*|\w+=.*")
+_WRITERS = (">", ">>", "tee", "touch", "mkdir")
+_AWK_OUTPUT = re.compile(r'print.*> *"[^/]')
 _BUILTINS = ("alias", "bg", "cd", "command", "fg", "getopts", "hash", "jobs", "read", "type", "ulimit", "umask", "wait")
 
 
@@ -42,6 +46,28 @@ def named_paths(command: Sequence[str], directory: str | os.PathLike[str], *, ou
     return [path for path in selected if os.path.exists(os.path.join(directory, path))]
 
 
+def uses_directory(command: Sequence[str], directory: str) -> bool:
+    """Return whether a command reads a file of `directory`, also by a pattern, or writes to a relative path."""
+    if any(os.path.isfile(os.path.join(directory, path)) for path in named_paths(command, directory)):
+        return True
+    for words in _simple_commands(command):
+        if words[:1] == ["cd"]:
+            return False
+        if words[:1] == ["awk"] and any(map(_AWK_OUTPUT.search, words)):
+            return True
+        for previous, word in pairwise(words):
+            if word.startswith(("/", "$", "~", "-")):
+                continue
+            if previous in _WRITERS or ("*" in word and word != "*" and any(glob.iglob(word, root_dir=directory))):
+                return True
+    return False
+
+
+def shell_variables(command: Sequence[str]) -> set[str]:
+    """Return the names of the variables that the command of `sh -c` expands."""
+    return set(re.findall(r"\$\{?(\w+)", command[2])) if _is_shell_command(command) else set()
+
+
 def program_file(command: Sequence[str]) -> str:
     """Return the path without which a command cannot start: its program, or its interpreter's script. It can be ""."""
     words = next((words for words in _simple_commands(command) if words and words != [command[0]]), list(command))
@@ -50,8 +76,12 @@ def program_file(command: Sequence[str]) -> str:
     return os.path.normpath(words[0]) if words and "/" in words[0] else ""
 
 
+def _is_shell_command(command: Sequence[str]) -> bool:
+    return len(command) >= 3 and os.path.basename(command[0]) in _SHELLS and bool(re.fullmatch(r"-\w*c", command[1]))
+
+
 def _simple_commands(command: Sequence[str]) -> list[list[str]]:
-    if len(command) < 3 or os.path.basename(command[0]) not in _SHELLS or not re.fullmatch(r"-\w*c", command[1]):
+    if not _is_shell_command(command):
         return [list(command)]
     lexer = shlex.shlex(command[2], posix=True, punctuation_chars=_PUNCTUATION)
     lexer.whitespace = " \t"

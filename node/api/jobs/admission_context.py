@@ -17,7 +17,7 @@ from pathlib import Path
 import msgspec
 from msgspec.structs import replace
 
-from fofoca.command_words import named_paths, programs
+from fofoca.command_words import programs, shell_variables, uses_directory
 from fofoca.sync_manifest import MANIFEST
 from node.api.framework.request import RequestContext
 from node.api.jobs.plain_processes import ignored_in_lab
@@ -36,6 +36,8 @@ from scheduler.model.spec.user import HOST_IMAGE
 LAB_IMAGE = "busybox"
 ACCOUNT_VARIABLES = re.compile(r"HOME|USER|LOGNAME|MAIL|XDG_.*")
 """Matches the variables that would be wrong for another account."""
+IMAGE_VARIABLES = re.compile(rf"{ACCOUNT_VARIABLES.pattern}|PATH|HOSTNAME|SHELL|SHLVL|TERM|TMPDIR|OLDPWD")
+"""Matches the variables that would be wrong in an image."""
 
 Decision = tuple[JobSpec, list[JobWarning]]
 
@@ -100,10 +102,11 @@ def with_context(context: RequestContext, spec: JobSpec, submitter: Submitter | 
         return _inheriting(on_host, submitter), []
     command = submitter.command or spec.argv
     if rules.is_lab and _runs_in_busybox(spec, command, submitter if caller.admin else None):
-        paths = named_paths(command, submitter.directory) if may_sync and caller.admin else []
-        if any(os.path.isfile(os.path.join(submitter.directory, path)) for path in paths):
+        if may_sync and caller.admin and uses_directory(command, submitter.directory):
             raise _sync_required(submitter)
-        return replace(spec, image=LAB_IMAGE), []
+        expanded = (name for name in shell_variables(command) if not IMAGE_VARIABLES.fullmatch(name))
+        env = {name: submitter.env[name] for name in expanded if name in submitter.env} | dict(spec.env)
+        return replace(spec, image=LAB_IMAGE, env=tuple(sorted(env.items()))), []
     if not caller.admin or rules.admin_account is None:
         return spec, []  # The home node refuses a job without an image.
     if may_sync:
