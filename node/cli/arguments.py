@@ -18,9 +18,9 @@ from node.cli import names
 from node.cli.job_names import NoSuchJob, resolve
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
-from node.command_support.released_agents import is_unknown_field
 from scheduler.model.options import option_for_field
 from scheduler.model.ranges import Ranges
+from scheduler.model.released_reasons import is_unknown_field
 
 if TYPE_CHECKING:
     from fofoca.transport.agents import Agents
@@ -171,6 +171,6 @@ def with_option_names(problem: ApiProblem, known_options: set[str]) -> CommandEr
     option = option_for_field(name) or name.rpartition(".")[2].replace("_", "-")
     if option not in known_options or not text.startswith(name):
         return CommandError(text)
-    if is_unknown_field(problem):
+    if is_unknown_field(text):
         return CommandError(f"Cannot use --{option}, because the agent is older than this command. Upgrade the agent.")
     return CommandError(f"--{option}{text.removeprefix(name)}", field=f"--{option}{field.removeprefix(name)}")

@@ -6,13 +6,9 @@ from collections.abc import Callable
 from typing import Any, TypeVar
 
 from node.base.errors import ApiProblem
+from scheduler.model.released_reasons import is_unknown_field
 
 T = TypeVar("T")
-
-
-def is_unknown_field(problem: ApiProblem) -> bool:
-    """Return whether an agent has refused a request because it does not support one of its fields."""
-    return str(problem.document.get("expected")).startswith("There is no such field")  # This error has no code.
 
 
 def send_with_sizing(send: Callable[[Any], T], body: Any) -> T:
@@ -20,7 +16,7 @@ def send_with_sizing(send: Callable[[Any], T], body: Any) -> T:
     try:
         return send(body)
     except ApiProblem as problem:
-        if not (is_unknown_field(problem) and problem.document.get("field") == "sizing"):
+        if not (is_unknown_field(str(problem)) and problem.document.get("field") == "sizing"):
             raise
     return send(_with_variables(body))
 
