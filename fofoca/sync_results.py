@@ -21,23 +21,19 @@ def merge_results(staged: Mapping[str, Path], directory: Path, job_id: int, warn
     `staged` has each task's files by its label, which is "" for the only task of a job. A result that would replace
     a changed local file, or that differs between tasks, is moved to fofoca-ID/LABEL instead.
     """
-    versions = defaultdict[str, dict[str, str]](dict)
-    originals = {}
-    for label, source in staged.items():
-        manifest = read_manifest(source)
-        for name, _ in walk(source):
-            if (value := fingerprint(source / name)) != DIRECTORY:
-                versions[name][label] = value
-                originals[name] = manifest.get(name, "")
+    versions, originals = _fingerprints(staged)
     cache = SyncCache(directory.resolve())
     aside = directory / f"fofoca-{job_id}"
     paths = []
+    shared = []
     conflicts = defaultdict[str, list[str]](list)
     for name, by_task in sorted(versions.items()):
         label, value = next(iter(by_task.items()))
         if len(set(by_task.values())) > 1:
             conflicts["differ between tasks"].append(name)
         elif _move(staged[label], directory, name, replaceable=(value, originals[name])):
+            if len(by_task) > 1:
+                shared.append(name)
             cache.results[name] = value
             paths.append(directory / name)
             continue
@@ -52,11 +48,30 @@ def merge_results(staged: Mapping[str, Path], directory: Path, job_id: int, warn
             paths.append(directory / target)
     cache.save()
     for reason, names in conflicts.items():
-        others = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
-        warn(f"these results are in {aside}, because they {reason}: {', '.join(names[:NAMED_MAX])}{others}")
+        warn(f"these results are in {aside}, because they {reason}: {_abbreviate(names)}")
+    if shared:
+        warn(f"each task had its own copy of these equal results, and only one was kept: {_abbreviate(shared)}")
     if conflicts and not os.path.lexists(aside / ".gitignore"):
         (aside / ".gitignore").write_text("*\n")  # Later jobs do not need these files.
     return paths
+
+
+def _fingerprints(staged: Mapping[str, Path]) -> tuple[dict[str, dict[str, str]], dict[str, str]]:
+    """Return the fingerprints of each result by task, and the fingerprint of the file that the tasks received."""
+    versions = defaultdict[str, dict[str, str]](dict)
+    originals = {}
+    for label, source in staged.items():
+        manifest = read_manifest(source)
+        for name, _ in walk(source):
+            if (value := fingerprint(source / name)) != DIRECTORY:
+                versions[name][label] = value
+                originals[name] = manifest.get(name, "")
+    return versions, originals
+
+
+def _abbreviate(names: Sequence[str]) -> str:
+    others = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
+    return ", ".join(names[:NAMED_MAX]) + others
 
 
 def _move(source: Path, directory: Path, name: str, replaceable: Sequence[str], target: str = "") -> bool:

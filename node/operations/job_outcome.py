@@ -32,7 +32,8 @@ def memory_advice(job: JobDocument) -> list[str]:
     request = job["asked"]
     size_bytes = max(request.get("memory_bytes", 0), request.get("retry_memory_bytes", 0))
     rerun = f"fofoca job rerun {job['id']} --failed --memory {format_size(2 * size_bytes)}"
-    return [f"To give it more memory, run `{rerun}`, or submit it with a larger --memory or --retry-memory."]
+    retry = f"--retry-memory {format_size(16 * size_bytes)}"
+    return [f"To give it more memory, run `{rerun}`. To find the amount automatically, submit it with `{retry}`."]
 
 
 def _describe_task(task: TaskDocument) -> str:

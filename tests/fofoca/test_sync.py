@@ -98,7 +98,8 @@ def test_results_replace_neither_local_changes_nor_each_other(tmp_path):
     }  # fmt: skip
     assert (project / "private").stat().st_mode & 0o777 == 0o600
     assert os.listdir(tmp_path / "elsewhere") == ["other"]
-    assert len(warnings) == 3
+    assert len(warnings) == 4
+    assert warnings[-1].endswith("only one was kept: private")
     assert any(text.endswith("have changed here: edited") for text in warnings)
 
 

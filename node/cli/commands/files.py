@@ -111,12 +111,14 @@ def _current_files(job_id: int) -> dict[str, list[str]]:
 
     agents = connect.agents()
     try:
-        job = agents.get_job(job_id, count=0).json()
+        job = agents.get_job(job_id, count=1).json()
         manifest = job["asked"].get("sync_manifest")
         if not manifest or job["owner"] != agents.get_identity().json()["user"]:
             return {}
     except ApiProblem:  # The request for the rerun reports this in its own terms.
         return {}
+    if any(task.get("row") for task in job["tasks"]):
+        print_warning("each task keeps its row. To use an edited table, submit the sweep again")
     with transfer_progress("uploading") as progress:
         return copy_again(agents, manifest, print_warning, progress)
 
