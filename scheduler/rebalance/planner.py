@@ -144,6 +144,8 @@ def plan_packing(inventories: Iterable[Inventory]) -> RebalancePlan:
         reason = f"empties {step.source.name}" if step.source.name in empty else DETOUR
         moves.append(_move(step, MoveCause.PACK, reason))
     remaining = [task for host in layout.hosts for task in occupants(host) if task.resident.service]
+    moved = {step.task for step in layout.steps}
+    remaining = [task for task in remaining if task not in moved]
     stuck = [task for task in remaining if not layout.has_alternative(task) or dependent_of(task)]
     unmoved = _unmoved(layout, stuck) + _one_reason_per_host(layout, remaining, {task.host for task in stuck})
     if moves:
@@ -230,7 +232,8 @@ def _move(step: Step, cause: MoveCause, reason: str, effect: str = "") -> Move:
 
 
 def _unmoved(layout: Layout, tasks: Iterable[Task]) -> tuple[Unmoved, ...]:
-    reasons = {task: _obstacle(layout, task) for task in tasks}
+    moved = {step.task for step in layout.steps}
+    reasons = {task: _obstacle(layout, task) for task in tasks if task not in moved}
     return tuple(
         Unmoved(task.resident.service, task.resident.job, task.host.name, reason) for task, reason in reasons.items()
     )

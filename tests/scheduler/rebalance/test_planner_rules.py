@@ -91,3 +91,13 @@ def test_automatic_spreading_leaves_emptied_hosts_alone_for_a_day():
     packed = [host("n1"), host("n2", web(2), web(3))]
     assert not plan_automatically(packed, [], history.at(MEMORY_S - 1), 9).moves
     assert plan_automatically(packed, [], history.at(MEMORY_S), 9).moves
+
+
+def test_moved_instance_is_not_also_listed_as_unable_to_move():
+    large = Resident(2, UNIT * 3, UNIT * 3, "ana/db", obstacle="it has a volume")
+    plan = plan_packing([host("n1", web(1)), host("n2", large), host("n3", Resident(3, SIZE))])
+    assert [move.instance for move in plan.moves] == [1]
+    assert [instance.instance for instance in plan.unmoved] == [2]
+    small = Resident(2, UNIT, UNIT, "ana/db")
+    plan = plan_packing([host("n1", web(1)), host("n2", small), host("n3", Resident(3, SIZE))])
+    assert not {move.instance for move in plan.moves} & {instance.instance for instance in plan.unmoved}
