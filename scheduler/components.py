@@ -85,7 +85,12 @@ class Components:
         self.home.meters.clock_agrees = self.executor.reporter.clock_check.agrees
         home = self.home
         jobs = HomeJobs(
-            home.intake.on_submit_job, home.on_cancel_job, home.jobs.get, self.explain, home.describe_unavailable
+            home.intake.on_submit_job,
+            home.on_cancel_job,
+            home.jobs.get,
+            self.explain,
+            home.describe_unavailable,
+            home.on_update_job,
         )
         self.sites: SiteController = SiteController(shared, jobs, self.home.intake.validate_submission)
         self.services: ServiceController = ServiceController(

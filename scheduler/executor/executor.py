@@ -416,6 +416,7 @@ class Executor(Component):
         local = self._allocations.get(event.id)
         if local is not None and local.running and local.live:
             self.memory_guard.on_updated(fx, local)
+            self.site_watch.on_updated(local.allocation)
 
     # --- Membership changes and timers
 

@@ -139,6 +139,10 @@ class SiteWatch(NodePart):
             self.sites[allocation.id] = WatchedSite(allocation, woken_s=now)
         self._load = None
 
+    def on_updated(self, allocation: Allocation) -> None:
+        if site := self.sites.get(allocation.id):
+            site.allocation = allocation
+
     def untrack(self, id_: AllocationId) -> None:
         self.sites.pop(id_, None)
         self._load = None

@@ -53,9 +53,6 @@ OUTDATED = -1
 START_FAILURES_MAX = 5
 """Number of container exits before first use that opens the circuit breaker."""
 
-REQUEST_GROWTH_MIN = 1.25
-"""A killed site gets a new job only if its request grows by this factor, because a new job resets the breaker."""
-
 BOUND_PHASES = (Phase.REQUESTED, Phase.ADMITTED, Phase.RUNNING)
 """The phases that a running task can have after its home node restarts, until its node reports it again."""
 
@@ -73,7 +70,7 @@ class SiteController(Component):
         self._replacement = SiteReplacement(shared, jobs, self._sites, self._needs)
         self._steps = SiteSteps(shared, jobs, self._sites, self._replacement)
         self.moves = SiteMoves(shared, jobs, self._sites, self._replacement, self._steps)
-        self.measurements = SiteMeasurements(shared, self._sites, self._needs, self._steps, self.moves)
+        self.measurements = SiteMeasurements(shared, jobs, self._sites, self._needs, self._steps, self.moves)
         self._cron = SiteCron(shared, jobs, self._needs)
         self._timers.handle(site_cron=self.on_cron_timer, site_write=self.on_write_timer)
         self._timers.handle(site=self.on_timer, site_change=self.on_change_timer)
@@ -342,6 +339,7 @@ class SiteController(Component):
             state.ignored_failures = job.task(0).tries
         if event.id.job == state.job and state.phase is SitePhase.STARTING:
             state.reason = ""
+            self.measurements.on_ready(fx, state, job.task(0).node)
             self._steps.step(fx, state, SiteStep.READY)
             state.used_s = fx.now
         self._steps.arm(state)
@@ -397,7 +395,7 @@ class SiteController(Component):
             return
         state = self._sites[key]
         job = self._jobs.get(job_id)
-        was_evicted = job is not None and self.measurements.on_job(fx, state, job)
+        has_exited = job is not None and self.measurements.on_job(fx, state, job)
         if job_id in state.retired:
             if job is None or phase_of(job.task(0)) not in BOUND_PHASES:  # it must not be restarted
                 self.on_retire_timer(fx, (key, job_id))
@@ -411,7 +409,7 @@ class SiteController(Component):
                 self._steps.probe(fx, state, job_id)
         elif job.task(0).attempt != state.attempt or phase_of(job.task(0)) not in BOUND_PHASES:
             self._on_container_restarting(fx, state, job)
-            if was_evicted and job_id == state.job and state.phase is SitePhase.STARTING:
+            if has_exited and job_id == state.job and state.phase is SitePhase.STARTING:
                 self._restart_larger(fx, state, job)
 
     def on_evict(self, fx: Effects, job_id: int) -> bool:
@@ -550,9 +548,13 @@ class SiteController(Component):
         self._steps.arm(state)
 
     def _restart_larger(self, fx: Effects, state: SiteState, job: Job) -> None:
-        """Replace the job of a site that a memory shortage has killed, if its peak now merits a larger request."""
+        """Replace the job of a restarting site if it requests less than the site's peak.
+
+        A new job resets the circuit breaker. That cannot repeat endlessly, because the request ends at the limit.
+        """
         spec = self._needs.container_spec(fx.now, state.site, state, is_busy=True)
-        if state.next_job or spec.request.memory_bytes <= job.spec.request.memory_bytes * REQUEST_GROWTH_MIN:
+        needed_bytes = min(spec.request.memory_bytes, state.history.peak_bytes)
+        if state.next_job or job.spec.request.memory_bytes >= needed_bytes:
             return
         try:
             self._steps.replace_job(fx, state, state.site, is_replacement=True)

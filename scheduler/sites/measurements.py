@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
+from msgspec.structs import replace
+
 from scheduler.core.effects import Effects
 from scheduler.home.jobs import Job
+from scheduler.model.errors import SchedulerError
+from scheduler.model.events import UpdateJob
 from scheduler.model.messages import SitesMeasured
 from scheduler.model.resources import Resources, format_amount
 from scheduler.model.site import SitePhase
@@ -11,14 +17,20 @@ from scheduler.model.task import Result
 from scheduler.settings.shared import Component, Shared
 from scheduler.sites.moves import SiteMoves
 from scheduler.sites.needs import SiteNeeds
-from scheduler.sites.site_state import SiteState
+from scheduler.sites.site_state import HomeJobs, SiteState
 from scheduler.sites.site_table import SiteTable
 from scheduler.sites.steps import SiteSteps
 
+OUTGROWN_S = 60.0
+"""How long a running site uses more than its request before the request is raised."""
+
 
 class SiteMeasurements(Component):
-    def __init__(self, shared: Shared, sites: SiteTable, needs: SiteNeeds, steps: SiteSteps, moves: SiteMoves) -> None:
+    def __init__(
+        self, shared: Shared, jobs: HomeJobs, sites: SiteTable, needs: SiteNeeds, steps: SiteSteps, moves: SiteMoves
+    ) -> None:
         super().__init__(shared)
+        self._jobs = jobs
         self._sites = sites
         self._needs = needs
         self._steps = steps
@@ -32,6 +44,8 @@ class SiteMeasurements(Component):
                 continue
             is_serving = sample.id.job == state.job and state.phase is not SitePhase.STARTING
             usage = Resources(sample.cpu_milli, sample.memory_bytes) if is_serving else None
+            if is_serving:
+                state.measured = sample.id.job, sample.id.attempt
             self._record(fx, state, sample.peak_bytes, usage)
             if sample.kills:
                 text = f"the kernel killed a process on {node}, because the node had too little memory for it"
@@ -43,24 +57,53 @@ class SiteMeasurements(Component):
                 self._steps.write_later(fx, state)
             if sample.target and is_serving:
                 self._moves.relieve(fx, state, node, sample.target)
+            elif is_serving:
+                self._raise_request(fx, state, sample.memory_bytes)
+
+    def _raise_request(self, fx: Effects, state: SiteState, used_bytes: int) -> None:
+        """Raise the request of a site that has outgrown it, without a restart. A refusal is retried later."""
+        job = self._jobs.running_job(state.job) if state.phase is SitePhase.AWAKE and not state.next_job else None
+        if job is None or used_bytes <= job.spec.request.memory_bytes:
+            state.outgrown_s = None
+        elif state.outgrown_s is None:
+            state.outgrown_s = fx.now
+        elif fx.now - state.outgrown_s >= OUTGROWN_S:
+            state.outgrown_s = fx.now
+            needed = self._needs.container_spec(fx.now, state.site, state, is_busy=True).request
+            request = replace(job.spec.request, memory_bytes=min(needed.memory_bytes, job.spec.limit.memory_bytes))
+            if request.memory_bytes > job.spec.request.memory_bytes:
+                with suppress(SchedulerError):  # A quota or another update prevents it, and the site continues to run.
+                    self._jobs.update(fx, UpdateJob(job.id, replace(job.spec, request=request)))
 
     def on_frozen(self, fx: Effects, state: SiteState, memory_bytes: int) -> None:
         """Record the size of a frozen container, which may have been awake too briefly for a sample."""
         cpu_milli = state.needs.cpu_milli if state.needs is not None else 0
+        state.measured = state.job, state.attempt
         self._record(fx, state, memory_bytes, Resources(cpu_milli, memory_bytes))
 
     def on_job(self, fx: Effects, state: SiteState, job: Job) -> bool:
-        """Record the result of a job's latest attempt. Return whether its node has run out of memory for it."""
+        """Record the result of a job's latest attempt. Return whether that attempt has just exited or been lost."""
         task = job.task(0)
         latest = task.previous[-1] if task.previous and not task.state.final else task
         result = latest.result
+        if result is None and latest is not task and job.id == state.job and latest.attempt >= state.attempt:
+            if state.phase in (SitePhase.STARTING, SitePhase.AWAKE, SitePhase.FREEZING):
+                state.loss = latest.reason or f"{latest.node} failed"
+            return True
         if result is None or state.last_result == (job.id, latest.attempt):
             return False
         state.last_result = job.id, latest.attempt
         self._record(fx, state, result.memory_peak_bytes)
         if result.oom_killed:
             self._record_kill(fx, state, state.last_result, _describe_kill(job, latest.node, result))
-        return result.oom_killed and result.evicted
+        return True
+
+    def on_ready(self, fx: Effects, state: SiteState, node: str) -> None:
+        """Record where a site runs after the loss of its container."""
+        if state.loss:
+            state.add_incident(self._wall.unix_s(fx.now), f"restarted on {node}: {state.loss}")
+            state.loss = ""
+            self._steps.write_later(fx, state)
 
     def _record(self, fx: Effects, state: SiteState, peak_bytes: int, usage: Resources | None = None) -> None:
         if self._needs.record(fx.now, state, peak_bytes, usage):

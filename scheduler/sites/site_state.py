@@ -14,7 +14,7 @@ from scheduler.home.explain import DescribeUnavailable, Explanation
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.model.actions import SiteChanged
-from scheduler.model.events import CancelJob, SiteUsed, SubmitJob
+from scheduler.model.events import CancelJob, SiteUsed, SubmitJob, UpdateJob
 from scheduler.model.resources import Resources
 from scheduler.model.site import (
     APPLICATION_VARIABLE,
@@ -103,6 +103,12 @@ class SiteState:
     update_error: str = ""
     needs: Resources | None = None
     """The latest measured usage."""
+    measured: tuple[int, int] | None = None
+    """The job and the attempt whose usage `needs` is, if known."""
+    outgrown_s: float | None = None
+    """The time since which the container has used more than its request, or of the last attempt to raise that."""
+    loss: str = ""
+    """The reason why the last container was lost without a result, until the next one is ready."""
     history: SiteHistory = NO_HISTORY
     written_sizes: tuple[int, int] = (0, 0)
     """The peak and the memory usage for which the site's row was last written."""
@@ -160,6 +166,7 @@ class HomeJobs:
     get: Callable[[int], Job | None]
     explain: Callable[[int], Explanation]
     absence: DescribeUnavailable
+    update: Callable[[Effects, UpdateJob], int]
 
     def cancel_unfinished(self, fx: Effects, *ids: int) -> None:
         """Cancel the given jobs unless they have finished. An ID of 0 is ignored."""

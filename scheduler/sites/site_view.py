@@ -54,11 +54,12 @@ def view_of(state: SiteState, jobs: HomeJobs, controller: str, now: float) -> Si
 
 def _statistics(state: SiteState, job: Job | None) -> SiteStatistics:
     spec = state.site.spec if job is None else job.spec
+    is_current = job is not None and state.measured in (None, (job.id, job.task(0).attempt))
     return SiteStatistics(
         limit=Resources(spec.limit.cpu_milli, spec.limit.memory_bytes or spec.request.memory_bytes),
         pids_max=spec.pids_max,
         request_bytes=job.spec.request.memory_bytes if job is not None else 0,
-        memory_bytes=state.needs.memory_bytes if job is not None and state.needs is not None else 0,
+        memory_bytes=state.needs.memory_bytes if is_current and state.needs is not None else 0,
         history=state.history,
     )
 

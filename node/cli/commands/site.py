@@ -68,7 +68,7 @@ def _print_site(status: SiteDocument) -> None:
     for name, value in status.items():
         text = ", ".join(value) if isinstance(value, list) else value
         if name != "statistics" and (text not in ("", None, 0.0) or name == "open"):
-            shown[f"{name}:"] = str(text)
+            shown["controller:" if name == "keeper" else f"{name}:"] = str(text)
     statistics = status.get("statistics")
     if statistics:
         shown |= _describe_statistics(statistics)

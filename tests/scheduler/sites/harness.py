@@ -61,7 +61,7 @@ class SiteHarness:
         self.controller = self.make()
 
     def make(self) -> SiteController:
-        jobs = HomeJobs(self._submit, self._cancel, self.jobs.get, self._explain, lambda _job, _node, _now: "")
+        jobs = HomeJobs(self._submit, self._cancel, self.jobs.get, self._explain, lambda *_: "", lambda *_: 0)
         shared = make_shared(self.config, self.timers)
         self.policy = shared.job_policy
         shared.view.alive_nodes = lambda: self.members

@@ -120,3 +120,45 @@ def test_pack_moves_awake_sites_without_downtime(shell: Shell) -> None:
     assert shell.ok("cluster", "rebalance", "--pack").out.count("Moved site b:u:") == 2
     assert len({run.host for run in shell.cluster.runs() if run.ended_unix_s is None}) == 1
     assert sorted(show(shell, user)["statistics"]["moves"] for user in users) == [0, 1, 1]
+
+
+@with_shell
+def test_site_on_a_failed_host_restarts_with_its_peak_and_records_it(shell: Shell) -> None:
+    shell.start_cluster([HOST] * 3, ha=True)
+    crowd(shell, ["ana"], always_on=True)
+    grow(shell, [container(shell, "ana")], 100)
+    shell.advance(10)
+    old_node = show(shell, "ana")["node"]
+    shell.cluster.hosts[old_node].power_cut()
+    shell = shell.at("n2")
+    shell.advance(90)
+    site = show(shell, "ana")
+    assert site["statistics"]["request_bytes"] >= 100 * MIB
+    (incident,) = site["statistics"]["incidents"]
+    assert incident["text"].startswith(f"restarted on {site['node']}: ")
+    assert old_node in incident["text"]
+
+
+@with_shell
+def test_site_restarts_with_its_peak_after_an_exit_and_hides_the_old_usage(shell: Shell) -> None:
+    shell.start_cluster([HOST])
+    wake(shell, "ana", always_on=True)
+    grow(shell, [container(shell, "ana")], 100)
+    shell.advance(10)
+    shell.finish(show(shell, "ana")["job"], 1)
+    shell.advance(0.5)
+    assert show(shell, "ana")["statistics"]["memory_bytes"] < 50 * MIB
+    shell.advance(10)
+    assert container(shell, "ana").allocation.spec.request.memory_bytes >= 100 * MIB
+    assert "controller:  n1" in shell.ok("site", "show", key("ana")).out
+
+
+@with_shell
+def test_running_site_reserves_what_it_has_used_for_a_while(shell: Shell) -> None:
+    shell.start_cluster([HOST])
+    job = wake(shell, "ana", always_on=True)["job"]
+    grow(shell, [container(shell, "ana")], 200)
+    shell.advance(150)
+    site = show(shell, "ana")
+    assert (site["job"], site["statistics"]["request_bytes"] >> 20) == (job, 228)
+    assert shell.attempts(job) == [1]
