@@ -274,7 +274,7 @@ async def at_node(context: RequestContext, handle_locally: LocalHandler, name: s
 async def at_host(context: RequestContext, handle_locally: LocalHandler, name: str) -> Any:
     """Handle a request for the data on a host's disk, which its failover agent lacks. "" stands for this node."""
     if name and context.services.hosts.status(name).is_taken_over:
-        raise HostUnreachable(name, "only the host itself has this data")
+        raise HostUnreachable(name, f"the host {name} is unreachable, and only the host itself has this data")
     return await at_node(context, handle_locally, name or context.services.node)
 
 

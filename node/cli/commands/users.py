@@ -86,7 +86,7 @@ _print_hours = output.Table[HourDocument](
 @user.command("history", short_help="Show the hourly usage of a user, site or node.")
 @click.argument("name", required=False)
 @click.option("--site", metavar="KEY", help="Only this site.")
-@click.option("--node", metavar="NODE", help="Only this node.")
+@click.option("--node", metavar="NODE", help="Only this node's containers, and the requests to its gateway.")
 @click.option("--hours", type=click.IntRange(1, HOURS_MAX), default=24, show_default=True, help="The number of hours.")
 @output.json_option(_print_hours)
 @connect.connection_options
@@ -99,7 +99,12 @@ def history(name: str | None, site: str | None, node: str | None, hours: int) ->
     response = connect.agents().list_hourly_usage(user=name, site=site, node=node, hours=hours)
     if response.missing:
         print_warning(f"No response from {response.missing}. The usage there is not included.")
-    return response.json()
+    listed = response.json()
+    if name and not listed:
+        print(f"fofoca: No usage of {name} was recorded in these hours. Check the name, or --hours.", file=sys.stderr)
+    if node and any(hour["requests"] for hour in listed):
+        print(f"fofoca: Requests and bytes are those of {node}'s gateway, for sites on any node.", file=sys.stderr)
+    return listed
 
 
 @user.command("suspended", short_help="List the suspended users.")

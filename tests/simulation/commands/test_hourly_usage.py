@@ -85,7 +85,8 @@ def test_failover_agent_does_not_answer_for_its_hosts_history(shell):
     shell.cluster.hosts["n3"].power_cut()
     eventually("n3 has failed over", lambda: shell.nodes()["n3"].get("stand_in"))
     shell.advance(30)
-    assert "only the host itself" in shell.run("fofoca user history --node n3").err
+    assert "n3 is unreachable" in shell.run("fofoca user history --node n3").err
+    assert "No usage of anna" in shell.ok("user", "history", "anna").err
     assert "No response from n3" in shell.ok("user", "history").err
     with pytest.raises(ApiProblem, match="only the host itself"):
         shell.api().get("/v1/trends?node=n3")
