@@ -214,7 +214,7 @@ class AwaitContainer(Step, frozen=True):
     def perform(self, memo: Memo) -> Program[None]:
         name = self.name
         goal = "running" if self.running else "stopped"
-        reported = ""
+        reported = {""}
         status = yield from call(API.get_service(name, owner=self.owner))
         placed_s = yield Pause(0)
         checked_s = placed_s
@@ -235,11 +235,12 @@ class AwaitContainer(Step, frozen=True):
             if self.needs_room and now_s - placed_s > PLACEMENT_S:
                 reason = activity or status["doing"]
                 raise problem(f"The container {name} cannot start on its new node: {reason}.", FAILED)
-            if self.running and now_s - checked_s > PLACEMENT_S:
+            is_too_large = "--root-size" in activity and activity not in reported
+            if self.running and (is_too_large or now_s - checked_s > PLACEMENT_S):
                 yield from self._check_volumes()
                 checked_s = now_s  # The check queries all nodes, so it must be rare.
-            if activity not in ("", reported):
-                reported = activity
+            if activity not in reported:
+                reported.add(activity)
                 yield progress(f"{name}: {activity}")
             status = yield from call(
                 API.get_service(name, wait_s=POLL_S, revision=status["revision"], owner=self.owner)
@@ -250,16 +251,10 @@ class AwaitContainer(Step, frozen=True):
     def _check_volumes(self) -> Program[None]:
         """Raise ApiProblem if the container waits for a volume that is gone or too large."""
         status = yield from call(API.get_service(self.name, owner=self.owner))  # A long poll omits the definition.
-        limit_bytes = status.get("definition", {}).get("files", {}).get("root_bytes")
         for name, volume in (yield from volumes_of(self.owner)).items():
-            size_bytes = volume.get("size_bytes") or 0
-            if name == root_volume_name(self.name) and limit_bytes and size_bytes > limit_bytes:
+            if name == root_volume_name(self.name) and (excess := describe_excess(status, volume.get("size_bytes"))):
                 yield API.scale_service(self.name, {"replicas": 0}, owner=self.owner)
-                raise problem(
-                    f"The container {self.name} cannot start: its files take {format_size(size_bytes)}, and its limit "
-                    f"is {format_size(limit_bytes)}. Run `fofoca service deploy {self.name} --root-size SIZE`.",
-                    FAILED,
-                )
+                raise problem(f"The container {self.name} cannot start: {excess}", FAILED)
             if name in status["volumes"] and (volume.get("lost") or volume.get("missing")):
                 where = "on the removed host" if volume.get("lost") else "missing on"
                 raise problem(
@@ -267,6 +262,21 @@ class AwaitContainer(Step, frozen=True):
                     f"`fofoca volume restore {name}`, or give up the files with `fofoca volume rm --lost {name}`.",
                     FAILED,
                 )
+
+
+def root_limit_bytes(status: ServiceDocument) -> int | None:
+    return status.get("definition", {}).get("files", {}).get("root_bytes") or None
+
+
+def describe_excess(status: ServiceDocument, size_bytes: int | None) -> str:
+    """Return the reason and the advice if a container's files exceed their limit, and otherwise ""."""
+    limit_bytes = root_limit_bytes(status)
+    if not limit_bytes or not size_bytes or size_bytes <= limit_bytes:
+        return ""
+    return (
+        f"its files take {format_size(size_bytes)}, and its limit is {format_size(limit_bytes)}. "
+        f"Run `fofoca service deploy {status['name']} --root-size SIZE`."
+    )
 
 
 def _exit_reason(status: ServiceDocument, earlier_jobs: Sequence[int]) -> Program[str]:
@@ -341,11 +351,24 @@ def plan_creation(name: str, owner: str | None, definition: Definition, *, clean
     return Plan([*deletions, step], [name])
 
 
-def _check_new(step: CreateContainer) -> Program[None]:
-    user = yield from user_name(step.owner)
+def check_names(name: str, owner: str | None, new_volumes: Sequence[str] = ()) -> Program[None]:
+    """Raise ApiProblem if the name of a new container is taken, or that of a volume that it would fill."""
+    user = yield from user_name(owner)
     services = yield from call(API.list_services(owner=user))
-    if any(service["name"] == step.name for service in services):
-        raise problem(f"Cannot create {step.name}: you already have a container or service of that name.")
+    if any(service["name"] == name for service in services):
+        raise problem(f"Cannot create {name}: you already have a container or service of that name.")
+    existing = (yield from volumes_of(owner)) if new_volumes else {}
+    for volume in filter(existing.__contains__, new_volumes):
+        users = [service["name"] for service in services if volume in service.get("volumes", ())]
+        users += existing[volume].get("used_by", ())
+        failure = f"Cannot create {name}: the volume {volume} exists"
+        if users:
+            raise problem(f"{failure}, and {users[0]} uses it. Choose another name.")
+        raise problem(f"{failure}. Choose another name, or delete the volume if you no longer need its files.")
+
+
+def _check_new(step: CreateContainer, new_volumes: Sequence[str] = ()) -> Program[None]:
+    yield from check_names(step.name, step.owner, new_volumes)
     yield from step.send(plan=1)
 
 
@@ -444,9 +467,7 @@ def plan_copy(name: str, owner: str | None, new_name: str, snapshot: str | None)
     container = yield from find(name, owner)
     root = root_volume_name(new_name)
     create = CreateContainer(new_name, {"replicas": 0}, like=name, owner=owner)
-    yield from _check_new(create)
-    if root in (yield from volumes_of(owner)):
-        raise problem(f"Cannot create {new_name}: the volume {root} exists. Delete it, or choose another name.")
+    yield from _check_new(create, [root])
     if shared_volumes := [volume for volume in container.volumes if volume != root_volume_name(name)]:
         yield warning(
             f"{new_name} mounts the same volumes as {name}, which are not copied: {', '.join(shared_volumes)}."

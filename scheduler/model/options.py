@@ -308,7 +308,9 @@ FILES = (
         "Maximum amount of data that a task can write to its root file system and its work directory together.",
            "The minimum is 8 MiB. Uploads, inputs and logs do not count. "
            "Like scratch space, the writable layer is a separate file system, whose metadata takes up to a tenth. "
-           "It holds one file per 4 KiB of the limit, or per 16 KiB from 512 MiB on.",
+           "It holds one file per 4 KiB of the limit, or per 16 KiB from 512 MiB on. "
+           "With a volume at /, as in a system container, the limit applies to all files in that volume. Writes then "
+           "do not fail. The node stops a task that exceeds the limit, and does not start it again.",
            default="the node's `files.root_bytes`",
            needs=("files", "root-size")),
     Option("shm-size", "files.shm_bytes", SIZE, "Size of /dev/shm. Its files count toward the task's memory.",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
 from pathlib import Path
@@ -14,6 +14,7 @@ import click
 from fofoca.documents import ContainerAction, ContainerDocument
 from fofoca.routes import API
 from node.base.errors import ApiProblem, InvalidValue
+from node.base.plain_text import printable
 from node.cli import job_body, output
 from node.cli.bulk import for_each
 from node.cli.commands import exec as exec_command
@@ -21,7 +22,7 @@ from node.cli.names import NODE, SERVICE
 from node.cli.operating import evaluate, operate
 from node.cli.options import job
 from node.command_support import connect
-from node.command_support.exit_codes import CommandError
+from node.command_support.exit_codes import INTERRUPTED, CommandError
 from node.command_support.risk_prompt import TERMINAL
 from node.operations import containers
 from scheduler.model.risk import RiskCode
@@ -101,7 +102,8 @@ def create(
     from node.cli.lxc_import.importer import LxcImport  # slow to import
 
     source = LxcImport(name, lxc_config, rootfs, command, given)
-    source.review(strict=given["strict"], clean=clean)
+    with _refusals():
+        source.review(strict=given["strict"], clean=clean)
     _create(name, source.command, source.options, clean=clean)
     source.upload()
 
@@ -127,7 +129,7 @@ def start(names: tuple[str, ...], shared_volumes: bool) -> None:
     """Start containers, and wait until they are running."""
     if shared_volumes:
         TERMINAL.accepted.add(RiskCode.SHARED_VOLUME)
-    for_each(names, lambda name: _control(name, "start", {}))
+    _for_each_container(names, lambda name: _control(name, "start", {}))
 
 
 @container.command("stop", short_help="Stop containers and keep their files.")
@@ -135,7 +137,7 @@ def start(names: tuple[str, ...], shared_volumes: bool) -> None:
 @connect.connection_options
 def stop(names: tuple[str, ...]) -> None:
     """Stop containers, and wait until they have exited. A stopped container uses only disk space."""
-    for_each(names, lambda name: _control(name, "stop", {}))
+    _for_each_container(names, lambda name: _control(name, "stop", {}))
 
 
 @container.command("restart", short_help="Stop and start containers.")
@@ -146,7 +148,7 @@ def restart(names: tuple[str, ...], shared_volumes: bool) -> None:
     """Restart containers, and wait until they are running. A stopped container is started."""
     if shared_volumes:
         TERMINAL.accepted.add(RiskCode.SHARED_VOLUME)
-    for_each(names, lambda name: _control(name, "restart", {}))
+    _for_each_container(names, lambda name: _control(name, "restart", {}))
 
 
 @container.command("attach", context_settings={"allow_interspersed_args": False}, short_help="Enter a container.")
@@ -246,7 +248,24 @@ def remove(names: tuple[str, ...], force: bool, snapshot_name: str | None, lost:
         with _refusals():
             operate(API.remove_container(name, snapshot=snapshot_name, **flags))
 
-    for_each(names, delete)
+    _for_each_container(names, delete)
+
+
+def _for_each_container(names: tuple[str, ...], action: Callable[[str], None]) -> None:
+    """Apply an action to all containers, even if some fail. A single container's error keeps its exit code."""
+
+    def attempt(name: str) -> bool:
+        try:
+            action(name)
+        except CommandError as error:
+            if len(names) == 1 or error.code == INTERRUPTED:
+                raise
+            for line in (f"fofoca: {name}: {error}", *error.details):
+                print(printable(line), file=sys.stderr)
+            return False
+        return True
+
+    for_each(names, attempt)
 
 
 def _control(name: str, action: ContainerAction, body: dict[str, Any]) -> None:

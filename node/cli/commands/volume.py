@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import os
 import sys
+from collections import defaultdict
 from collections.abc import Callable
 from pathlib import Path
 
@@ -53,20 +54,26 @@ def _note(listed: VolumeDocument) -> str:
     return f"set aside, formerly {listed['was']}" if listed.get("was") else ""
 
 
-@volume.command("ls", short_help="List your volumes.")
-@click.option("--owner", metavar="NAME", help="List only this user's volumes.")
-@connect.connection_options
-@output.json_option(
+def _print_volumes(listed: list[VolumeDocument]) -> None:
+    stopped = defaultdict(list)
+    for service in connect.agents().list_services().json() if listed else ():
+        for name in () if service["replicas"] else service.get("volumes", ()):
+            stopped[service["owner"], name].append(f"{service['name']} (stopped)")
     output.Table[VolumeDocument](
         VOLUME=lambda volume: volume["name"],
         OWNER=lambda volume: volume["owner"],
         NODE=lambda volume: volume["node"],
         SIZE=lambda volume: "" if volume["size_bytes"] is None else output.size(volume["size_bytes"]),
-        USED_BY=lambda volume: " ".join(volume["used_by"]),
+        USED_BY=lambda volume: " ".join([*volume["used_by"], *stopped[volume["owner"], volume["name"]]]),
         ID=lambda volume: volume.get("id", ""),
         NOTE=_note,
-    )
-)
+    )(listed)
+
+
+@volume.command("ls", short_help="List your volumes.")
+@click.option("--owner", metavar="NAME", help="List only this user's volumes.")
+@connect.connection_options
+@output.json_option(_print_volumes)
 def list_volumes(owner: str | None) -> list[VolumeDocument]:
     """List your volumes and the node that stores each one. Operators see the volumes of all users."""
     agents = connect.agents()

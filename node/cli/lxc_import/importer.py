@@ -29,10 +29,10 @@ from node.cli.options.forms import read
 from node.command_support.exit_codes import CommandError
 from node.command_support.risk_prompt import print_warning
 from node.images.stack import locate, real_path
-from node.operations.containers import INIT
-from node.operations.volumes import DeleteVolume, volumes_of
+from node.operations.containers import INIT, check_names
+from node.operations.volumes import DeleteVolume
 from node.volumes import archive_worker
-from scheduler.model.formatting import abbreviate_list
+from scheduler.model.formatting import abbreviate_list, format_size
 from scheduler.model.system_container import EMPTY_IMAGE, ROOT_LAYER, root_volume_name
 
 GENERATED_FILES = ("etc/hostname", "etc/resolv.conf")
@@ -90,7 +90,9 @@ class LxcImport:
         return os.path.basename(real_path((self._root,), program) or "") == "systemd"
 
     def review(self, *, strict: bool, clean: bool) -> None:
-        """Print what the configuration becomes. Refuse the import if it would write into an existing volume."""
+        """Print what the configuration becomes. Refuse the import if its names are taken or it cannot fit."""
+        root_volumes = [] if clean else [root_volume_name(self._name)]
+        evaluate(check_names(self._name, None, [*self._sources, *root_volumes]))
         warnings = self._translation.warnings
         if not self.options["memory"]:
             warnings = [*warnings, "The configuration has no memory limit, so the default applies. Add --memory SIZE."]
@@ -98,13 +100,24 @@ class LxcImport:
             print_warning(warning)
         if strict and warnings:
             raise CommandError(f"Cannot create {self._name} with --strict, because of the warnings above.")
-        existing = evaluate(volumes_of(None))
-        for volume in (*self._sources, *(() if clean else (root_volume_name(self._name),))):
-            if volume in existing:
-                raise CommandError(
-                    f"Cannot create {self._name}: the volume {volume} exists. Delete it, or choose another name."
-                )
+        self._check_size()
         print(printable(f"{self._name}: translated to {shlex.join(self._translated_words())}"), file=sys.stderr)
+
+    def _check_size(self) -> None:
+        if not self.options["root_size"]:
+            return
+        limit_bytes = read("size", self.options["root_size"], "root_size")
+        paths = (os.path.join(parent, name) for parent, _, names in os.walk(self._root) for name in names)
+        try:  # As on a node, a file with several hard links counts once.
+            blocks = {(file.st_dev, file.st_ino): file.st_blocks for file in map(os.lstat, paths)}
+        except OSError as error:
+            raise _unreadable(error) from None
+        size_bytes = 512 * sum(blocks.values())
+        if size_bytes > limit_bytes > 0:
+            raise CommandError(
+                f"Cannot create {self._name}: {self._root} holds {format_size(size_bytes)}, and --root-size is "
+                f"{format_size(limit_bytes)}. Specify a larger size."
+            )
 
     def _translated_words(self) -> Iterator[str]:
         for option, value in self._translated.items():

@@ -34,7 +34,7 @@ SINGLE_KEYS = re.compile(
 )
 """The translated keys whose last line counts. The lines of other keys add up. An empty value clears any key."""
 PROVIDED = re.compile(
-    r"(arch=(amd64|x86_64|linux64)|autodev=1|kmsg=0|start\.auto=[01]|mount\.auto=((proc|sys|cgroup)(:(mixed|ro))? *)+"
+    r"(arch=(amd64|x86_64|linux64)|autodev=1|kmsg=0|start\.auto=0|mount\.auto=((proc|sys|cgroup)(:(mixed|ro))? *)+"
     r"|net\.0\.(type=veth|flags=up|name=eth0)|rootfs\.backend=.*|rootfs\.options=idmap=container|pivotdir=.*"
     r"|apparmor\.(allow_nesting=0|profile=generated)|ephemeral=0|cgroup2?\.devices\.deny=a"
     r"|cgroup2?\.devices\.allow=c (1:[35789]|5:[012]|136:\*) \w+)"
@@ -52,6 +52,7 @@ REASONS = {
     r"hook\..*": "users cannot run programs on a node",
     r"(apparmor|selinux|seccomp|se_context|cap\.keep).*": "Fofoca's own confinement applies",
     r"(tty|pts|pty|console|devttydir).*": "the container has no consoles. Use `fofoca container attach`",
+    r"start\.auto": "run `fofoca container start` once. A started container starts again after a reboot",
     r"start\..*": "containers start independently of each other",
     r"signal\..*|stopsignal|rebootsignal": "Fofoca sends only --stop-signal, and then KILL",
     r"": "it is not of the form lxc.KEY = VALUE",
