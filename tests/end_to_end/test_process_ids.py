@@ -8,8 +8,9 @@ import pytest
 
 from node.containers.runtime.lxc import launch
 from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.containers.runtime.spec import Session
 from tests.end_to_end.test_container_reuse import run, spec
-from tests.end_to_end.test_job_reuse import Jobs
+from tests.end_to_end.test_job_reuse import NOBODY, Jobs
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]
 
@@ -39,3 +40,10 @@ async def test_successive_sandboxed_tasks_have_different_ids_and_leave_no_proces
     ids = {int((await run(lxc_runtime, task))[1]) for task in specs}
     assert len(ids) == 3
     assert min(ids) >= 300
+
+
+async def test_script_of_a_user_with_many_groups_ends_without_its_background_process(lxc_runtime: LxcRuntime) -> None:
+    """The supervisor finds the script by its ID in /proc/PID/status, where the groups come first."""
+    session = Session(NOBODY, NOBODY, groups=tuple(range(100_000, 100_600)))
+    finished = await Jobs(lxc_runtime).run("sleep 600 & echo $$", session=session, reuse_owner="")
+    assert (finished.exit.exit_code, finished.output.strip().isdecimal()) == (0, True)

@@ -22,6 +22,24 @@ int read_text(const char *directory, const char *name, char *text, int size) {
     return count;
 }
 
+int read_status(int pid, char *text, int size) {
+    char path[64];
+    int length = 0, is_groups = 0;
+    snprintf(path, sizeof path, "/proc/%d/status", pid);
+    FILE *status = fopen(path, "re");
+    while (status && length < size - 1 && fgets(text + length, size - length, status)) {
+        char *piece = text + length;
+        int was_groups = is_groups || !strncmp(piece, "Groups:", 7);
+        is_groups = was_groups && !strchr(piece, '\n');
+        length += was_groups ? 0 : (int)strlen(piece);
+    }
+    if (status) {
+        fclose(status);
+    }
+    text[length] = 0;
+    return length;
+}
+
 int write_text(const char *directory, const char *name, const char *text) {
     char path[2 * TEXT_MAX];
     snprintf(path, sizeof path, "%s/%s", directory, name);

@@ -5,6 +5,9 @@
 
 int read_text(const char *directory, const char *name, char *text, int size);
 
+/* Read /proc/PID/status without the line of groups, which has no useful bound. Return the length, or 0 on failure. */
+int read_status(int pid, char *text, int size);
+
 int write_text(const char *directory, const char *name, const char *text);
 
 long long read_number(const char *directory, const char *name, const char *key);

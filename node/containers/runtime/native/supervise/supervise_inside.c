@@ -29,13 +29,12 @@ static int is_command_pid(int inside) {
 }
 
 static int is_target(int pid, int number, enum target target) {
-    char path[64], text[2048], *at;
+    char text[2048], *at;
     int outside, inside = 0, deeper, found = 0;
     if (target == STEPS || (target == ALL && !config.guest && (number == 0 || number == SIGKILL))) {
         return 1;
     }
-    snprintf(path, sizeof path, "/proc/%d/status", pid);
-    if (read_text("", path, text, sizeof text) < 0 || !(at = strstr(text, "NSpid:"))) {
+    if (!read_status(pid, text, sizeof text) || !(at = strstr(text, "NSpid:"))) {
         return target == ALL && !config.guest;
     }
     if ((at = strtok(at, "\n"))) {
@@ -168,12 +167,11 @@ void kill_descendants(void) {
 }
 
 int ignores_signal(int number) {
-    char path[64], text[2048], *at;
+    char text[2048], *at;
     if (!config.first || !signal_payload(0, COMMAND)) {
         return 0;
     }
-    snprintf(path, sizeof path, "/proc/%d/status", last_target);
-    if (read_text("", path, text, sizeof text) < 0) {
+    if (!read_status(last_target, text, sizeof text)) {
         return 0;
     }
     unsigned long long handled = 0; /* signals that are caught, ignored or blocked */

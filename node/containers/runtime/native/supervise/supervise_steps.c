@@ -32,10 +32,9 @@ static unsigned long long status_field(const char *status, const char *name, int
 /* Return the flags of a process's mark, or 0, and store its parent. This reads only /proc, because the job's user
  * controls the step table. */
 static int read_mark(int pid, int *parent) {
-    char path[64], text[16384];
+    char path[64], text[2048];
     *parent = 0;
-    snprintf(path, sizeof path, "/proc/%d/status", pid);
-    if (read_text("", path, text, sizeof text) <= 0) {
+    if (!read_status(pid, text, sizeof text)) {
         return 0;
     }
     *parent = status_field(text, "\nPPid:", 10);
