@@ -51,6 +51,11 @@ def resized(
     if extra:
         new = _with_extra(new, extra)
     if cpu_milli is not None:
+        is_per_core = new.sizing is not None and new.sizing.memory_per is MemoryUnit.CORE
+        if is_per_core and memory_bytes is None and per_task is None and not has_started:
+            former_cores = max(1, ceil(new.request.cpu_milli / 1000))
+            memory_bytes = new.request.memory_bytes * ceil(cpu_milli / 1000) // former_cores
+            memory_per = MemoryUnit.CORE
         new = _with_node_amount(new, "cpu_milli", cpu_milli, is_scaled=per_task is not None)
     if memory_bytes is not None:
         new = _with_node_amount(new, "memory_bytes", memory_bytes, is_scaled=per_task is not None)

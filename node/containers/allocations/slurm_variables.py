@@ -14,10 +14,11 @@ from node.base.notation import job_components
 from node.base.notation.host_lists import format_repeated_counts, hosts_in_order
 from node.base.notation.task_layout import NODE_GPUS_VARIABLE
 from node.base.notation.task_ranges import KEPT_OUTPUT_SUFFIX, ORIGINAL_JOB, id_of_element
-from scheduler.model.allocated import GPU, component_requests, whole_node
+from scheduler.model.allocated import GPU, component_requests, exclusive_amount, whole_node
 from scheduler.model.gang_members import ranks_by_node
 from scheduler.model.layout import RANK_STRIDE, distribute_tasks
 from scheduler.model.request_variables import request_variables
+from scheduler.model.resources import Resources
 from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.model.spec.sizing import Sizing
 from scheduler.model.task import Allocation
@@ -80,7 +81,10 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
     variables = {}
     if spec.sizing is not None:
         sizing = _within_cores(spec.sizing, node_cpus, per_node)
-        variables = request_variables(sizing, spec.request * members_here, script.tasks)
+        on_node = spec.request * members_here
+        if sizing.memory_bytes_max and whole_node(spec) == "cores":  # The ceiling leaves less for each core.
+            on_node = exclusive_amount(spec, on_node, Resources(1000 * max(node_cpus), sizing.memory_bytes_max))
+        variables = request_variables(sizing, on_node, script.tasks)
     variables |= {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
     variables |= _rerun_variables(allocation) | _layout_variables(allocation, script.tasks)
     variables |= _component_variables(allocation, nodes)

@@ -240,3 +240,26 @@ def test_memory_of_an_exclusive_job_is_not_rounded_down(shell: Shell) -> None:
     shell.advance(5)
     assert "mem=10G" in ana.output(f"sacct -nXP -j {job} -o reqtres")
     assert "mem=12G" in ana.output(f"sacct -nXP -j {job} -o alloctres")
+
+
+@with_shell
+def test_memory_per_core_follows_the_cores_of_a_waiting_job(shell: Shell) -> None:
+    ana = start_site(shell)
+    job = sbatch(ana, "--mem-per-cpu=100")
+    ana.output(f"fofoca job update {job} --cpu 3")
+    assert memory_limit_and_charge(shell, job) == (300 << 20, 300 << 20)
+    job = sbatch(ana, "-c4 --mem-per-cpu=100")
+    ana.output(f"scontrol update JobId={job} NumCPUs=2")
+    assert memory_limit_and_charge(shell, job) == (200 << 20, 200 << 20)
+
+
+@with_shell
+def test_memory_per_core_of_a_capped_exclusive_job_adds_up_to_its_limit(shell: Shell) -> None:
+    ana = start_site(shell)
+    shell.ok("settings", "set", "partition/p", "memory_per_node_max=800M", "default=true")
+    job = sbatch(ana, "--exclusive --mem-per-cpu=700M")
+    ana.output(f"scontrol release {job}")
+    shell.advance(5)
+    (run,) = shell.running(job)
+    variables = slurm_variables(run.allocation, "n1", "hpc", 4)
+    assert (variables["SLURM_MEM_PER_CPU"], variables["SLURM_CPUS_ON_NODE"]) == ("200", "4")
