@@ -364,7 +364,10 @@ def check_names(name: str, owner: str | None, new_volumes: Sequence[str] = ()) -
         failure = f"Cannot create {name}: the volume {volume} exists"
         if users:
             raise problem(f"{failure}, and {users[0]} uses it. Choose another name.")
-        raise problem(f"{failure}. Choose another name, or delete the volume if you no longer need its files.")
+        raise problem(
+            f"{failure}. To keep its files, mount it with --volume {volume}:PATH. "
+            "Otherwise choose another name, or delete the volume."
+        )
 
 
 def _check_new(step: CreateContainer, new_volumes: Sequence[str] = ()) -> Program[None]:
