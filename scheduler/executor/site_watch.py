@@ -225,23 +225,29 @@ class SiteWatch(NodePart):
         return deficit if is_growing or free_bytes < STEADY_FREE_MIN * allocatable else 0
 
     def _choose_moves(self, now: float, deficit_bytes: int) -> None:
-        """Choose targets for the sites that are furthest above their requests, which a shortage would kill first."""
+        """Choose targets for the sites that are furthest above their requests, which a shortage would kill first.
+
+        If those fit nowhere else, the sites within their requests make room for them.
+        """
         planned_bytes = Counter[str]()
         candidates = []
         for site in self._awake():
             if site.is_moving(now):
                 deficit_bytes -= site.size_bytes
                 planned_bytes[site.target] += site.size_bytes
-            elif site.excess_bytes > 0 and now - site.move_requested_s > MOVE_AGAIN_S:
+            elif now - site.move_requested_s > MOVE_AGAIN_S:
                 candidates.append(site)
+        is_endangered = False
         for site in sorted(candidates, key=lambda site: -site.excess_bytes):
-            if deficit_bytes <= 0:
+            if deficit_bytes <= 0 or (site.excess_bytes <= 0 and not is_endangered):
                 break
             site.target = move_target(self._alternatives(site), round(site.peak_bytes * HEADROOM), planned_bytes)
             if site.target:
                 site.move_requested_s = now
                 planned_bytes[site.target] += site.size_bytes
                 deficit_bytes -= site.size_bytes
+            else:
+                is_endangered = True
 
     def _report(self, fx: Effects, sites: Iterable[WatchedSite]) -> None:
         if not self._cluster_version.allows(PEAKS_SINCE):

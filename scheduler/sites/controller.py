@@ -548,13 +548,18 @@ class SiteController(Component):
         self._steps.arm(state)
 
     def _restart_larger(self, fx: Effects, state: SiteState, job: Job) -> None:
-        """Replace the job of a restarting site if it requests less than the site's peak.
+        """Raise the request of a restarting site to its peak. After an eviction or a loss, it gets a new job.
 
         A new job resets the circuit breaker. That cannot repeat endlessly, because the request ends at the limit.
         """
         spec = self._needs.container_spec(fx.now, state.site, state, is_busy=True)
         needed_bytes = min(spec.request.memory_bytes, state.history.peak_bytes)
         if state.next_job or job.spec.request.memory_bytes >= needed_bytes:
+            return
+        result = job.task(0).previous[-1].result if job.task(0).previous else None
+        if result is not None and not result.evicted:
+            # A gateway repeats a request for a new job, but must not repeat one that has crashed the application.
+            self.measurements.raise_request(fx, state, job)
             return
         try:
             self._steps.replace_job(fx, state, state.site, is_replacement=True)

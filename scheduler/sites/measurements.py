@@ -58,9 +58,9 @@ class SiteMeasurements(Component):
             if sample.target and is_serving:
                 self._moves.relieve(fx, state, node, sample.target)
             elif is_serving:
-                self._raise_request(fx, state, sample.memory_bytes)
+                self._watch_request(fx, state, sample.memory_bytes)
 
-    def _raise_request(self, fx: Effects, state: SiteState, used_bytes: int) -> None:
+    def _watch_request(self, fx: Effects, state: SiteState, used_bytes: int) -> None:
         """Raise the request of a site that has outgrown it, without a restart. A refusal is retried later."""
         job = self._jobs.running_job(state.job) if state.phase is SitePhase.AWAKE and not state.next_job else None
         if job is None or used_bytes <= job.spec.request.memory_bytes:
@@ -69,11 +69,15 @@ class SiteMeasurements(Component):
             state.outgrown_s = fx.now
         elif fx.now - state.outgrown_s >= OUTGROWN_S:
             state.outgrown_s = fx.now
-            needed = self._needs.container_spec(fx.now, state.site, state, is_busy=True).request
-            request = replace(job.spec.request, memory_bytes=min(needed.memory_bytes, job.spec.limit.memory_bytes))
-            if request.memory_bytes > job.spec.request.memory_bytes:
-                with suppress(SchedulerError):  # A quota or another update prevents it, and the site continues to run.
-                    self._jobs.update(fx, UpdateJob(job.id, replace(job.spec, request=request)))
+            self.raise_request(fx, state, job)
+
+    def raise_request(self, fx: Effects, state: SiteState, job: Job) -> None:
+        """Update a site's job to the request of a busy site, if that is larger."""
+        needed = self._needs.container_spec(fx.now, state.site, state, is_busy=True).request
+        request = replace(job.spec.request, memory_bytes=min(needed.memory_bytes, job.spec.limit.memory_bytes))
+        if request.memory_bytes > job.spec.request.memory_bytes:
+            with suppress(SchedulerError):  # A quota or another update prevents it, and the site keeps its request.
+                self._jobs.update(fx, UpdateJob(job.id, replace(job.spec, request=request)))
 
     def on_frozen(self, fx: Effects, state: SiteState, memory_bytes: int) -> None:
         """Record the size of a frozen container, which may have been awake too briefly for a sample."""

@@ -33,6 +33,8 @@ QUANTILE = 0.9
 BASE_REQUEST = Resources(cpu_milli=10, memory_bytes=8 << 20)
 PLENTY = 0.5
 """The share of some node's memory that must stay uncommitted if a waking site requests its peak."""
+REDUCED_REQUEST_MIN = 0.5
+"""The share of its request that a busy site accepts if no node has all of it."""
 UNCERTAINTY_MIN = 0.25
 """The share of the gap between peak and limit that even a well-known site is expected to grow into."""
 DAY_S = 86_400.0
@@ -105,6 +107,11 @@ class SiteNeeds(Component):
         peak_bytes = round(usage.peak_bytes * HEADROOM)
         if peak_bytes > memory_bytes and self._fits(peak_bytes, 0.0 if is_busy or site.always_on else PLENTY):
             memory_bytes = peak_bytes
+        elif is_busy or site.always_on:
+            # A new container starts small, so it need not wait for the size of its predecessor.
+            free_bytes = max((node.free.memory_bytes for node in self._view.nodes() if node.usable), default=0)
+            if free_bytes >= memory_bytes * REDUCED_REQUEST_MIN:
+                memory_bytes = min(memory_bytes, free_bytes)
         request = Resources(
             min(declared.cpu_milli, BASE_REQUEST.cpu_milli + usage.cpu_milli),
             min(declared.memory_bytes, memory_bytes),

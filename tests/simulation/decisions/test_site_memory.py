@@ -145,11 +145,13 @@ def test_site_restarts_with_its_peak_after_an_exit_and_hides_the_old_usage(shell
     wake(shell, "ana", always_on=True)
     grow(shell, [container(shell, "ana")], 100)
     shell.advance(10)
-    shell.finish(show(shell, "ana")["job"], 1)
+    job = show(shell, "ana")["job"]
+    shell.finish(job, 1)
     shell.advance(0.5)
     assert show(shell, "ana")["statistics"]["memory_bytes"] < 50 * MIB
     shell.advance(10)
     assert container(shell, "ana").allocation.spec.request.memory_bytes >= 100 * MIB
+    assert show(shell, "ana")["job"] == job  # A gateway would send the request that crashed it to a new job.
     assert "controller:  n1" in shell.ok("site", "show", key("ana")).out
 
 
@@ -162,3 +164,31 @@ def test_running_site_reserves_what_it_has_used_for_a_while(shell: Shell) -> Non
     site = show(shell, "ana")
     assert (site["job"], site["statistics"]["request_bytes"] >> 20) == (job, 228)
     assert shell.attempts(job) == [1]
+
+
+@with_shell
+def test_small_sites_make_room_for_one_that_fits_nowhere_else(shell: Shell) -> None:
+    shell.start_cluster([HOST] * 2)
+    blocker = int(shell.output("fofoca submit --image busybox --constraint node=n2 --memory 250M -- serve"))
+    shell.advance(2)
+    shell.running(blocker)[0].used_bytes = 250 * MIB
+    small_users = ["bob", "eve", "joe", "kim"]
+    crowd(shell, ["ana"], memory_mib=320, always_on=True)
+    crowd(shell, small_users, memory_mib=48, always_on=True)
+    grow(shell, [container(shell, user) for user in small_users], 45)
+    grow(shell, [container(shell, "ana")], 290)
+    shell.advance(20)
+    assert "n2" in [show(shell, user)["node"] for user in small_users]
+    assert show(shell, "ana")["statistics"]["kills"] == 0
+
+
+@with_shell
+def test_restarting_site_takes_the_free_memory_if_its_usage_fits_nowhere(shell: Shell) -> None:
+    shell.start_cluster([HOST])
+    wake(shell, "ana", always_on=True)
+    shell.output("fofoca submit --image busybox --memory 320M -- serve")
+    grow(shell, [container(shell, "ana")], 185)
+    shell.advance(40)
+    shell.finish(show(shell, "ana")["job"], 1)
+    shell.advance(20)
+    assert show(shell, "ana")["phase"] == "awake"
