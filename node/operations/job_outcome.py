@@ -5,6 +5,7 @@ from __future__ import annotations
 from fofoca.documents import JobDocument, TaskDocument
 from node.base.plain_text import printable
 from scheduler.model.formatting import format_size
+from scheduler.model.released_reasons import is_out_of_memory
 
 FAILED_TASKS_SHOWN = 3
 
@@ -27,7 +28,7 @@ def describe_outcome(job: JobDocument) -> str:
 def memory_advice(job: JobDocument) -> list[str]:
     """Return one line with the next step if a batch job's last failure was a lack of memory, and otherwise none."""
     failure = job.get("last_failure")
-    if job["state"] != "failed" or not failure or not failure["reason"].startswith("out of memory"):
+    if job["state"] != "failed" or not failure or not is_out_of_memory(failure["reason"]):
         return []
     request = job["asked"]
     size_bytes = max(request.get("memory_bytes", 0), request.get("retry_memory_bytes", 0))

@@ -42,6 +42,11 @@ def is_unknown_field(detail: str) -> bool:
     return "There is no such field." in detail
 
 
+def is_out_of_memory(reason: str) -> bool:
+    """A job's last failure has no field for this."""
+    return reason.startswith("out of memory")
+
+
 def is_set_down(reason: str) -> bool:
     return reason.startswith(SET_DOWN)
 

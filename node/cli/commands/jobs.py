@@ -33,6 +33,7 @@ from node.command_support.job_actions import JobResult
 from node.command_support.task_pages import fetch_full_job, tasks_from
 from node.operations.job_outcome import memory_advice
 from scheduler.model.ranges import index_ranges, ranges_contain
+from scheduler.model.released_reasons import is_out_of_memory
 
 if TYPE_CHECKING:
     from fofoca.transport.agents import Agents
@@ -209,7 +210,7 @@ def _print_explanation(response: ExplanationDocument) -> None:
         print(f"  task {task_label(task['index'])}: {printable(task['reason'])}")
     if len(tasks) > TASKS_EXPLAINED_MAX:
         print(f"  ... and more tasks (`fofoca job show {response['id']}` shows them)")
-    if last_failure and last_failure["reason"].startswith("out of memory"):
+    if last_failure and is_out_of_memory(last_failure["reason"]):
         _print_summary(f"  {line}" for line in memory_advice(connect.agents().get_job(response["id"], count=0).json()))
     if start := _describe_start(response):
         print(f"  expected start: {start}")

@@ -388,7 +388,7 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
             body["constraints"] = job_changes.changed_constraints(fields, agent.get_job(listed[0]["id"]))
         Site(agent.request).update_job(_selector(job), body)
     except ApiProblem as problem:
-        detail = job_changes.in_typed_terms(released_reasons.without_limit_tag(str(problem)), fields)
+        detail = released_reasons.without_limit_tag(job_changes.in_typed_terms(problem, fields))
         sentence = job_changes.rejection_message(problem, listed[0]["state"])
     except InvalidValue as error:
         detail = str(error)

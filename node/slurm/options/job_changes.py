@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import time
 from collections.abc import Mapping
 from typing import Any
@@ -185,12 +184,12 @@ def _time_limit_s(value: str, spec: AskedDocument) -> float | None:
     return limit_s - change_s if value.startswith("-") else limit_s + change_s
 
 
-def in_typed_terms(message: str, fields: Mapping[str, str]) -> str:
+def in_typed_terms(problem: ApiProblem, fields: Mapping[str, str]) -> str:
     """Return the API's message with the typed memory field in place of `memory_bytes`."""
     name = next((name for name in ("MinMemoryCPU", "MinMemoryNode") if name in fields), None)
-    if name is None:
-        return message
-    return re.sub(r"memory_bytes: \d+", lambda _: f"{name}={fields[name]}", message)
+    if name is None or problem.document.get("field") != "memory_bytes":
+        return str(problem)
+    return f"{name}={fields[name]} is not valid. {problem.document.get('expected')}"
 
 
 def rejection_message(problem: ApiProblem, state: str) -> str:
