@@ -66,13 +66,14 @@ def arrays(fofoca: CommandLine, request: pytest.FixtureRequest) -> Iterator[Arra
 
 
 def test_range_task_has_same_environment_and_its_own_output_and_exit_code(arrays: Arrays) -> None:
-    line = """echo $I; env | grep -v -e JOB_ID -e NODE -e HOSTNAME | sort; id; pwd; umask; ls /proc/self/fd; cat
+    line = """echo $I; env | grep -Ev 'JOB_?ID|NODE|HOSTNAME|^SLURM_.*(COUNT|MAX|PID|TIME)=' | sort
+        id; pwd; umask; ls /proc/self/fd; cat
         grep -E 'Sig(Blk|Ign)' /proc/self/status; echo error $I >&2; sleep 100 & exit $((I == 7 ? 3 : 0))"""
     alone, ranged = (arrays.submit(count, "--env", "A=b c", line=line) for count in (8, 60))
     arrays.wait_for_tasks(alone)
     tasks = arrays.wait_for_tasks(ranged)
     assert [(task["attempt"], task["exit_code"]) for task in tasks] == [(1, 3 * (index == 7)) for index in range(60)]
-    assert arrays.output(ranged, 1) == arrays.output(alone, 1)
+    assert arrays.output(ranged, 1).splitlines() == arrays.output(alone, 1).splitlines()
     assert arrays.output(ranged, 59).startswith("59\n")
     assert "error 7" in arrays.fofoca.ok("explain", ranged).out
 

@@ -49,7 +49,8 @@ def test_row_of_cluster_version_8_has_variables_and_converts_back(options: str) 
 def test_agent_without_sizing_gets_an_equivalent_submission(options: str) -> None:
     def old_agent(_method: str, _path: str, body: dict[str, Any]) -> object:
         if "sizing" in body:
-            raise ApiProblem(400, {"field": "sizing", "expected": "There is no such field. Valid fields: name."})
+            detail = 'sizing: "given" is not valid. There is no such field. Valid fields: name.'
+            raise ApiProblem(400, {"field": "sizing", "detail": detail})
         return read_submission(json.dumps(body).encode())
 
     body = job_body(SBATCH.parse(options.split()).values, Submission("#!/bin/sh\n", "job", "/home/ana"))
