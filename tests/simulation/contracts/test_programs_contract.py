@@ -118,8 +118,8 @@ if __name__ == "__main__":
 def test_size_of_a_volume_counts_hard_links_once(check):
     async def contract(_edges, directory, _address):
         volume = volume_in(directory)
-        size_bytes = await directories._size(volume)
+        size_bytes = await directories.size_of(volume)
         (volume / "link").hardlink_to(volume / "inner" / "file")
-        assert await directories._size(volume) == size_bytes > 0
+        assert await directories.size_of(volume) == size_bytes > 0
 
     check(contract)

@@ -31,7 +31,7 @@ from node.images.stack import ImageStack
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.resources import Resources
-from scheduler.model.site import APPLICATION_VARIABLE, HOST_VARIABLE, PORT_VARIABLE
+from scheduler.model.site import APPLICATION_VARIABLE, HOST_VARIABLE, PORT_VARIABLE, SITE_VARIABLE
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.life import Life
 from scheduler.model.spec.networking import Networking
@@ -145,7 +145,7 @@ def test_every_task_variable_is_documented() -> None:
     manual = (Path(__file__).parents[4] / "docs/reference/job-options.md").read_text()
     documented = set(re.findall(r"^\| `([A-Z_]+|container)` \| (?:all|gangs|sites|containers) \|", manual, re.M))
     sites = set(re.findall(r"FOFOCA_SITE\w*", inspect.getsource(site_builder)))
-    sites |= {HOST_VARIABLE, PORT_VARIABLE, APPLICATION_VARIABLE}
+    sites |= {SITE_VARIABLE, HOST_VARIABLE, PORT_VARIABLE, APPLICATION_VARIABLE}
     assert documented == dict(make_spec(gang=Gang(nodes=4)).env).keys() | sites | {"container"}
 
 
