@@ -32,7 +32,7 @@ in time.
 SHARED_BYTES_MIN = 1 << 20
 """Less memory than this is not worth the page cache that reclaiming a whole group drops."""
 RESIDENT_BYTES_MIN = 16 << 20
-"""The room that `enforce_limit` leaves for LXC's monitor and for the kernel memory that a kill does not free."""
+"""The room that `enforce_limit` leaves for the kernel memory that a kill does not free."""
 
 
 class MemoryPool:
@@ -99,16 +99,19 @@ class MemoryPool:
     def enforce_limit(self, name: str, limits: Limits) -> None:
         """Make the kernel kill a process of a container that `exceeds_limit`. This call blocks.
 
-        The limit is lowered only for a moment, because the container needs room to read its pages back from swap. It is
-        set on the parent group, which no other limit uses.
+        The limit is lowered only for a moment, because the container needs room to read its pages back from swap.
         """
         resident_bytes_max = self._resident_bytes_max(name, limits)
-        if resident_bytes_max is not None:
-            file = self._payload(name).parent / MEMORY_V2
-            try:
-                write(file, _page_aligned(max(resident_bytes_max, RESIDENT_BYTES_MIN)))
-            finally:
-                write(file, "max")
+        if resident_bytes_max is None:
+            return
+        file = self._payload(name) / MEMORY_V2
+        former_limit = read(file).strip()
+        lowered_limit = _page_aligned(max(resident_bytes_max, RESIDENT_BYTES_MIN))
+        try:
+            write(file, lowered_limit)
+        finally:
+            if read(file).strip() == lowered_limit:  # Otherwise a cap or an update has replaced it meanwhile.
+                write(file, former_limit)
 
     def _resident_bytes_max(self, name: str, limits: Limits) -> int | None:
         """Return the memory that a container may use beside its swapped pages, or None if the kernel enforces that."""
