@@ -20,8 +20,8 @@ from scheduler.settings.associations import charged_account, qos_setting, usage_
 from scheduler.settings.store import ClusterSettings
 
 DAY_S = 86_400
-ROWS_PER_STEP = 1_000
-KEYS_PER_STEP = 500
+ROWS_PER_STEP = 500
+KEYS_PER_STEP = 250
 """The batch sizes for summing rows, and for work that reads the settings. Each takes a few milliseconds."""
 _DEFINED = "defined"
 

@@ -11,7 +11,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.settings import BILLING
 
 
-class UsageTotals(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
+class UsageTotals(msgspec.Struct, frozen=True, gc=False, array_like=True, omit_defaults=True):
     """Usage totals of attempts.
 
     The `_ms` fields are run time, reserved core time, charged core time and CPU time.
