@@ -105,6 +105,7 @@ class SiteMeasurements(Component):
     def on_ready(self, fx: Effects, state: SiteState, node: str) -> None:
         """Record where a site runs after the loss of its container."""
         if state.loss:
+            state.measured = 0, 0  # A restored measurement belongs to the lost container.
             state.add_incident(self._wall.unix_s(fx.now), f"restarted on {node}: {state.loss}")
             state.loss = ""
             self._steps.write_later(fx, state)

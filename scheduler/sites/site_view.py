@@ -54,9 +54,7 @@ def view_of(state: SiteState, jobs: HomeJobs, controller: str, now: float) -> Si
 
 def _statistics(state: SiteState, job: Job | None) -> SiteStatistics:
     spec = state.site.spec if job is None else job.spec
-    # A frozen container is not measured again after a restart of its controller.
-    is_restored = state.measured is None and state.phase is SitePhase.FROZEN
-    is_measured = job is not None and (is_restored or state.measured == (job.id, job.task(0).attempt))
+    is_measured = job is not None and state.measured in (None, (job.id, job.task(0).attempt))
     is_current = is_measured and state.phase is not SitePhase.STARTING
     return SiteStatistics(
         limit=Resources(spec.limit.cpu_milli, spec.limit.memory_bytes or spec.request.memory_bytes),
