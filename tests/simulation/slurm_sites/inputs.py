@@ -47,6 +47,6 @@ def request_body(job: Job) -> dict[str, Any]:
         # The measured time includes the latency of the host on which Slurm ran, so both schedulers bear it.
         run_s = job.attempts[-1].end_s - job.attempts[-1].start_s
     body = job_body(SBATCH.parse(job.options.split()).values, Submission("#!/bin/sh", job.job_class, "/"))
-    for field in ("script", "image", "network"):
+    for field in ("script", "sizing", "image", "network"):
         del body[field]
     return body | {"argv": ["sleep", str(run_s), str(job.exit_code)]}
