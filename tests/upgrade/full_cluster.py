@@ -107,10 +107,11 @@ SETTING_EXAMPLES: dict[str, Body] = {
 """The fields of each kind of setting that are not generated."""
 EXEMPT_OPTIONS = {
     **dict.fromkeys(("script.stdin", "script.stdout", "script.stderr"), "It needs a user of the host."),
+    "sizing.memory_bytes_max": "Only a home node sets it, and released code never receives any of `sizing`.",
     "script.text_at_home": "Only allocations have it.",
     "deploy.image_volumes": "It needs an image that declares a volume.",
 }
-"""The options that the cluster does not use, with the reasons. Release 0.6 has all of them."""
+"""The options that the cluster does not use, with the reasons. Release 0.6 has all that it can receive."""
 
 
 def fill(fofoca: CommandLine, api: Agents, directory: Path) -> dict[str, object]:

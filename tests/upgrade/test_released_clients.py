@@ -21,6 +21,8 @@ from tests.waiting import HANG_S
 
 pytestmark = [pytest.mark.slow, NEEDS_LXC]
 REFUSALS = {"cluster": "Expected `array`, got `str`", "node": "This backup needs Fofoca"}
+LATER_REFUSALS = {"cluster": "This version of Fofoca cannot read its row", "node": "Run the Fofoca version that wrote"}
+"""From 0.8, a release restores the original rows, and so refuses those of a newer release itself."""
 
 
 class FullCluster(NamedTuple):
@@ -82,7 +84,8 @@ def check_backups(cluster: FullCluster, code: Path) -> None:
         host = Agents(directory / scope, 1, encrypted=True)["n1"]
         words = (scope, "restore", directory / f"{scope}.backup", "--config", host.config, *options)
         refusal = CommandLine("", released.environment(code))(*words)
-        assert REFUSALS[scope] in refusal.err
+        refusals = LATER_REFUSALS if code.name in released.COMMITS[7:] else REFUSALS
+        assert refusals[scope] in refusal.err
         assert not (host.data / "ledger.db").exists()
 
         CommandLine("").ok(*words)
