@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.waiting import eventually
+
 PROGRAM = "from node.slurm.commands.program import main; main()"
 
 
@@ -80,6 +82,9 @@ def test_interrupted_command_dies_by_the_signal_unless_fofoca_has_no_terminal(
             stderr=subprocess.PIPE,
         )
         with silent_agent.accept()[0]:
+            # Python handles a signal that arrives just before a blocking call only when that call returns.
+            status_file = Path(f"/proc/{process.pid}/status")
+            eventually("the command waits for the response", lambda: "State:\tS" in status_file.read_text())
             process.send_signal(signal.SIGINT)
             _, errors = process.communicate(timeout=60)
     assert process.returncode == status
