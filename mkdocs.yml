@@ -9,6 +9,7 @@ use_directory_urls: false
 not_in_nav: |
   /config.md
   /door.md
+  /guides/purchase-planning.md
   /http-api.md
   /monitoring.md
   /operations.md

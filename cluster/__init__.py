@@ -1,16 +1,11 @@
-"""Gossip: cluster membership, failure detection and replication of each node's published state.
+"""The decisions about the cluster's hosts and shared data, as pure state machines.
 
-The protocol is SWIM with the Lifeguard extensions, plus anti-entropy. It is a state machine without I/O. The caller
-passes packets and the time to `Gossip` and carries out the effects that it returns.
-
-Start reading at `gossip.py`. `probe.py` detects failures, `member_state.py` applies membership changes,
-`dissemination.py` and `anti_entropy.py` spread them, and `encryption.py` encrypts all traffic. docs/internals/gossip.md
-specifies the protocol.
+Start with `gossip/`, whose public names this package exports.
 """
 
-from cluster.config import GossipConfig
-from cluster.core import Counters
-from cluster.effects import (
+from cluster.gossip.config import GossipConfig
+from cluster.gossip.core import Counters
+from cluster.gossip.effects import (
     Effect,
     IdentityChanged,
     MemberChanged,
@@ -20,11 +15,11 @@ from cluster.effects import (
     StateChanged,
     StreamReply,
 )
-from cluster.encryption import BodyCipher, KeyRing, derive_key
-from cluster.errors import BadPacket, ClusterError, InvalidConfig, InvalidKey, InvalidState, NotRunning
-from cluster.gossip import Gossip
-from cluster.membership import Address, Identity, Member
-from cluster.wire import Status
+from cluster.gossip.encryption import BodyCipher, KeyRing, derive_key
+from cluster.gossip.errors import BadPacket, ClusterError, InvalidConfig, InvalidKey, InvalidState, NotRunning
+from cluster.gossip.membership import Address, Identity, Member
+from cluster.gossip.protocol import Gossip
+from cluster.gossip.wire import Status
 
 __all__ = [
     "Address",

@@ -54,7 +54,7 @@ class Listing(msgspec.Struct, frozen=True, array_like=True):
     pools: tuple[str, ...]
     tasks: tuple[TaskAddresses, ...]
     services: tuple[TaskAddresses, ...] | None = None
-    """The instances that the receiver must guard. Release 0.7 omits and ignores this field, and guards nothing."""
+    """The instances that the receiver must guard. It is None if the sender cannot guard any."""
 
 
 class Admitted(msgspec.Struct, frozen=True, gc=False):
@@ -171,7 +171,6 @@ class AddressBook:
         """Counts the changes of local and remote tasks."""
         self.can_guard = True
         """Without a packet queue, this node receives no listings and cannot guard the peers' instances."""
-        self._may_delegate = False
         self._misrouting_peers: set[str] = set()
         self._pools = pools
         self._version = max([version, *map(_latest_local_version, saved.values())])
@@ -260,13 +259,6 @@ class AddressBook:
     def misrouted_addresses(self, node: str) -> list[str]:
         """Return the addresses of local containers to which a peer may route another service."""
         return [address for address in self._stale_addresses(node) if address in self._owner_at]
-
-    def enable_delegation(self) -> None:
-        """Begin to delegate. Call this once no peer can be rolled back to release 0.7, which guards nothing."""
-        self._may_delegate = True
-        for peer in self.peers.values():
-            if not self._services <= peer.delegated:
-                peer.introduced = 0
 
     def _update_delegations(self, tasks: tuple[TaskAddresses, ...]) -> None:
         for node, peer in self.peers.items():
@@ -369,7 +361,7 @@ class AddressBook:
             return False
         stored_owners = {task.owner for task in (*response.tasks, *(request.services or ()))}
         _drop_replaced_disclosures(peer, request.version, stored_owners)
-        if self._may_delegate and response.services is not None:
+        if response.services is not None:
             for local in self._local.values():
                 if local.version < request.version and local.tasks[0] in self._services:
                     peer.delegated = peer.delegated.union(local.tasks)

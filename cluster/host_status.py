@@ -11,6 +11,8 @@ from typing import NamedTuple
 
 STATES = ("alive", "suspect", "down", "failed", "left")
 """The gossip states, as the API names them."""
+SLEEP_STATES = ("asleep", "starting")
+"""The API's additional states for a host that was switched off on purpose."""
 REACHABLE_STATES = ("alive", "suspect")
 
 
@@ -19,6 +21,8 @@ class Condition(enum.StrEnum):
     STOPPED = "stopped"
     """The agent does not run, but the host's containers may."""
     FAILED = "failed"
+    ASLEEP = "asleep"
+    """The host was switched off on purpose, and has not returned yet."""
     REMOVED = "removed"
     """The host was removed or forgotten. After a restore, this includes the hosts of the former cluster."""
 
@@ -55,17 +59,26 @@ class HostStatus(NamedTuple):
         return self.condition is Condition.REMOVED
 
     @property
+    def is_asleep(self) -> bool:
+        return self.condition is Condition.ASLEEP
+
+    @property
     def responds(self) -> bool:
         """Whether the machine responds to probes, even if its agent has crashed."""
         return self.is_running or self.state == "down"
 
 
-def host_status(name: str, home: HomeStatus, *, is_removed: bool) -> HostStatus:
-    """Derive a host's status from that of its home, and from the record of its removal."""
+def host_status(name: str, home: HomeStatus, *, is_removed: bool, sleep_state: str = "") -> HostStatus:
+    """Derive a host's status from that of its home, and from the record of its removal.
+
+    `sleep_state` is the state to show unless the host's agent runs, if the host may be switched off on purpose.
+    """
     is_taken_over = home.holder != name
     state = home.state
     if is_taken_over:
         state = "left" if is_removed or state == "left" else "failed"
+    if sleep_state and state != "alive":
+        return HostStatus(Condition.ASLEEP, sleep_state, is_taken_over)
     if state in REACHABLE_STATES:
         condition = Condition.RUNNING
     elif is_removed or not state:

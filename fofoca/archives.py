@@ -311,6 +311,28 @@ def spool_files(chunks: Iterable[bytes], digest: str, prefix: str) -> dict[str, 
     return files
 
 
+def read_first(chunks: Iterable[bytes], digest: str, path: str, stop_at: str) -> tuple[bytes | None, int]:
+    """Return the content of one file, or None if the archive lacks it, and the size of the file at which reading ended.
+
+    Reading ends, without checking the digest, at the first file whose path starts with `stop_at`.
+    """
+    content = None
+    with _members(chunks, digest) as members:
+        for name, member in members:
+            if name == path:
+                content = b"".join(member.content)
+            elif name.startswith(stop_at):
+                return content, member.size_bytes
+    return content, 0
+
+
+def verified(chunks: Iterable[bytes], digest: str) -> Iterator[bytes]:
+    """Yield an archive's content. Raises ArchiveError at the end if it does not match the digest."""
+    reader = _ChunkReader(chunks)
+    yield from iter(partial(reader.read, CHUNK_BYTES), b"")
+    reader.verify(digest)
+
+
 def extract(
     chunks: Iterable[bytes],
     directory: str | os.PathLike[str],

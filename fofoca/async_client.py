@@ -25,6 +25,7 @@ from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, S
 from fofoca.routes import API
 from fofoca.steps import Operation, Result, Send, Sleep, Step
 from fofoca.transport.async_agents import AsyncAgents
+from fofoca.workflow_submission import submit_workflow
 
 
 class AsyncClient:
@@ -94,9 +95,11 @@ class AsyncClient:
         """See `Client.submit`."""
         return AsyncJob(self, await self._run(environments.submit(self._operations, command, options, pip, sync)))
 
-    async def submit_workflow(self, workflow: str | os.PathLike[str] | Mapping[str, Any]) -> dict[str, AsyncJob]:
+    async def submit_workflow(
+        self, workflow: str | os.PathLike[str] | Mapping[str, Any], *, rerun: SupportsInt | None = None
+    ) -> dict[str, AsyncJob]:
         """See `Client.submit_workflow`."""
-        ids = await self._run(self._operations.submit_workflow(workflow))
+        ids = await self._run(submit_workflow(self._operations, workflow, None if rerun is None else int(rerun)))
         return {name: self.job(job_id) for name, job_id in ids.items()}
 
     def job(self, job_id: SupportsInt) -> AsyncJob:

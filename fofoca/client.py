@@ -24,6 +24,7 @@ from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, S
 from fofoca.routes import API
 from fofoca.steps import Operation, Result, Send, Sleep, Step
 from fofoca.submitter import is_local
+from fofoca.workflow_submission import submit_workflow
 
 
 def job_number(job_id: SupportsInt) -> int:
@@ -129,12 +130,15 @@ class Client:
         """
         return Job(self, self._run(environments.submit(self._operations, command, options, pip, sync)))
 
-    def submit_workflow(self, workflow: str | os.PathLike[str] | Mapping[str, Any]) -> dict[str, Job]:
+    def submit_workflow(
+        self, workflow: str | os.PathLike[str] | Mapping[str, Any], *, rerun: SupportsInt | None = None
+    ) -> dict[str, Job]:
         """Submit all steps of a workflow or none, and return their jobs by name.
 
-        `workflow` is the path of a TOML file, or a dictionary with the same structure.
+        `workflow` is the path of a TOML file, or a dictionary with the same structure. `rerun` is a job of an
+        earlier run. Only the steps that did not succeed there are then submitted, with their current definitions.
         """
-        ids = self._run(self._operations.submit_workflow(workflow))
+        ids = self._run(submit_workflow(self._operations, workflow, None if rerun is None else int(rerun)))
         return {name: self.job(job_id) for name, job_id in ids.items()}
 
     def job(self, job_id: SupportsInt) -> Job:

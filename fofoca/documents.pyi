@@ -138,6 +138,7 @@ class AskedDocument(TypedDict):
     workflow: NotRequired[str]
     original_job: NotRequired[int]
     sync_manifest: NotRequired[str]
+    artifacts: NotRequired[list[str]]
 
 class AssociationDocument(TypedDict):
     kind: Literal["association"]
@@ -542,6 +543,17 @@ class HostNameDocument(TypedDict):
     retry_unix_s: float | None
     expires_soon: bool
 
+class HostPowerDocument(TypedDict):
+    name: str
+    state: str
+    since_unix_s: float
+    request: str
+    reason: str
+    blocker: str
+    error: str
+    boot_s: float
+    slept_s: float
+
 class HourDocument(TypedDict):
     unix_s: int
     cpu_ms: int
@@ -854,6 +866,7 @@ class NodeDocument(TypedDict):
     reservations: list[NodeReservationDocument]
     stand_in: str
     partitions: NotRequired[list[str]]
+    power: NotRequired[NodePowerDocument]
 
 class NodeKeysDocument(TypedDict):
     name: str
@@ -865,6 +878,14 @@ class NodeOrderDocument(TypedDict):
     node: str
     accepting: bool
     draining: bool
+
+class NodePowerDocument(TypedDict):
+    state: str
+    since_unix_s: float
+    request: str
+    reason: str
+    error: str
+    earlier_sleep_s: float
 
 class NodeReservationDocument(TypedDict):
     name: str
@@ -931,6 +952,7 @@ class PartialNodeDocument(TypedDict, total=False):
     reservations: ReadOnly[list[NodeReservationDocument]]
     stand_in: ReadOnly[str]
     partitions: ReadOnly[list[str]]
+    power: ReadOnly[NodePowerDocument]
 
 class PartialResultDocument(TypedDict, total=False):
     exit_code: ReadOnly[int | None]
@@ -1048,11 +1070,30 @@ class PolicyDocument(TypedDict):
     inherit_sandbox: bool
     rerun_new_ids: bool
     slurm_compatible: bool
+    reserve_usage: bool
 
 class PortDocument(TypedDict):
     protocol: str
     host_port: int
     port: int
+
+class PowerDocument(TypedDict):
+    kind: Literal["power"]
+    name: str
+    enabled: bool
+    idle_s: float
+    spare: dict[str, float]
+    excluded_nodes: list[str]
+    excluded_partitions: list[str]
+    boot_timeout_s: float
+    stop_timeout_s: float
+    retry_s: float
+    pack: bool
+
+class PowerRequestBody(TypedDict):
+    nodes: Sequence[str]
+    reason: NotRequired[str]
+    at_once: NotRequired[int]
 
 class PreemptionDocument(TypedDict):
     kind: Literal["preemption"]
@@ -1249,6 +1290,7 @@ class RerunBody(TypedDict):
     memory_bytes: NotRequired[int | None]
     time_limit_s: NotRequired[float | None]
     uploads: NotRequired[Mapping[str, Sequence[str]]]
+    workflow: NotRequired[WorkflowBody | None]
 
 class ReservationDocument(TypedDict):
     kind: Literal["reservation"]
@@ -1347,6 +1389,7 @@ class ScheduleDocument(TypedDict):
     command: list[str]
     runs: list[RunDocument]
     source: str
+    from_service: NotRequired[str]
     warnings: NotRequired[list[str]]
     warning_codes: NotRequired[list[str]]
 
@@ -1410,6 +1453,7 @@ class ServiceDocument(TypedDict):
     monitoring: NotRequired[str]
     update_failure: NotRequired[str]
     definition: NotRequired[dict[str, Any]]
+    pins: NotRequired[str]
     would_fail: NotRequired[str]
     warnings: NotRequired[list[str]]
     warning_codes: NotRequired[list[str]]
@@ -1434,7 +1478,7 @@ class SettingChangeBody(TypedDict):
 class SettingChangesBody(TypedDict):
     changes: Sequence[SettingChangeBody]
 
-SettingDocument: TypeAlias = PartitionDocument | AccountDocument | UserDocument | LicenceDocument | ReservationDocument | RankingDocument | PreemptionDocument | AssociationDocument | QosDocument | SafetyDocument | PolicyDocument | VolumeQuotaDocument
+SettingDocument: TypeAlias = PartitionDocument | AccountDocument | UserDocument | LicenceDocument | ReservationDocument | RankingDocument | PreemptionDocument | AssociationDocument | QosDocument | SafetyDocument | PolicyDocument | PowerDocument | VolumeQuotaDocument
 
 class SettingNameDocument(TypedDict):
     kind: str
@@ -1517,6 +1561,10 @@ class SiteStatisticsDocument(TypedDict):
 class SnapshotBody(TypedDict):
     snapshot: NotRequired[str | None]
 
+class SourceBody(TypedDict):
+    session: NotRequired[str]
+    digest: NotRequired[str]
+
 class StepBody(TypedDict):
     job: Mapping[str, Any]
     needs: NotRequired[Sequence[str]]
@@ -1543,6 +1591,9 @@ class StepDocument(TypedDict):
     oom_ruled_out: bool
     details: StepDetailsDocument | None
 
+class StoredOutputDocument(TypedDict):
+    digest: str
+
 class SubmittedDocument(TypedDict):
     id: int
     home: str
@@ -1561,6 +1612,10 @@ class SubmitterBody(TypedDict):
     env: NotRequired[Mapping[str, str]]
     command: NotRequired[Sequence[str]]
     waits: NotRequired[bool]
+
+class SwitchedHostsDocument(TypedDict):
+    nodes: list[str]
+    warnings: NotRequired[list[str]]
 
 class TaskDocument(TypedDict):
     index: int
@@ -1744,6 +1799,7 @@ class VolumeDocument(TypedDict):
     was: str
     missing: bool
     unreachable: bool
+    asleep: bool
     lost: bool
     stopping: list[str]
     job_names: dict[str, str]

@@ -93,11 +93,13 @@ def submit(
     return (yield from operations.submit_body(body))
 
 
-def with_packages(operations: Operations, body: Mapping[str, Any], pip: Pip) -> Operation[dict[str, Any]]:
+def with_packages(
+    operations: Operations, body: Mapping[str, Any], pip: Pip, base: Path = Path()
+) -> Operation[dict[str, Any]]:
     """Build an environment, and return the body of a job whose command runs in it. Its uploads must be digests."""
     if not body.get("argv"):
         raise InvalidArgument("pip", pip, "It needs a command. It does not apply to scripts or an image's entrypoint.")
-    requirements = yield Blocking(partial(read_requirements, pip))
+    requirements = yield Blocking(partial(read_requirements, pip, base))
     body = yield from with_image(operations, body)
     digest = yield from build(operations, requirements, body, ["python3", "python"])
     uploads = [digest, *body.get("files", {}).get("uploads", ())]

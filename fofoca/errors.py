@@ -154,6 +154,10 @@ class PythonMismatch(JobFailed):
     """A call did not run, because the task's Python version differs from the client's."""
 
 
+class ResultLost(ClientError):
+    """A call has succeeded, but its result was released, or the cluster no longer has it."""
+
+
 class RemoteError(ClientError):
     """A function raised an exception that cannot be pickled. `__cause__` has the traceback."""
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import ExitStack
 from itertools import chain
 from pathlib import Path
@@ -169,7 +169,7 @@ def spool_artifacts(agents: Agents, digest: str, prefix: str) -> dict[str, IO[by
 
 def fetch(
     agents: Agents, digest: str, owner: str | None = None, progress: Progress | None = None, name: str = ""
-) -> Iterator[bytes]:
+) -> Generator[bytes, None, None]:
     """Yield an archive's content. After a broken connection, continue at the same offset through any node."""
     offset = 0
     attempt = 1

@@ -15,14 +15,12 @@ from typing import Any, Literal, NamedTuple
 
 from fofoca import files, submitter
 from fofoca.api import Decoded, QueryValue, Request
-from fofoca.content_syntax import with_base
 from fofoca.documents import OperationDocument
 from fofoca.errors import (
     AgentUnreachable,
     ApiProblem,
     ClusterWarning,
     Conflict,
-    InvalidArgument,
     InvalidRequest,
     JobFailed,
     Unavailable,
@@ -34,9 +32,9 @@ from fofoca.keyword_errors import naming_keywords, with_keywords
 from fofoca.ranks import member_index
 from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
 from fofoca.routes import API
-from fofoca.steps import Blocking, Operation, Result
+from fofoca.steps import Operation, Result
 from fofoca.transport.agents import ApiResponse
-from fofoca.workflows import WorkflowError, parse_workflow, read_workflow, rerun_body, workflow_body
+from fofoca.workflows import rerun_body
 
 LONG_POLL_S = 10.0
 """The time for which a node holds a request open. A silent node is abandoned after this time plus the margin."""
@@ -150,41 +148,25 @@ class Operations:
             return submitter.with_submitter(body, base)
         return body
 
-    def _submit(self, route: Callable[[Any], Request[Decoded]], body: Mapping[str, Any]) -> Operation[Decoded]:
+    def submit_with(
+        self, send: Callable[[Any], Operation[ApiResponse[Decoded]]], body: Mapping[str, Any]
+    ) -> Operation[Decoded]:
+        """Send the body of a job or workflow. If the node requires a copy of the directory, send that too."""
         try:
-            return (yield from self.cluster.submit(route(body))).json()
+            return (yield from send(body)).json()
         except InvalidRequest as problem:
             if not submitter.can_amend(body, problem):
                 raise
             body = yield from self._transfer(submitter.amended, body=body, problem=problem)
-        return (yield from self.cluster.submit(route(body))).json()
+        return (yield from send(body)).json()
 
     def submit_body(self, body: Mapping[str, Any]) -> Operation[int]:
-        submitted = yield from naming_keywords(self._submit(API.submit_job, body))
+        submitted = yield from naming_keywords(
+            self.submit_with(lambda sent: self.cluster.submit(API.submit_job(sent)), body)
+        )
         for text in submitted.get("warnings", ()):
             warn_caller(f"Job {submitted['id']}: {with_keywords(text)}")
         return int(submitted["id"])
-
-    def submit_workflow(self, workflow: LocalPath | Mapping[str, Any]) -> Operation[dict[str, int]]:
-        if isinstance(workflow, Mapping):
-            steps = parse_workflow(workflow)
-            base = Path()
-        else:
-            steps = yield Blocking(partial(read_workflow, workflow))
-            base = Path(workflow).parent
-        bodies = {}
-        for name, step in steps.items():
-            try:
-                options = {key.replace("-", "_"): value for key, value in step.options.items()}
-                options |= {key: with_base(options[key], base) for key in options.keys() & {"secret", "config"}}
-                bodies[name] = job_body(step.command, options)
-            except InvalidArgument as error:
-                raise WorkflowError(f"jobs.{name}: {error}") from None
-        body = yield from self.upload(workflow_body(steps, bodies), base)
-        submitted = yield from self._submit(API.submit_workflow, self.described(body, base))
-        for text in submitted.get("warnings", ()):
-            warn_caller(text)
-        return dict(submitted["jobs"])
 
     def rerun(
         self, job_id: int, failed: bool, new_ids: bool | None = None, **options: Any

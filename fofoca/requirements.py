@@ -71,8 +71,8 @@ class Requirements:
         return replace(self, preferences=[f"{name}=={version}" for name, version in sorted(versions.items())])
 
 
-def read_requirements(pip: Pip) -> Requirements:
-    """Read the value of `pip=`. Raises InvalidArgument."""
+def read_requirements(pip: Pip, base: Path = Path()) -> Requirements:
+    """Read the value of `pip=`, whose relative paths start at `base`. Raises InvalidArgument."""
     items = [pip] if isinstance(pip, str | os.PathLike) else pip
     if not isinstance(items, Iterable) or not all(isinstance(requirement, str | os.PathLike) for requirement in items):
         raise InvalidArgument(
@@ -81,9 +81,9 @@ def read_requirements(pip: Pip) -> Requirements:
     reader = _Reader()
     for text in (os.fspath(requirement) for requirement in items):
         if text.lower().endswith(_FILES) and not re.search(r"^-|://", text):
-            reader.read_file(Path(text), reader.result.lines)
+            reader.read_file(base / text, reader.result.lines)
         else:
-            reader.add(text.strip(), Path(), reader.result.lines, "pip")
+            reader.add(text.strip(), base, reader.result.lines, "pip")
     return reader.result
 
 

@@ -98,6 +98,9 @@ class _Routes(BaseApi):
     def list_files(self, /, **query):
         return self.get("/v1/files", **query)
 
+    def mark_files_expendable(self, body, /, **query):
+        return self.post("/v1/files/expendable", body, **query)
+
     def find_missing_files(self, body, /, **query):
         return self.post("/v1/files/missing", body, **query)
 
@@ -290,6 +293,18 @@ class _Routes(BaseApi):
     def get_overview(self, /, **query):
         return self.get("/v1/overview", **query)
 
+    def list_power(self, /, **query):
+        return self.get("/v1/power", **query)
+
+    def reboot_hosts(self, body, /, **query):
+        return self.post("/v1/power/reboot", body, **query)
+
+    def sleep_hosts(self, body, /, **query):
+        return self.post("/v1/power/sleep", body, **query)
+
+    def wake_hosts(self, body, /, **query):
+        return self.post("/v1/power/wake", body, **query)
+
     def list_projects(self, /, **query):
         return self.get("/v1/projects", **query)
 
@@ -404,11 +419,17 @@ class _Routes(BaseApi):
     def post_session(self, session, body, /, **query):
         return self.post(f"/v1/sessions/{segment(session)}", body, **query)
 
+    def feed_session(self, session, body, /, **query):
+        return self.post(f"/v1/sessions/{segment(session)}/feed", body, **query)
+
     def write_session_input(self, session, /, **query):
         return self.post(f"/v1/sessions/{segment(session)}/input", {}, **query)
 
     def get_session_output(self, session, /, **query):
         return self.get(f"/v1/sessions/{segment(session)}/output", **query)
+
+    def store_session_output(self, session, /, **query):
+        return self.post(f"/v1/sessions/{segment(session)}/store", {}, **query)
 
     def list_settings(self, /, **query):
         return self.get("/v1/settings", **query)

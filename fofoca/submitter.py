@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from fofoca.discovery import IN_LAB
 from fofoca.errors import ApiProblem, ClientError
+from fofoca.local_process import current_umask, is_in_private_directory
 from fofoca.transport.agents import AgentAddress, Agents
 
 if TYPE_CHECKING:  # Most submissions transfer no files, and need not import that code.
@@ -15,7 +16,6 @@ if TYPE_CHECKING:  # Most submissions transfer no files, and need not import tha
 
 JOB_VARIABLE_PREFIXES = ("SLURM_", "FOFOCA_")
 """Prefixes of variables that describe the submitting job. They are not inherited."""
-_PRIVATE_DIRECTORIES = ("/tmp/", "/run/", "/dev/shm/")  # noqa: S108 (names only, never written to)
 
 
 def is_local(addresses: Iterable[AgentAddress]) -> bool:
@@ -48,9 +48,9 @@ def with_submitter(
         env = {name: value for name, value in os.environ.items() if not name.startswith(JOB_VARIABLE_PREFIXES)}
     variables = {name: value for name, value in env.items() if name != "_" and _is_text(name + value)}
     variables.pop("PWD", None)
-    if variables.get("TMPDIR", "").startswith(_PRIVATE_DIRECTORIES):
+    if is_in_private_directory(variables.get("TMPDIR", "")):
         del variables["TMPDIR"]
-    submitter = {"directory": path if _is_text(path) else "", "umask": _umask(), "env": variables}
+    submitter = {"directory": path if _is_text(path) else "", "umask": current_umask(), "env": variables}
     # As for a script, the node selects the host's network if the job may use it.
     jobs = [job if job.get("image") else {"network": "auto", **job} for job in jobs_of(body)]
     return with_jobs(body, jobs) | {"submitter": submitter}
@@ -59,15 +59,6 @@ def with_submitter(
 def _is_text(value: str) -> bool:
     """Return whether a value from the operating system is valid UTF-8, which JSON requires."""
     return value.isascii() or not any("\ud800" <= character <= "\udfff" for character in value)
-
-
-def _umask() -> int:
-    """Return the umask without changing it, which would affect other threads."""
-    try:
-        with open("/proc/self/status", "rb") as file:
-            return next((int(line.split()[1], 8) for line in file if line.startswith(b"Umask:")), 0o022)
-    except OSError:
-        return 0o022
 
 
 def can_amend(body: Mapping[str, Any], problem: ApiProblem) -> bool:

@@ -1,7 +1,7 @@
 """Read workflow files, submit workflows, and rerun finished jobs.
 
 A workflow file is TOML with one `[jobs.NAME]` table per step and an optional `[defaults]` table. The keys are
-`command`, `needs` and the options of `fofoca submit`.
+`command`, `needs`, `pip` and the options of `fofoca submit`.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import tomllib
 from collections.abc import Mapping
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from fofoca.documents import RerunBody, WorkflowBody
 from fofoca.errors import ClientError
@@ -34,6 +34,8 @@ class Step(NamedTuple):
     """The names of the steps that must succeed first."""
     options: dict[str, Any]
     """The values of the job's options, by their command-line names without the leading dashes."""
+    pip: tuple[str, ...] = ()
+    """The Python packages and requirements files that the command needs."""
 
 
 def read_workflow(path: str | os.PathLike[str]) -> dict[str, Step]:
@@ -93,7 +95,11 @@ def _step(location: str, options: dict[str, Any]) -> Step:
     else:
         words = _strings(f"{location}.command", command)
     dependencies = (needs,) if isinstance(needs, str) else _strings(f"{location}.needs", needs)
-    return Step(words, dependencies, options)
+    pip = options.pop("pip", [])
+    packages = (pip,) if isinstance(pip, str) else _strings(f"{location}.pip", pip)
+    if packages and not words:
+        raise WorkflowError(f"{location}.pip: The packages need a command. Add `command` to the step.")
+    return Step(words, dependencies, options, packages)
 
 
 def _strings(location: str, value: object) -> tuple[str, ...]:
@@ -105,6 +111,11 @@ def _strings(location: str, value: object) -> tuple[str, ...]:
 def workflow_body(steps: Mapping[str, Step], jobs: Mapping[str, Mapping[str, Any]]) -> WorkflowBody:
     """Return the body of POST /v1/workflows, given each step's job body by name."""
     return {"jobs": {name: {"needs": list(step.needs), "job": jobs[name]} for name, step in steps.items()}}
+
+
+def correction_body(workflow: Mapping[str, Any]) -> RerunBody:
+    """Return the body of a rerun in which the steps that did not succeed get their definitions from `workflow`."""
+    return {**rerun_body(failed=True, new_ids=None), "workflow": cast("WorkflowBody", workflow)}
 
 
 def rerun_body(

@@ -24,6 +24,7 @@ from scheduler.model.job import State
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.diagnosis import NO_RESERVED_NODES, DiagnosisCache
 from scheduler.placement.score import policy_of
+from scheduler.power.agent_role import PowerRole
 from scheduler.queue.leader import QueueLeader
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.schedules.controller import ScheduleController
@@ -97,8 +98,9 @@ class Components:
             shared, jobs, self.executor, home.quotas, home.set_parked, home.set_restart_node
         )
         self.service_requests = ServiceRequests(shared, self.services, self.home.intake.validate_submission)
-        self.schedules = ScheduleController(shared, jobs, self.executor)
+        self.schedules = ScheduleController(shared, jobs, self.executor, self.services.definitions)
         self.schedule_requests = ScheduleRequests(shared, self.schedules, self.home.intake.validate_submission)
+        self.power = PowerRole(shared, self.executor, self.leader, self.services)
         tables: tuple[ObjectTable[Any], ...] = self.settings, self.services.definitions, self.schedules.definitions
         self.object_tables = {table.name: table for table in tables}
 

@@ -1,4 +1,4 @@
-"""Import an operator's placement policy, before a scheduler is created. The state machines never import code.
+"""Import an operator's placement policy or submission rule. The state machines never import code.
 
 Pass only a name from the agent's own configuration or from an explicit argument, never one from a snapshot or a
 request.
@@ -6,6 +6,7 @@ request.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from importlib import import_module
 from importlib.machinery import PathFinder
 from runpy import run_path
@@ -17,24 +18,31 @@ from scheduler.placement.custom_score import PolicyError, ScoreFunction
 
 
 def load_score_function(policy: str, directory: str) -> ScoreFunction | None:
-    """Return the function of a `module:function` policy, or None for a built-in policy.
+    """Return the function of a `module:function` policy, or None for a built-in policy."""
+    check_placement_policy(policy)
+    if policy in PLACEMENT_POLICIES:
+        return None
+    return load_function(policy, directory, "placement policy", "request, node")
+
+
+def load_function(policy: str, directory: str, purpose: str, parameters: str) -> Callable[..., Any]:
+    """Return the function that `module:function` names. `purpose` and `parameters` describe it in errors.
 
     The module is a file in `directory`, or else an installed one. Raises InvalidSpec if there is no such function, and
     PolicyError if the module's code fails.
     """
-    check_placement_policy(policy)
-    if policy in PLACEMENT_POLICIES:
-        return None
     module, _, name = policy.partition(":")
+    if not module or not name:
+        raise InvalidSpec("policy", policy, "Use the form MODULE:FUNCTION.")
     try:
-        function: ScoreFunction | None = _globals_of(module, directory).get(name)
+        function: Callable[..., Any] | None = _globals_of(module, directory).get(name)
     except (Exception, SystemExit) as error:
         if isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}."):
             remedy = f"The module {module} was not found. Put its file in {directory}, or install it."
             raise InvalidSpec("policy", policy, remedy) from None
-        raise PolicyError(f"Cannot import the placement policy {policy}: {error!r}") from error
+        raise PolicyError(f"Cannot import the {purpose} {policy}: {error!r}") from error
     if not callable(function):
-        raise InvalidSpec("policy", policy, f"Define the function {name}(request, node) in the module {module}.")
+        raise InvalidSpec("policy", policy, f"Define the function {name}({parameters}) in the module {module}.")
     return function
 
 

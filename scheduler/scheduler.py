@@ -44,6 +44,7 @@ from scheduler.model.gossip import (
     with_load,
 )
 from scheduler.model.job_id import home_number
+from scheduler.model.power import PlanPower, PowerRecordsChanged
 from scheduler.model.rebalance import SITE_PREFIX, HoldRoom, MoveInstance, MoveStatus
 from scheduler.model.report import Report
 from scheduler.model.service import service_key
@@ -51,7 +52,7 @@ from scheduler.model.timeline import Timeline
 from scheduler.overcommit.history import GOSSIP_KEY as USE_KEY
 from scheduler.placement import image_locality
 from scheduler.placement.node import Membership
-from scheduler.queries import Queries
+from scheduler.queries.queries import Queries
 from scheduler.reencryption import ReencryptSecrets, on_reencrypt_secrets
 from scheduler.settings.objects import Proposal
 
@@ -103,6 +104,7 @@ class Scheduler(Queries):
         parts.clock.sync(now, unix_s)
         parts.settings.restore(fx, rows)
         parts.settings.changed.clear()
+        parts.view.set_consolidating(parts.job_policy.settings.power.enabled)
         parts.executor.restore(fx, rows)
         parts.executor.drain_state.restore(fx, rows, unix_s)
         parts.home.restore(fx, rows, unix_s)
@@ -169,6 +171,7 @@ class Scheduler(Queries):
             self._stored_usage.recount()
             parts.home.on_settings(fx)
             parts.leader.on_settings()
+            parts.view.set_consolidating(parts.job_policy.settings.power.enabled)
         parts.services.flush(fx)
         parts.services.publish(fx)
         parts.schedules.flush(fx)
@@ -249,10 +252,18 @@ class Scheduler(Queries):
             events.RemoveService: services.on_remove,
             MoveInstance: self._on_move_instance,
             HoldRoom: self._parts.leader.rooms.on_hold,
+            PowerRecordsChanged: self._on_power_records,
+            PlanPower: self._parts.power.on_plan,
             events.SetSchedule: self._parts.schedule_requests.on_set,
             events.ControlSchedule: self._parts.schedule_requests.on_control,
             ReencryptSecrets: lambda fx, event: on_reencrypt_secrets(self._parts, fx, event),
         }
+
+    def _on_power_records(self, fx: Effects, event: PowerRecordsChanged) -> None:
+        for name, record in event.records.items():
+            if record.report is not None and record.state.may_be_off:
+                self._parts.home.known_homes.on_recorded(fx, name, record.report.number, is_expected=True)
+        self._parts.power.on_records(fx, event)
 
     def _on_move_instance(self, fx: Effects, event: MoveInstance) -> MoveStatus:
         controller = self._parts.sites if event.service.startswith(SITE_PREFIX) else self._parts.services
@@ -407,7 +418,7 @@ class Scheduler(Queries):
 
     def _forget(self, fx: Effects, node: str) -> None:
         """Discard the state of a node that gossip has dropped permanently, once no local job has a task on it."""
-        if node != self.node and not self._parts.view.alive(node):
+        if node != self.node and not self._parts.view.alive(node) and not self._parts.view.may_be_off(node):
             self._parts.home.on_forgotten(fx, node)
             self._parts.leader.on_forgotten(node)
             self._parts.executor.on_forgotten(node)

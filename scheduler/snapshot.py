@@ -79,6 +79,8 @@ class NodeSnapshot(msgspec.Struct, frozen=True):
     """The decayed usage, as (account, user, core seconds)."""
     held: tuple[AllocationCopy, ...] = ()
     held_left_out: int = 0
+    asleep: tuple[Report, ...] = ()
+    """The sleeping hosts that work would wake. Only the queue leader lists them."""
 
 
 def copy_jobs(node: str, unix_s: float, jobs: Mapping[int, Job], after: int, count: int) -> NodeSnapshot:

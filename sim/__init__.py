@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from sim.results.validation import validate
     from sim.traces.batch import read_batch
     from sim.traces.history import read_tasks
-    from sim.traces.mapped import read_mapping
+    from sim.traces.mapping_file import read_mapping
     from sim.traces.openb import read_nodes, read_pods, read_visits
     from sim.traces.swf import read_swf, write_swf
 
@@ -75,7 +75,7 @@ _HOMES = {
     "sim.planning.targets": ("parse_target",),
     "sim.traces.batch": ("read_batch",),
     "sim.traces.history": ("read_tasks",),
-    "sim.traces.mapped": ("read_mapping",),
+    "sim.traces.mapping_file": ("read_mapping",),
     "sim.traces.openb": ("read_nodes", "read_pods", "read_visits"),
     "sim.traces.swf": ("read_swf", "write_swf"),
     "sim.replay.usage": ("Model", "Series", "Step", "read_series"),

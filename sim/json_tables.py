@@ -20,7 +20,8 @@ from scheduler.text_encoding import check_json_depth
 
 MIB = 1 << 20
 JOBS = ("JobIDRaw", "User", "Account", "Partition", "Submit", "Start", "ElapsedRaw", "TimelimitRaw", "AllocCPUS",
-        "ReqCPUS", "AllocTRES", "Eligible", "QOS", "End", "ReqTRES", "JobID", "Cluster", "NodeList")  # fmt: skip
+        "ReqCPUS", "AllocTRES", "Eligible", "QOS", "End", "ReqTRES", "JobID", "Cluster", "NodeList",
+        "TotalCPU")  # fmt: skip
 UNSET_TIMES = (0, 0xFFFF_FFFE, 0xFFFF_FFFF)
 """The numbers with which Slurm marks an event that has not happened."""
 PODS = ("name", "cpu_milli", "memory_mib", "num_gpu", "gpu_milli", "creation_time", "deletion_time")
@@ -183,6 +184,7 @@ def _job_row(job: Mapping[str, Any]) -> Row:
         "End": _timestamp(time.get("end")),
         "ElapsedRaw": _number(time.get("elapsed")),
         "TimelimitRaw": _number(time.get("limit")),
+        "TotalCPU": time["total"].get("seconds", "") if isinstance(time.get("total"), dict) else "",
         "AllocCPUS": allocated.get("cpu", 0),
         "ReqCPUS": _number((job.get("required") or {}).get("CPUs")) or requested.get("cpu", 0),
         "AllocTRES": ",".join(f"{name}={count}" for name, count in allocated.items()),

@@ -264,3 +264,8 @@ def _parse_datetime(text: str) -> datetime:
         with suppress(ValueError):
             return datetime.fromisoformat(f"{year}-{month:0>2}-{day:0>2}{time}{zone if zone[:1] in '+-' else 'Z'}")
     raise ValueError(f"{text[:QUOTED_CHARS_MAX]!r} is not a date such as 2026-01-31T12:00:00")
+
+
+def csv_text(text: str) -> str:
+    """Return text for a CSV cell that a spreadsheet does not evaluate as a formula."""
+    return f"'{text}" if text.startswith(("=", "+", "-", "@", "\t", "\r")) else text

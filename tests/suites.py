@@ -85,6 +85,7 @@ REAL_PATHS = (
     "end_to_end/test_api_sockets.py",
     "end_to_end/test_exec_and_copy.py",
     "end_to_end/test_files_and_workflows.py",
+    "end_to_end/test_job_reuse.py",
     "end_to_end/test_task_ranges.py",
     # Slurm
     "node/command_support/test_command_server.py::test_command_is_not_repeated",
@@ -136,7 +137,7 @@ PARTS = {
         "end_to_end/",
         "end_to_end/test_lxc_systemd.py",
         "node/command_support/test_command_server.py",
-        "node/gateway/test_caddy.py",
+        "node/features/gateway/test_caddy.py",
     ),
     "browsers": ("end_to_end/test_console_", "end_to_end/test_report_in_browser.py"),
     "alerts": ("end_to_end/test_alerts.py",),
@@ -146,6 +147,7 @@ PARTS = {
         "end_to_end/test_package_upgrade.py",
         "end_to_end/test_pip_install.py",
         "end_to_end/test_three_machines.py",
+        "node/features/gateway/test_caddy_builds.py",
     ),
     "older-releases": ("upgrade/",),
     "models": (
@@ -158,7 +160,6 @@ PARTS = {
         "sim/faults/test_world_guarantees.py::test_further_",
         "sim/faults/test_world_shrinking.py",
         "sim/gossip/",
-        "sim/planning/",
         "sim/purchase/",
         "sim/test_agents_queue.py",
         "sim/test_replay_",
@@ -166,6 +167,9 @@ PARTS = {
         "sim/test_simulation_docs.py",
         "scheduler/rebalance/test_planner_against_solver.py",
         "simulation/decisions/test_rebalance.py::test_automatic_",
+        # CI runs the same tests on three nodes.
+        "simulation/test_broken_nodes.py::test_no_element_is_lost_to_a_failed_start[10-",
+        "simulation/test_broken_nodes.py::test_array_avoids_node_where_its_command_fails_but_other_users_do_not[10-",
         "simulation/decisions/test_rebalance.py::test_host_can_die_at_each_step",
     ),
     "benchmarks": ("benchmarks/",),

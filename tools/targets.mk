@@ -22,6 +22,8 @@ LAB_PARTS := test-end-to-end test-browsers test-alerts test-packages test-older-
 HOST_PARTS := test-one-host test-two-hosts test-three-hosts test-ansible test-selinux test-checkout
 RELEASE_PARTS := $(LAB_PARTS) test-models test-overload test-planted-faults test-fresh-seeds test-released $(HOST_PARTS)
 RELEASE_PARTS += test-command-server
+PRIVILEGED_TESTS := tests/end_to_end/test_main_uses.py tests/fofoca/test_sync.py tests/node/cli/test_copying_in.py
+PRIVILEGED_TESTS += $(addprefix tests/node/,agent base containers features files images network volumes)
 RUN_PART = $(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --part=$(@:test-%=%)
 
 .PHONY: simulate requirements package-pins packaging-tools deb check-debian-upgrade
@@ -46,8 +48,11 @@ quick-tests: setup
 test-fast: check ## Run make test without its lab
 	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not long" --ignore=tests/end_to_end
 
-confined-demo confined-test: ## Run make demo or make test as in a Docker container (needs root)
-	@tools/confined $(MAKE) --no-print-directory $(@:confined-%=%)
+confined-demo: ## Run make demo as in a Docker container (needs root)
+	@tools/confined $(MAKE) --no-print-directory demo
+
+confined-test: setup ## Run the quick tests that depend on privileges as in a Docker container (needs root)
+	@tools/confined $(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not long" $(PRIVILEGED_TESTS)
 
 test-simulations test-models: setup
 	@$(RUN_PART)

@@ -45,7 +45,7 @@ from node.base.host.cgroups import remove_tree
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.supervisor import build
-from node.gateway.proxy.catalogue import DEMO
+from node.features.gateway.proxy.catalogue import DEMO
 from node.lab import state
 from node.network.bridges import ensure_bridge, remove_interface
 from node.network.interface import NetworkSpec

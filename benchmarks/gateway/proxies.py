@@ -23,8 +23,8 @@ from pathlib import Path
 import trio
 
 from node.base.config.gateway import GatewaySection
-from node.gateway.proxy.catalogue import Catalogue
-from node.gateway.proxy.server import serve
+from node.features.gateway.proxy.catalogue import Catalogue
+from node.features.gateway.proxy.server import serve
 from scheduler.model.site import Site, SitePhase, SiteView
 
 HOST = "bench.example"

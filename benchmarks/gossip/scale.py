@@ -43,7 +43,7 @@ from metered import Meter, TimedWorld, datagram_cost_s
 from placing import Placing
 
 from cluster import MemberChanged, NameConflict, StateChanged, Status
-from cluster.config import GossipConfig
+from cluster.gossip.config import GossipConfig
 from scheduler import Scheduler, SchedulerConfig
 from scheduler.core.clock import WallClock
 from scheduler.core.effects import Effects

@@ -92,7 +92,7 @@ def _count_reversed(title: str, comparison: ClusterComparison, before: Replay, a
     """Print how the verdicts compare with two replays of the agents, and return the number that these reverse."""
     work = comparison.workload
     members = jobs_by_group(work) | {("all", "jobs"): list(range(len(work)))}
-    changes = {(group.kind, group.name): group.wait_s for group in comparison.groups}
+    changes = {(group.kind, group.name): group.wait_s for group in comparison.groups if group.kind != "size"}
     overall = changes["all", "jobs"] = comparison.figures["mean_wait_s"]
     agents_s = {}
     for group in changes:
@@ -114,8 +114,10 @@ def check_verdicts(directory: Path, jobs: int, seed: int) -> int:
     before = None
     reversals = 0
     for title, changes in CHANGES.items():
-        sides = load_sides(f"{directory}/slurm.conf,{directory}/assoc", after=None, changes=changes, report=None)
-        scenarios = [side.description.scenario(source) for side in sides]
+        sides = load_sides(
+            f"{directory}/slurm.conf,{directory}/assoc", after=None, changes={"set": changes}, report=None
+        )
+        scenarios = [sides.study.past(source), sides.study.future(source)]
         before = before or _on_agents(scenarios[0])
         after = _on_agents(scenarios[1])
         for engine in (FOFOCA_QUEUE, FAST_QUEUE):

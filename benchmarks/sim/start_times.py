@@ -25,7 +25,7 @@ from scheduler.model.report import Report
 from scheduler.model.resources import WHOLE, Resources
 from scheduler.model.settings import Ranking
 from scheduler.model.start_forecast import HISTORY_JOBS, ActiveJob, ClusterState, CurrentRun, JobBatch, PastRun
-from scheduler.start_inputs import shape_of
+from scheduler.queries.start_inputs import shape_of
 from sim.planning.starts.backlog import Backlog
 from sim.planning.starts.forecast import forecast_starts
 from sim.planning.starts.replay import Replay

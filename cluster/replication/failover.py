@@ -20,7 +20,11 @@ DISCOVERY_S = 10.0
 
 
 def failover_states(
-    states: Mapping[str, str], removed: Mapping[str, Host], waiting: Collection[str], stopped: Collection[str] = ()
+    states: Mapping[str, str],
+    removed: Mapping[str, Host],
+    waiting: Collection[str],
+    stopped: Collection[str] = (),
+    asleep: Mapping[str, bool] = {},
 ) -> dict[str, str]:
     """Return the gossip `states` as the planner must see them.
 
@@ -28,11 +32,14 @@ def failover_states(
     that are `waiting` for their ledger. Their ledgers are then taken over only if a search finds unfinished jobs.
 
     `stopped` are the homes whose failover agent is down. They count as failed, because nothing restarts that agent.
+
+    `asleep` states for each sleeping host whether its ledger has work. These hosts are treated like removed ones.
     """
     states = {**states, **dict.fromkeys(stopped, "failed")}
-    gone = {name: host for name, host in removed.items() if states.get(name) not in ("alive", "suspect")}
+    has_work = {**asleep, **{name: host.has_work for name, host in removed.items()}}
+    gone = {name for name in has_work if states.get(name) not in ("alive", "suspect")}
     present = {name: state for name, state in states.items() if name not in gone and name not in waiting}
-    return present | {name: "failed" for name, host in gone.items() if host.has_work}
+    return present | {name: "failed" for name in sorted(gone) if has_work[name]}
 
 
 class FailoverPlanner:

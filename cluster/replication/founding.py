@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 from collections.abc import Mapping, Sequence
 
-from cluster.errors import ClusterError
+from cluster.gossip.errors import ClusterError
 from cluster.replication.model import (
     EXTERNAL_ETCD,
     EtcdMembership,

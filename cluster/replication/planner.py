@@ -38,6 +38,8 @@ class CandidateHost(msgspec.Struct, frozen=True):
     """Whether the host has been drained for a long time."""
     failed_recently: bool = False
     """Whether a learner recently failed to start on the host. Such a host is chosen last."""
+    awaits_reboot: bool = False
+    """Whether a reboot of the host is unfinished. Other hosts are preferred as new members."""
 
 
 class EtcdMember(msgspec.Struct, frozen=True):
@@ -93,11 +95,13 @@ def choose_members(
     present: Collection[str] = (),
     requested: Collection[str] = (),
     absent_spares: int = 0,
+    learners: Collection[str] = (),
 ) -> list[str]:
     """Return the hosts that should be members.
 
     Hosts that an operator `requested` come first. Spreading over racks comes next, and current membership last. Hosts
-    without a rack count as one rack. `absent_spares` hosts may return soon, and prevent etcd from shrinking.
+    without a rack count as one rack. `absent_spares` hosts may return soon, and prevent etcd from shrinking. Voters
+    come before `learners`, so that the replacement for a member that has returned displaces no other member.
     """
     eligible = sorted(hosts, key=lambda host: host.name)
     threshold = LARGE_CLUSTER_HOSTS_MIN if len(present) > MEMBERS else LARGE_CLUSTER_HOSTS
@@ -118,6 +122,8 @@ def choose_members(
                 host.name not in requested,
                 racks[host.rack],
                 host.name not in present,
+                host.name in learners,
+                host.awaits_reboot,
             ),
         )
         eligible.remove(best)
@@ -154,7 +160,8 @@ def next_step(
         return host.alive
 
     eligible = [host for host in hosts if is_eligible(host)]
-    desired = choose_members(eligible, silent_s, requested, absent_spares)
+    learners = [member.host for member in members if member.is_learner]
+    desired = choose_members(eligible, silent_s, requested, absent_spares, learners)
     voters = [member for member in members if not member.is_learner]
     outgoing = sorted((member for member in voters if member.host not in desired), key=lambda member: -member.silent_s)
     learner = next((member for member in members if member.is_learner), None)

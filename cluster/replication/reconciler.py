@@ -62,6 +62,8 @@ class ClusterView(msgspec.Struct, frozen=True):
     leader: MemberProbe
     retiring: Collection[str] = ()
     """The IDs of the members whose hosts are leaving permanently."""
+    rebooting: Collection[str] = ()
+    """The hosts with an unfinished reboot. Neither their drain nor their failover means that they are gone."""
 
 
 class Reconciler:
@@ -141,19 +143,20 @@ class Reconciler:
     def _candidates(self, now_s: float, view: ClusterView, members: Sequence[EtcdMember]) -> list[CandidateHost]:
         member_hosts = {member.host for member in members}
         versions = [probe.version for probe in view.probes.values() if not probe.is_learner]
-        drained_s = self._drained.update(now_s, [name for name, host in view.hosts.items() if host.draining])
+        draining = [name for name, host in view.hosts.items() if host.draining and name not in view.rebooting]
+        drained_s = self._drained.update(now_s, draining)
         unknown_s = self._unknown.update(now_s, sorted(member_hosts - view.hosts.keys() - {""}))
         failed_s = {name: at_s for name, at_s in self._learner_failed_s.items() if now_s < at_s + AVOID_HOST_S}
         self._learner_failed_s = failed_s
-        responding = {member.host for member in members if member.silent_s < LOST_S}
+        expected = {member.host for member in members if member.silent_s < LOST_S or member.host in view.rebooting}
         candidates = []
         for name, age_s in unknown_s.items():
-            if age_s < UNKNOWN_HOST_S or (name in responding and age_s < self._replace_after_s):
+            if age_s < UNKNOWN_HOST_S or (name in expected and age_s < self._replace_after_s):
                 candidates.append(CandidateHost(name, rack=None, alive=False))
         for name, host in view.hosts.items():
             # Neither a starting agent nor a failover agent, which has no port, reports anything about the member.
             is_starting = host.status is None and name in member_hosts
-            has_only_lost_agent = host.status is not None and not host.status.port and name in responding
+            has_only_lost_agent = host.status is not None and not host.status.port and name in expected
             if is_starting or has_only_lost_agent:
                 candidates.append(CandidateHost(name, rack=None, alive=False))
                 continue
@@ -162,7 +165,9 @@ class Reconciler:
             must_wait = name in failed_s and now_s < failed_s[name] + RETRY_HOST_S
             if name in member_hosts or not (must_wait or version_conflict(host.status.etcd_version, versions)):
                 leaving = drained_s.get(name, 0.0) > self._replace_after_s
-                candidates.append(CandidateHost(name, host.status.rack, host.alive, leaving, name in failed_s))
+                candidates.append(
+                    CandidateHost(name, host.status.rack, host.alive, leaving, name in failed_s, name in view.rebooting)
+                )
         return candidates
 
 

@@ -58,7 +58,6 @@ class Record(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 encode = msgspec.msgpack.Encoder().encode
 decode_record = msgspec.msgpack.Decoder(Record).decode
-decode_records = msgspec.msgpack.Decoder(list[Record]).decode
 
 
 def next_version(current: int, unix_s: float) -> int:

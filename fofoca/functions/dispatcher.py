@@ -4,7 +4,8 @@ A job costs a container and an interpreter, which is far more than a short call.
 own jobs, which measure its duration. Only calls that are expected to be short then share a job.
 
 The expectation can be wrong. A worker therefore starts no call after `budget.BUDGET_S`. If a call is still running at
-that time, the worker reports it on stderr, and the dispatcher submits the remaining calls again. No call starts twice.
+that time, the worker reports it on stderr, and the dispatcher submits the remaining calls again. A call starts twice
+only if it has run out of memory after other calls.
 """
 
 from __future__ import annotations
@@ -16,19 +17,22 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import islice
 from typing import Any, Protocol
 
 from fofoca.client import Job
-from fofoca.errors import AgentUnreachable, ClientError
+from fofoca.errors import AgentUnreachable, ClientError, OutOfMemory
 from fofoca.functions import payload
-from fofoca.functions.future import Future, can_resolve, is_passed_by_job, resolve
+from fofoca.functions.future import Future, Need, can_resolve, resolve
+from fofoca.functions.lineage import DEPTH_MAX, Recipe
+from fofoca.functions.map_plan import are_inline
 from fofoca.functions.payload import Outcome
 from fofoca.functions.pickling import OBJECTS_MAX
 from fofoca.functions.watcher import Receiver
 from fofoca.functions.worker import budget
+from fofoca.functions.worker.supervisor import needs_new_process
 from fofoca.operations import Origin, warnings_from
 
 SHARED_JOB_S = budget.BUDGET_S / 2
@@ -63,6 +67,8 @@ class Call:
     origin: Origin | None = None
     code: str = ""
     """The digest of the user's modules, which is one of `uploads`. A job has only one version of them."""
+    recomputations: int = 0
+    """The number of times that the call may still run again because its large result has been lost."""
     queued_at: float = 0.0
     is_urgent: bool = False
     shipment: Shipment | None = None
@@ -75,7 +81,7 @@ class Cluster(Protocol):
         """Return the number of jobs that fit in the cluster."""
 
     def submit_calls(
-        self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes, uploads: Collection[str]
+        self, name: str, calls: Sequence[tuple[bytes, list[Need]]], secret: bytes, uploads: Collection[str]
     ) -> Job: ...
 
     def watch(self, job: Job, receiver: Receiver) -> None: ...
@@ -106,6 +112,11 @@ class Shipment:
                 call.future._is_started = True
 
     def deliver(self, outcomes: list[Outcome]) -> None:
+        error = outcomes[-1].error if outcomes else None
+        # A call can also raise the exception of a job that it has submitted itself.
+        is_killed = isinstance(error, OutOfMemory) and self.job is not None and error.job_id == self.job.id
+        if needs_new_process(is_out_of_memory=is_killed, has_predecessors=len(outcomes) > 1):
+            outcomes = outcomes[:-1]
         self.dispatcher.settle(self, outcomes, len(outcomes), is_final=True)
 
     def fail(self, error: BaseException | None) -> None:
@@ -324,8 +335,6 @@ class Dispatcher:
             shipment.job = job
             if len(calls) == 1:
                 _store(calls[0], job, position=None)
-                calls[0].data = b""
-                calls[0].needs = []
             self._changed.notify_all()
         self._cluster.watch(job, shipment)
 
@@ -393,17 +402,32 @@ class Dispatcher:
                 _store(call, shipment.job, position if len(shipment.calls) > 1 else None)
                 if position < len(outcomes):
                     call.shipment = None
+                    self._record_recipe(call, outcomes[position])
                     call.data = b""
                     call.needs = []
-                    finished.append((call.future, outcomes[position]))
+                    finished.append((call, outcomes[position]))
             if requeued_calls:
                 self._backlog = dict.fromkeys(requeued_calls) | self._backlog
             self._backlog_bytes += sum(len(call.data) for call in requeued_calls)
             self._changed.notify_all()
             if self._backlog or self._undecided:
                 self._wake()
-        for future, outcome in finished:
-            future._finish(outcome)
+        for call, outcome in finished:
+            with warnings_from(call.origin):
+                call.future._finish(outcome)
+
+    def _record_recipe(self, call: Call, outcome: Outcome | None) -> None:
+        if not call.recomputations or outcome is None or outcome.large is None:
+            return
+        # The outcome of an input can arrive after that of its dependent call.
+        if all(need.done() and not need.cancelled() and need.exception() is None for need in call.needs):
+            template = replace(call, future=Future(), needs=[], recomputations=call.recomputations - 1)
+            recipe = Recipe(outcome.large, 0, call.needs, partial(self._repeat, template))
+            outcome.large.recipe = recipe if recipe.depth < DEPTH_MAX else None
+
+    def _repeat(self, template: Call, future: Future[Any], _receiver: Receiver, needs: list[Future[Any]]) -> None:
+        future._needs = needs
+        self.add(replace(template, future=future, needs=needs))
 
 
 def is_exiting_after_interrupt() -> bool:
@@ -413,11 +437,7 @@ def is_exiting_after_interrupt() -> bool:
 
 
 def _can_share(call: Call) -> bool:
-    """Return whether all dependencies have succeeded, and their values travel with the call."""
-    return not call.is_urgent and all(
-        future.done() and not future.cancelled() and future.exception() is None and not is_passed_by_job(future)
-        for future in call.needs
-    )
+    return not call.is_urgent and are_inline(call.needs)
 
 
 def _store(call: Call, job: Job | None, position: int | None) -> None:

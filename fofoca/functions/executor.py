@@ -5,28 +5,35 @@ from __future__ import annotations
 import atexit
 import concurrent.futures
 import os
+import pickle
 import re
+import sys
 import threading
 import time
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Mapping
+from dataclasses import replace
 from functools import cached_property, partial
 from itertools import islice
 from types import TracebackType
 from typing import Any, Literal, NamedTuple, SupportsInt, TypeVar, Unpack, overload
 
 from fofoca.client import Client, Job
-from fofoca.errors import ClientError, InvalidArgument
-from fofoca.functions import payload, pickling
+from fofoca.errors import ClientError, DependencyFailed, InvalidArgument, ResultLost
+from fofoca.functions import map_plan, payload, pickling
 from fofoca.functions.dispatcher import Call, Dispatcher, is_exiting_after_interrupt, log
-from fofoca.functions.future import Future, can_resolve, has_own_job, resolve
+from fofoca.functions.future import Future, Need, can_resolve, has_own_job, resolve
 from fofoca.functions.jobs import Jobs
 from fofoca.functions.local_modules import Code
-from fofoca.functions.map_results import Batch
+from fofoca.functions.map_jobs import MapJobs
+from fofoca.functions.map_plan import BATCHES_MAX, Section
+from fofoca.functions.map_results import Batch, Pieces
 from fofoca.functions.map_results import Results as Results
 from fofoca.functions.objects import Blob
 from fofoca.functions.payload import MapShape, Outcome
 from fofoca.functions.pickling import Stored
+from fofoca.functions.task_events import log_levels
+from fofoca.functions.warm_batch import WarmBatch
 from fofoca.functions.warm_pool import WarmCall, WarmPool
 from fofoca.functions.worker import layout
 from fofoca.job_body import job_body, job_name, merged
@@ -39,7 +46,6 @@ Value = TypeVar("Value")
 
 BATCHES_PER_SLOT = 2
 """More batches would balance uneven calls better, but each batch costs a container and an interpreter."""
-BATCHES_MAX = 10_000
 BUFFERED = "_buffered"
 """The end of the token of a job that runs only a part of a map."""
 RESERVED_OPTIONS = (
@@ -47,7 +53,9 @@ RESERVED_OPTIONS = (
 )  # fmt: skip
 PER_CALL_OPTIONS = ("retries", "time", "artifact", "artifacts", "hold", "begin", "fields")
 """The options whose meaning would change if calls shared a job."""
-COLD_OPTIONS = ("retries", "artifact", "artifacts", "hold", "begin", "resume")
+PER_TASK_OPTIONS = ("resume", "retry_memory", "signal", "stop_signal", "oom_group")
+"""The options that a worker cannot apply to each call of a batch."""
+COLD_OPTIONS = ("retries", "artifact", "artifacts", "hold", "begin", "resume", "sync")
 """The options that need a job for each call, which warm workers lack."""
 
 _executors: weakref.WeakSet[Executor] = weakref.WeakSet()
@@ -99,9 +107,12 @@ class Executor(concurrent.futures.Executor):
     `initializer(*initargs)` runs in each process before its first call. With `keep_warm`, such as "5m", calls run on
     workers that stay alive for that long after their last call, or until the executor is garbage-collected.
 
+    `shutdown` downloads the large values of the futures that still exist, unless `fetch_results` is false.
+
     Without an `image`, functions run on the nodes' own file system if the user may use it, and otherwise in the
     cluster's Python image. The files in `upload` are read once, at the first call. A later call issues a
-    ClusterWarning if it detects that they have changed.
+    ClusterWarning if it detects that they have changed. With `sync`, calls run in a copy of the current directory, and
+    the files that they write arrive there before their results.
     """
 
     _has_fresh_directories = False
@@ -118,6 +129,8 @@ class Executor(concurrent.futures.Executor):
         initializer: Callable[..., object] | None = None,
         initargs: Iterable[Any] = (),
         keep_warm: float | str | None = None,
+        sync: bool = False,
+        fetch_results: bool = True,
         **options: Unpack[JobOptions],
     ) -> None:
         _check_arguments(client, parallelism, initializer, options)
@@ -125,16 +138,23 @@ class Executor(concurrent.futures.Executor):
             if max_workers <= 0:
                 raise ValueError("max_workers must be greater than 0")
             parallelism = min(parallelism or max_workers, max_workers)
-        keep_s = _keep_warm_s(keep_warm, options)
+        keep_s = _keep_warm_s(keep_warm, {**options, "sync": sync})
         self.client = client or Client()
+        initargs = tuple(initargs)
+        self._arguments: dict[str, Any] = dict(
+            options, python=python, parallelism=parallelism, max_workers=max_workers, pip=pip,
+            initializer=initializer, initargs=initargs, keep_warm=keep_warm, sync=sync, fetch_results=fetch_results,
+        )  # fmt: skip
+        self._variants: dict[str, Executor] = {}
         self._parallelism = parallelism
+        self._fetch_results = fetch_results
         requirements = None if pip is None else read_requirements(pip).with_installed_versions()
-        setup = None if initializer is None else (initializer, tuple(initargs))
+        setup = None if initializer is None else (initializer, initargs)
         body = job_body((), options)
         if keep_s and self._has_fresh_directories:
             body = merged(body, {"env": {layout.FRESH_DIRECTORY: "1"}})
-        self._jobs = Jobs(self.client, body, python, requirements, setup, is_warm=bool(keep_s))
-        may_share = not self._has_fresh_directories and not any(map(options.get, PER_CALL_OPTIONS))
+        self._jobs = Jobs(self.client, body, python, requirements, setup, is_warm=bool(keep_s), sync=sync)
+        may_share = not (sync or self._has_fresh_directories or any(map(options.get, PER_CALL_OPTIONS)))
         self._dispatcher = Dispatcher(self._jobs, may_share=may_share, jobs_max=max_workers)
         self._warm = WarmPool(self._jobs, keep_s) if keep_s else None
         if self._warm is not None:
@@ -142,7 +162,8 @@ class Executor(concurrent.futures.Executor):
             weakref.finalize(self, self._warm.close, wait=False).atexit = False
         self._lock = threading.Lock()
         self._unfinished: dict[Future[Any], bool] = {}
-        """The unfinished futures, each with whether this executor has submitted its call."""
+        """The futures whose call or callbacks are unfinished, each with whether this executor submitted the call."""
+        self._forgotten = threading.Condition(self._lock)
         self._is_shut_down = False
         self._pid = os.getpid()
         _executors.add(self)
@@ -166,6 +187,20 @@ class Executor(concurrent.futures.Executor):
         """The attribute that Dask reads."""
         return self.parallelism
 
+    def with_options(self, **options: Any) -> Executor:
+        """Return an executor in which these arguments of `Executor` replace this one's, such as `memory` or `gpus`.
+
+        It is shut down with this one. Futures and the handles of `put` can be passed between both.
+        """
+        key = repr(sorted(options.items()))
+        if "initargs" in options:  # Different objects can look the same.
+            key += os.urandom(8).hex()
+        with self._lock:
+            self._require_open()
+            if key not in self._variants or self._variants[key]._is_shut_down:
+                self._variants[key] = Executor(self.client, **self._arguments | options)
+            return self._variants[key]
+
     def put(self, value: Value) -> Stored[Value]:
         """Store a value, and return a handle to pass as an argument instead of the value.
 
@@ -185,13 +220,15 @@ class Executor(concurrent.futures.Executor):
         self._require_open()
         needs = dict[Future[Any], int]()
         references = self._jobs.references()
-        data = pickling.small(pickling.dumps((fn, args, kwargs), needs, Future, references), references)
+        data = pickling.small(pickling.dumps((fn, args, kwargs, log_levels()), needs, Future, references), references)
         with self._lock:
             is_busy = not all(future.done() for future in reversed(self._unfinished))
         code = self._jobs.prepare(references, throttle=is_busy)
         return self._submit(_Pickled(_name_of(fn), _key_of(fn), data, list(references.blobs), code), list(needs))
 
-    def _submit(self, call: _Pickled, needs: list[Future[Any]]) -> Future[Any]:
+    def _submit(self, call: _Pickled, needs: list[Future[Any]], **options: Any) -> Future[Any]:
+        if options:
+            return self.with_options(**options)._submit(call, needs)
         self._require_open()
         future = Future[Any]()
         future._needs = needs
@@ -225,16 +262,21 @@ class Executor(concurrent.futures.Executor):
                     uploads=uploads,
                     origin=find_caller(),
                     code=call.code.digest,
+                    recomputations=self._jobs.retries,
                 )
             )
         return future
 
-    def rerun(self, future: Future[Value]) -> Future[Value]:
+    def rerun(
+        self, future: Future[Value], *, memory: int | str | None = None, time: float | str | None = None
+    ) -> Future[Value]:
         """Repeat a call of `submit` that failed or was cancelled, with the calls that it needs, and return its future.
 
         Calls that have succeeded or still can are not repeated, and neither are those that an earlier `rerun` has
-        repeated with success. The executor that submitted the calls must still be open.
+        repeated with success. The executor that submitted the calls must still be open. `memory` and `time`
+        replace the limits of the calls that have failed themselves.
         """
+        limits = {name: value for name, value in (("memory", memory), ("time", time)) if value is not None}
         pending = [_latest(future)]
         expanded = set[Future[Any]]()
         settled = set[Future[Any]]()
@@ -252,7 +294,7 @@ class Executor(concurrent.futures.Executor):
             if current not in settled and (_has_failed(current) or needs != original_needs):
                 if repeat is None:
                     raise InvalidArgument("future", current.id, "It is from `attach`. Use future.job.rerun() instead.")
-                current._repetition = repeat(needs)
+                current._repetition = repeat(needs, **limits) if needs == original_needs else repeat(needs)
             settled |= {current, _latest(current)}
         return _latest(future)
 
@@ -265,6 +307,7 @@ class Executor(concurrent.futures.Executor):
         chunksize: int | None = None,
         buffersize: int | None = None,
         return_exceptions: Literal[False] = False,
+        ordered: bool = True,
     ) -> Results[Value]: ...
 
     @overload
@@ -276,6 +319,7 @@ class Executor(concurrent.futures.Executor):
         chunksize: int | None = None,
         buffersize: int | None = None,
         return_exceptions: bool,
+        ordered: bool = True,
     ) -> Results[Value | BaseException]: ...
 
     def map(
@@ -286,12 +330,13 @@ class Executor(concurrent.futures.Executor):
         chunksize: int | None = None,
         buffersize: int | None = None,
         return_exceptions: bool = False,
+        ordered: bool = True,
     ) -> Results[Any]:
-        """Call a function for each item, and return an iterator over the values in order.
+        """Call a function for each item, and return an iterator over the values in order, or else as they finish.
 
-        The calls are submitted at once as one array job. Each task runs `chunksize` calls. By default there are two
-        tasks for each that can run at once. With `return_exceptions`, all calls run, and the iterator yields the
-        exception of a failed call instead of raising it.
+        The calls are submitted at once as an array job. Each task runs at most `chunksize` calls. By default there are
+        two tasks for each that can run at once. Limits and retries apply to each call. With `return_exceptions`, the
+        iterator yields the exception of a failed call instead of raising it.
 
         With `buffersize`, the iterables are read lazily and may be infinite. Each array job then has at most that many
         tasks, and the next is submitted when all values of the previous one have been taken.
@@ -300,13 +345,22 @@ class Executor(concurrent.futures.Executor):
         if chunksize is not None and chunksize < 1:
             raise ValueError("chunksize must be >= 1.")
         self._require_open()
-        items = zip(*iterables, strict=False)
+        references = self._jobs.references()
+        columns = [
+            column if isinstance(column, map_plan.HELD_ITERABLES) else map_plan.storing_large(column, references)
+            for column in iterables
+        ]
+        items = zip(*columns, strict=False)
         if buffersize is not None and buffersize < 1:
             raise ValueError("buffersize must be None or > 0")
         count = None if buffersize is None else buffersize * (chunksize or 1)
 
         def submit_part() -> Results[Any]:
-            job, batches = self._map(fn, islice(items, count), chunksize, return_exceptions, bool(buffersize))
+            calls = list(islice(items, count))
+            token = os.urandom(8).hex() + (BUFFERED if buffersize else "")
+            shape = MapShape(token, len(calls), chunksize or 0)
+            own = replace(references, blobs={})
+            job, batches = self._map(fn, calls, shape, own, return_exceptions, ordered) if calls else (None, [])
             return Results(job, batches, deadline, return_exceptions=return_exceptions)
 
         results = submit_part()
@@ -314,51 +368,87 @@ class Executor(concurrent.futures.Executor):
             results._submit_next = submit_part
         return results
 
+    def map_futures(self, fn: Callable[..., Value], *iterables: Iterable[Any]) -> list[Future[Value]]:
+        """Submit a call for each item, and return their futures."""
+        return [self.submit(fn, *args) for args in zip(*iterables, strict=False)]
+
     def _map(
         self,
         fn: Callable[..., Any],
-        items: Iterable[tuple[Any, ...]],
-        chunksize: int | None,
+        calls: map_plan.Calls,
+        shape: MapShape,
+        references: pickling.References,
         keep_going: bool,
-        is_buffered: bool,
+        is_ordered: bool,
     ) -> tuple[Job | None, list[Batch]]:
-        no_keywords: dict[str, Any] = {}
-        calls = [(args, no_keywords) for args in items]
-        if not calls:
-            return None, []
         self._require_open()
-        size = chunksize or -(-len(calls) // min(BATCHES_MAX, BATCHES_PER_SLOT * self.parallelism))
-        suffix = BUFFERED if is_buffered else ""
-        shape = MapShape(os.urandom(8).hex() + suffix, len(calls), size)
+        size = shape.chunksize or -(-len(calls) // min(BATCHES_MAX, BATCHES_PER_SLOT * self.parallelism))
+        size = min(size, len(calls))
+        if self._warm is None:
+            size = 1 if any(map(self._arguments.get, PER_TASK_OPTIONS)) else self._jobs.permitted_size(size)
         needs = dict[Future[Any], int]()
-        references = self._jobs.references()
-        chunks = (calls[start : start + size] for start in range(0, len(calls), size))
-        function, *sections = (pickling.dumps(part, needs, Future, references) for part in (fn, *chunks))
+        data = pickling.dumps((fn, log_levels()), needs, Future, references)
+        function = Section(pickling.small(data, references), list(needs), list(references.blobs))
+        size, sections = map_plan.pickle_batches(calls, size, self._jobs.cache_bytes // 4, function, references)
         code = self._jobs.prepare(references, throttle=False)
-        blobs = list(references.blobs)
-        sizes = shape.batch_sizes()
-        if self._warm is not None:
-            batches = [Batch(self._track(Future()), batch_size) for batch_size in sizes]
-            origin = find_caller()
-            for batch, section in zip(batches, sections, strict=True):
-                call = WarmCall(
-                    future=batch.future,
-                    receiver=batch,
-                    sections=[function, section],
-                    needs=[*needs],
-                    blobs=blobs,
-                    code=code,
-                    origin=origin,
-                    keep_going=keep_going,
-                )
-                self._warm.add(call, self.parallelism)
-            return None, batches
-        resolved = _resolve_blocking(list(needs))
-        archive = payload.batches_archive(resolved, [function, *sections], keep_going)
-        limit = "" if self._parallelism is None else f"%{self._parallelism}"
-        fields = {"array": f"0-{len(sizes) - 1}{limit}", "argv": self._jobs.command(shape)}
-        job = self._jobs.submit(_name_of(fn), archive, resolved, self._jobs.store(blobs, code), fields)
-        return job, list(self._watch_batches(job, dict(enumerate(sizes)), is_own=True).values())
+        shape = shape._replace(chunksize=size)
+        pieces = None if is_ordered else Pieces()
+        batches = [Batch(Future(), batch_size, pieces) for batch_size in shape.batch_sizes()]
+        for batch, section in zip(batches, sections, strict=True):
+            batch.future._needs = section.needs
+            batch.is_early = not self._jobs.returned_files
+        if self._warm is None:
+            try:
+                return self._submit_batches(_name_of(fn), shape, function, sections, batches, code), batches
+            except BaseException:  # The caller gets no handle for the jobs that have been submitted.
+                for batch in batches:
+                    batch.future.cancel()
+                raise
+        origin = find_caller()
+        for batch, section in zip(batches, sections, strict=True):
+            receiver = WarmBatch(batch, self._warm, self.parallelism)
+            call = WarmCall(
+                future=self._track(batch.future),
+                receiver=receiver,
+                sections=[function.data, section.data],
+                needs=section.needs,
+                blobs=section.blobs,
+                code=code,
+                origin=origin,
+                keep_going=keep_going,
+            )
+            receiver.start(call)
+        return None, batches
+
+    def _submit_batches(
+        self, name: str, shape: MapShape, function: Section, sections: list[Section], batches: list[Batch], code: Code
+    ) -> Job | None:
+        for section in sections:
+            for future in section.needs:
+                future._hurry()
+        ranges = list(map_plan.job_ranges(sections))
+        # With `parallelism`, each job waits for the previous one of its lane.
+        lanes = min(self._parallelism or len(ranges), len(ranges))
+        limit = "" if self._parallelism is None else f"%{self._parallelism // lanes}"
+        fields = {"argv": self._jobs.command(shape), **self._jobs.batch_fields(shape.chunksize)}
+        jobs: list[Job] = []
+        for indices in ranges:
+            try:
+                needs = [_resolve_blocking(sections[index].needs) for index in indices]
+            except (DependencyFailed, ResultLost) as error:
+                for index in indices:
+                    batches[index].fail(error)
+                continue
+            archive = payload.batches_archive(
+                [pickle.dumps((indices[0], needs)), function.data, *(sections[index].data for index in indices)]
+            )
+            fields["array"] = f"{indices[0]}-{indices[-1]}{limit}"
+            if len(jobs) >= lanes:
+                fields["queueing"] = {"after": [{"kind": "afterany", "job": jobs[-lanes].id}]}
+            uploads = self._jobs.store(sections[indices[0]].blobs, code)
+            jobs.append(self._jobs.submit(name, archive, [need for own in needs for need in own], uploads, fields))
+            self._watch_batches(jobs[-1], {index: batches[index] for index in indices}, is_own=True)
+        return MapJobs(jobs) if len(jobs) > 1 else next(iter(jobs), None)
 
     def attach(self, call_id: str | SupportsInt) -> Future[Any]:
         """Return the future of a call that any process submitted earlier. `call_id` is the `id` of its future."""
@@ -401,10 +491,12 @@ class Executor(concurrent.futures.Executor):
                     sources[earlier] = [task.index for task in earlier.tasks() if task.index in missing]
                     missing -= set(sources[earlier])
         if missing:
-            warn_caller(f"{len(missing)} batches of job {job.id} are omitted, because their job is no longer stored.")
+            warn_caller(f"{len(missing)} batches of job {job.id} are omitted, because the cluster has no job for them.")
         batches: dict[int, Batch] = {}
         for source, indices in sources.items():
-            batches |= self._watch_batches(source, {index: sizes[index] for index in indices}, is_own=False)
+            own_batches = {index: Batch(Future(), sizes[index]) for index in indices}
+            self._watch_batches(source, own_batches, is_own=False)
+            batches |= own_batches
         ordered = [batches[index] for index in sorted(batches)]
         return Results(job, ordered, deadline=None, owns_job=False, return_exceptions=return_exceptions)
 
@@ -412,11 +504,14 @@ class Executor(concurrent.futures.Executor):
         """Stop accepting calls. All calls are submitted before this process exits, and their jobs continue.
 
         With `cancel_futures`, the calls that have not been placed on a node are cancelled. Ctrl-C during the wait
-        cancels all calls.
+        cancels all calls. The wait includes done callbacks, so it is skipped if one of them calls this method.
         """
+        wait = wait and not self._is_in_callback()
         with self._lock:
             self._is_shut_down = True
             unfinished = list(self._unfinished)
+        for variant in self._variants.values() if cancel_futures or not wait else ():
+            variant.shutdown(wait=False, cancel_futures=cancel_futures)
         if cancel_futures and self._warm is not None:
             self._warm.cancel_waiting(unfinished)
         elif cancel_futures:
@@ -428,18 +523,45 @@ class Executor(concurrent.futures.Executor):
                     future.cancel()
         try:
             if wait:
-                concurrent.futures.wait(unfinished)
+                self._wait_for(unfinished)
+                for variant in self._variants.values():
+                    variant.shutdown()
+            if self._fetch_results:
+                self._jobs.watcher.sources.download_all(wait=wait)
             if self._warm is not None:
                 self._warm.close(wait=wait)
         except KeyboardInterrupt:
             self._interrupt()
             raise
 
+    def _is_in_callback(self) -> bool:
+        """Return whether the current thread is running a done callback of this executor or of a variant."""
+        with self._lock:
+            threads = {future._callback_thread for future in self._unfinished}
+            variants = list(self._variants.values())
+        return threading.get_ident() in threads or any(variant._is_in_callback() for variant in variants)
+
+    def _wait_for(self, futures: list[Future[Any]]) -> None:
+        """Wait until the calls and their callbacks have finished."""
+        with self._forgotten:
+            for future in futures:
+                while future in self._unfinished:
+                    self._forgotten.wait()
+
+    def _wait_for_callbacks(self) -> bool:
+        """Wait for the callbacks of finished calls, and return whether any were running."""
+        with self._lock:
+            futures = [future for future in self._unfinished if future.done()]
+        self._wait_for(futures)
+        return bool(futures)
+
     def _interrupt(self) -> None:
         """Cancel all calls that this executor has submitted, including running ones and those in shared jobs."""
         with self._lock:
             self._is_shut_down = True
-            own_futures = [future for future, is_own in self._unfinished.items() if is_own]
+            own_futures = [future for future, is_own in self._unfinished.items() if is_own and not future.done()]
+        for variant in self._variants.values():
+            variant._interrupt()
         jobs = self._dispatcher.stop() | {
             future._job.id for future in own_futures if future._job and not future._is_warm
         }
@@ -461,8 +583,6 @@ class Executor(concurrent.futures.Executor):
                 log.warning("These jobs continue: %s", " ".join(map(str, sorted(jobs))))
 
     def _at_exit(self) -> None:
-        if self._pid != os.getpid():  # A forked child does not own the calls.
-            return
         if is_exiting_after_interrupt():
             self._interrupt()
         elif self._warm is not None:  # Its calls would be lost with this process.
@@ -485,42 +605,64 @@ class Executor(concurrent.futures.Executor):
             raise InvalidArgument("job", job.id, f"It was created by Executor.{origin}. Use {method} instead.")
         return job
 
-    def _watch_batches(self, job: Job, sizes: Mapping[int, int], *, is_own: bool) -> dict[int, Batch]:
-        batches = {index: Batch(self._track(Future(job), is_own=is_own), size) for index, size in sizes.items()}
-        self._jobs.watcher.watch(job.id, dict(batches))
-        return batches
+    def _watch_batches(self, job: Job, batches: Mapping[int, Batch], *, is_own: bool) -> None:
+        for batch in batches.values():
+            batch.future._job = job
+            batch.future._stored.set()
+            self._track(batch.future, is_own=is_own)
+        self._jobs.watcher.watch(
+            job.id, {index: self._jobs.observed(job, index, batch) for index, batch in batches.items()}
+        )
 
     def _track(self, future: Future[Value], *, is_own: bool = True) -> Future[Value]:
         with self._lock:
             self._unfinished[future] = is_own
         future._on_done = self._forget
-        future.add_done_callback(_notify_executor)
         return future
 
     def _forget(self, future: Any) -> None:
         with self._lock:
             del self._unfinished[future]
+            self._forgotten.notify_all()
 
 
 @atexit.register
 def _at_exit() -> None:
-    for executor in list(_executors):
+    for executor in _own_executors():
         executor._at_exit()
     for pool in list(_pools):  # The workers of a dropped executor may still be stopping.
         if pool.pid == os.getpid():
             pool.close(wait=True)
 
 
-def _notify_executor(future: Any) -> None:
-    future._on_done(future)
-    future._on_done = None
+def _finish_callbacks() -> None:
+    """Delay the exit while done callbacks run, because it would kill their threads in the middle of a write."""
+    if isinstance(getattr(sys, "last_value", None), KeyboardInterrupt):
+        return
+    try:
+        while any(executor._wait_for_callbacks() for executor in _own_executors()):
+            pass
+    except KeyboardInterrupt:
+        for executor in _own_executors():
+            executor._interrupt()
 
 
-def _repeat_weakly(owner: weakref.ref[Executor], call: _Pickled, needs: list[Future[Any]]) -> Future[Any]:
+# The standard executors use the same hook. An `atexit` handler is too late, because the watcher must start threads.
+threading._register_atexit(_finish_callbacks)  # type: ignore[attr-defined]
+
+
+def _own_executors() -> list[Executor]:
+    """Return the executors that this process has created. A forked child does not own its parent's calls."""
+    return [executor for executor in list(_executors) if executor._pid == os.getpid()]
+
+
+def _repeat_weakly(
+    owner: weakref.ref[Executor], call: _Pickled, needs: list[Future[Any]], **options: Any
+) -> Future[Any]:
     executor = owner()
     if executor is None:
         raise RuntimeError("Cannot repeat the call, because its Executor no longer exists. Submit it again.")
-    return executor._submit(call, needs)
+    return executor._submit(call, needs, **options)
 
 
 def _latest(future: Future[Value]) -> Future[Value]:
@@ -579,10 +721,8 @@ def _is_waiting(job: Job) -> bool:
     return not any(task.node for task in job.tasks())
 
 
-def _resolve_blocking(needs: list[Future[Any]]) -> list[int | bytes]:
+def _resolve_blocking(needs: list[Future[Any]]) -> list[Need]:
     """Wait until a job can depend on these futures, and return their job IDs or pickled values."""
-    for future in needs:
-        future._hurry()
     for future in needs:
         future._stored.wait()
     concurrent.futures.wait([future for future in needs if not has_own_job(future)])

@@ -14,9 +14,12 @@ from typing import Any
 from fofoca import environments
 from fofoca.archives import Archive, pack_bytes
 from fofoca.client import Client, Job
-from fofoca.errors import ApiProblem, InvalidArgument
+from fofoca.errors import ApiProblem, InvalidArgument, InvalidRequest
 from fofoca.files import upload_archive
 from fofoca.functions import payload, pickling
+from fofoca.functions.directory_copy import DirectoryCopy
+from fofoca.functions.future import Need, input_jobs
+from fofoca.functions.live import Followed, Follower
 from fofoca.functions.local_modules import Code, LocalModules
 from fofoca.functions.lost_state import LostState
 from fofoca.functions.module_changes import ModuleChanges
@@ -24,13 +27,17 @@ from fofoca.functions.objects import Blob, Objects
 from fofoca.functions.upload_changes import UploadChanges
 from fofoca.functions.watcher import Receiver, Watcher
 from fofoca.functions.worker import layout
+from fofoca.functions.worker.supervisor import BACKOFF_S_MAX
 from fofoca.job_body import merged
 from fofoca.operations import LogPosition, warn_caller
 from fofoca.requirements import Requirements
+from fofoca.routes import API
+from fofoca.sync_manifest import MANIFEST
 
 CPU_MILLI_DEFAULT = 1_000
 MEMORY_BYTES_DEFAULT = 256 << 20
 UPLOADS_MAX = 64
+BACKOFF_S_DEFAULT = 1.0
 CACHE_FRACTION = 0.25
 """The part of a task's memory request that it may use for the values of earlier calls."""
 
@@ -49,16 +56,23 @@ class Jobs:
         initializer: Initializer | None,
         *,
         is_warm: bool,
+        sync: bool = False,
     ) -> None:
         self.client = client
         self.operations = client._operations
         self.run = client._run
         self.watcher = Watcher(self.operations)
+        self._follower = Follower(self.operations)
         threads = str(math.ceil(body.get("cpu_milli", CPU_MILLI_DEFAULT) / 1000))
         self.cache_bytes = int(CACHE_FRACTION * (body.get("memory_bytes") or MEMORY_BYTES_DEFAULT))
+        self.returned_files = ["*"] if sync else list(body.get("files", {}).get("artifacts", ()))
         variables = {layout.THREADS: threads, layout.CACHE_BYTES: str(self.cache_bytes)}
+        if self.returned_files:
+            variables[layout.RETURNED_FILES] = "\n".join(self.returned_files)
         # Process 1 would ignore the SIGABRT of a failed assertion in a library.
         self._requested = merged({"env": variables, "life": {"init": True}}, body)
+        self.retries: int = body.get("retries") or 0
+        self._directory = DirectoryCopy(client, self._requested) if sync else None
         self._python = python
         self._pip = pip
         self._initializer = initializer
@@ -89,7 +103,8 @@ class Jobs:
     @cached_property
     def _common_uploads(self) -> list[str]:
         """The digests of the files that all jobs need. The user's files are read once, at the first call."""
-        uploads = list(self.run(self.operations.upload(self._requested)).get("files", {}).get("uploads", ()))
+        uploaded = {} if self._directory else self.run(self.operations.upload(self._requested))
+        uploads = list(uploaded.get("files", {}).get("uploads", ()))
         if self._pip is not None:
             interpreters = payload.interpreters(self._python, self._has_image)
             uploads.insert(0, self.run(environments.build(self.operations, self._pip, self._body, interpreters)))
@@ -117,6 +132,9 @@ class Jobs:
             code = self._module_changes.add_state(code, self._modules.sources, throttle=throttle)
             if self._is_warm:
                 self._lost_state.check_reset(references.process_state - self._initialized_state)
+            if self._directory is not None:
+                self._directory.refresh(throttle=throttle)
+                return code
             changed = self._upload_changes.changes(throttle=throttle)
             outdated = next((path for path in changed if not self._modules.is_sent(path)), None)
         if outdated is not None:
@@ -152,27 +170,62 @@ class Jobs:
         sizes = (node.allocatable for node in self.client.nodes() if node.state == "alive" and node.accepting)
         return max(1, sum(min(size.cpu_milli // cpu, size.memory_bytes // memory) for size in sizes))
 
+    def batch_fields(self, size: int) -> dict[str, Any]:
+        """Return the fields of a job whose workers apply the time limit and the retries to each of `size` calls."""
+        limit_s = self._requested.get("time_limit_s") or 0
+        retries = self.retries
+        if size == 1:
+            return {}
+        backoff_s = self._requested["life"].get("backoff_s") or BACKOFF_S_DEFAULT
+        # The additional limit covers the start of the task, and calls that run again for lack of memory.
+        total_s = math.ceil(limit_s + size * ((retries + 1) * limit_s + retries * BACKOFF_S_MAX)) if limit_s else 0
+        fields = {"retries": 0, "env": {layout.CALL_LIMITS: f"{limit_s} {retries} {backoff_s} {total_s}"}}
+        return fields | {"time_limit_s": total_s} if limit_s else fields
+
+    def permitted_size(self, size: int) -> int:
+        """Return a number of calls, up to `size`, whose total time limit the cluster treats like that of one call."""
+        if size == 1 or not self._requested.get("time_limit_s"):
+            return size
+        unavoidable = self._objections(1)
+        while size > 1 and self._objections(size) - unavoidable:
+            size = max(1, size // 4)
+        return size
+
+    def _objections(self, size: int) -> set[str]:
+        body = merged({"argv": self.command(), **self._body, "files": {}}, self.batch_fields(size))
+        try:
+            forecast = self.run(self.operations.cluster.call(API.submit_job(body, test_only=1))).json()
+        except InvalidRequest as problem:
+            return {str(problem)}
+        return {forecast["partition"], f"never={forecast['never']}"}
+
     def submit_calls(
-        self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes, uploads: Collection[str]
+        self, name: str, calls: Sequence[tuple[bytes, list[Need]]], secret: bytes, uploads: Collection[str]
     ) -> Job:
         needs = [dependency for _, call_needs in calls for dependency in call_needs]
         return self.submit(name, payload.calls_archive(calls, secret), needs, uploads, fields={})
 
     def submit(
-        self, name: str, archive: Archive, needs: list[int | bytes], uploads: Collection[str], fields: Mapping[str, Any]
+        self, name: str, archive: Archive, needs: list[Need], uploads: Collection[str], fields: Mapping[str, Any]
     ) -> Job:
         """Submit a job that runs the calls in `archive`, and stores their results."""
         digests = [*self._common_uploads, *uploads, self._runtime, self._upload(archive)]
+        if self._directory is not None:
+            digests += self._directory.uploads()
         if uploads and len(digests) > UPLOADS_MAX:
             expected = f"A job can have at most {UPLOADS_MAX} uploads. Store related values with one call of put."
             raise InvalidArgument("arguments", f"{len(uploads)} stored objects", expected)
         artifacts = [*self._body.get("files", {}).get("artifacts", ()), layout.RESULT, f"{layout.RESULT}.*"]
-        files: dict[str, Any] = {"uploads": digests, "artifacts": artifacts}
-        body = {"name": name, "argv": self.command(), **self._body, **fields}
-        jobs = dict.fromkeys(dependency for dependency in needs if isinstance(dependency, int))
+        files: dict[str, Any] = {
+            "uploads": digests,
+            "artifacts": [*artifacts, MANIFEST] if self._directory else artifacts,
+        }
+        body = merged({"name": name, "argv": self.command(), **self._body}, fields)
+        jobs = input_jobs(needs)
         if jobs:
             files["inputs"] = [{"job": job_id, "directory": f"{layout.NEEDS}/{job_id}"} for job_id in jobs]
             after = [{"kind": "afterok", "job": job_id} for job_id in jobs]
+            after += body.get("queueing", {}).get("after", ())
             body = merged(body, {"queueing": {"after": after, "unmet": "cancel"}})
         return self.client.job(self.run(self.operations.submit_body(merged(body, {"files": files}))))
 
@@ -192,7 +245,12 @@ class Jobs:
         return self.client.job(job_id), included
 
     def watch(self, job: Job, receiver: Receiver) -> None:
-        self.watcher.watch(job.id, {0: receiver})
+        self.watcher.watch(job.id, {0: self.observed(job, 0, receiver)})
+
+    def observed(self, job: Job, index: int, receiver: Receiver) -> Receiver:
+        """Return a receiver that also shows a task's live output, and with `sync` downloads its files first."""
+        finish = None if self._directory is None else partial(self._directory.receive, job.id, index)
+        return Followed(self._follower, job.id, index, receiver, finish)
 
     def stderr_reader(self, job: Job) -> Callable[[], bytes]:
         position = LogPosition(0, "stderr")

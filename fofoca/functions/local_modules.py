@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import importlib.util
+import inspect
 import os
 import pickle
 import re
 import sys
 import time
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass
+from importlib.machinery import SourceFileLoader
 from itertools import islice
 from pathlib import Path
 
@@ -143,6 +146,7 @@ class LocalModules:
         self._missing: set[str] = set()
         self._code: Code | None = None
         self._next_check = 0.0
+        self._searched = (0, 0)
         if with_client:
             self._add("fofoca")
         self._foreign.add("fofoca")
@@ -159,7 +163,7 @@ class LocalModules:
         if is_due:
             pending += [*self._packages, *(name for name in self._missing if name in sys.modules)]
         checked = set()
-        while pending:
+        while pending or (pending := self._new_importers()):
             name = pending.pop()
             if name not in checked and (name in self._packages or self._add(name)):
                 pending += self._refresh(self._packages[name])
@@ -169,6 +173,24 @@ class LocalModules:
         elif is_due:
             self._next_check = started + (time.monotonic() - started) / CHECK_TIME_FRACTION_MAX
         return self._code
+
+    def _new_importers(self) -> list[str]:
+        """Return the other own modules that this process has loaded, and that import a sent one. They may modify it."""
+        sent = self._packages.keys() - {"fofoca"}
+        if not sent or self._searched == (len(sys.modules), len(sent)):
+            return []
+        self._searched = len(sys.modules), len(sent)
+        importers = set()
+        for name, module in list(sys.modules.items()):
+            top = name.partition(".")[0]
+            if top in self._packages or top in self._foreign or top in sys.stdlib_module_names:
+                continue
+            loader = getattr(inspect.getattr_static(module, "__spec__", None), "loader", None)
+            if type(loader) is SourceFileLoader and not _INSTALLED.search(loader.path):
+                with suppress(OSError):  # A deleted file cannot be sent.
+                    if not sent.isdisjoint(_imports(Path(loader.path).read_bytes())):
+                        importers.add(top)
+        return sorted(importers)
 
     def is_sent(self, real_path: str) -> bool:
         return any(os.path.realpath(file.path) == real_path for file in self._files())

@@ -55,10 +55,12 @@ class ModuleChanges:
         names = [path.removesuffix(".py").removesuffix("/__init__").replace("/", ".") for path in own_paths]
         packages = {name.partition(".")[0] for name in names}
         state = {}
-        for name in names:
+        for name in filter(set(names).__contains__, list(sys.modules)):  # A task may repeat the imports in this order.
             module = sys.modules.get(name)
             # Other loaders, such as pytest's, transform the code.
             if module is None or not isinstance(getattr(module, "__loader__", None), SourceFileLoader):
+                continue
+            if getattr(module.__spec__, "_initializing", False):  # Its import has made this call.
                 continue
             digests = digests_of(module, packages)
             if name in self._state and self._specs.get(name) is module.__spec__:

@@ -9,7 +9,7 @@ import marshal
 import pickle
 import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import cache
 from importlib.util import MAGIC_NUMBER
 from itertools import accumulate
@@ -20,10 +20,11 @@ import cloudpickle
 
 from fofoca.archives import Archive, pack_bytes
 from fofoca.errors import RemoteError, RemoteTraceback
+from fofoca.functions.large_value import LargeValue, load_values
 from fofoca.functions.pickling import load, sent_sources
+from fofoca.functions.sources import Source
 from fofoca.functions.task_events import TaskEvents
 from fofoca.functions.worker import budget, layout
-from fofoca.functions.worker.results import module_versions
 
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 WORKER = f"{layout.DIRECTORY}/worker.py"
@@ -39,6 +40,9 @@ _PYC_HEADER = MAGIC_NUMBER + bytes(12)
 
 SMALL_BYTES = 64 << 10
 
+Location = IO[bytes] | tuple[Source, str]
+Locate = Callable[[str], Location]
+
 
 class Outcome(NamedTuple):
     """The values that a batch of calls returned, and the exception that stopped the batch, if any."""
@@ -50,6 +54,19 @@ class Outcome(NamedTuple):
     small_values: bytes = b""
     """The pickled values, if they are small enough to be sent along with a dependent call."""
     events: TaskEvents = TaskEvents()
+    large: LargeValue | None = None
+    """The values, if they are still in the cluster. `values` is then empty."""
+    source: Source | None = None
+    """The stored archive, which is not evicted while a reference to it exists."""
+
+    def loaded(self) -> Outcome:
+        """Return the outcome with its values, or with the reason why they are unavailable. This may download them."""
+        if self.large is None:
+            return self
+        try:
+            return self._replace(values=list(self.large.load()), large=None)
+        except Exception as error:  # noqa: BLE001 (unpickling can raise anything)
+            return self._replace(error=error, large=None)
 
 
 class MapShape(NamedTuple):
@@ -111,28 +128,22 @@ def runtime_archive() -> Archive:
     return pack_bytes(contents)
 
 
-def batches_archive(
-    needs: list[int | bytes], function_and_batches: Sequence[bytes], keep_going: bool = False
-) -> Archive:
-    """Return the input of a `map` job."""
-    sections = [pickle.dumps(needs), *function_and_batches]
+def batches_archive(sections: Sequence[bytes]) -> Archive:
+    """Return the input of a `map` job. `layout.py` describes the sections."""
     offsets = accumulate(map(len, sections), initial=layout.OFFSET_BYTES * (len(sections) + 1))
     table = b"".join(offset.to_bytes(layout.OFFSET_BYTES, "big") for offset in offsets)
-    contents = {layout.BATCHES: b"".join((table, *sections))}
-    if keep_going:
-        contents[layout.KEEP_GOING] = b""
-    return pack_bytes(contents)
+    return pack_bytes({layout.BATCHES: b"".join((table, *sections))})
 
 
-def calls_archive(calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes) -> Archive:
+def calls_archive(calls: Sequence[tuple[bytes, list[Any]]], secret: bytes) -> Archive:
     """Return the input of a job that runs calls of `submit`."""
     return pack_bytes({layout.CALLS: pickle.dumps((secret, list(calls)), pickle.HIGHEST_PROTOCOL)})
 
 
-def decode_results(data: bytes, large: Mapping[str, IO[bytes]] | None = None) -> tuple[list[Outcome], bool]:
+def decode_results(data: bytes, locate: Locate | None = None) -> tuple[list[Outcome], bool]:
     """Return the outcomes in a task's result file, and whether the worker wrote the file to its end.
 
-    `large` has the files of the large values by name.
+    `locate` returns the content of a large value's file, or the archive and the file that contain it.
     """
     file = io.BytesIO(data)
     outcomes = list[Outcome]()
@@ -141,8 +152,8 @@ def decode_results(data: bytes, large: Mapping[str, IO[bytes]] | None = None) ->
     try:
         while (record := pickle.load(file)) is not None:  # noqa: S301 (the result of the user's own job)
             versions.update(*record[4:5])  # The records of earlier releases have no versions.
-            outcome = _decode_record(record, large or {}, versions)
-            outcomes.append(outcome._replace(events=TaskEvents(*record[5:8])))
+            outcome = _decode_record(record, locate, versions)
+            outcomes.append(outcome._replace(events=TaskEvents(*record[5:])))
     except (EOFError, pickle.UnpicklingError):
         return outcomes, False
     return outcomes, True
@@ -161,32 +172,22 @@ def decode_report(stderr: bytes, secret: bytes) -> tuple[int, list[Outcome]] | N
     return None
 
 
-def _decode_record(record: Sequence[Any], large: Mapping[str, IO[bytes]], versions: Mapping[str, str]) -> Outcome:
+def _decode_record(record: Sequence[Any], locate: Locate | None, versions: Mapping[str, str]) -> Outcome:
     values, exception, traceback, seconds = record[:4]
     error = _decode_exception(exception, traceback) if traceback else None
-    if isinstance(values, str) and values not in large:
+    if isinstance(values, bytes):
+        location: Location = io.BytesIO(values)
+    elif locate is None:
         return Outcome([], RemoteError(f"The result is lost, because a later call deleted {values}."), seconds)
+    else:
+        location = locate(values)
+    if isinstance(location, tuple):
+        return Outcome([], error, seconds, large=LargeValue(*location, versions), source=location[0])
+    small_pickle = values if isinstance(values, bytes) and len(values) <= SMALL_BYTES else b""
     try:
-        if isinstance(values, str):
-            return Outcome(load(large[values]), error, seconds)
-        small_pickle = values if len(values) <= SMALL_BYTES else b""
-        return Outcome(load(io.BytesIO(values)), error, seconds, small_pickle)
+        return Outcome(load_values(location, versions), error, seconds, small_pickle)
     except Exception as failure:  # noqa: BLE001 (unpickling can raise anything, and only this record is affected)
-        failure.add_note(f"The function returned, but this process cannot unpickle its result. {_compare(versions)}")
         return Outcome([], failure, seconds)
-
-
-def _compare(remote: Mapping[str, str]) -> str:
-    local = module_versions()
-    differences = [
-        f"{name} is {version} in the task and {local[name]} here"
-        for name, version in remote.items()
-        if local.get(name, version) != version
-    ]
-    advice = "Install the same packages on both sides. pip= uses this process's versions by default."
-    if not differences:
-        return advice
-    return f"The versions differ: {', '.join(differences)}. {advice}"
 
 
 def _decode_exception(exception: bytes, traceback: str) -> BaseException:

@@ -8,7 +8,7 @@ import operator
 import pickle
 import random
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
@@ -69,9 +69,9 @@ def dumps(
     return buffer.getvalue()
 
 
-def load(file: IO[bytes]) -> Any:
+def load(file: IO[bytes], buffers: Sequence[bytearray] = ()) -> Any:
     """Unpickle a result. The classes of this process keep their own methods and attributes."""
-    return _ResultUnpickler(file).load()
+    return _ResultUnpickler(file, buffers=buffers).load()
 
 
 class _ResultUnpickler(pickle.Unpickler):
@@ -99,6 +99,14 @@ def put(value: Value_co, references: References) -> Stored[Value_co]:  # type: i
 
 
 @dataclass
+class Snapshot:
+    """A pickled argument whose large parts have been stored. A call receives the argument instead."""
+
+    data: bytes
+    blobs: list[Blob]
+
+
+@dataclass
 class _Indirect:
     name: str
 
@@ -120,7 +128,7 @@ def reduce_cached(function: Any) -> Any:
 CACHED: Any = type(lru_cache(int))
 """The type of the functions that `functools.cache` and `lru_cache` return, which has no public name."""
 _BUFFERS = {bytes: "bytes", bytearray: "bytearray", pickle.PickleBuffer: "buffer"}
-_SPECIAL = frozenset({*_BUFFERS, Stored, _Indirect, type})
+_SPECIAL = frozenset({*_BUFFERS, Stored, Snapshot, _Indirect, type})
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -149,6 +157,9 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return "warning", f"{value.__module__}:{value.__name__}", 0
         if isinstance(value, _Indirect):
             return "pickle", value.name, 0
+        if isinstance(value, Snapshot):
+            references.blobs |= dict.fromkeys(value.blobs)
+            return value.data
         if isinstance(value, Stored):
             references.blobs |= dict.fromkeys(value._blobs)
             references.modules |= value._modules

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from itertools import chain
 
@@ -14,11 +15,15 @@ from fofoca.archives import spool
 from fofoca.client import Job
 from fofoca.documents import ExecBody
 from fofoca.errors import AgentUnreachable, ClientError, Unavailable
+from fofoca.functions.future import Need
 from fofoca.functions.jobs import Jobs
 from fofoca.functions.local_modules import Code
 from fofoca.functions.objects import Blob
-from fofoca.functions.payload import Outcome, decode_results
+from fofoca.functions.payload import Location, Outcome, decode_results
+from fofoca.functions.sources import Source
+from fofoca.functions.transfers import WorkerFiles
 from fofoca.functions.worker import layout
+from fofoca.functions.worker.results import HELD_MEMBER
 from fofoca.functions.worker.warm import encode_message, read_chunks, read_message
 from fofoca.results import FINAL_STATES, Task
 from fofoca.routes import API
@@ -37,8 +42,8 @@ FAILED_HOME_S = 60.0
 PUT_BYTES_MAX = 4 << 30
 """The size of the values of `put` that a worker retains on its disk, in addition to those of its current call."""
 
-Work = tuple[list[bytes], list[bytes], bool]
-"""A call's pickled dependencies, its sections, and whether its batch continues after an exception."""
+Work = tuple[list[Need], list[bytes], bool]
+"""A call's dependencies, its sections, and whether its batch continues after an exception."""
 
 
 class WorkerLost(ClientError):
@@ -46,7 +51,7 @@ class WorkerLost(ClientError):
 
 
 class WorkerYielded(ClientError):
-    """A worker has exited at the scheduler's request, without starting another call."""
+    """A worker starts no further call, at the scheduler's request."""
 
 
 class Session:
@@ -67,6 +72,9 @@ class Session:
         self._code: Code | None = None
         self._objects = {blob.name: weakref.ref(blob) for blob in blobs if blob.name not in jobs.initializer_objects}
         """The objects that the worker has and may delete, in the order of their last use."""
+        self.files = WorkerFiles(self._cluster, job.id)
+        self._results: dict[str, weakref.ref[Source]] = {}
+        """The archives of results that the worker has, by name."""
         self._written = self._read_bytes = self._error_bytes = 0
         self._buffer = bytearray()
         self._errors = b""
@@ -75,24 +83,68 @@ class Session:
         opened = jobs.run(self._cluster.call(API.exec_job(job.id, body)))
         self._id = opened.json()["session"]
 
-    def call(self, work: Work, blobs: list[Blob], code: Code) -> list[Outcome]:
+    def call(self, work: Work, blobs: list[Blob], code: Code, on_live: Callable[[bytes], object]) -> list[Outcome]:
         """Run a call or a batch, after sending the objects and the code that the worker lacks. Raises ClientError."""
         needed = {blob.name: blob for blob in blobs if blob.name not in self._jobs.initializer_objects}
         added = [blob for name, blob in needed.items() if self._objects.pop(name, None) is None]
         dropped = self._evict(is_growing=bool(added))
         self._objects |= {name: weakref.ref(blob) for name, blob in needed.items()}
-        if added and not self._has_sought_shortcut:
-            self._has_sought_shortcut = True
-            self._shortcut = self._jobs.run(self._cluster.address_of(self._node))
+        if added:
+            self._seek_shortcut()
         module_files = {} if code is self._code else code.files
         self._code = code
         request = encode_message((work, module_files, {blob.name: blob.size_bytes for blob in added}, dropped))
         self._write(chain([request], chain.from_iterable(map(self._content, added))))
         self._is_call_running = True
         try:
-            return self._read_response()
+            return self._read_response(on_live)
         finally:
             self._is_call_running = False
+
+    def _seek_shortcut(self) -> None:
+        if not self._has_sought_shortcut:
+            self._has_sought_shortcut = True
+            self._shortcut = self._jobs.run(self._cluster.address_of(self._node))
+
+    def receive(self, source: Source) -> None:
+        """Copy an archive of results to the worker, unless it has one. Raises ResultLost or another ClientError."""
+        if self.files not in source.workers:
+            self._seek_shortcut()
+            self._results[source.name] = weakref.ref(source)
+            with self._kept_alive():
+                source.copy_to(self.files, self._shortcut)
+
+    def move_results(self) -> None:
+        """Preserve the results that only this worker has, before it exits."""
+        for source in self._live_results():
+            self.preserve(source, is_leaving=True)
+
+    def preserve(self, source: Source, *, is_leaving: bool = False) -> None:
+        with self._kept_alive():
+            source.preserve(self.files, is_leaving=is_leaving)
+
+    def forget_results(self) -> None:
+        for source in self._live_results():
+            source.forget(self.files)
+
+    def _live_results(self) -> list[Source]:
+        return [source for reference in self._results.values() if (source := reference()) is not None]
+
+    @contextmanager
+    def _kept_alive(self) -> Iterator[None]:
+        """Keep the session from expiring during a transfer."""
+        finished = threading.Event()
+
+        def touch() -> None:
+            while not finished.wait(IDLE_S / 6):
+                with suppress(ClientError):  # The next call reports a failed worker.
+                    self._cluster.agents().post_bytes(API.write_session_input(self._id, offset=0), b"")
+
+        threading.Thread(target=touch, name="fofoca-worker", daemon=True).start()
+        try:
+            yield
+        finally:
+            finished.set()
 
     def free_dropped(self) -> None:
         """Delete the worker's copies of the objects that the client no longer has. Raises ClientError."""
@@ -104,7 +156,7 @@ class Session:
     def _evict(self, *, is_growing: bool) -> list[str]:
         """Forget and return the dropped objects and, before new ones arrive, the oldest ones beyond the limits."""
         spare_bytes = {True: PUT_BYTES_MAX, False: self._jobs.cache_bytes}  # The key is `Blob.is_put`.
-        evicted = []
+        evicted = self._evict_results()
         for name, reference in reversed(list(self._objects.items())):
             blob = reference()
             if blob is not None and (not is_growing or blob.size_bytes <= spare_bytes[blob.is_put]):
@@ -112,6 +164,15 @@ class Session:
             else:
                 evicted.append(name)
                 del self._objects[name]
+        return evicted
+
+    def _evict_results(self) -> list[str]:
+        evicted = []
+        for name, reference in list(self._results.items()):
+            source = reference()
+            if source is None or not source.unreleased:
+                evicted.append(name)
+                del self._results[name]
         return evicted
 
     def _content(self, blob: Blob) -> Iterator[bytes]:
@@ -122,14 +183,24 @@ class Session:
         with self._jobs.run(self._cluster.transfer(download))[blob.path] as file:
             yield from read_chunks(file.read, blob.size_bytes)
 
-    def _read_response(self) -> list[Outcome]:
-        response = read_message(self._read)
+    def _read_response(self, on_live: Callable[[bytes], object] = len) -> list[Outcome]:
+        while isinstance(response := read_message(self._read), bytes):
+            on_live(response)
         if response is None:
             raise WorkerYielded("The worker has yielded.")
         data, sizes, self.is_reusable = response
         with ExitStack() as opened:
-            large = {name: opened.enter_context(spool(read_chunks(self._read, size))) for name, size in sizes.items()}
-            outcomes, _ = decode_results(data, large)
+            large: dict[str, Location] = {}
+            for path, size_bytes in sizes.items():
+                directory, _, name = path.rpartition("/")
+                if directory == layout.OBJECTS:
+                    source = Source(self._jobs.watcher.sources, name=name, size_bytes=size_bytes)
+                    source.workers.append(self.files)
+                    self._results[name] = weakref.ref(source)
+                    large[path] = source, HELD_MEMBER
+                else:
+                    large[path] = opened.enter_context(spool(read_chunks(self._read, size_bytes)))
+            outcomes, _ = decode_results(data, large.__getitem__)
             return outcomes
 
     @property

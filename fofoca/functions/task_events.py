@@ -1,42 +1,93 @@
-"""Show the user the warnings and the printed text of a finished call."""
+"""Show the user the warnings, printed text and log records of calls."""
 
 from __future__ import annotations
 
 import logging
+import pickle
 import sys
+import threading
 import warnings
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from fofoca.errors import ClusterWarning
-from fofoca.functions.worker.events import TaskWarning
+from fofoca.functions.worker.events import Entry, TaskWarning
+from fofoca.functions.worker.layout import OFFSET_BYTES
 from fofoca.operations import warn_caller
 
 SHOWN_MAX = 10_000
 _registry: dict[Any, Any] = {}
 """Python's record of the warnings that it has already shown."""
+_shown_lock = threading.RLock()
+_last_shown: dict[bytes, int] = {}
+"""The number of the last entry that was shown, by source."""
 
 log = logging.getLogger("fofoca")
 
 
 class TaskEvents(NamedTuple):
-    """The events of a call or a batch. `notices` are Fofoca's own warnings."""
+    """The events of one or more calls. `notices` are Fofoca's own warnings."""
 
     notices: Sequence[str] = ()
     warnings: Sequence[TaskWarning] = ()
     output: str = ""
+    """The printed text, in the records of earlier releases."""
+    entries: Sequence[Entry] = ()
+    call_count: int = 1
 
     def publish(self) -> None:
         """Print the output on stderr, which leaves stdout to the client's own results, and issue the warnings."""
         try:
             if self.output:
                 print(self.output, end="", file=sys.stderr, flush=True)
+            if self.entries:
+                _show(self.entries)
             for notice in self.notices:
                 _issue_notice(notice)
             for warning in self.warnings:
                 _reissue(warning)
         except (OSError, ValueError) as error:  # A closed stream must not cost the call's result.
             log.debug("Cannot print the output of a call: %s", error)
+
+
+def log_levels() -> dict[str, int]:
+    """Return the levels of this process's loggers by name. The root logger, "", is included if it has a handler."""
+    named = (logger for logger in list(logging.root.manager.loggerDict.values()) if isinstance(logger, logging.Logger))
+    levels = {logger.name: logger.level for logger in named if logger.level}
+    return levels | {"": logging.root.level} if logging.root.handlers else levels
+
+
+def show_live(data: bytes, receiver: object) -> bytes:
+    """Show the complete live entries, and pass records to a receiver that takes them. Return the remainder."""
+    entries: list[Entry] = []
+    start = 0
+    while (end := start + OFFSET_BYTES + int.from_bytes(data[start : start + OFFSET_BYTES], "big")) <= len(data):
+        source, number, content = pickle.loads(data[start + OFFSET_BYTES : end])  # noqa: S301 (the user's own task)
+        start = end
+        if source is not None:
+            entries.append((source, number, content))
+        elif hasattr(receiver, "deliver_early"):
+            TaskEvents(entries=entries).publish()
+            entries = []
+            receiver.deliver_early(number, content)
+    TaskEvents(entries=entries).publish()
+    return data[start:]
+
+
+def _show(entries: Sequence[Entry]) -> None:
+    with _shown_lock:
+        new = [entry for entry in entries if entry[1] > _last_shown.get(entry[0], 0)]
+        for source, number, content in new:
+            _last_shown[source] = number
+            if isinstance(content, str):
+                print(content, end="", file=sys.stderr, flush=True)
+                continue
+            record = logging.makeLogRecord(content)
+            logger = logging.getLogger(record.name)
+            if logger.isEnabledFor(record.levelno):
+                logger.handle(record)
+        while len(_last_shown) > SHOWN_MAX:
+            del _last_shown[next(iter(_last_shown))]
 
 
 def _issue_notice(text: str) -> None:

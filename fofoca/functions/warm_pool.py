@@ -1,7 +1,8 @@
 """Run calls on workers that stay alive between them.
 
 A worker is an ordinary job, which one thread of the client starts, feeds and stops. The calls wait in the client, and
-the cluster stores neither them nor their results. The scheduler decides when a worker yields its resources.
+the cluster does not store them. A large result stays on its worker, which is preferred for the calls that need it. It
+moves to the file store when the worker stops. The scheduler decides when a worker yields its resources.
 """
 
 from __future__ import annotations
@@ -11,20 +12,33 @@ import os
 import threading
 import time
 from collections import Counter, deque
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import islice
 from typing import Any
 
 from fofoca.client import Job
-from fofoca.errors import ApiProblem, ClientError, DependencyFailed, InvalidArgument, JobFailed, PythonMismatch
-from fofoca.functions.future import Future, resolve_values
+from fofoca.errors import (
+    ApiProblem,
+    ClientError,
+    DependencyFailed,
+    InvalidArgument,
+    JobFailed,
+    OutOfMemory,
+    PythonMismatch,
+    ResultLost,
+)
+from fofoca.functions.future import Future, Need, require_success, resolve_values
 from fofoca.functions.jobs import UPLOADS_MAX, Jobs
+from fofoca.functions.lineage import DEPTH_MAX, Recipe
 from fofoca.functions.local_modules import Code
 from fofoca.functions.objects import Blob
+from fofoca.functions.payload import Outcome
 from fofoca.functions.session import IDLE_S, Session, WorkerYielded
-from fofoca.functions.task_events import TaskEvents
+from fofoca.functions.sources import Source, is_exiting
+from fofoca.functions.task_events import TaskEvents, show_live
 from fofoca.functions.watcher import Receiver, crash_of
+from fofoca.functions.worker.supervisor import needs_new_process
 from fofoca.operations import Origin, warnings_from
 from fofoca.results import FINAL_STATES, Task
 
@@ -37,6 +51,12 @@ REPLACE_PAUSE_S = 2.0
 START_POLL_S = 0.02
 START_POLL_S_MAX = 1.0
 EXIT_WAIT_S = 5.0
+LOOKAHEAD = 256
+"""The number of waiting calls among which a worker looks for one whose inputs it has."""
+SIBLINGS_MAX = 16
+"""The largest number of inputs of one call that are preferably computed on one worker."""
+TRANSFER_BYTES_PER_S = 50 << 20
+"""The assumed speed between workers. A worker stays idle for as long as a transfer would take before it starts one."""
 
 log = logging.getLogger("fofoca")
 
@@ -55,6 +75,8 @@ class WarmCall:
     keep_going: bool = False
     attempts: int = 0
     is_cancelled: bool = False
+    sources: list[Source] = field(default_factory=list)
+    """The archives of its large inputs, once those have finished."""
 
 
 @dataclass(eq=False)
@@ -63,6 +85,8 @@ class _Worker:
     is_placed: bool | None = None
     """Whether the job has a node, or None before the first check."""
     call: WarmCall | None = None
+    first_call: WarmCall | None = None
+    """The call that needs this worker's new process, until the worker takes it."""
     has_state: bool = False
     is_cancelled: bool = False
 
@@ -83,6 +107,7 @@ class WarmPool:
         self._workers_max = self._failed_starts = 0
         self._losses: list[str] = []
         """The warnings about lost workers, which the next call issues."""
+        self._has_large_values = self._is_exiting = False
         self.pid = os.getpid()
 
     def add(self, call: WarmCall, size: int) -> None:
@@ -92,6 +117,8 @@ class WarmPool:
                 self._workers_max = size
         call.future._is_warm = True
         call.future._stop = partial(self._cancel, call)
+        if call.needs and not call.future._needs:
+            call.future._needs = call.needs
         remaining = set(call.needs)
         waiting = [call]  # A future retains its callbacks, and must not retain the arguments through them.
 
@@ -99,10 +126,15 @@ class WarmPool:
             with self._changed:
                 remaining.discard(need)
                 if not remaining:
-                    self._backlog.append(waiting.pop())
+                    ready = waiting.pop()
+                    ready.sources = [future._large.source for future in ready.needs if future._large is not None]
+                    self._has_large_values |= bool(ready.sources)
+                    self._backlog.append(ready)
                     self._grow()
 
         for need in call.needs:
+            if len(call.needs) <= SIBLINGS_MAX and not need.done():
+                need._siblings = need._siblings or call.needs
             need._hurry()
             need.add_done_callback(on_done)
         if not call.needs:
@@ -112,6 +144,7 @@ class WarmPool:
         """Stop each worker as soon as it has no call."""
         with self._changed:
             self._keep_s = 0.0
+            self._is_exiting = is_exiting()
             self._changed.notify_all()
             self._changed.wait_for(lambda: not (wait and self._threads))
 
@@ -143,13 +176,15 @@ class WarmPool:
 
     def _grow(self) -> None:
         self._changed.notify_all()
-        idle_workers = sum(worker.call is None for worker in self._workers)
+        idle_workers = sum(not (worker.call or worker.first_call) for worker in self._workers)
         waiting = len(self._backlog) if self._has_calls() else 0
         for _ in range(min(waiting - idle_workers, self._workers_max - len(self._workers))):
-            worker = _Worker()
-            self._workers.add(worker)
-            self._threads += 1
-            threading.Thread(target=self._run, args=(worker,), name="fofoca-worker", daemon=True).start()
+            self._add_worker(_Worker())
+
+    def _add_worker(self, worker: _Worker) -> None:
+        self._workers.add(worker)
+        self._threads += 1
+        threading.Thread(target=self._run, args=(worker,), name="fofoca-worker", daemon=True).start()
 
     def _has_calls(self) -> bool:
         with self._changed:
@@ -188,6 +223,8 @@ class WarmPool:
         """Submit the worker's job and connect to it. Return None if it is no longer needed before it is placed."""
         with self._changed:
             next_calls = list(islice(self._backlog, UPLOADS_MAX)) if self._has_calls() else []
+        if worker.first_call is not None:
+            next_calls.insert(0, worker.first_call)
         if not next_calls:
             self._remove(worker)
             return None
@@ -206,7 +243,8 @@ class WarmPool:
                 session = self._connect(worker.job, task, blobs)
                 self._failed_starts = 0
                 return session
-            if not self._has_calls() and not (task.node and self._keep_s):
+            is_reserved = worker.first_call is not None and not worker.first_call.is_cancelled
+            if not (is_reserved or self._has_calls() or (task.node and self._keep_s)):
                 self._remove(worker)
                 return None
             pause_s = min(START_POLL_S_MAX, pause_s * 1.2)
@@ -229,6 +267,8 @@ class WarmPool:
         failed: list[WarmCall] = []
         with self._changed:
             self._failed_starts += 1
+            if worker.first_call is not None:
+                self._backlog.appendleft(worker.first_call)
             self._workers.discard(worker)
             if is_rejected or self._failed_starts >= ATTEMPTS_MAX:
                 if self._workers:
@@ -246,39 +286,125 @@ class WarmPool:
 
         A worker that has run no call may not have accepted its session yet, so it would not notice the end.
         """
+        has_yielded = False
         try:
             while session.is_reusable and self._wait_for_call(worker, session):
                 self._execute(worker, session)
         except WorkerYielded:
-            self._on_yielded(worker)
+            self._requeue(worker, "yielded to a waiting job or left a cordoned node.")
+            has_yielded = True
         except Exception as error:  # noqa: BLE001 (the futures must not wait forever)
+            session.forget_results()
             self._recover(worker, error)
             return False
-        self._remove(worker)
-        session.close()
+        try:
+            if not (self._is_exiting or worker.is_cancelled):
+                session.move_results()
+        except (ClientError, OSError) as error:
+            log.warning("Cannot preserve the results of the worker %s: %s", worker.job, error)
+        session.forget_results()
+        try:
+            session.close()
+        finally:
+            with self._changed:
+                if has_yielded:
+                    self._changed.wait_for(lambda: not any(other.call for other in self._workers), REPLACE_PAUSE_S)
+            self._remove(worker)
         return session.has_responded
 
     def _wait_for_call(self, worker: _Worker, session: Session) -> bool:
         """Assign the next call to a worker. Return False if the worker should stop instead."""
         idle_since = touched_at = time.monotonic()
+        declined_at = None
         while True:
             with self._changed:
                 if worker.is_cancelled:
                     return False
-                if self._has_calls():
-                    worker.call = self._backlog.popleft()
+                if worker.first_call is not None and not worker.first_call.is_cancelled:
+                    worker.call = worker.first_call
+                worker.first_call = None
+                if worker.call is not None:
                     return True
                 idle_s = time.monotonic() - idle_since
-                if idle_s >= self._keep_s:
+                wait_s = self._keep_s - idle_s
+                if self._has_calls():
+                    call, delay_s = self._choose(session)
+                    declined_at = declined_at or time.monotonic()
+                    wait_s = declined_at + delay_s - time.monotonic()
+                    if wait_s <= 0:
+                        self._backlog.remove(call)
+                        worker.call = call
+                        return True
+                    del call
+                elif wait_s <= 0:
                     if self._keep_s and self._jobs.has_initializer:
                         self._requeue(worker, f"was idle for longer than keep_warm ({self._keep_s:g} s).")
                     return False
-                is_notified = self._changed.wait(min(TICK_S, self._keep_s - idle_s))
+                else:
+                    declined_at = None
+                is_notified = self._changed.wait(min(TICK_S, wait_s))
             if not is_notified:
                 session.free_dropped()
             if time.monotonic() - touched_at > IDLE_S / 6:
                 session.keep_alive()
                 touched_at = time.monotonic()
+
+    def _choose(self, session: Session) -> tuple[WarmCall, float]:
+        """Return the best waiting call for a worker, and the time for which it should be left to another worker."""
+        if not self._has_large_values:
+            return self._backlog[0], 0.0
+
+        def disadvantage_bytes(call: WarmCall) -> int:
+            if not call.sources:
+                return 0
+            held_bytes = Counter[Any]()
+            for source in call.sources:
+                held_bytes.update(dict.fromkeys(source.workers, source.size_bytes))
+            return max(held_bytes.values(), default=0) - held_bytes[session.files]
+
+        def sibling_rank(call: WarmCall) -> int:
+            job_ids = {sibling._job.id for sibling in call.future._siblings if sibling._job is not None}
+            return -1 if session.files.job_id in job_ids else len(job_ids)
+
+        candidates = (call for call in islice(self._backlog, LOOKAHEAD) if not call.is_cancelled)
+        # A call with inputs comes first, because it may free them.
+        best = min(candidates, key=lambda call: (disadvantage_bytes(call), not call.sources, sibling_rank(call)))
+        return best, disadvantage_bytes(best) / TRANSFER_BYTES_PER_S
+
+    def _gather(self, call: WarmCall, session: Session) -> list[Need] | None:
+        """Copy a call's large inputs to a worker. Return their locations, or None if one must be computed again."""
+        needs: list[Need] = []
+        for position, future in enumerate(call.needs):
+            require_success(future)
+            large = future._large
+            if large is None:
+                needs += resolve_values([future])
+                continue
+            try:
+                session.receive(large.source)
+                needs.append((large.source.name, large.member))
+            except ResultLost as error:
+                if large.values is not None:
+                    needs += resolve_values([future])
+                    continue
+                call.needs = [*call.needs[:position], large.recompute(error), *call.needs[position + 1 :]]
+        return needs if len(needs) == len(call.needs) else None
+
+    def _record_recipes(self, call: WarmCall, outcomes: list[Outcome], session: Session) -> None:
+        for position, outcome in enumerate(outcomes):
+            self._has_large_values |= outcome.large is not None
+            if outcome.large is None or call.attempts + 1 >= ATTEMPTS_MAX:
+                continue
+            template = replace(call, future=Future(), receiver=None, needs=[], sources=[])  # type: ignore[arg-type]
+            recipe = Recipe(outcome.large, position, call.needs, partial(self._repeat, template))
+            if recipe.depth < DEPTH_MAX:
+                outcome.large.recipe = recipe
+            else:
+                session.preserve(outcome.large.source)
+
+    def _repeat(self, template: WarmCall, future: Future[Any], receiver: Receiver, needs: list[Future[Any]]) -> None:
+        call = replace(template, future=future, receiver=receiver, needs=needs, attempts=template.attempts + 1)
+        self.add(call, max(1, self._workers_max))
 
     def _execute(self, worker: _Worker, session: Session) -> None:
         call = worker.call
@@ -286,27 +412,33 @@ class WarmPool:
         call.future._job = worker.job
         call.future._stored.set()
         try:
-            needs = resolve_values(call.needs)
-        except DependencyFailed as error:
+            needs = self._gather(call, session)
+        except (DependencyFailed, ResultLost) as error:
             finish = partial(call.receiver.fail, error)
         else:
+            if needs is None:
+                with self._changed:
+                    worker.call = None
+                self.add(call, self._workers_max)
+                return
             call.receiver.mark_started()
-            outcomes = session.call((needs, call.sections, call.keep_going), call.blobs, call.code)
+            on_live = partial(show_live, receiver=call.receiver)
+            outcomes = session.call((needs, call.sections, call.keep_going), call.blobs, call.code, on_live)
             worker.has_state = True
+            self._record_recipes(call, outcomes, session)
             finish = partial(call.receiver.deliver, outcomes)
         with self._changed:  # The worker counts as free before the user's code can submit the next call.
             worker.call = None
             call.blobs = []
+            call.needs = []
+            call.sources = []
             losses = TaskEvents(self._losses)
             self._losses = []
         with warnings_from(call.origin):
             losses.publish()
             finish()
-
-    def _on_yielded(self, worker: _Worker) -> None:
-        self._requeue(worker, "yielded to a waiting job or left a cordoned node.")
-        with self._changed:
-            self._changed.wait_for(lambda: not any(other.call for other in self._workers), REPLACE_PAUSE_S)
+        if self._jobs.watcher.sources.is_eager:
+            self._jobs.watcher.sources.download_all(wait=False)
 
     def _recover(self, worker: _Worker, error: Exception) -> None:
         """Queue the call of a lost worker again, or fail it."""
@@ -317,15 +449,22 @@ class WarmPool:
             assert worker.job is not None
             # The end of the log may belong to an earlier call.
             reason = self._explain(worker.job, error, with_output=not worker.has_state)
-            if call is not None:
+            is_out_of_memory = isinstance(reason, OutOfMemory)
+            if call and needs_new_process(is_out_of_memory=is_out_of_memory, has_predecessors=worker.has_state):
+                with self._changed:
+                    worker.call = None
+                    self._add_worker(_Worker(first_call=call))
+            elif call is not None:
                 call.attempts += 1
-                if call.attempts >= ATTEMPTS_MAX:
+                if is_out_of_memory or call.attempts >= ATTEMPTS_MAX:
                     call.is_cancelled = True
-                    reason.add_note(f"The call was tried on {ATTEMPTS_MAX} workers.")
+                    if call.attempts > 1:
+                        reason.add_note(f"The call was tried on {call.attempts} workers.")
                     call.receiver.fail(reason)
                 elif call.attempts == 1:  # The user must learn that the call may run twice.
                     worker.has_state = True
-            self._requeue(worker, f"failed. {reason}")
+            leak = "ran out of memory. If this repeats, check the function for a memory leak, or request more memory."
+            self._requeue(worker, leak if is_out_of_memory else f"stopped unexpectedly. {reason}")
         self._remove(worker)
 
     def _requeue(self, worker: _Worker, event: str) -> None:

@@ -10,21 +10,24 @@ import logging
 import threading
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
 
 from fofoca import files
+from fofoca.archives import read_first
 from fofoca.client import run_blocking
 from fofoca.documents import PartialResultDocument
-from fofoca.errors import ClientError, DependencyFailed, JobFailed, OutOfMemory, PythonMismatch
+from fofoca.errors import ClientError, DependencyFailed, JobFailed, NotFound, OutOfMemory, PythonMismatch, ResultLost
 from fofoca.functions.payload import Outcome, decode_results
+from fofoca.functions.sources import Source, Sources
 from fofoca.functions.worker import layout
 from fofoca.functions.worker.start import VERSION_MISMATCH
 from fofoca.operations import EventPosition, Operations
 from fofoca.results import FINAL_STATES, JobStatus, Task
 from fofoca.steps import Operation
+from fofoca.transport.agents import Agents
 
 KINDS = "task.started,task.ended,job.cancelled"
 READERS_MAX = 4
@@ -65,6 +68,7 @@ class Watcher:
 
     def __init__(self, operations: Operations) -> None:
         self._operations = operations
+        self.sources = Sources(operations.cluster)
         self._lock = threading.Lock()
         self._state = _State()
 
@@ -97,7 +101,7 @@ class Watcher:
             for event in events:
                 if event.kind == "task.started":
                     for receivers in watched.get(event.job or 0, ()):
-                        receiver = receivers.get(0)
+                        receiver = receivers.get(int(event.tasks) if event.tasks.isdecimal() else 0)
                         if receiver:
                             receiver.mark_started()
             self._mark_stale([event.job for event in events if event.job and event.kind != "task.started"])
@@ -147,12 +151,16 @@ class Watcher:
                 receiver = receivers.pop(task.index)
                 if isinstance(outcome, list):
                     receiver.deliver(outcome)
+                    if self.sources.is_eager:
+                        self.sources.download_all(wait=False)
                 else:
                     receiver.fail(outcome)
 
-    def _outcome(self, job: JobStatus, task: Task) -> Operation[list[Outcome] | JobFailed | None]:
+    def _outcome(self, job: JobStatus, task: Task) -> Operation[list[Outcome] | ClientError | None]:
         if task.state == "cancelled":
             for dependency in job.raw["asked"].get("after", ()):
+                if not dependency.startswith("afterok:"):  # The other kinds only order the jobs of a map.
+                    continue
                 needed_id, _, _ = dependency.split(":")[1].partition("+")
                 needed = yield from self._operations.status(int(needed_id))
                 if needed.is_finished and needed.state != "succeeded":
@@ -161,19 +169,50 @@ class Watcher:
         crash = crash_of(job, task)
         if not task.artifacts:
             return crash
-        read = partial(files.spool_artifacts, digest=task.artifacts, prefix=layout.RESULT)
-        with ExitStack() as opened:
-            stored = yield from self._operations.cluster.transfer(read)
-            for file in stored.values():
-                opened.enter_context(file)
-            if layout.RESULT not in stored:
-                return crash
-            outcomes, is_complete = decode_results(stored[layout.RESULT].read(), stored)
-        if is_complete and task.state == "failed" and task.exit_code == 0:
+        download = partial(_records, digest=task.artifacts)
+        try:
+            records, large_bytes = yield from self._operations.cluster.transfer(download)
+        except NotFound:
+            return ResultLost(f"The result of job {job.id} has been released, evicted or lost. Submit the call again.")
+        if records is None:
+            return crash
+        source = Source(self.sources, digest=task.artifacts, size_bytes=len(records) + large_bytes)
+        source.job_id = _input_id(job, task)
+        artifacts = job.raw["asked"].get("artifacts", ["unknown"])  # Agents before release 0.9 do not list them.
+        source.is_disposable = all(path.startswith(layout.RESULT) for path in artifacts)
+        outcomes, is_complete = decode_results(records, lambda member: (source, member))
+        outcomes = [outcome._replace(source=source) for outcome in outcomes]
+        source.unreleased = max(1, len(outcomes))
+        if is_complete and task.state == "failed" and task.exit_code == 0 and not _has_survived_kill(task):
             # The calls returned, but the node failed the task, for example because an artifact is missing.
             failure = JobFailed(job.id, task.state, f"The function returned, but {task.reason}.")
             return [outcome._replace(error=outcome.error or failure) for outcome in outcomes]
         return outcomes if is_complete else [*outcomes, Outcome([], crash)]
+
+
+def _has_survived_kill(task: Task) -> bool:
+    """Return whether a task has failed only because one of its processes ran out of memory.
+
+    The outcomes of its calls are valid, because the supervisor has repeated or reported the affected call.
+    """
+    result: PartialResultDocument = task.raw.get("result") or {}
+    return bool(result.get("oom_killed")) and not (result.get("timed_out") or result.get("error"))
+
+
+def _records(agents: Agents, digest: str) -> tuple[bytes | None, int]:
+    """Download a task's result file, but not the large values after it. Also return the size of the first of those."""
+    with closing(files.fetch(agents, digest)) as chunks:
+        return read_first(chunks, digest, layout.RESULT, stop_at=f"{layout.RESULT}.")
+
+
+def _input_id(job: JobStatus, task: Task) -> int:
+    """Return the job ID by which another job can receive the artifacts of only this task, or 0 if there is none."""
+    if task.state != "succeeded":
+        return 0
+    if not job.raw["asked"].get("array"):
+        return job.id
+    element_id = task.raw.get("job_id", 0)
+    return 0 if element_id == job.id else element_id
 
 
 def crash_of(job: JobStatus, task: Task, *, with_output: bool = True) -> JobFailed:

@@ -33,7 +33,7 @@ from node.agent.earlier_formats import delete_earlier_files
 from node.agent.edges import Edges
 from node.agent.etcd_wait import EtcdWait
 from node.agent.failover import FailoverManager
-from node.agent.features import access, hosts, images, jobs, monitoring, volumes, workloads
+from node.agent.features import access, hosts, images, jobs, monitoring, power, volumes, workloads
 from node.agent.features.wiring import Wiring
 from node.agent.garbage_collection import collect_garbage_periodically, tune_garbage_collector
 from node.agent.home_identity import HomeIdentity, NodeNumber, check_name, previous_name_in_use
@@ -59,7 +59,6 @@ from node.base.host.boot import BootRecord
 from node.base.supervision import start_supervised
 from node.driver.driver import SchedulerDriver
 from node.driver.home_registry import HomeRegistry
-from node.driver.host_removal import HostRemoval
 from node.driver.members import Members
 from node.ledger.etcd.objects import EtcdObjects
 from node.ledger.factory import ConfiguredLocator, RecordOwner, open_ledger
@@ -258,8 +257,8 @@ class Agent:
         await record.run()
         self._stop.set()
 
-    async def _stop_when_handed_over(self, removal: HostRemoval) -> None:
-        await removal.wait_until_handed_over()
+    async def _stop_when_handed_over(self, wait: Callable[[], Awaitable[None]]) -> None:
+        await wait()
         self._is_handed_over = True
         await trio.sleep(FINAL_RESPONSE_GRACE_S)
         self._stop.set()
@@ -388,6 +387,7 @@ class Agent:
             driver.post(event)
         parts.handlers.objects.follow()
         base.suspensions.follow(driver.post)
+        base.hosts.power.follow(driver.post)
         base.volumes.follow(scheduler, driver.post)
         if timeline is not None:
             driver.enqueue(scheduler.handle(trio.current_time(), timeline))
@@ -429,7 +429,8 @@ class Agent:
 
         base.members.connect(parts.sites.on_member_event, lambda name: nursery.start_soon(on_peer_up, name))
         if self._failover_host:
-            nursery.start_soon(self._stop_when_handed_over, parts.host_removal)
+            nursery.start_soon(self._stop_when_handed_over, parts.host_removal.wait_until_handed_over)
+            nursery.start_soon(self._stop_when_handed_over, parts.host_removal.wait_until_dormant)
         else:
             address = self._assembly.api_address
             nursery.start_soon(base.hosts.keep_recorded, parts.driver.machine, address, base.events.local.emit)
@@ -445,9 +446,11 @@ class Agent:
         jobs.start_forecasts(wiring, self._config, base, parts, self._edges.compute_forecast)
         access.start(wiring, self._config, base)
         images.start(wiring, base, parts, self._managed_etcd)
-        volumes.start(wiring, base, parts, self._directory.backups, self._edges.restic, send)
+        backups = volumes.start(wiring, base, parts, self._directory.backups, self._edges.restic, send)
         monitoring.start(wiring, base, parts)
-        workloads.start(wiring, base, parts)
+        run_program = self._edges.run_power_program
+        needs = power.start(wiring, self._config.power, base, parts, backups, self._location, run_program)
+        workloads.start(wiring, base, parts, needs.needed)
         if not self._failover_host:
             workloads.start_ingress(wiring, base, parts, self._edges.caddy(self._directory.ingress))
 
@@ -529,10 +532,11 @@ class Agent:
 
         def states() -> dict[str, str]:
             states, waiting = members()
-            if not (waiting or base.hosts.removed() or "down" in states.values()):
+            asleep = {name: base.hosts.power.needs_failover(name) for name in base.hosts.power.off}
+            if not (waiting or asleep or base.hosts.removed() or "down" in states.values()):
                 return states
             stopped = [name for name, state in states.items() if state == "down" and base.hosts.holder(name) != name]
-            return failover_states(states, base.hosts.removed(), waiting, stopped)
+            return failover_states(states, base.hosts.removed(), waiting, stopped, asleep)
 
         base.gossip.subscribe(
             lambda _: members.cache_clear(), lambda change: members.cache_clear() if change.key == WAITING_KEY else None

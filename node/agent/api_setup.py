@@ -14,6 +14,7 @@ import trio
 from fofoca.api import Request
 from node.agent.containers import NodeContainers
 from node.agent.parts import BaseParts, SchedulerParts
+from node.agent.submit_rule import RuleProcess
 from node.api.framework.auth import Authenticator
 from node.api.framework.http_server import Load
 from node.api.framework.providers import Providers
@@ -52,7 +53,7 @@ def services(
         version=version(),
         address=address,
         authenticator=_authenticator(base, parts),
-        admission=_admission_rules(config, parts),
+        admission=_admission_rules(config, base, parts),
         peers=base.peers,
         hosts=parts.hosts,
         homes=parts.homes,
@@ -71,20 +72,28 @@ def services(
     )
 
 
-def _admission_rules(config: AgentConfig, parts: SchedulerParts) -> AdmissionRules:
+def _admission_rules(config: AgentConfig, base: BaseParts, parts: SchedulerParts) -> AdmissionRules:
     homes = read_roots(config.files.volumes).get(HOMES)
     admin_account = account_of(config.host.admin_uid) if config.host.admin_uid else None
+    scheduling = config.scheduler
+    rule = None
+    if scheduling.submit_rule:
+        rule = RuleProcess(
+            scheduling.submit_rule, scheduling.policy_directory, config.node_name, base.events.local.emit
+        )
     return AdmissionRules(
         host_network=config.host.allows_network,
         pids_max=config.runtime.pids_max,
         strict_defaults=bool(config.limits.strict_defaults),
         admin_account=admin_account,
         has_containers=parts.home.image_required,
+        uses_nat=parts.home.image_required and config.network.mode == "nat",
         is_lab=lab_hints.AGENT_VARIABLE in os.environ,
         homes_by_owner=homes is not None and homes.is_per_owner,
         check_notify=parts.notifier.check,
         notify_warning=parts.notifier.warning,
         ingress=parts.ingress,
+        submit_rule=rule.apply if rule is not None else None,
     )
 
 
@@ -146,7 +155,7 @@ def _recorded_homes(
         lambda home: read_home(config.ledger, config.cluster.name, home, location),
         SchedulerConfig(has_archive=True),
         base.images,
-        base.hosts.removed(),
+        base.hosts.closed_ledger,
         parts.home.archive,
     )
 

@@ -19,7 +19,7 @@ from functools import partial
 import trio
 
 from cluster import GossipConfig, KeyRing
-from cluster.config import PROTOCOL_MIN
+from cluster.gossip.config import PROTOCOL_MIN
 from node.agent.actions import ActionHandlers
 from node.agent.containers import NodeContainers
 from node.agent.data_directory import DataDirectory
@@ -67,9 +67,9 @@ from node.driver.outbox import Outbox
 from node.driver.run_claims import RunClaims
 from node.driver.service_control import ServiceControl
 from node.driver.usage_copies import UsageCopies
+from node.features.ingress.directory import IngressDirectory
 from node.files.exchange import FileExchange
 from node.files.store import FileStore
-from node.gateway.ingress.directory import IngressDirectory
 from node.images.exchange import ImageExchange
 from node.images.names import ImageNames
 from node.images.registry.allowed import PURPOSE as REGISTRIES
@@ -203,8 +203,9 @@ class Assembly:
         await trio.to_thread.run_sync(import_earlier_files, store, self._directory.root)
         gossip.subscribe(store.exchange.on_member, store.exchange.on_state)
         hosts = HostList(store, gossip, members.ever_seen)
+        peers.describe_absence = lambda name: hosts.power.describe_absence(name) if hosts.is_dormant(name) else ""
         if not self._failover_host:
-            member_events = MemberEvents(self._name, events.local.emit)
+            member_events = MemberEvents(self._name, events.local.emit, hosts.power.off)
             gossip.subscribe(member_events.on_member, member_events.on_state)
         allowed_registries = AllowedRegistries(store, SecretBox(gossip.key_ring, REGISTRIES))
         client = RegistryClient(allowed_registries, self._name)
@@ -255,6 +256,9 @@ class Assembly:
             emit=emit,
             removed=hosts.removed(),
             unfit_for_storage=unfit_hosts,
+            asleep=hosts.power.off,
+            is_leaving=hosts.power.is_leaving,
+            rebooting=hosts.power.rebooting,
         )
 
     def _version_monitor(
@@ -317,6 +321,7 @@ class Assembly:
             on_remove=runtime.forget_rootfs,
             share_files=settings.share_files,
         )
+        store.blob_bytes_max = settings.layer_cache_bytes_max
         return ImageExchange(
             store=store,
             names=names,

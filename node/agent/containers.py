@@ -196,7 +196,10 @@ class NodeContainers:
             host=self._host_grants(base),
             cluster=self._config.cluster.name,
             offered=OfferedResources(
-                offered.cpu_milli, offered.memory_bytes, self._config.resources.never_overcommits_memory
+                offered.cpu_milli,
+                offered.memory_bytes,
+                memory_once=self._config.resources.never_overcommits_memory,
+                guarantees=self._config.resources.can_guarantee_requests,
             ),
         )
 

@@ -16,7 +16,7 @@ from node.base import logs
 from node.base.supervision import start_supervised
 from node.network.bridges import NetworkError
 from node.network.container_network import ContainerNetwork
-from node.network.dns.names import NameQuery, Requester
+from node.network.dns.names import NameQuery, Requester, by_address
 from node.network.dns.server import HostNameservers, Resolver, open_sockets
 from node.network.dns.service_names import ServiceNames
 from node.network.dns.snapshot import Snapshot, read_snapshot, write_snapshot
@@ -59,6 +59,8 @@ class NodeDns:
             routed=network.routed,
         )
         self._previous = self._empty_snapshot()
+        self._by_address: dict[str, TaskAddresses] = {}
+        self._indexed_revision = -1
         self._caught_up_s = 0.0
         self._containers_changed = trio.Event()
         self._definitions = machine.service_definitions
@@ -102,7 +104,13 @@ class NodeDns:
         upstream = HostNameservers(self._network.gateways)
         previous_services = self._previous.service_names()
         resolver = Resolver(
-            self._requester_at, self._tasks_of, upstream, self._services, previous_services, self._tasks.refresh
+            self._requester_at,
+            self._tasks_of,
+            upstream,
+            self._services,
+            previous_services,
+            self._tasks.refresh,
+            self._task_at,
         )
         with ExitStack() as cleanup:
             for bound in sockets:
@@ -122,6 +130,13 @@ class NodeDns:
     def _requester_at(self, address: str) -> Requester | None:
         attachment = self._network.owner_at(address)
         return _requester(attachment) if attachment is not None else None
+
+    def _task_at(self, address: str) -> TaskAddresses | None:
+        book = self._network.book
+        if self._indexed_revision != book.revision:
+            self._by_address = by_address([*self._tasks.remote_tasks(), *book.local_tasks()])
+            self._indexed_revision = book.revision
+        return self._by_address.get(address)
 
     def _tasks_of(self, query: NameQuery) -> Iterable[TaskAddresses]:
         if trio.current_time() >= self._caught_up_s:

@@ -37,8 +37,6 @@ from scheduler import Scheduler
 from scheduler.model.service import service_key
 from scheduler.model.task import AllocationId
 
-DELEGATION_SINCE = 8
-VERSION_POLL_S = 1.0
 FINAL_EXCHANGE_TIMEOUT_S = 1.0
 RETURN_CALLS_S = 0.2
 """The time in which peers can lift their own fences after the final exchange."""
@@ -133,12 +131,6 @@ def _gateway_port(config: AgentConfig) -> tuple[int, ...]:
     return (port,)
 
 
-async def _delegate_after_upgrade(network: ContainerNetwork, machine: Scheduler) -> None:
-    while not machine.version.allows(DELEGATION_SINCE):  # noqa: ASYNC110
-        await trio.sleep(VERSION_POLL_S)
-    network.book.enable_delegation()
-
-
 async def join_cluster(
     network: ContainerNetwork,
     config: AgentConfig,
@@ -171,7 +163,6 @@ async def join_cluster(
     node_dns = dns.NodeDns(network, tasks, machine, config.data_dir, list(network.links))
     if network.names:
         network.names = await node_dns.start(nursery)
-    nursery.start_soon(_delegate_after_upgrade, network, machine)
     nursery.start_soon(peer_networks.run)
     nursery.start_soon(peer_networks.forget_departed_peers)
     nursery.start_soon(peer_networks.expire_statuses, machine.is_host_removed)

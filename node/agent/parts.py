@@ -30,8 +30,8 @@ from node.driver.load_history import LoadHistory
 from node.driver.members import Members
 from node.driver.usage import UsageMeter
 from node.driver.usage_copies import UsageCopies
+from node.features.ingress.directory import IngressDirectory
 from node.files.exchange import FileExchange
-from node.gateway.ingress.directory import IngressDirectory
 from node.images.exchange import ImageExchange
 from node.images.registry.shared import SharedRegistries
 from node.ledger.backups import LedgerBackups

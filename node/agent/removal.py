@@ -21,7 +21,7 @@ from node.base.host.cgroups import Cgroups
 from node.base.host.mounts import mount_calls
 from node.base.host.mounts.mount_calls import list_mount_points
 from node.containers.runtime.lxc.paths import LXC_LOCKS
-from node.gateway.ingress.caddy_process import CaddyProcess
+from node.features.ingress.caddy_process import CaddyProcess
 from node.ledger.managed_etcd.local_member import LocalMember
 from node.ledger.protocol import LedgerError
 from node.ledger.replacement import read_backup

@@ -14,12 +14,12 @@ from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.runtime.protocol import Usage
 from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
-from node.gateway.proxy.busy_endpoint import BusyEndpoint, open_busy_endpoint
-from node.gateway.proxy.catalogue import Catalogue, read_catalogue, reload_on_change
-from node.gateway.proxy.metrics import GatewayMetrics
-from node.gateway.sites.call_handlers import SiteCallHandlers
-from node.gateway.sites.directory import SiteDirectory
-from node.gateway.sites.local_sites import LocalSites
+from node.features.gateway.proxy.busy_endpoint import BusyEndpoint, open_busy_endpoint
+from node.features.gateway.proxy.catalogue import Catalogue, read_catalogue, reload_on_change
+from node.features.gateway.proxy.metrics import GatewayMetrics
+from node.features.gateway.sites.call_handlers import SiteCallHandlers
+from node.features.gateway.sites.directory import SiteDirectory
+from node.features.gateway.sites.local_sites import LocalSites
 from node.network.container_network import ContainerNetwork
 from node.peers.rpc import Peers
 from scheduler.model.events import Event, MemberDown, MemberFailed, MemberForgotten, MemberLeft, MemberUp
@@ -108,7 +108,7 @@ class NodeSites:
             task_status.started()
             return
         listen = split_address("gateway.listen", self.config.listen)
-        from node.gateway.proxy.server import serve  # Few nodes run a gateway.
+        from node.features.gateway.proxy.server import serve  # Few nodes run a gateway.
 
         async with trio.open_nursery() as nursery:
             await nursery.start(serve, listen, self.config, self.directory, self.catalogue, verify, self.metrics)

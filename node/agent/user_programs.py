@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import shutil
 from pathlib import Path
 
@@ -41,7 +40,4 @@ def _launcher(library: Path) -> Path | None:
         return None
     directory = library.resolve() / public_programs.LAUNCHER_DIRECTORY
     public_programs.make_public_directory(directory)
-    launcher = command_launcher.install(directory / command_launcher.FILE_NAME, library.parent / "bin")
-    # After a rollback, release 0.7 treats every entry as a directory of modules, and retains only the newest.
-    os.utime(directory, (0, 0))
-    return launcher
+    return command_launcher.install(directory / command_launcher.FILE_NAME, library.parent / "bin")

@@ -19,6 +19,7 @@ from node.api.cluster import (
     joining,
     keys,
     nodes,
+    power,
     settings,
     tokens,
     trends,

@@ -40,6 +40,11 @@ from fofoca.errors import ClientError as ClientError
 from fofoca.errors import NoAgent as NoAgent
 from fofoca.redaction import shorten as shorten
 
+UNCHECKED_TAG = "cannot check the tag of"
+"""The start of the warning that a deployment uses the running or last known image of a tag."""
+KEEP_IMAGE = "keep"
+"""The `pins` of a service whose tag could not be checked when its deployment was planned."""
+
 
 class NodeError(Exception):
     """The base class of the errors in the `node` package. `code` overrides the class's `error_code`."""

@@ -15,6 +15,7 @@ ONLINE = "online"
 _SEALED_HINT = " This lab has no outside access. To enable it, run `fofoca lab down` and `fofoca lab up --online`."
 _LOOPBACK_HINT = " A lab cannot reach this machine's loopback. Use another address of the machine."
 _LOOPBACK = re.compile(r"localhost|127\.[0-9.]+|::1")
+_LAB_NODE = re.compile(r"10\.78\.0\.[0-9]+")
 _NETWORK_ERRORS = re.compile(
     r"network (is )?unreachable|ENETUNREACH|EAI_AGAIN|failure (in name resolution|resolving)"
     r"|(could not|couldn't|unable to) resolve host|name or service not known|dns error|server misbehaving"
@@ -34,7 +35,7 @@ def connection_hint(host: str) -> str:
     """Return the sentences to append to the error of a failed connection to `host`."""
     if os.environ.get(NETWORK_VARIABLE) and _LOOPBACK.fullmatch(host):
         return sealed_hint() + _LOOPBACK_HINT
-    return sealed_hint()
+    return "" if _LAB_NODE.fullmatch(host) else sealed_hint()
 
 
 def output_hint(output: str) -> str:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import subprocess
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -21,6 +22,12 @@ from trio.lowlevel import FdStream
 from node.base.affinity import unpinned
 
 Redirection = int | IO[bytes] | None
+
+
+def module_command(module: str, *arguments: str) -> tuple[str, ...]:
+    """Return the command that runs one of Fofoca's modules in a child that is killed when the agent exits."""
+    main = Path(__file__).parents[2] / "_fofoca_main.py"
+    return ("setpriv", "--pdeathsig", "KILL", sys.executable, str(main), module, *arguments)
 
 
 def proxy_variables() -> dict[str, str]:

@@ -167,6 +167,8 @@ def with_option_names(problem: ApiProblem, known_options: set[str]) -> CommandEr
     field = problem.document.get("field")
     if not isinstance(field, str):
         return CommandError(text)
+    if field == "life.health" and "health-tcp" in known_options:
+        return CommandError("Use exactly one of --health-command (or `healthcheck`), --health-tcp and --health-http.")
     name = field.partition(" ")[0]  # a qualifier such as a file name may follow
     option = option_for_field(name) or name.rpartition(".")[2].replace("_", "-")
     if option not in known_options or not text.startswith(name):

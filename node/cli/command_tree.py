@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import importlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from itertools import zip_longest
+from typing import Any
 
 import click
 
@@ -50,7 +51,23 @@ def find(spelling: str) -> click.Command | None:
     return command
 
 
-class Noun(click.Group):
+class Sectioned(click.Group):
+    """A group whose help lists the commands under the titles of `sections`, if it has any."""
+
+    def __init__(self, *args: Any, sections: Mapping[str, Sequence[str]] | None = None, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        self.sections = sections or {}
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        if not self.sections:
+            super().format_commands(ctx, formatter)
+        for title, names in self.sections.items():
+            formatter.write(f"\n{title}\n")
+            for name in names:
+                formatter.write(f"  {name:<12}{self.commands[name].get_short_help_str(66)}\n")
+
+
+class Noun(Sectioned):
     """A group with the options and commands of `own`, and with the verbs and aliases that the grammar adds."""
 
     def __init__(self, name: str, own: click.Group) -> None:
@@ -58,6 +75,7 @@ class Noun(click.Group):
             name, own.commands, own.invoke_without_command, callback=own.callback, params=own.params, help=own.help
         )
         self._noun = name
+        self.sections = own.sections if isinstance(own, Sectioned) else {}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
         replaced = {source for verbs in VERBS.values() for source in verbs.values()}

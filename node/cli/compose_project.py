@@ -19,8 +19,8 @@ from node.base.errors import ApiProblem, UnknownImage
 from node.base.plain_text import printable
 from node.cli.commands.service import DeployCommand, deploy
 from node.cli.commands.volume import caller
+from node.cli.compose.loading import normalize_name
 from node.cli.compose.outline import DEFAULT_FILES, Outline, find_files
-from node.cli.compose.service import normalize_name
 from node.cli.deployment import Deployment
 from node.cli.image_build import check_build, run_build
 from node.cli.operating import operate
@@ -175,7 +175,11 @@ class Project:
         for name in names:
             if image := self.file.built_image(name):
                 images[name] = image
-        builds = {image: self.file.build(name) for name, image in images.items() if always or not _has_image(image)}
+        builds = {
+            image: self.file.build(name)
+            for name, image in images.items()
+            if always or self.file.always_builds(name) or not _has_image(image)
+        }
         builders = {image: check_build(build) for image, build in builds.items()}
         for build in builds.values():
             if plan:

@@ -141,19 +141,21 @@ def deploy_project(
         cause = error.__context__
         while isinstance(cause, CommandError):
             cause = cause.__context__
-        if not (isinstance(cause, ApiProblem) and _omit_monitoring(deployments, cause)):
+        if not (isinstance(cause, ApiProblem) and _omit_newer_keys(deployments, cause)):
             raise
         _deploy_project(deployments, plan, recreated, fields)
 
 
-def _omit_monitoring(deployments: Sequence[Deployment], problem: ApiProblem) -> bool:
+def _omit_newer_keys(deployments: Sequence[Deployment], problem: ApiProblem) -> bool:
     """Remove the Compose keys that a cluster ignored before version 9, if it refuses them. Return whether any were."""
     if problem.code != VersionTooLow.error_code:
         return False
     sections = [deployment.body.get("deploy", {}) for deployment in deployments]
-    removed = [section.pop(key) for section in sections for key in ("monitor_s", "failure_action") if key in section]
+    keys = ("monitor_s", "failure_action", "pull")
+    removed = [section.pop(key) for section in sections for key in keys if key in section]
     if removed:
-        output.print_warnings({"warnings": ["`monitor` and `failure_action` have no effect until the upgrade is over"]})
+        warning = "`monitor`, `failure_action` and `pull_policy` have no effect until the upgrade is over"
+        output.print_warnings({"warnings": [warning]})
     return bool(removed)
 
 

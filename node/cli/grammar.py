@@ -96,7 +96,8 @@ VERBS: dict[str, dict[str, str]] = {
     "node": {
         "ls": "nodes:nodes", "show": "nodes:nodes", "rm": "cluster remove", "cordon": "control:cordon",
         "uncordon": "control:uncordon", "drain": "control:drain", "reserve": "settings:reserve",
-        "members": "nodes:members",
+        "members": "nodes:members", "sleep": "power:sleep", "wake": "power:wake", "reboot": "power:reboot",
+        "power": "power:power",
     },
     "cluster": {"enable-ha": "cluster protect"},
     "settings": {"ls": "settings show", "show": "settings show", "create": "settings set", "set": "settings set",

@@ -14,6 +14,7 @@ import click
 from fofoca import submitter
 from fofoca.documents import ForecastDocument, SubmittedDocument
 from fofoca.job_syntax import apply_implied_options
+from fofoca.local_process import current_umask
 from fofoca.quantities import has_no_unit
 from fofoca.sync_manifest import MANIFEST
 from node.base.errors import ApiProblem, InvalidValue
@@ -25,7 +26,6 @@ from node.cli.options.job import DASHES, command_line_rows, parameter
 from node.command_support import connect
 from node.command_support.released_agents import send_with_sizing
 from node.command_support.risk_prompt import TERMINAL, print_warning
-from node.command_support.umask import current_umask
 from scheduler.model.job_name import job_name
 from scheduler.model.option_row import SAME_OPTION, Option
 from scheduler.model.options import OPTIONS

@@ -7,11 +7,9 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from fofoca.documents import FoundJobDocument, SearchDocument, WorkflowListDocument
-from node.base.errors import ApiProblem
 from node.cli import output
 from node.cli.compact_table import UNLIMITED, print_compact, table_width
 from node.cli.job_list import HEAD, NODES_COLUMN, REDUCTIONS, job_row
-from node.command_support.exit_codes import CommandError
 from scheduler.model.spec.queueing import ALL_NODES
 
 if TYPE_CHECKING:
@@ -22,22 +20,10 @@ COUNT_MAX = 100_000
 Result = TypeVar("Result", SearchDocument, WorkflowListDocument)
 
 
-class SearchUnsupported(CommandError):
-    """The agent runs release 0.7 or older."""
-
-
 def complete_result(request: Callable[[], ApiResponse[Result]]) -> ApiResponse[Result]:
-    """Repeat a request until the agent has indexed the whole archive. Raises SearchUnsupported."""
+    """Repeat a request until the agent has indexed the whole archive."""
     while True:
-        try:
-            response = request()
-        except ApiProblem as problem:
-            if problem.status not in (404, 405):
-                raise
-            raise SearchUnsupported(
-                "Cannot search the jobs, because the agent is older than release 0.8. Upgrade it, or use "
-                "`fofoca job ls` with only --owner, --state, --name and --last."
-            ) from None
+        response = request()
         if response.json()["complete"]:
             return response
         print("fofoca: The agent is still indexing the job archive.", file=sys.stderr)

@@ -11,6 +11,8 @@ from node.lab import layout, state
 RELAY_TIMEOUT_S = 3.0
 POLL_S = 0.1
 HTTPS = "443/tcp"
+NOT_HTTP = {f"{port}/tcp" for port in (22, 25, 53, 1433, 1883, 3306, 4222, 5432, 5672, 6379, 9092, 11211, 27017)}
+"""The container ports of common databases, message brokers and other servers that do not use HTTP."""
 
 
 def _has_relay() -> bool:
@@ -25,10 +27,12 @@ def print_urls(service: ServiceDocument) -> None:
     name = service["name"]
     ports = [_node_port(text) for text in service["publish"]]
     addresses = _wait_for_relay(ports)
-    for port in ports:
+    for port, published in zip(ports, service["publish"], strict=True):
         if port in addresses:
             if port.endswith("/udp"):
                 scheme = "udp"
+            elif published.split(":")[1] in NOT_HTTP:
+                scheme = "tcp"
             else:
                 scheme = "https" if port == HTTPS else "http"
             print(f"{name} is published at {scheme}://{addresses[port]}")

@@ -40,7 +40,7 @@ def jobs(prefix: str, states: str | None = None) -> list[CompletionItem]:
     if prefix:
         query: dict[str, Any] = {"id_prefix": prefix, "reverse": 1, "count": SHOWN_MAX, "cache": "renew"}
         found = _fetch(lambda agents: agents.search_jobs(**query, state=states, read_timeout_s=REQUEST_TIMEOUT_S))
-    listed = found["jobs"] if found else _newest_jobs(states)  # An agent of release 0.7 cannot search.
+    listed = found["jobs"] if found else _newest_jobs(states)
     return complete(lambda: [(str(job["id"]), f"{job['name']}, {job['state']}") for job in listed], prefix)
 
 

@@ -22,7 +22,7 @@ from node.command_support.risk_prompt import TERMINAL, print_warning
 _COLOURS = {
     "succeeded": "32", "alive": "32", "running": "36", "pending": "33", "suspect": "33",
     "frozen": "34", "healthy": "32", "starting": "33", "unhealthy": "31",
-    "failed": "31", "lost": "31", "down": "33", "cancelled": "35", "left": "90",
+    "failed": "31", "lost": "31", "down": "33", "cancelled": "35", "left": "90", "asleep": "90",
 }  # fmt: skip
 if TYPE_CHECKING:
     from typing_extensions import ReadOnly, TypedDict

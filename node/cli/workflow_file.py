@@ -10,7 +10,7 @@ from typing import Any, cast
 import click
 
 from fofoca.documents import NamedJobsDocument, WorkflowBody
-from fofoca.workflows import Step, WorkflowError, parse_workflow, workflow_body
+from fofoca.workflows import Step, WorkflowError, correction_body, parse_workflow, workflow_body
 from node.base.config.section import unknown_key
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.toml_files import read_toml
@@ -23,10 +23,10 @@ from scheduler.text_encoding import BadText
 FILE_BYTES_MAX = 8 << 20
 
 
-def submit_workflow(path: str, given: Mapping[str, Any]) -> NamedJobsDocument:
+def submit_workflow(path: str, given: Mapping[str, Any], rerun: int | None = None) -> NamedJobsDocument:
     """Submit a workflow and return the response. The command line's options in `given` are defaults for all steps.
 
-    Relative paths in a step start at the file's directory.
+    Relative paths in a step start at the file's directory. `rerun` is a job of the earlier run to correct.
     """
     try:
         steps = parse_workflow(read_toml(path, FILE_BYTES_MAX))
@@ -39,17 +39,40 @@ def submit_workflow(path: str, given: Mapping[str, Any]) -> NamedJobsDocument:
     with contextlib.chdir(directory):
         jobs = {name: _step_body(f"{path}: jobs.{name}", step, given) for name, step in steps.items()}
     body = job_body.with_uploads(dict(workflow_body(steps, jobs)), directory, sync=given["sync"])
+    if any(step.pip for step in steps.values()):
+        body = _with_packages(path, body, steps)
     if not all(job.get("image") for job in jobs.values()):
         body = job_body.with_submitter(body, directory)
     strict = 1 if given["strict"] else None
+
+    def send(sent: dict[str, Any]) -> NamedJobsDocument:
+        if rerun is not None:
+            return agents.rerun_job(rerun, correction_body(sent)).json()
+        return agents.submit_workflow(cast("WorkflowBody", sent), strict=strict).json()
+
+    if strict and rerun is not None:
+        raise click.UsageError("--rerun cannot be combined with --strict.")
     try:
-        return job_body.send(
-            lambda sent: agents.submit_workflow(cast("WorkflowBody", sent), strict=strict).json(), body
-        )
+        return job_body.send(send, body)
     except ApiProblem as problem:
+        if rerun is not None and problem.document.get("field") == "workflow":
+            raise CommandError(f"Cannot use --rerun until the home node of job {rerun} has been upgraded.") from None
         if "field" not in problem.document:
             raise
         raise CommandError(f"{path}: {problem}") from None
+
+
+def _with_packages(path: str, body: dict[str, Any], steps: Mapping[str, Step]) -> dict[str, Any]:
+    from fofoca.client import run_blocking
+    from fofoca.failover import Failover
+    from fofoca.operations import Operations
+    from fofoca.workflow_submission import with_step_packages
+
+    operations = Operations(Failover(connect.agents()))
+    try:
+        return run_blocking(operations.cluster, with_step_packages(operations, body, steps, Path(path).parent))
+    except WorkflowError as error:
+        raise CommandError(f"{path}: {error}") from None
 
 
 def _step_body(location: str, step: Step, given: Mapping[str, Any]) -> dict[str, Any]:
@@ -60,7 +83,7 @@ def _step_body(location: str, step: Step, given: Mapping[str, Any]) -> dict[str,
     try:
         for key, value in step.options.items():
             if key not in options:
-                valid_keys = ["command", "needs", "artifacts", *options]
+                valid_keys = ["command", "needs", "pip", "artifacts", *options]
                 raise CommandError(f"{location}: {key!r} is not valid. {unknown_key(key, valid_keys)}")
             option = options[key]
             values[option.name or ""] = option.type_cast_value(context, option_value(location, key, value, option))

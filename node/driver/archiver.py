@@ -63,6 +63,7 @@ class Archiver:
         self._read_ledger = read_ledger
         self._is_host = not driver.machine.config.is_failover_agent
         self._replicator = Replicator(archive.segments, CopyPlanner(INTERVAL_S, RECOUNT_S), goal)
+        self.hand_over = self._replicator.hand_over
         self._unlisted_since_s: dict[str, float] = {}
 
     def start(self, nursery: trio.Nursery) -> None:

@@ -11,7 +11,7 @@ from itertools import islice
 
 import trio
 
-from cluster.encryption import KeyRing
+from cluster.gossip.encryption import KeyRing
 from node.base import logs
 from node.base.errors import NodeError
 from node.base.security.job_secrets import JobSecrets
@@ -32,9 +32,9 @@ from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers
 from node.store.maintenance import referenced
 from node.store.store import Store
-from scheduler.dependencies import DataKind, Workload, dependents
 from scheduler.model.errors import SchedulerError
 from scheduler.model.spec.files import Files
+from scheduler.queries.dependencies import DataKind, Workload, dependents
 from scheduler.reencryption import ReencryptSecrets, encrypted_files
 
 REENCRYPT_INTERVAL_S = 60.0

@@ -16,7 +16,7 @@ from node.base.aligned_sleep import aligned_sleep
 from node.store.store import Store
 from node.store.tables import Kind, Table
 from scheduler import Scheduler
-from scheduler.job_list import JobFilter
+from scheduler.queries.job_list import JobFilter
 
 BUSY_UNTIL = Kind("home-activity", float)
 NODES_CALLED_MAX = 16
@@ -73,6 +73,9 @@ class HomeActivity:
         elif busy_until_unix_s == inf and trio.current_time() - self._changed_s >= IDLE_S:
             self._table.offer_soon(self._node, time.time())
 
+    def has_had_jobs(self, node: str) -> bool:
+        return self._table.get(node) is not None
+
     def homes_for(self, job_filter: JobFilter, nodes: Collection[str], alive: Collection[str]) -> set[str]:
         """Return the nodes that may have jobs which match a filter.
 
@@ -80,8 +83,7 @@ class HomeActivity:
         """
         if len(nodes) <= NODES_CALLED_MAX or self._checks < WARM_UP_CHECKS:
             return set(nodes)
-        selects_only_unfinished = bool(job_filter.states) and not any(state.final for state in job_filter.states)
-        if selects_only_unfinished:
+        if job_filter.selects_only_unfinished:
             since_unix_s = inf
         else:
             since_unix_s = max(job_filter.since_unix_s, job_filter.active_since_unix_s)

@@ -26,6 +26,7 @@ from node.history.archive import JobArchive
 from node.history.segments import SegmentUnavailable
 from node.images.errors import ImageError
 from node.images.exchange import ImageExchange
+from node.images.tag_lookup import TagLookup
 from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
 from node.volumes import implied
@@ -34,7 +35,6 @@ from node.volumes.project_plan import plan_together
 from node.volumes.user_volumes import UserVolumes
 from scheduler import Scheduler
 from scheduler.core.records import SETTINGS
-from scheduler.forecast import Forecast, QuotaHeadroom, with_verdict
 from scheduler.home.archived import FinishedJob
 from scheduler.home.explain import Explanation
 from scheduler.home.jobs import Job
@@ -58,9 +58,11 @@ from scheduler.model.risk import Risk
 from scheduler.model.schedule import Schedule, ScheduleView
 from scheduler.model.service import ServiceView, service_key
 from scheduler.model.settings import AnySetting
+from scheduler.model.spec.deploy import Pull
 from scheduler.model.spec.files import Files
 from scheduler.model.spec.user import HOST_IMAGE
 from scheduler.model.used_options import require_version
+from scheduler.queries.forecast import Forecast, QuotaHeadroom, with_verdict
 from scheduler.services.instance_spec import instance_spec
 from scheduler.settings.associations import has_qos
 from scheduler.settings.job_policy import NODE
@@ -114,14 +116,15 @@ class HomeService:
         if peers is not None:
             peers.register(HEADROOM_METHOD, self._on_quota_headroom)
 
-    async def submit(self, owner: str, spec: JobSpec, key: str = "") -> int:
+    async def submit(self, owner: str, spec: JobSpec, key: str = "", pins: str = "") -> int:
         """Submit a job and return its ID. From then on the job survives a crash of this node.
 
         A repeated submission with the same owner and `key` returns the first ID. Raises InvalidSpec, UnknownImage,
-        InvalidValue or DiskFull without changing anything.
+        InvalidValue or DiskFull without changing anything. `pins` are the tags that a deployment has resolved.
         """
         self._require_space_for(owner, key)
-        event = SubmitJob(owner, await self.resolve_spec(owner, spec), time.time(), key)
+        lookup = TagLookup(pins) if pins else None
+        event = SubmitJob(owner, await self.resolve_spec(owner, spec, lookup=lookup), time.time(), key)
         job_id = await self._commit(event)
         assert isinstance(job_id, int)
         if self.on_submitted is not None:
@@ -181,16 +184,22 @@ class HomeService:
             self._require_storage()
 
     async def resolve_spec(
-        self, owner: str, spec: JobSpec, existing: JobSpec | None = None, *, keep_sources: bool = False
+        self,
+        owner: str,
+        spec: JobSpec,
+        existing: JobSpec | None = None,
+        *,
+        keep_sources: bool = False,
+        lookup: TagLookup | None = None,
     ) -> JobSpec:
         """Return `spec` with its image resolved, its secrets encrypted and its volumes assigned. May raise
         UnknownImage.
 
         If `existing` is given, unchanged secrets retain their ciphertext, and an already resolved image is left as it
-        is. `keep_sources` retains the names of stored secrets.
+        is. `keep_sources` retains the names of stored secrets. `lookup` is passed to `ImageExchange.digest_of`.
         """
         if existing is None or not spec.image_digest:
-            spec = await self._resolve_image(owner, spec)
+            spec = await self._resolve_image(owner, spec, existing, lookup)
         if spec.queueing.qos and not has_qos(self.machine.cluster_settings):
             # The QOS is ignored now, and must not begin to apply to a stored service or schedule later.
             spec = msgspec.structs.replace(spec, queueing=msgspec.structs.replace(spec.queueing, qos=""))
@@ -232,12 +241,12 @@ class HomeService:
         return planned
 
     async def submit_all(
-        self, owner: str, specs: Sequence[JobSpec], key: str = "", needs: Sequence[tuple[int, ...]] = ()
+        self, owner: str, specs: Sequence[JobSpec], key: str = "", steps: Sequence[Step] = ()
     ) -> list[int]:
         """Submit a list of jobs atomically and return their IDs. From then on they survive a crash of this node.
 
         Each job's idempotency key is `key` plus its index. Raises the same errors as `submit`, with the index before
-        the field name, as in `[3].cpu`. `needs` has each job's `SubmitJob.needs`.
+        the field name, as in `[3].cpu`. `steps` has each job's links to other jobs.
         """
         self._require_space_for(owner, _key_of(key, index=0))
         unix_s = time.time()
@@ -245,8 +254,8 @@ class HomeService:
         for index, spec in enumerate(specs):
             with _at_position(index):
                 resolved = await self.resolve_spec(owner, spec)
-            job_needs = needs[index] if needs else ()
-            jobs.append(SubmitJob(owner, resolved, unix_s, _key_of(key, index), job_needs))
+            step = steps[index] if steps else Step(spec)
+            jobs.append(SubmitJob(owner, resolved, unix_s, _key_of(key, index), step.needs, rerun_of=step.rerun_of))
         ids = await self._commit(SubmitJobs(tuple(jobs), unix_s))
         assert isinstance(ids, list)
         if self.on_submitted is not None:
@@ -583,11 +592,16 @@ class HomeService:
         view.request = request
         return view
 
-    async def _resolve_image(self, owner: str, spec: JobSpec) -> JobSpec:
+    async def _resolve_image(
+        self, owner: str, spec: JobSpec, existing: JobSpec | None, lookup: TagLookup | None
+    ) -> JobSpec:
         if spec.image == HOST_IMAGE:
             return spec
         if spec.image:
-            digests = await self._images.digest_of(spec.image, owner)
+            digests = _retained_image(spec, existing)
+            if not digests:
+                may_pull = spec.deploy.pull is not Pull.NEVER
+                digests = await self._images.digest_of(spec.image, owner, may_pull=may_pull, lookup=lookup)
             life = spec.life
             if not life.stop_signal:
                 stop_signal = self._images.stop_signal(digests)
@@ -598,6 +612,14 @@ class HomeService:
             expected = "Only batch jobs of local accounts can use the nodes' own software. Specify an image."
             raise InvalidValue("image", "", expected)
         return spec
+
+
+def _retained_image(spec: JobSpec, existing: JobSpec | None) -> str:
+    """Return the digests of the pulled image that a service must continue to run, or ""."""
+    if existing is None or existing.image != spec.image or spec.deploy.pull is not Pull.MISSING:
+        return ""
+    is_from_registry = all("@" in digest for digest in existing.image_digest.split(";"))
+    return existing.image_digest if is_from_registry else ""
 
 
 @contextmanager

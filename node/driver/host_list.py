@@ -17,6 +17,7 @@ from cluster.hosts import KIND, Host, HostProfile, HostRecorder, HostState, Sigh
 from node.base import logs
 from node.base.errors import NodeError
 from node.driver.members import ANNOUNCEMENT_KEY
+from node.driver.power_records import PowerRecords
 from node.peers.events.log import EventSink
 from node.peers.events.member_events import failover_node
 from node.peers.gossip import DISKLESS_KEY, HOST_ID_KEY, GossipService
@@ -55,6 +56,7 @@ class HostList:
         self._gossip = gossip
         self._ever_seen = ever_seen
         self._table = Table(store, HOSTS)
+        self.power = PowerRecords(store)
         self._changed = trio.Event()
         self._removed: dict[str, Host] = {}
         self._table.subscribe(self._on_records)
@@ -146,7 +148,22 @@ class HostList:
 
     def homes(self) -> list[str]:
         """Return the hosts that may have unfinished jobs, whether or not they are reachable."""
-        return [name for name, host in self._table.items() if host.state is HostState.ACTIVE or host.has_work]
+        names = (name for name, host in self._table.items() if host.state is HostState.ACTIVE or host.has_work)
+        return [name for name in names if not self.is_dormant(name)]
+
+    def is_dormant(self, name: str) -> bool:
+        """Return whether a host is switched off on purpose, and no agent needs to manage its ledger."""
+        return name in self.power.off and not self.power.needs_failover(name) and self._gossip.state(name) != "alive"
+
+    def dormant(self) -> list[str]:
+        return list(filter(self.is_dormant, self.power.off))
+
+    def closed_ledger(self, name: str) -> object:
+        """Return the record that stays the same for as long as no agent writes a host's ledger, or else None."""
+        if self.is_dormant(name):
+            return self.power.off[name]
+        host = self._removed.get(name)
+        return None if host is None or host.has_work else host
 
     def is_known(self, name: str) -> bool:
         return self.get(name) is not None or name in self._ever_seen()
@@ -159,6 +176,7 @@ class HostList:
         await self._table.update(
             name, lambda old: removed(old, name, number, time.time(), has_work=has_work, is_final=is_final)
         )
+        await self.power.forget(name)
 
     async def set_has_work(self, name: str, *, has_work: bool) -> None:
         """Record whether a removed host still needs a failover agent. This has no effect if the host has returned."""
@@ -224,7 +242,8 @@ class HostList:
                     sightings[node.name] = last_seen
             try:
                 for name in recorder.due(trio.current_time(), time.time(), dict(self._table.items()), sightings):
-                    await self._correct(name, sighting_of, emit, announce=len(sightings) <= ANNOUNCE_HOSTS_MAX)
+                    if name in sightings or name not in self.power.off:  # A sleeping host does not expire.
+                        await self._correct(name, sighting_of, emit, announce=len(sightings) <= ANNOUNCE_HOSTS_MAX)
             except NodeError as error:
                 log.info("cannot update the record of the cluster's hosts; retrying", why=str(error))
                 await trio.sleep(RETRY_S)

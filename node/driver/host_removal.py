@@ -68,11 +68,12 @@ class HostRemoval:
         await self._hosts.mark_removed(name, self._machine.number_of(name), has_work=has_work, is_final=is_final)
 
     async def resolve_dependencies(self) -> None:
-        """Keep answering for removed hosts when local jobs depend on their jobs, because no agent does so any more."""
+        """Keep answering for removed and sleeping hosts when local jobs depend on their jobs, as no agent does."""
         while True:
             await trio.sleep(DEPENDENCY_POLL_S)
-            for name, host in list(self._hosts.removed().items()):
-                if host.has_work:
+            for name in [*self._hosts.removed(), *self._hosts.power.off]:
+                host = self._hosts.get(name)
+                if host is None or self._hosts.closed_ledger(name) is None:
                     continue
                 requests = self._machine.unanswered_watches(host.number)
                 if requests:
@@ -91,19 +92,33 @@ class HostRemoval:
             await self._archive.recall(machine, {request.job for request in requests}, post)
         return [machine.watched_job_status(request, trio.current_time()) for request in requests]
 
-    def _has_work(self) -> bool:
+    def has_work(self) -> bool:
         """Return whether this home has sites, unfinished jobs, or cancelled tasks that have not exited.
 
         A node removes a task's container only after the home has stored its result.
         """
         return bool(self._machine.site_claims()) or self._machine.awaits_results()
 
+    async def wait_until_dormant(self) -> None:
+        """Return when this failover agent is no longer needed, because it has no work, and its host sleeps."""
+        name = self._machine.node
+        while True:
+            await trio.sleep(DEPENDENCY_POLL_S)
+            if name in self._hosts.power.off and not self.has_work():
+                try:
+                    await self._usage.flush()
+                    await self._hosts.power.set_needs_failover(name, is_needed=False)
+                except NodeError as error:
+                    log.info("cannot record the handover of a sleeping host; retrying", why=str(error))
+                else:
+                    return
+
     async def wait_until_handed_over(self) -> None:
-        """Return when this failover agent is no longer needed, because its host was removed and it has no work."""
+        """Return when this failover agent is no longer needed, because it has no work, and its host was removed."""
         name = self._machine.node
         while True:
             await self._hosts.wait_until_removed(name)
-            has_work = self._has_work()
+            has_work = self.has_work()
             try:
                 if not has_work:
                     await self._usage.flush()

@@ -10,11 +10,13 @@ from typing import NamedTuple
 
 from cluster.copies import Goal
 from cluster.host_status import REACHABLE_STATES, STATES, HomeStatus, HostStatus, host_status
+from node.base.errors import HostUnreachable
 from node.driver.host_list import HostList
 from node.driver.members import Members
 from node.peers.gossip import GossipService
 from scheduler import Scheduler
-from scheduler.views import NodeStatus
+from scheduler.model.power import HostPower, PowerState
+from scheduler.queries.views import NodeStatus
 
 
 class Others(NamedTuple):
@@ -44,7 +46,8 @@ class Homes:
     def states(self) -> dict[str, str]:
         """Return the gossip state of every home that requests must reach.
 
-        A removed host's home is omitted unless its ledger still has work or an agent holds it.
+        A removed host's home is omitted unless its ledger still has work or an agent holds it. The same
+        applies to a sleeping host.
         """
         states = {node.name: _remembered_state(node) for node in self._machine.nodes()}
         states.update(self._gossip.states())
@@ -53,6 +56,8 @@ class Homes:
                 states.setdefault(name, "left")
             elif states.get(name) not in REACHABLE_STATES:
                 states.pop(name, None)
+        for name in self._records.dormant():
+            states.pop(name, None)
         return states
 
     def others(self) -> Others:
@@ -71,20 +76,31 @@ class Hosts:
         self.current_name = members.current_name
 
     def status(self, name: str) -> HostStatus:
-        return host_status(name, self._homes.status(name), is_removed=name in self.records.removed())
+        record = self.records.power.off.get(name)
+        sleep_state = "" if record is None else _sleep_state(record)
+        is_removed = name in self.records.removed()
+        return host_status(name, self._homes.status(name), is_removed=is_removed, sleep_state=sleep_state)
+
+    def require_awake(self, name: str) -> None:
+        """Raise HostUnreachable with advice if a host is switched off on purpose."""
+        if self.status(name).is_asleep:
+            raise HostUnreachable(name, self.records.power.describe_absence(name))
 
     def statuses(self) -> dict[str, HostStatus]:
         """Return all hosts. A removed host is included only while its home exists."""
-        return {name: self.status(name) for name in self._homes.states()}
+        return {name: self.status(name) for name in (*self._homes.states(), *self.records.power.off)}
 
     def others(self) -> Others:
-        states = ((name, host.state) for name, host in self.statuses().items() if not host.is_removed)
+        """Return the hosts that are expected to respond."""
+        statuses = self.statuses().items()
+        states = ((name, host.state) for name, host in statuses if not host.is_removed and not host.is_asleep)
         return _split_by_reachability(self._name, states)
 
     def copy_goal(self) -> Goal:
         """Return the hosts on which copies of content count, and those of them that are being drained."""
         agents = (self._name, *self._members.alive())
         hosts = frozenset(name for name in agents if self.records.holder(name) == name)
+        hosts -= {name for name in hosts if self.records.power.is_leaving(name)}
         leaving = frozenset(node.name for node in self._machine.nodes() if node.report and node.report.draining)
         return Goal(hosts - self.records.unfit_for_storage(), leaving)
 
@@ -96,6 +112,12 @@ def _split_by_reachability(own_name: str, states: Iterable[tuple[str, str]]) -> 
             group = others.reachable if state in REACHABLE_STATES else others.unreachable
             group.append(name)
     return others
+
+
+def _sleep_state(record: HostPower) -> str:
+    if record.has_failed_to_start:  # The alert must not stop during each further attempt.
+        return "failed"
+    return "starting" if record.state is PowerState.STARTING else "asleep"
 
 
 def _remembered_state(node: NodeStatus) -> str:

@@ -20,7 +20,7 @@ from node.peers.method import TEXT, Method, msgpack
 from node.peers.replicator import INTERVAL_S, Replicator
 from node.peers.rpc import Peers
 from scheduler.model.job import JobSpec
-from scheduler.needed_images import images_of
+from scheduler.queries.needed_images import images_of
 
 COPY = Method("site.copy", msgpack(list[str]), TEXT)
 """Makes a node fetch images. The response is `STORED` or `FETCHING`."""
@@ -73,6 +73,7 @@ class ImageReplicas:
         # The replicator rounds both times up to its interval.
         self._planner = CopyPlanner(INTERVAL_S / 2, RECHECK_S - INTERVAL_S / 2)
         self._replicator = Replicator(self, self._planner, goal)
+        self.hand_over = self._replicator.hand_over
         self._urgent: set[str] = set()
         self._fetches: dict[str, _Fetch] = {}
         self._one_fetch = trio.CapacityLimiter(1)

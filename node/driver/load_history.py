@@ -24,7 +24,7 @@ from node.peers.gossip import GossipService
 from scheduler import Scheduler
 from scheduler.core.counts import Count
 from scheduler.placement.node import Membership
-from scheduler.views import NodeStatus
+from scheduler.queries.views import NodeStatus
 
 GOSSIP_KEY = "past"
 SETTLE_S = 5.0

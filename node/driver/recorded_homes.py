@@ -1,6 +1,6 @@
 """Serve read-only views of unreachable home nodes from their ledgers in etcd, until another node takes over.
 
-The job history of a removed host is served in the same way.
+The job history of a removed or sleeping host is served in the same way.
 
 A ledger is loaded into a scheduler as if its home node were starting. That scheduler is only queried and never acts.
 """
@@ -9,12 +9,11 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 import trio
 
-from cluster.hosts import Host
 from node.base import logs
 from node.base.security.job_secrets import JobSecrets
 from node.driver.driver import SchedulerDriver
@@ -35,7 +34,7 @@ from scheduler.model.task import AllocationId, TaskRecord
 CACHE_S = 3.0
 """How long a loaded ledger is cached. Reading a large one takes a second."""
 ARCHIVE_CACHE_S = 60.0
-"""How long the ledger of a removed host is cached. It does not change once it has no work."""
+"""How long the ledger of a removed or sleeping host is cached. It does not change once it has no work."""
 READ_TIMEOUT_S = 8.0
 READ_WAIT_S = 2.0
 """How long a request waits for etcd, which does not respond without a quorum. The read continues for later requests."""
@@ -53,21 +52,24 @@ class _Load:
 
 
 class RecordedHomes:
-    """Loads the ledgers of other home nodes. `read` returns a node's ledger, or None if it is not in etcd."""
+    """Loads the ledgers of other home nodes. `read` returns a node's ledger, or None if it is not in etcd.
+
+    `closed_ledger` is that of `HostList`.
+    """
 
     def __init__(
         self,
         read: Callable[[str], Awaitable[Content | None]],
         config: SchedulerConfig,
         images: ImageExchange,
-        removed: Mapping[str, Host] | None = None,
+        closed_ledger: Callable[[str], object] = lambda _home: None,
         archive: JobArchive | None = None,
     ) -> None:
         self._archive = archive
         self._read = read
         self._config = config
         self._images = images
-        self._removed = {} if removed is None else removed
+        self._closed_ledger = closed_ledger
         self._loads: dict[str, _Load] = {}
         self.absent: set[str] = set()
         """The home nodes that had no ledger in etcd at the last successful read."""
@@ -85,7 +87,7 @@ class RecordedHomes:
         return load.jobs
 
     async def _load_and_expire(self, home: str, load: _Load) -> None:
-        host = self._removed.get(home)
+        record = self._closed_ledger(home)
         try:
             load.jobs = await self._load(home, load.read)
         except Exception:
@@ -93,8 +95,9 @@ class RecordedHomes:
         load.read.set()
         load.done.set()
         await trio.sleep(CACHE_S)
-        if load.jobs is not None and host is not None and not host.has_work and self._removed.get(home) == host:
-            await trio.sleep(ARCHIVE_CACHE_S)
+        with trio.move_on_after(ARCHIVE_CACHE_S):
+            while load.jobs is not None and record is not None and self._closed_ledger(home) == record:  # noqa: ASYNC110
+                await trio.sleep(CACHE_S)
         del self._loads[home]
 
     async def _load(self, home: str, has_read: trio.Event) -> HomeService | None:

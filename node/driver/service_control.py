@@ -13,8 +13,9 @@ import trio
 from msgspec.structs import replace
 from trio.lowlevel import ParkingLot
 
-from node.base.errors import InvalidValue, NotPermitted
+from node.base.errors import UNCHECKED_TAG, Conflict, InvalidValue, NotPermitted
 from node.driver.home_service import HomeService
+from node.images.tag_lookup import TagLookup
 from node.network.listening_ports import listening_ports
 from node.volumes.implied import image_change_risks
 from scheduler.model.errors import UnknownService
@@ -76,17 +77,27 @@ class ServiceControl:
         shared_volumes: bool = False,
         like: str = "",
         retained: int = 0,
+        must_check_tag: bool = False,
+        lookup: TagLookup | None = None,
     ) -> ServiceView:
         """Deploy a service, and return once that is durable. With `plan`, only report what would happen.
 
         `by` is the user named in events. A clone retains the image and secrets of the container `like`. Raises
         InvalidSpec, InvalidValue, UnknownImage or OperationNotAllowed without changing anything. `check_risks` receives
-        the risks that depend on the image, and raises an error to refuse them.
+        the risks that depend on the image, and raises an error to refuse them. With `must_check_tag`, an image
+        whose tag cannot be checked raises Conflict.
         """
         publish = tuple(replace(port, host_port=port.host_port or port.port) for port in spec.networking.publish)
         spec = replace(spec, name=name, networking=replace(spec.networking, publish=publish))
         existing = self.spec_of(service_key(owner, like or name))
-        spec = await self._home.resolve_spec(owner, spec, existing, keep_sources=True)
+        lookup = lookup or TagLookup()
+        lookup.running = existing.image_digest if existing is not None else ""
+        spec = await self._home.resolve_spec(owner, spec, existing, keep_sources=True, lookup=lookup)
+        if lookup.unchecked and must_check_tag:
+            raise Conflict(
+                f"Cannot check the tag of {spec.image}: {lookup.unchecked[0].rstrip('.')}. "
+                "To use the last known image, omit --pull always."
+            )
         key = service_key(owner, name)
         former = self.spec_of(key)
         replica_count = replicas or 1
@@ -94,6 +105,8 @@ class ServiceControl:
             service = self.show(key).service
             replica_count = service.replicas or service.stopped_replicas
         spec, warnings, risks = await self._home.with_image_volumes(owner, spec, former, replica_count)
+        fallback = "the deployed image" if spec.image_digest == lookup.running else "the last known image"
+        warnings += [f"{UNCHECKED_TAG} {spec.image}, so {fallback} is used: {reason}" for reason in lookup.unchecked]
         check_risks(*risks, *image_change_risks(former, spec))
         event = DeployService(
             owner=owner,

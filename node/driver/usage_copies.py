@@ -1,6 +1,6 @@
 """Copy the daily usage totals of ledgers to the cluster store, so that they outlive their hosts.
 
-`scheduler/stored_usage.py` decides what to copy, and when a copy counts.
+`scheduler/queries/stored_usage.py` decides what to copy, and when a copy counts.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from scheduler.home.usage import read_days
 from scheduler.home.usage_days import Day
 from scheduler.model.events import CollectUsage, UsageStored
 from scheduler.model.usage import UsageDay
-from scheduler.stored_usage import KIND, merged
+from scheduler.queries.stored_usage import KIND, merged
 
 USAGE_DAYS = Kind(KIND, UsageDay)
 INTERVAL_S = 5.0

@@ -22,8 +22,10 @@ import trio
 from cluster.copies import CopyPlanner, Goal, counted_holders, preferred_hosts
 from node.base import logs
 from node.base.errors import Busy, CallerError, NodeError, NotFound, PeerError
+from node.base.keyed_locks import KeyedLocks
 from node.base.supervision import start_supervised
-from node.files.store import FileStore
+from node.files.store import BLOCK_BYTES, FileStore
+from node.peers.dependents import Dependents
 from node.peers.method import BYTES, NOTHING, Method, flag, msgpack
 from node.peers.replicator import Replicator
 from node.peers.rpc import Peers, call_all
@@ -36,6 +38,8 @@ COPY_WAIT_S = 10.0
 READ_BYTES = 2 << 20
 DIGESTS_PER_QUERY = 2_000
 MAINTENANCE_INTERVAL_S = 3600.0
+EVICTED_FRACTION = 1 / 64
+"""The part of the quota that an eviction frees beyond the excess, because each eviction queries all nodes."""
 
 log = logs.get("files")
 
@@ -52,7 +56,7 @@ class _Query(msgspec.Struct, frozen=True, array_like=True):
     digests: list[str] | None
     """None selects all of the owner's archives."""
     action: str = ""
-    """What to do with the archives that are found: "renew", "remove" or nothing."""
+    """What to do with the archives that are found: "renew", "remove", "expend" or nothing."""
 
 
 class _Position(msgspec.Struct, frozen=True, array_like=True):
@@ -95,8 +99,11 @@ class FileExchange:
         self._alive = alive
         self._nursery = nursery
         self._fetches: dict[tuple[str, str], _Fetch] = {}
+        self._evictions = KeyedLocks()
+        store.evict = self._evict
         planner = CopyPlanner(self._maintenance_interval_s, self._maintenance_interval_s)
         self._replicator = Replicator(self, planner, goal or self._default_goal)
+        self.hand_over = self._replicator.hand_over
         peers.register(QUERY, self._on_query)
         peers.register(OWNERS, self._on_owners)
         peers.register(READ, self._on_read)
@@ -246,6 +253,28 @@ class FileExchange:
 
     # --- Maintenance
 
+    async def _evict(self, owner: str) -> None:
+        """Remove expendable archives that no workload needs, until the owner is below this node's quota.
+
+        They are removed from all nodes, because another holder would restore the copy.
+        """
+        store = self.store
+        async with self._evictions.acquire(owner):
+            while store.excess_bytes(owner) > 0 and store.expendable(owner):
+                needed = await Dependents(self._peers, self._alive).archives_of(owner)
+                missing_bytes = store.excess_bytes(owner) + store.quota_bytes * EVICTED_FRACTION
+                evicted: list[str] = []
+                for digest in store.expendable(owner):
+                    if missing_bytes > 0 and digest not in needed and len(evicted) < DIGESTS_PER_QUERY:
+                        evicted.append(digest)
+                        missing_bytes -= max(store.size(owner, digest) or 0, BLOCK_BYTES)
+                if not evicted:
+                    return
+                log.info("evicting expendable files", owner=owner, count=len(evicted))
+                for digest in evicted:
+                    store.remove(owner, digest)
+                await self.locate(owner, evicted, "remove")
+
     @property
     def _maintenance_interval_s(self) -> float:
         return min(MAINTENANCE_INTERVAL_S, self.store.keep_s / 4)
@@ -310,6 +339,8 @@ class FileExchange:
                 continue
             if query.action == "renew":
                 store.renew(query.owner, digest)
+            if query.action == "expend":
+                store.mark_expendable(query.owner, digest)
             located[digest] = StoredCopy(size_bytes, store.expires_unix_s(query.owner, digest))
             if query.action == "remove":
                 store.remove(query.owner, digest)

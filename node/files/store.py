@@ -1,7 +1,7 @@
 """One node's archives, stored by owner and digest as OWNER/HEX.
 
 Each owner has a separate directory, so knowing a digest gives no access to another user's data. A file's modification
-time is the time of its last use, from which it expires.
+time is the time of its last use, from which it expires. A read-only file is expendable, so it may be evicted.
 """
 
 from __future__ import annotations
@@ -9,9 +9,10 @@ from __future__ import annotations
 import hashlib
 import os
 import shutil
+import stat
 import time
 from collections import Counter
-from collections.abc import AsyncIterable, AsyncIterator, Callable
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
 from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO
@@ -51,10 +52,13 @@ class FileStore:
         self.keep_s = keep_s
         self.in_use = trio.Event()
         """Set as soon as the store has held an archive."""
+        self.evict: Callable[[str], Awaitable[None]] | None = None
+        """Removes expendable archives of an owner who exceeds the quota."""
         self._root = root
         self._incoming = root / "incoming"
         self._require_space = require_space
         self._sizes: dict[str, dict[str, int]] = {}
+        self._expendable: set[tuple[str, str]] = set()
         self._charged: Counter[str] = Counter()
         """The bytes that count against each owner's quota, including transfers in progress."""
         shutil.rmtree(self._incoming, ignore_errors=True)
@@ -62,7 +66,10 @@ class FileStore:
             digest = DIGEST_PREFIX + path.name
             if DIGEST.fullmatch(digest):
                 owner = unquote(path.parent.name.removeprefix(_OWNER_PREFIX))
-                self._register(owner, digest, path.stat().st_size)
+                status = path.stat()
+                self._register(owner, digest, status.st_size)
+                if not status.st_mode & stat.S_IWUSR:
+                    self._expendable.add((owner, digest))
 
     def has_space(self) -> bool:
         """Return whether the disk has enough free space for new data."""
@@ -106,9 +113,24 @@ class FileStore:
             used_unix_s = max(0.0, expires_unix_s - self.keep_s)
             os.utime(self.path(owner, digest), (used_unix_s, used_unix_s))
 
+    def mark_expendable(self, owner: str, digest: str) -> None:
+        with suppress(FileNotFoundError):
+            self.path(owner, digest).chmod(stat.S_IRUSR)
+            self._expendable.add((owner, digest))
+
+    def expendable(self, owner: str) -> list[str]:
+        """Return an owner's expendable archives, with the least recently used one first."""
+        digests = [digest for digest in self._sizes.get(owner, ()) if (owner, digest) in self._expendable]
+        return sorted(digests, key=lambda digest: self.expires_unix_s(owner, digest))
+
+    def excess_bytes(self, owner: str) -> int:
+        """Return the amount by which an owner exceeds the quota. It is negative below the quota."""
+        return self._charged[owner] - self.quota_bytes
+
     def remove(self, owner: str, digest: str) -> None:
         """Delete an archive, if this node has it. Readers that have opened it are not disturbed."""
         size_bytes = self._sizes.get(owner, {}).pop(digest, None)
+        self._expendable.discard((owner, digest))
         if size_bytes is not None:
             self._charged[owner] -= max(size_bytes, BLOCK_BYTES)
             self.path(owner, digest).unlink(missing_ok=True)
@@ -137,7 +159,7 @@ class FileStore:
                 async for chunk in _joined(chunks):
                     size_bytes += len(chunk)
                     self._charged[owner] += len(chunk)
-                    self._check_quota(owner)
+                    await self._check_quota(owner)
                     if size_bytes % SPACE_CHECK_BYTES < len(chunk):  # true once per SPACE_CHECK_BYTES
                         self._require_space()
                     await trio.to_thread.run_sync(_append, file, checksum.update, chunk)
@@ -149,14 +171,17 @@ class FileStore:
                 with trio.CancelScope(shield=True):
                     await trio.to_thread.run_sync(_commit, file, temporary, self.path(owner, digest))
                     self._register(owner, digest, size_bytes)
+                    self._expendable.discard((owner, digest))
             return digest
         finally:
             self._charged[owner] -= size_bytes
             with suppress(FileNotFoundError):
                 temporary.unlink()
 
-    def _check_quota(self, owner: str) -> None:
-        if self._charged[owner] > self.quota_bytes:
+    async def _check_quota(self, owner: str) -> None:
+        if self.excess_bytes(owner) > 0 and self.evict is not None:
+            await self.evict(owner)
+        if self.excess_bytes(owner) > 0:
             raise TooLarge(
                 f"The uploads and artifacts of {owner} would exceed the quota of {format_size(self.quota_bytes)} per "
                 "node (files.quota_bytes). Free space with `fofoca file rm`."

@@ -19,10 +19,10 @@ from node.history.segment_file import Entry, Order, Query, unpack
 from node.history.segments import Segments, SegmentUnavailable
 from scheduler.home.archived import FinishedJob, JobsRecalled
 from scheduler.home.jobs import Job
-from scheduler.job_list import JobFilter
 from scheduler.model.job import State
 from scheduler.model.job_id import home_number
-from scheduler.queries import Queries
+from scheduler.queries.job_list import JobFilter
+from scheduler.queries.queries import Queries
 
 UNLINKED_RERUN_S = 30 * 86_400.0
 """How far back a workflow's earlier steps are searched. A rerun from before release 0.6 does not name its first run."""

@@ -21,9 +21,9 @@ from cluster.history import Segment
 from node.history.archive import JobArchive, may_match
 from node.history.segment_file import Order, Query, unpack
 from node.history.segments import SegmentUnavailable
-from scheduler.job_index import BATCH_JOBS, job_facets
-from scheduler.job_list import JobFilter
-from scheduler.job_search import JobFacets, JobSearch, SearchResult
+from scheduler.queries.job_index import BATCH_JOBS, job_facets
+from scheduler.queries.job_list import JobFilter
+from scheduler.queries.job_search import JobFacets, JobSearch, SearchResult
 
 CACHED_RESULTS_MAX = 32
 CACHED_HITS_MAX = 10_000

@@ -23,9 +23,9 @@ from cluster.history import Segment
 from node.base.host.durable_file import sync_directory, write_durably
 from scheduler.home.archived import FinishedJob, decode_jobs, encode_job, last_id
 from scheduler.home.jobs import Job
-from scheduler.job_list import EVERY_JOB, JobFilter
 from scheduler.model.encoding import Encoder
 from scheduler.model.environment import base_of
+from scheduler.queries.job_list import EVERY_JOB, JobFilter
 
 BLOCK_BYTES = 64 << 10
 SHARING_BLOCK_BYTES = 4 << 20

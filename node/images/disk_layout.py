@@ -7,7 +7,7 @@
             entries.msgpack         sorted entries, with the archive's owners and modes
             rootfs/                 the files, which can be hard links into other images (`shared_files.py`)
         incoming/                   unfinished work, cleared on startup except for partial downloads
-        pulls/<digest>-<platform>/  blobs from a registry, removed once imported or stale
+        pulls/blobs/                manifests and layers from registries (`blob_cache.py`)
 
 A crash leaves either a complete image or none. An image is built under incoming/, synced and renamed, and then the
 rename is synced. The rootfs must never be modified, because all containers on this node share it.
@@ -219,14 +219,6 @@ def clear_incoming(incoming: Path) -> None:
             shutil.rmtree(path, ignore_errors=True)
         elif not PARTIAL_NAME.fullmatch(path.name):
             path.unlink(missing_ok=True)
-
-
-def clear_old_pulls(pulls: Path, keep_count: int, current: Path) -> None:
-    """Remove the leftovers of interrupted pulls, except for `current` and the newest `keep_count` others."""
-    directories = sorted(pulls.glob("*"), key=lambda path: path.stat().st_mtime, reverse=True)
-    other_pulls = [path for path in directories if path != current]
-    for path in other_pulls[keep_count:]:
-        shutil.rmtree(path, ignore_errors=True)
 
 
 def _digest(content: UnpackedImage, rootfs: Path, check_cancelled: CancelCheck) -> str:

@@ -12,7 +12,7 @@ from typing import BinaryIO
 
 import trio
 
-from node.images.errors import ArchiveError, FetchInterrupted, ImageError, storage_error
+from node.images.errors import ArchiveError, FetchInterrupted, ImageError, RegistryBusy, storage_error
 
 ATTEMPTS_MAX = 5
 BACKOFF_S = 0.2
@@ -52,6 +52,8 @@ async def download_resuming(target: Path, open_stream: OpenStream, bytes_max: in
     while True:
         try:
             await download(target, open_stream(offset), bytes_max)
+        except RegistryBusy:
+            raise  # The caller waits for as long as the registry requests.
         except (FetchInterrupted, OSError) as error:
             previous_offset = offset
             offset = await trio.to_thread.run_sync(_size_bytes, target)

@@ -41,3 +41,11 @@ class ImageUnreachable(ImageError):
 
 class FetchInterrupted(ImageError):
     """The transfer from a peer was interrupted and can be resumed."""
+
+
+class RegistryBusy(FetchInterrupted):
+    """A registry or its token service is overloaded or limits its clients, and accepts no retry for `delay_s`."""
+
+    def __init__(self, message: str, delay_s: float = 0.0) -> None:
+        super().__init__(message)
+        self.delay_s = delay_s

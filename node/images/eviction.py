@@ -133,5 +133,9 @@ class ImageSpace:
                 "bytes (images.disk_bytes_max) are taken by images that are in use or that no other node has."
             )
 
+    @property
+    def free_bytes(self) -> int:
+        return self._bytes_max - self._stored_bytes() - self._expected_bytes
+
     def _fits(self, size_bytes: int) -> bool:
-        return self._stored_bytes() + self._expected_bytes + size_bytes <= self._bytes_max
+        return size_bytes <= self.free_bytes

@@ -19,7 +19,7 @@ from pathlib import Path
 from cluster.store.replica import next_version
 from node.base import lab_hints, logs
 from node.base.config.sections import ImagesSection
-from node.base.errors import Busy, Conflict, NodeError, NotFound, PeerError, UnknownImage
+from node.base.errors import KEEP_IMAGE, Busy, Conflict, NodeError, NotFound, PeerError, UnknownImage
 from node.images.build import BuildRequest
 from node.images.config import EMPTY
 from node.images.errors import FetchInterrupted, ImageError, ImageUnreachable
@@ -40,15 +40,16 @@ from node.images.registry.cluster_pulls import ClusterPulls, pull_key
 from node.images.registry.errors import RegistryRefused
 from node.images.stack import ImageStack
 from node.images.store import Image, ImageStore
+from node.images.tag_lookup import TagLookup, find_pin
 from node.images.transfer import ImageTransfers
 from node.images.user_names import REGISTRY, namespace, owned_name
 from node.peers.dependents import Dependents
 from node.peers.method import DECIMAL, TEXT, Method, optional
 from node.peers.rpc import Peers, call_all
 from node.store.kinds import version_of
-from scheduler.dependencies import CONTAINER
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.placement.image_locality import encode as holdings
+from scheduler.queries.dependencies import CONTAINER
 
 SOURCES_MAX = 3
 CALL_TIMEOUT_S = 2.0
@@ -130,18 +131,20 @@ class ImageExchange:
 
     # --- names
 
-    async def digest_of(self, reference: str, owner: str = "") -> str:
+    async def digest_of(
+        self, reference: str, owner: str = "", *, may_pull: bool = True, lookup: TagLookup | None = None
+    ) -> str:
         """Resolve an image reference to digests, with `owner`'s own images first.
 
-        Raises UnknownImage if it cannot be resolved.
+        Raises UnknownImage if it cannot be resolved. A deployment passes a `lookup`.
         """
         try:
             parts = split_stack(reference)
         except ImageError as error:
             raise UnknownImage(reference, str(error)) from None
-        return join_stack([await self._digest_of(part, owner) for part in parts])
+        return join_stack([await self._digest_of(part, owner, lookup, may_pull=may_pull) for part in parts])
 
-    async def _digest_of(self, reference: str, owner: str) -> str:
+    async def _digest_of(self, reference: str, owner: str, lookup: TagLookup | None, *, may_pull: bool) -> str:
         if is_digest(reference):
             if self.store.resolve(reference) is None and not await self._some_holders(reference):
                 raise UnknownImage(reference, "No reachable node has this image.")
@@ -159,7 +162,14 @@ class ImageExchange:
         entry = self._names.find(str(private_name)) or self._names.find(str(name))
         if entry is not None and not entry.registry_digest:
             return entry.digest
-        return await self._resolve_at_registry(name, entry)
+        if may_pull:
+            pin = await self._resolve_at_registry(name, entry, lookup or TagLookup(), fresh=lookup is not None)
+            if lookup is not None:
+                lookup.resolved.append(pin)
+            return pin
+        if entry is None:
+            raise UnknownImage(reference, "It is missing, and the pull policy is never. Run `fofoca image pull`.")
+        return f"{name}@{entry.registry_digest}"
 
     async def _resolve_pinned(self, reference: str, name: ImageName, digest: str) -> str:
         """Resolve NAME@DIGEST to content stored in the cluster, or else to a registry reference."""
@@ -172,21 +182,29 @@ class ImageExchange:
             return f"{name}@{digest}"
         return f"{name.name}@{digest}"
 
-    async def _resolve_at_registry(self, name: ImageName, known: NamedImage | None) -> str:
-        """Resolve a tag at its registry. If the registry is unreachable, fall back to the last known digest."""
-        last_pin = f"{name}@{known.registry_digest}" if known is not None else ""
+    async def _resolve_at_registry(
+        self, name: ImageName, known: NamedImage | None, lookup: TagLookup, *, fresh: bool
+    ) -> str:
+        """Resolve a tag at its registry. If that is unreachable, fall back to the running or last known digest."""
+        # The last known digest can be that of a release that was rolled back.
+        last_pin = find_pin(lookup.running, name) or (f"{name}@{known.registry_digest}" if known is not None else "")
+        planned_pin = last_pin if lookup.pins == KEEP_IMAGE else find_pin(lookup.pins, name)
+        if planned_pin:
+            return planned_pin
         if self.pulls is None or not self.pulls.is_allowed(name.name) or name.name.startswith(REGISTRY):
             if last_pin:
+                lookup.unchecked.append(f"The registry {origin_of(name.name).host} is not allowed in this cluster.")
                 return last_pin
             raise UnknownImage(str(name), self._not_allowed_message(name))
         try:
-            return await self.pulls.pin(name.name, name.tag)
+            return await self.pulls.pin(name.name, name.tag, fresh=fresh)
         except RegistryRefused as error:
             raise UnknownImage(str(name), str(error)) from None
         except FetchInterrupted as error:
             if not last_pin:
                 raise
             log.warning("registry is unreachable, using the last known image", why=str(error))
+            lookup.unchecked.append(str(error))
             return last_pin
 
     def _not_allowed_message(self, name: ImageName) -> str:

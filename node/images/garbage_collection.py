@@ -25,7 +25,7 @@ from node.images.eviction import UnusedImage
 from node.images.names import ImageNames
 from node.images.store import ImageStore
 from node.peers.dependents import Dependents, Findings
-from scheduler.dependencies import DataKind
+from scheduler.queries.dependencies import DataKind
 
 SWEEP_INTERVAL_S = 300.0
 REMOVAL_S = 60.0
@@ -87,12 +87,12 @@ class ImageGarbageCollector:
         return await self._remove([idle for idle in unused if not await self._is_referenced(idle.digest)])
 
     async def prune(self, unused_for_s: float, dry_run: bool) -> list[UnusedImage]:
-        """Remove and return all expendable images that have been unused for `unused_for_s`."""
+        """Remove and return all expendable images and cached layers that have been unused for `unused_for_s`."""
         pruned = []
         for idle in self._unused(unused_for_s):
             if await self.expendable(idle.digest, dry_run=dry_run, keep_second_copy=True):
                 pruned += [idle] if dry_run else await self._remove([idle])
-        return pruned
+        return pruned + await self._store.blobs.trim(0, time.time() - unused_for_s, dry_run)
 
     async def expendable(self, digest: str, *, dry_run: bool = False, keep_second_copy: bool = False) -> bool:
         """Return whether this node's copy can be removed without loss to the cluster."""

@@ -33,6 +33,7 @@ from node.images import disk_layout, shared_files
 from node.images.archive.canonical_tar import CanonicalTar
 from node.images.archive.entries import ArchiveLimits
 from node.images.archive.image_archive import ArchiveFile
+from node.images.blob_cache import BlobCache
 from node.images.build import BuildRequest
 from node.images.config import EMPTY, ImageConfig
 from node.images.disk_layout import ImageMetadata
@@ -50,13 +51,12 @@ else:
 IMPORTS_AT_ONCE_MAX = 2
 EXPORT_CHUNK_BYTES = 1024 * 1024
 DISK_BYTES_MAX = 64 << 30
+LAYER_CACHE_BYTES_MAX = 10 << 30
 TAR_ENTRY_BYTES_MAX = 4 << 10
 """The maximum overhead of a tar entry, including long names."""
 SHARING_IMAGES_MAX = 32
 """The number of recently used images that are searched for the files of a new image."""
 EXPORT = "an export"
-PARTIAL_PULLS_MAX = 4
-"""The number of interrupted pulls whose blobs are retained for a retry."""
 
 log = logs.get("images")
 
@@ -102,7 +102,8 @@ class ImageStore:
     ) -> None:
         self._directory = directory
         self._incoming = directory / "incoming"
-        self._pulls = directory / "pulls"
+        self.blobs = BlobCache(directory / "pulls/blobs")
+        self.blob_bytes_max = LAYER_CACHE_BYTES_MAX
         bounds = bounds or ArchiveLimits()
         # Stop reading and unpacking an image that can never fit, because it occupies the disk in the meantime.
         self._bounds = replace(bounds, total_bytes_max=min(bounds.total_bytes_max, disk_bytes_max))
@@ -251,21 +252,18 @@ class ImageStore:
     def pull_bytes_max(self) -> int:
         return self._archive_bytes_max
 
-    def pull_directory(self, key: str) -> Path:
-        return self._pulls / key.replace("/", "-").replace(" ", "-").replace(":", "-")
-
     async def free_space(self, size_bytes: int) -> None:
         """Evict images until `size_bytes` fit. Raises NoSpace if that is impossible."""
         async with self.space.reserve(size_bytes):
-            pass
+            await self.trim_blobs()
+
+    async def trim_blobs(self) -> None:
+        """Shrink the layer cache to its own limit, and to the space that the images leave free."""
+        await self.blobs.trim(min(self.blob_bytes_max, self.space.free_bytes))
 
     async def import_pulled(self, key: str, config: ArchiveFile, layers: Sequence[ArchiveFile]) -> Image:
-        """Import a pulled image and delete its downloaded blobs. Raises ArchiveError on failure."""
-        directory = self.pull_directory(key)
-        image = await self._import_source(sources.from_layers(config, layers, self._bounds), name=None, pulled=(key,))
-        await _run_in_thread_shielded(partial(shutil.rmtree, directory, ignore_errors=True))
-        await _run_in_thread_shielded(partial(disk_layout.clear_old_pulls, self._pulls, PARTIAL_PULLS_MAX, directory))
-        return image
+        """Import a pulled image. Raises ArchiveError on failure."""
+        return await self._import_source(sources.from_layers(config, layers, self._bounds), name=None, pulled=(key,))
 
     async def mark_pulled(self, digest: str, key: str, stop_signal: str) -> None:
         """Record the registry key of an image that was fetched from another node. Raises ImageError on failure."""
@@ -378,8 +376,7 @@ class ImageStore:
             await self._import_source(sources.from_root_tar(archive, self._bounds), name=None, expected_digest=digest)
 
         while parse_digest(digest) not in self._stored:
-            async with self.space.reserve(size_bytes):
-                pass  # Fail before the transfer if there is no space.
+            await self.free_space(size_bytes)  # Fail before the transfer if there is no space.
             await self._fetches.fetch(disk_layout.hex_of(digest), open_stream, store, size_bytes)
         async with self._index_lock:
             self._require(digest)
@@ -411,6 +408,7 @@ class ImageStore:
                 raise ArchiveError(f"The image has the digest {metadata.digest}, but {expected_digest} was expected.")
             needed_bytes = 0 if metadata.digest in self._stored else metadata.size_bytes - saved_bytes
             async with self.space.reserve(needed_bytes), self._index_lock:
+                await self.trim_blobs()
                 is_new = metadata.digest not in self._stored
                 metadata = await self._publish(directory, metadata)
                 if is_new and self._saved_bytes is not None:
@@ -454,6 +452,8 @@ class ImageStore:
     def _load(self) -> None:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         disk_layout.clear_incoming(self._incoming)
+        for path in self._directory.glob("pulls/sha256-*"):  # Releases up to 0.8 stored blobs for each image.
+            shutil.rmtree(path, ignore_errors=True)
         for path in self._directory.iterdir():
             metadata = disk_layout.read_metadata(path)
             if metadata is not None:

@@ -75,7 +75,7 @@ def leftovers(known_pids: Iterable[int] = ()) -> Iterator[str]:
 
 
 # The last name is the host process's module in the released version, whose labs may still be running.
-HOST_PROCESSES = {b"node.lab.host_process", b"node.lab.relay", b"node.lab.dns_relay", b"node.lab.keeper"}
+HOST_PROCESSES = {b"node.lab." + name for name in (b"host_process", b"relay", b"dns_relay", b"keeper", b"power_switch")}
 
 
 def _lab_pids() -> list[int]:

@@ -49,6 +49,7 @@ class NodeShape:
     overcommit_cpu: float | None = 1.0
     overcommit_memory: float | None = 1.0
     catalogue: str | None = None
+    has_power_switch: bool = False
 
 
 @dataclass(frozen=True)
@@ -159,6 +160,8 @@ def write(
             **({"catalogue": shape.catalogue} if shape.catalogue else {}),
         },
     }
+    if shape.has_power_switch:
+        sections["power"] = {f"{action}_program": str(layout.power_program(action)) for action in ("off", "on")}
     if runtime == "lxc":
         layout.public_sockets_directory().mkdir(exist_ok=True)
         layout.public_sockets_directory().chmod(0o755)

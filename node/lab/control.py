@@ -108,6 +108,12 @@ def kill_host(name: str) -> None:
 
 def start(name: str) -> bool:
     """Restart a node's agent, and its host if that is powered off. Return whether the agent responds."""
+    node = power_on(name)
+    return wait_until_responsive(running(), node, START_TIMEOUT_S)
+
+
+def power_on(name: str) -> state.LabNode:
+    """Like `start`, but do not wait for the agent."""
     with locked():
         lab = running()
         node = node_of(lab, name)
@@ -121,7 +127,7 @@ def start(name: str) -> bool:
             Path(node.data).mkdir(mode=0o711, exist_ok=True)  # its disk may have been deleted
             node = hosts.switch_on(node)
             state.store(lab.with_node(node))
-    return wait_until_responsive(lab, node, START_TIMEOUT_S)
+    return node
 
 
 def cut(name: str, others: Sequence[str]) -> list[str]:
@@ -191,6 +197,8 @@ def _build(plan: LabPlan, progress: Progress) -> Lab:
         lab = hosts.start_relay(lab)
         configuration.write_hosts(lab.nodes)
     configuration.create_key()
+    if plan.shape.has_power_switch:
+        hosts.start_power_switch()
     lab = lab._replace(token=administrator.new_token())
     for node, endpoint in zip(lab.nodes, endpoints, strict=True):
         Path(node.data).mkdir(mode=0o711, parents=True)  # unprivileged containers must traverse it

@@ -21,3 +21,7 @@ class LabMisuse(LabFailure):
     """The request is invalid, for example because no lab is running or the node does not exist."""
 
     exit_code = 2
+
+
+class LabBusy(LabFailure):
+    """Another command holds the lab's lock."""

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shlex
 import subprocess
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -97,6 +98,21 @@ def start_dns_relay() -> None:
     result = _run_detached(command, cgroups.detect().hierarchies)
     if result.returncode != 0:
         raise LabFailure("Cannot start the DNS relay, which --online needs. Its output is:", result.stderr.splitlines())
+
+
+def start_power_switch() -> None:
+    """Write the programs with which the agents switch nodes off and on, and start their server. Raises LabFailure."""
+    switch = [*RUN_MODULE, "node.lab.power_switch"]
+    socket_path = str(layout.state_directory() / "power.sock")
+    layout.data_directory().mkdir(parents=True, exist_ok=True)
+    for action in ("off", "on"):
+        program = layout.power_program(action)
+        program.write_text(f'#!/bin/sh\nexec {shlex.join(switch)} {action} "$1" {shlex.quote(socket_path)}\n')
+        program.chmod(0o700)
+    command = [*switch, "serve", f"{layout.data_directory()}/", socket_path]
+    result = _run_detached(command, cgroups.detect().hierarchies)
+    if result.returncode != 0:
+        raise LabFailure("Cannot start the lab's power switch. Its output is:", result.stderr.splitlines())
 
 
 def switch_on(node: LabNode) -> LabNode:

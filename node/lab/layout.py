@@ -63,6 +63,11 @@ def data_directory() -> Path:
     return user_directory(resource_name()) / "nodes"
 
 
+def power_program(action: str) -> Path:
+    """Return the program that switches a node "off" or "on". The state directory may forbid programs."""
+    return data_directory() / f"power-{action}"
+
+
 def relayed_ports_path() -> Path:
     return state_directory() / "ports.json"
 

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from node.lab import layout
-from node.lab.errors import LabFailure
+from node.lab.errors import LabBusy, LabFailure
 
 
 @contextlib.contextmanager
@@ -40,7 +40,7 @@ def _take_lock(path: Path) -> int:
                 return descriptor
         except BlockingIOError:
             os.close(descriptor)
-            raise LabFailure("Another lab command is running. Try again when it has finished.") from None
+            raise LabBusy("Another lab command is running. Try again when it has finished.") from None
         except FileNotFoundError:
             pass
         os.close(descriptor)

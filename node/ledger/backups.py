@@ -14,10 +14,9 @@ import trio
 from node.base.errors import Conflict, DiskFull
 from node.ledger.origin import LedgerOrigin, origin
 from node.ledger.protocol import LedgerCorrupt, LedgerFull
-from node.ledger.reduced_rows import REDUCED_SINCE, reductions
+from node.ledger.reduced_rows import reductions
 from node.ledger.row_check import check_rows
 from node.ledger.sqlite import database_file
-from scheduler.model.cluster_version import ActiveVersion
 
 CHUNK_BYTES = 1 << 20
 CopyLedger: TypeAlias = Callable[[Path, LedgerOrigin], Awaitable[None]]
@@ -38,16 +37,16 @@ class LedgerBackups:
         self._path.unlink(missing_ok=True)  # left by an agent killed during a backup
         self._lock = trio.Lock()
 
-    async def make(self, version: ActiveVersion | None = None) -> AsyncGenerator[bytes, None]:
+    async def make(self, *, for_clients: bool = False) -> AsyncGenerator[bytes, None]:
         """Copy the current ledger and return a stream of its bytes. Raises DiskFull or LedgerError on failure.
 
-        With the cluster's `version`, the copy is validated and prepared for clients. Damage then raises Conflict.
+        With `for_clients`, the copy is validated and its rows are reduced. Damage then raises Conflict.
         """
         async with self._lock:
             try:
                 await self._copy(self._path, origin("backup", self._home, self._cluster))
-                if version is not None:
-                    await trio.to_thread.run_sync(_prepare_for_clients, self._path, version)
+                if for_clients:
+                    await trio.to_thread.run_sync(_prepare_for_clients, self._path)
                 file_fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
             except LedgerFull:
                 raise DiskFull(
@@ -58,13 +57,12 @@ class LedgerBackups:
         return _chunks(file_fd)
 
 
-def _prepare_for_clients(path: Path, version: ActiveVersion) -> None:
+def _prepare_for_clients(path: Path) -> None:
     try:
         with closing(database_file.connect_to_copy(path)) as connection:
             rows = database_file.read_all(connection, path)
         check_rows(rows, "its copy")
-        if version.allows(REDUCED_SINCE):
-            database_file.reduce_copy(path, list(reductions(rows)))
+        database_file.reduce_copy(path, list(reductions(rows)))
     except LedgerCorrupt as error:
         raise Conflict(f"Cannot back up the ledger. {error}") from None
     except (sqlite3.Error, OSError) as error:

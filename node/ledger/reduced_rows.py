@@ -15,9 +15,6 @@ from scheduler.model.actions import Change, Delete, Put
 from scheduler.model.reduction import Reducer, Unreadable
 from scheduler.model.released_names import RELEASED_NAMES
 
-REDUCED_SINCE = 8
-"""The first cluster version whose backups are reduced. Before it, release 0.7 must be able to restore them."""
-
 
 def reductions(rows: Content) -> Iterator[Change]:
     """Yield a change for each row that those releases cannot decode. The rows must have passed `check_rows`."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter
 from typing import Annotated, Literal
@@ -11,7 +12,7 @@ import msgspec
 from cluster.operations import When
 from fofoca.documents import ServiceDocument
 from fofoca.routes import API
-from node.base.errors import ApiProblem
+from node.base.errors import KEEP_IMAGE, UNCHECKED_TAG, ApiProblem
 from node.operations.deployment_undo import NoteServices, RestoreServices
 from node.operations.program import (
     FAILED,
@@ -53,6 +54,11 @@ class ProjectService(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def runs_once(self) -> bool:
         return self.awaited == "service_completed_successfully"
+
+    @property
+    def image(self) -> str:
+        """The image's name without the default tag."""
+        return str(self.definition.get("image", "")).removesuffix(":latest")
 
     @property
     def ports(self) -> dict[tuple[int, str], Definition]:
@@ -143,22 +149,31 @@ class RecordProject(Step, frozen=True):
         yield API.record_project_version(self.project, {"depends_on": self.depends_on}, owner=self.owner)
 
 
-def check_project(owner: str | None, body: ProjectBody) -> Program[ProjectPlan]:
-    """Check all services against the cluster without changing anything. Raises ApiProblem with the member `service`."""
+def check_project(owner: str | None, body: ProjectBody, *, has_nat: bool = False) -> Program[ProjectPlan]:
+    """Check all services against the cluster without changing anything. Raises ApiProblem with the member `service`.
+
+    `has_nat` means that the cluster has several nodes in `nat` mode.
+    """
     _check_distinct_ports(body.services)
     plans: dict[str, ServiceDocument] = {}
     replaced = set(body.remove)
     bodies = []
+    pins_by_image: dict[str, str] = {}
     for service in body.services:
+        pins = pins_by_image.get(service.image)
         try:
-            plan = plans[service.name] = yield from _check_service(service, owner, replaced, body.shared_volumes)
+            plan = plans[service.name] = yield from _check_service(service, owner, replaced, body.shared_volumes, pins)
         except ApiProblem as error:
             raise reworded(error, str(error), service=service.name) from None
+        if "pins" in plan and not _tag_warnings(plan):
+            pins_by_image[service.image] = plan["pins"]
         if service.force_recreate and any(instance["action"] == "keep" for instance in plan["instances"]):
             plan["instances"] = [
                 {**instance, "action": instance["action"].replace("keep", "replace")} for instance in plan["instances"]
             ]
             plan["version"] = max(plan["failed_version"] or 0, *plan["versions"]) + 1
+        if has_nat and (unreachable := _nat_warnings(service, body)):
+            plan["warnings"] = [*plan.get("warnings", ()), *unreachable]
         replaced.add(plan["name"])
         service_fields = {} if service.runs_once else {"name": plan["name"], "replicas": plan["replicas"]}
         bodies.append(service.as_job() | service_fields)
@@ -173,17 +188,55 @@ def check_project(owner: str | None, body: ProjectBody) -> Program[ProjectPlan]:
     return ProjectPlan(plans, volumes=placed["nodes"], would_fail=[])
 
 
+def _nat_warnings(service: ProjectService, body: ProjectBody) -> tuple[str, ...]:
+    """Return a warning if the services that depend on `service` may run on nodes that cannot reach it in `nat` mode."""
+    definition = service.definition
+    is_published = any(not (port.get("local") or port.get("loopback")) for port in service.ports.values())
+    has_own_network = definition.get("network") not in ("host", "none")
+    is_on_every_node = definition.get("deploy", {}).get("is_global")
+    pins = {rule for rule in map(str, definition.get("constraints", ())) if re.fullmatch("node=[^,]+", rule)}
+    dependents = (other for other in body.services if service.name in other.depends_on)
+    clients = [other.name for other in dependents if pins.isdisjoint(map(str, other.definition.get("constraints", ())))]
+    if not clients or is_published or service.runs_once or is_on_every_node or not has_own_network:
+        return ()
+    return (
+        f"{', '.join(clients)} cannot reach {service.name} from another node, because network.mode is nat. Publish the "
+        f"port of {service.name} with `ports`, place these services on one node with the constraint "
+        "`node.hostname == NODE`, or ask an operator for routed mode",
+    )
+
+
+def _tag_warnings(plan: ServiceDocument) -> tuple[str, ...]:
+    return tuple(text for text in plan.get("warnings", ()) if text.startswith(UNCHECKED_TAG))
+
+
+def _planned_pins(service: ProjectService, body: ProjectBody, plans: Mapping[str, ServiceDocument]) -> str | None:
+    """Return the digests that a service is deployed with, so that a tag that moves later has no effect.
+
+    If the tag could not be checked, a running service keeps its image, and the others with that tag use the same one.
+    """
+    plan = plans[service.name]
+    if "pins" not in plan or not _tag_warnings(plan):
+        return plan.get("pins")
+    if plan["instances"]:
+        return KEEP_IMAGE
+    siblings = (plans[other.name] for other in body.services if other.image == service.image)
+    return next((other["pins"] for other in siblings if other["instances"] and "pins" in other), plan["pins"])
+
+
 def require_feasible(plan: ProjectPlan) -> None:
     if plan.would_fail:
         raise problem(f"{' '.join(plan.would_fail)} Nothing was changed.", FAILED)
 
 
 def _check_service(
-    service: ProjectService, owner: str | None, replaced: Collection[str], shared: bool
+    service: ProjectService, owner: str | None, replaced: Collection[str], shared: bool, pins: str | None
 ) -> Program[ServiceDocument]:
     """Return the plan of one service. It may take over ports from the services in `replaced`, which change first."""
-    query = {"shared": 1 if shared else None, "owner": owner, "plan": 1}
+    query = {"shared": 1 if shared else None, "owner": owner, "plan": 1, "pins": pins}
     body = service.as_job() if service.runs_once else service.definition
+    if service.runs_once and service.definition.get("deploy", {}).get("pull") == "always":
+        body["deploy"] = {"pull": "always"}
     try:
         return (yield from call(API.deploy_service(service.name, body, **query)))
     except ApiProblem as error:
@@ -219,7 +272,9 @@ def _check_distinct_ports(services: Iterable[ProjectService]) -> None:
                     )
 
 
-def plan_deployment(project: str, owner: str | None, body: ProjectBody, key: str = "") -> Program[Plan]:
+def plan_deployment(
+    project: str, owner: str | None, body: ProjectBody, key: str = "", *, has_nat: bool = False
+) -> Program[Plan]:
     """Plan a deployment. `key` must be unique, and keeps a repeated step from running a job twice."""
     checked = yield from check_project(owner, body)
     require_feasible(checked)
@@ -232,11 +287,16 @@ def plan_deployment(project: str, owner: str | None, body: ProjectBody, key: str
     if checked.volumes:
         steps.append(PlaceVolumes([service.as_job() for service in body.services], owner=owner))
     for service in body.services:
+        pins = _planned_pins(service, body, checked.services)
+        warnings = _tag_warnings(checked.services[service.name]) if pins or service.runs_once else ()
         if service.runs_once:
             job_key = f"{key}-{len(steps)}" if key else None
-            steps += [RunOnce(service.name, service.as_job(), job_key, owner=owner), AwaitJob(service.name)]
+            run = RunOnce(service.name, service.as_job(), job_key, warnings, pins, owner=owner)
+            steps += [run, AwaitJob(service.name)]
             continue
-        steps.append(Deploy(service.name, service.definition, body.shared_volumes, service.force_recreate, owner=owner))
+        warnings += _nat_warnings(service, body) if has_nat else ()
+        shared, recreate = body.shared_volumes, service.force_recreate
+        steps.append(Deploy(service.name, service.definition, shared, recreate, warnings, pins, owner=owner))
         if service.awaited == "service_healthy" or (service.awaited and not body.detach):
             only_started = service.awaited == "service_started"
             steps.append(AwaitServices((service.name,), only_started, monitored=body.rollback_on_failure, owner=owner))

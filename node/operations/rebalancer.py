@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import secrets
 import time
+from collections.abc import Callable
 
 import trio
 
@@ -100,16 +101,17 @@ class Rebalancer:
     def _budget(self) -> int:
         return self._machine.cluster_settings.policy.rebalance_moves_per_hour
 
-    async def run(self) -> None:
+    async def run(self, needed: Callable[[], frozenset[str]]) -> None:
         """Rebalance automatically while that is enabled and this is the first running host by name.
 
         Two consecutive checks must select the same source, so that a brief peak or a restart moves nothing.
+        `needed` returns the hosts that must stay awake now. A host's inventory can report that several seconds late.
         """
         previous_sources: set[str] = set()
         while True:
             await trio.sleep(CHECK_S)
             try:
-                plan = await self._plan_if_due()
+                plan = await self._plan_if_due(needed)
                 sources = {move.source for move in plan.moves} if plan else set()
                 if plan is not None and sources and sources <= previous_sources:
                     await self._start(plan)
@@ -118,20 +120,31 @@ class Rebalancer:
             except NodeError as error:
                 log.warning("cannot rebalance automatically", why=str(error))
 
-    async def _plan_if_due(self) -> RebalancePlan | None:
+    async def _plan_if_due(self, needed: Callable[[], frozenset[str]]) -> RebalancePlan | None:
         history = (self._history.get(HISTORY_NAME) or History()).at(time.time())
         if history.spent >= self._budget or self._hosts()[:1] != [self._peers.name] or self._unfinished():
             return None
         inventories = await self.inventories()
         demands = await self.demands()
-        return await trio.to_thread.run_sync(plan_automatically, inventories, demands, history, self._budget)
+        power = self._machine.cluster_settings.power
+        packs = power.enabled and power.pack
+        return await trio.to_thread.run_sync(
+            plan_automatically,
+            inventories,
+            demands,
+            history,
+            self._budget,
+            packs,
+            needed() if packs else (),
+            power.spare,
+        )
 
     async def _start(self, plan: RebalancePlan) -> None:
         await self.record(plan, is_automatic=True)
         output = Output()
         for move in plan.moves:
             output.add(progress(f"Planned {move.service} from {move.source} to {move.target}: {move.reason}."))
-        steps = steps_for(plan, secrets.token_hex(8), self._machine.version, is_automatic=True)
+        steps = steps_for(plan, secrets.token_hex(8), is_automatic=True)
         await self._operations.start(
             AUTOMATIC, AUTOMATIC.principal.name, KIND, "the cluster", plan=steps, output=output, busy=()
         )

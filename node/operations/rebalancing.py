@@ -8,7 +8,6 @@ from cluster.operations import When
 from fofoca.documents import InstanceMoveBody
 from fofoca.routes import API
 from node.operations.program import FAILED, Memo, Pause, Plan, Program, Step, problem, result, unless_missing, warning
-from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.condition import shorten_text
 from scheduler.model.rebalance import RebalancePlan, Room
 
@@ -116,7 +115,7 @@ class CheckMoves(Step, frozen=True):
         yield result("The rebalance is complete.")
 
 
-def steps_for(plan: RebalancePlan, key: str, version: ActiveVersion, *, is_automatic: bool) -> Plan:
+def steps_for(plan: RebalancePlan, key: str, *, is_automatic: bool) -> Plan:
     """Return the operation for a plan. `key` is unique. Only an operator's rebalance changes the queue's order."""
     first_for_s = 0.0 if is_automatic or plan.room is None else FIRST_FOR_S
     last_moves = {move.instance: move for move in plan.moves}
@@ -134,7 +133,7 @@ def steps_for(plan: RebalancePlan, key: str, version: ActiveVersion, *, is_autom
                 room=plan.room,
                 first_for_s=first_for_s,
                 moves_again=moves_again,
-                reason=shorten_text(f"{move.reason} ({origin})") if version.allows(8) else "",
+                reason=shorten_text(f"{move.reason} ({origin})"),
             )
         )
     steps.append(CheckMoves(len(plan.moves)))

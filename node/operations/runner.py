@@ -6,7 +6,7 @@ import dataclasses
 import secrets
 import time
 import zlib
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
 from typing import Any, TypeVar, Union
@@ -37,11 +37,11 @@ from node.base.security.tokens import Principal
 from node.operations import containers, project_versions, rebalancing, restores
 from node.operations.payloads import Payloads
 from node.operations.program import FAILED, Activity, Memo, Pause, Plan, Program, Step, perform, problem
-from node.operations.references import references_of
 from node.operations.volumes import abandon_transfer
 from node.store.kinds import Reference
 from node.store.store import Store
 from node.store.tables import Kind, Table
+from scheduler.queries.dependencies import DataKind
 
 __all__ = ["OPERATIONS", "PROJECTS", "Caller", "Operations", "Output", "containers", "drive", "rebalancing", "restores"]
 
@@ -445,3 +445,25 @@ class Operations:
                 await trio.sleep(RETRY_S)
             else:
                 return
+
+
+def references_of(operation: Operation, steps: Iterable[Step]) -> Iterator[Reference]:
+    """Yield the data in the field `body` of the steps, which holds a definition that is not submitted yet.
+
+    An image that is given by name is resolved only when its step runs, and its name protects it until then.
+    """
+    label = f"operation {operation.id}"
+    for step in steps:
+        body = getattr(step, "body", {})
+        owner = step.owner or operation.owner
+        files = body.get("files") or {}
+        digests = list(files.get("uploads") or ())
+        digests += [content["digest"] for content in files.get("contents") or ()]
+        for digest in digests:
+            yield Reference(DataKind.UPLOAD, f"{owner}/{digest}", label)
+        for source in files.get("inputs") or ():
+            yield Reference(DataKind.INPUT, f"{owner}/{source['job']}", label)
+        for image in (body.get("image") or "").split(";"):
+            digest = image.rpartition("@")[2]
+            if digest.startswith("sha256:"):
+                yield Reference(DataKind.IMAGE, digest, label)

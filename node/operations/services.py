@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from fofoca.documents import JobDocument, ServiceDocument
 from fofoca.routes import API
 from node.base.errors import ApiProblem
@@ -21,10 +23,14 @@ from node.operations.program import (
     result,
     unless_missing,
     user_name,
+    warning,
     warnings_of,
 )
 
+Versions = Sequence[tuple[str, int]]
 POLL_S = 10.0
+WATCH_S = 2.0
+"""The interval at which a monitored deployment checks its other services."""
 ROLLBACK_S_MAX = 60.0
 """How long to wait for the rollback to the previous version after a deployment has failed."""
 EARLIER = "earlier services"
@@ -38,19 +44,23 @@ class Deploy(Step, frozen=True):
     body: Definition
     shared: bool = False
     recreate: bool = False
+    warnings: tuple[str, ...] = ()
+    pins: str | None = None
 
     @property
     def title(self) -> str:
         return f"deploy {self.name}"
 
     def perform(self, memo: Memo) -> Program[None]:
-        query = {"shared": 1 if self.shared else None, "owner": self.owner}
+        query = {"shared": 1 if self.shared else None, "owner": self.owner, "pins": self.pins}
         if self.recreate:
             planned = yield from call(API.deploy_service(self.name, self.body, **query, plan=1))
         else:
             planned = None
         status = yield from call(API.deploy_service(self.name, self.body, **query))
         yield from warnings_of(status)
+        for text in self.warnings:
+            yield warning(text)
         if planned is not None and any(instance["action"] == "keep" for instance in planned["instances"]):
             status = yield from call(API.restart_service(status["name"], owner=self.owner))
         remember(memo, self.name, status)
@@ -118,7 +128,7 @@ class AwaitServices(Step, frozen=True):
 
     `only_started` accepts a service that runs but is unhealthy, because it may in turn need its dependents. A later
     step must then wait for it again. `detach` reports the services without waiting. `monitored` also waits until the
-    versions that have changed since `NoteServices` are proved.
+    versions that have changed since `NoteServices` are proved, and fails as soon as any of them does.
     """
 
     names: tuple[str, ...]
@@ -138,7 +148,7 @@ class AwaitServices(Step, frozen=True):
             try:
                 yield from self._await(memo, key)
             except ApiProblem as error:
-                if is_temporary(error):
+                if is_temporary(error) or self.monitored:
                     raise
                 errors.append(str(error))
         if errors:
@@ -149,8 +159,11 @@ class AwaitServices(Step, frozen=True):
         status = yield from call(API.get_service(name, owner=self.owner))
         earlier = {earlier_name: number for earlier_name, number, _ in memo.get(EARLIER, ())}
         monitored = self.monitored and earlier.get(name) != version
+        # The other entries of the memo belong to jobs.
+        pending = [entry for other, entry in memo.items() if other not in (key, EARLIER) and not isinstance(entry, int)]
+        others = [(other, number) for other, number in pending if self.monitored and earlier.get(other) != number]
         if not self.detach:
-            status = yield from follow(status, version, self.owner, monitored=monitored)
+            status = yield from follow(status, version, self.owner, monitored=monitored, others=others)
         if self.only_started and status["version"] == version and _unhealthy_reason(status):
             return
         yield result(summary(status))
@@ -165,14 +178,18 @@ class RunOnce(Step, frozen=True):
     name: str
     body: Definition
     key: str | None = None
+    warnings: tuple[str, ...] = ()
+    pins: str | None = None
 
     @property
     def title(self) -> str:
         return f"run {self.name}"
 
     def perform(self, memo: Memo) -> Program[None]:
+        for text in self.warnings:
+            yield warning(text)
         yield from self._await_earlier_jobs()
-        accepted = yield from call(API.submit_job(self.body, key=self.key, owner=self.owner))
+        accepted = yield from call(API.submit_job(self.body, key=self.key, pins=self.pins, owner=self.owner))
         memo[self.name] = accepted["id"]
         yield progress(f"{self.name}: running once as job {accepted['id']}")
 
@@ -222,11 +239,12 @@ def remember(memo: Memo, key: str, status: ServiceDocument) -> None:
 
 
 def follow(
-    status: ServiceDocument, version: int, owner: str | None, *, monitored: bool = False
+    status: ServiceDocument, version: int, owner: str | None, *, monitored: bool = False, others: Versions = ()
 ) -> Program[ServiceDocument]:
     """Report a deployment's progress until the service settles, possibly on another version. Return its last status.
 
-    With `monitored`, wait for the monitoring period even if the service does not request that.
+    With `monitored`, wait for the monitoring period even if the service does not request that. `others` has the new
+    versions of further services. Raises ApiProblem as soon as one of them fails.
     """
     name = status["name"]
     reported = ""
@@ -244,7 +262,13 @@ def follow(
                 rollback_started_s = now_s
             if now_s - rollback_started_s > ROLLBACK_S_MAX:
                 break
-        status = yield from call(API.get_service(name, wait_s=POLL_S, revision=status["revision"], owner=owner))
+        for other, number in others:
+            other_status = yield from call(API.get_service(other, owner=owner))
+            # An unhealthy service may recover once its dependents run.
+            if other_status["version"] != number or not _unhealthy_reason(other_status):
+                require_deployed(other_status, number, monitored=True)
+        wait_s = WATCH_S if others else POLL_S
+        status = yield from call(API.get_service(name, wait_s=wait_s, revision=status["revision"], owner=owner))
     return status
 
 
@@ -295,7 +319,7 @@ def _deployment_error(status: ServiceDocument, version: int) -> str:
     if status["failed_version"] == version:
         reason = status["failed_reason"]
         if status["version"]:
-            rollback_note = f"Version {status['version']} is still running."
+            rollback_note = f"It was rolled back to version {status['version']}."
         else:
             rollback_note = "There is no previous version to roll back to."
         return f"Deployment of version {version} of {status['name']} failed: {reason.rstrip('.')}. {rollback_note}"

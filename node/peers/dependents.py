@@ -1,6 +1,6 @@
 """Query the cluster for the workloads that depend on some data, before that data is deleted.
 
-Each node responds for the workloads in its scheduler (see `scheduler/dependencies.py` and
+Each node responds for the workloads in its scheduler (see `scheduler/queries/dependencies.py` and
 `node/driver/dependency_service.py`).
 """
 
@@ -15,7 +15,7 @@ from node.base import logs
 from node.base.errors import Busy, PeerError
 from node.peers.method import Method, Request, msgpack
 from node.peers.rpc import UNKNOWN_METHOD, Peers, call_all
-from scheduler.dependencies import DataKind
+from scheduler.queries.dependencies import DataKind
 
 QUERY_TIMEOUT_S = 2.0
 REENCRYPT_TIMEOUT_S = 15.0
@@ -89,6 +89,13 @@ class Dependents:
             if archive in archives:
                 labels += inputs.values[source]
         return list(dict.fromkeys(labels))
+
+    async def archives_of(self, owner: str) -> set[str]:
+        """Return the digests of all archives that an owner's workloads on the reachable nodes need."""
+        uploads = await self.of(DataKind.UPLOAD, f"{owner}/")
+        inputs = await self.of(DataKind.INPUT, f"{owner}/")
+        artifacts = await self.artifacts(inputs.values)
+        return {archive.rpartition("/")[2] for archive in set(uploads.values).union(*artifacts.values())}
 
     async def reencrypt(self) -> Findings:
         """Make every node encrypt its workloads' secrets with its primary key, and return the workloads that remain."""

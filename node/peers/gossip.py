@@ -28,8 +28,8 @@ from typing import Any, Final, TypeAlias
 import msgspec
 import trio
 
-from cluster.config import PACKET_BYTES_MAX, GossipConfig, check_name
-from cluster.effects import (
+from cluster.gossip.config import PACKET_BYTES_MAX, GossipConfig, check_name
+from cluster.gossip.effects import (
     Effect,
     IdentityChanged,
     MemberChanged,
@@ -39,11 +39,11 @@ from cluster.effects import (
     StateChanged,
     StreamReply,
 )
-from cluster.encryption import KeyRing
-from cluster.errors import InvalidConfig
-from cluster.gossip import Gossip
-from cluster.membership import Address, Identity, Member
-from cluster.wire import Status
+from cluster.gossip.encryption import KeyRing
+from cluster.gossip.errors import InvalidConfig
+from cluster.gossip.membership import Address, Identity, Member
+from cluster.gossip.protocol import Gossip
+from cluster.gossip.wire import Status
 from node.base import logs
 from node.base.http.connections import accept
 from node.peers.gossip_identity import GossipIdentity

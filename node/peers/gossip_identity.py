@@ -11,7 +11,7 @@ import logging
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from cluster.membership import Address, Identity
+from cluster.gossip.membership import Address, Identity
 from node.base.host.durable_file import write_durably
 
 FILE_NAME: Final = "gossip.json"

@@ -13,8 +13,8 @@ from typing import Final
 
 import trio
 
-from cluster.config import FRAME_BYTES_MAX
-from cluster.membership import Address
+from cluster.gossip.config import FRAME_BYTES_MAX
+from cluster.gossip.membership import Address
 from node.base.http.connections import connect_to_ip
 
 IP_RECVERR: Final = 11

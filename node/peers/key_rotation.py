@@ -17,7 +17,7 @@ import msgspec
 import trio
 
 from cluster import InvalidKey, KeyRing
-from cluster.encryption import KEY_BYTES
+from cluster.gossip.encryption import KEY_BYTES
 from node.base import logs
 from node.base.errors import Busy, InvalidValue, KeysNotInSync, PeerError
 from node.base.security.keys import ClusterKeys, write_keys

@@ -1,10 +1,10 @@
-"""Collect the nodes' reports about broken links on request. `cluster/links.py` makes the reports."""
+"""Collect the nodes' reports about broken links on request. `cluster/gossip/links.py` makes the reports."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from cluster.links import BrokenLink, LinkReport, broken_links
+from cluster.gossip.links import BrokenLink, LinkReport, broken_links
 from node.base import logs
 from node.base.errors import NodeError
 from node.peers.method import Method, msgpack

@@ -15,9 +15,9 @@ import msgspec
 import trio
 
 from cluster import BadPacket
-from cluster.encryption import KeyRing
-from cluster.inquiry import Inquiry
-from cluster.membership import Address
+from cluster.gossip.encryption import KeyRing
+from cluster.gossip.inquiry import Inquiry
+from cluster.gossip.membership import Address
 from node.peers.gossip_sockets import connect, receive_frame, send_frame
 
 TIMEOUT_S = 1.0

@@ -66,6 +66,16 @@ class Replicator:
         finally:
             self._rounds.pop(item).set()
 
+    async def hand_over(self, items: Sequence[str] | None = None) -> int:
+        """Meet the goal for items, by default for the needed ones. Return the number that still lack a copy."""
+        items = list(self._content.needed()) if items is None else items
+        remaining = 0
+        for start in range(0, len(items), ITEMS_PER_COUNT):
+            for item, holders in (await self._content.holders(items[start : start + ITEMS_PER_COUNT])).items():
+                if holders and self._goal().targets(holders):
+                    remaining += bool(self._goal().targets(await self.ensure(item, holders)))
+        return remaining
+
     async def run(self) -> None:
         """Replace missing copies, until cancelled."""
         async with trio.open_nursery() as nursery:

@@ -24,8 +24,8 @@ from typing import TypeVar
 import msgspec
 import trio
 
-from cluster.encryption import SESSION_BYTES, BodyCipher, KeyRing
-from cluster.errors import BadPacket
+from cluster.gossip.encryption import SESSION_BYTES, BodyCipher, KeyRing
+from cluster.gossip.errors import BadPacket
 from node.base import logs
 from node.base.errors import (
     AgentUnreachable,
@@ -142,6 +142,8 @@ class Peers:
         """Set when a body uses a key that this node lacks. Unauthenticated senders can trigger this."""
         self.is_excluded: Callable[[str], bool] = lambda name: False
         """Returns whether a node runs a release that the cluster does not support."""
+        self.describe_absence: Callable[[str], str] = lambda name: ""
+        """Returns advice if a node is switched off on purpose."""
         self.replicated = StateDigest()
         """The digest of the data that this node exchanges with every node that comes up."""
 
@@ -213,6 +215,8 @@ class Peers:
         raise PeerUnreachable(node, f"{method} timed out after {timeout_s:g} s")
 
     async def _send(self, call: _Call) -> _Response:
+        if absence := self.describe_absence(call.to):
+            raise PeerNotContacted(call.to, absence)
         address = self.address_of(call.to)
         if address is None:
             raise PeerNotContacted(call.to, "its address is unknown")

@@ -210,12 +210,8 @@ class AgentClient(DocumentApi):
         first = 0
         while True:
             page = self.get_queue(count=QUEUED_PER_PAGE, first=first or None)["jobs"]
-            previous_count = len(queue)
             queue |= {row["job"]: row for row in page}
             if len(page) < QUEUED_PER_PAGE:
-                return queue
-            if len(queue) == previous_count:  # Releases before 0.7 ignore `first`.
-                warn(f"the queue leader reports only its first {previous_count:,} jobs")
                 return queue
             first += QUEUED_PER_PAGE * 9 // 10  # Pages overlap, because jobs leave the queue between requests.
 

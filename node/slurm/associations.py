@@ -10,11 +10,6 @@ ROOT = "root"
 _INHERITED = ("user_running_jobs_max", "user_submitted_jobs_max", "job_time_max_s", "qos", "default_qos")
 
 
-def associations(settings: Iterable[Mapping[str, Any]]) -> list[tuple[str, str]]:
-    """Return (account, user) pairs. Each account starts with the user "", and precedes its sub-accounts."""
-    return AccountTree(settings).pairs
-
-
 class AccountTree:
     """The settings from `GET /v1/settings`, indexed by kind and name."""
 
@@ -37,6 +32,7 @@ class AccountTree:
                 users.setdefault(account, set()).add(user)
         accounts = sorted(users, key=lambda account: self.path(account)[::-1])
         self.pairs = [(account, user) for account in accounts for user in ("", *sorted(users[account]))]
+        """The (account, user) pairs. Each account starts with the user "", and precedes its sub-accounts."""
 
     def has(self, kind: str, name: str) -> bool:
         return (kind, name) in self._fields

@@ -18,7 +18,7 @@ _ORDER = ("qos", "account", "association", "user")
 
 
 def in_order(settings: Named) -> list[tuple[str, str]]:
-    """Return the keys so that each setting follows those that it refers to, and the policy comes last."""
+    """Return the keys so that each setting follows those that it refers to, and the policies come last."""
 
     def depth(name: str) -> int:
         count = 0
@@ -33,6 +33,8 @@ def in_order(settings: Named) -> list[tuple[str, str]]:
             position = _ORDER.index(kind)
         elif kind == "policy":
             position = len(_ORDER) + 1
+        elif kind == "power":
+            position = len(_ORDER) + 2
         else:
             position = len(_ORDER)
         level = depth(name) if kind == "account" else 0

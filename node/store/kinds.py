@@ -14,7 +14,7 @@ import msgspec
 
 from cluster.store.replica import TOMBSTONE_TTL_S, Record, encode, next_version, successor
 from node.base.security.secret_box import SecretBox
-from scheduler.dependencies import DataKind
+from scheduler.queries.dependencies import DataKind
 
 VERSION_MAX = 1 << 53
 
@@ -22,7 +22,7 @@ V = TypeVar("V")
 
 
 class Reference(NamedTuple):
-    """Data that an object needs. `scheduler/dependencies.py` defines the identifiers. `label` names the object."""
+    """Data that an object needs. `scheduler/queries/dependencies.py` defines the identifiers."""
 
     kind: DataKind
     identifier: str

@@ -10,7 +10,7 @@ from cluster.store.replica import Record
 from node.base import logs
 from node.store.kinds import Kind, Reference
 from node.store.store import OpenTable, Store
-from scheduler.dependencies import DataKind
+from scheduler.queries.dependencies import DataKind
 
 V = TypeVar("V")
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from cluster.config import GREETING_PROTOCOL
+from cluster.gossip.config import GREETING_PROTOCOL
 from cluster.version import UNDECIDED
 from node.base.errors import NodeError
 from node.base.host.durable_file import write_durably

@@ -103,6 +103,11 @@ class VersionMonitor:
         excluded = tuple(sorted(self._gossip.machine.excluded()))
         return VersionStatus(active=active, supported=CURRENT, held=view.held, blockers=blockers, excluded=excluded)
 
+    def is_upgrading(self) -> bool:
+        """Return whether a reachable host supports a higher version, and no operator holds the current one."""
+        active = self._local.active.number
+        return not self._is_held() and any(agent.supported > active for agent in self._view().agents.values())
+
     async def set_held(self, held: bool) -> None:
         """Stop the version from rising, or let it rise again. See `Store.commit` for the errors."""
         await self._hold.update(CLUSTER, lambda _: held or None)

@@ -6,9 +6,9 @@ An agent announces its versions as the range of its gossip protocols.
 from __future__ import annotations
 
 from cluster import Member
-from cluster.config import GREETING_PROTOCOL
+from cluster.gossip.config import GREETING_PROTOCOL
+from cluster.gossip.wire import Alive
 from cluster.version import UNDECIDED, AgentVersion
-from cluster.wire import Alive
 from scheduler.model.cluster_version import CURRENT, PREVIOUS, release_name
 
 

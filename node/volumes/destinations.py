@@ -9,7 +9,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from msgspec.structs import replace
 
 from node.base.errors import Conflict
-from scheduler.dependencies import SERVICE_KINDS
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.spec.files import Files
@@ -18,8 +17,9 @@ from scheduler.model.volume_jobs import pinned_volumes
 from scheduler.placement.fit import fits
 from scheduler.placement.node import Membership
 from scheduler.placement.requirements import failover_host
+from scheduler.queries.dependencies import SERVICE_KINDS
+from scheduler.queries.views import NodeStatus
 from scheduler.scheduler import Scheduler
-from scheduler.views import NodeStatus
 
 VOTERS_MAX = 200
 """The number of workloads that one node considers for a volume, which bounds the time with a large backlog."""

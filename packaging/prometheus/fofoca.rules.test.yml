@@ -7,6 +7,10 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="fofoca", instance="n1"}', values: "1x60"}
+      - {series: 'up{job="fofoca", instance="n8.example.com:8642"}', values: "0x60"}
+      - {series: 'up{job="fofoca", instance="10.0.0.9:8642"}', values: "0x60"}
+      - {series: 'fofoca_host_asleep{instance="n1", host="n8"}', values: "1x60"}
+      - {series: 'fofoca_host_asleep{instance="n1", host="10.0.0.9"}', values: "1x60"}
       - {series: 'fofoca_members{state="failed", instance="n1"}', values: "0x60"}
       - {series: 'fofoca_protected{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_hosts_that_may_be_lost{instance="n1"}', values: "1x60"}

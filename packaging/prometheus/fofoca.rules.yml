@@ -26,7 +26,12 @@ groups:
           summary: "The etcd member on {{ $labels.member }} cannot run, and has not been rebuilt or replaced. Run `fofoca cluster` to see the reason."
           runbook: docs/operations/troubleshooting.md#fofocaetcdmemberbroken
       - alert: FofocaAgentDown
-        expr: up{job="fofoca"} == 0
+        # A sleeping host is recognized by the address or the short host name in its target.
+        expr: >
+          up{job="fofoca"} == 0 unless on (instance) (
+            label_replace(up{job="fofoca"}, "host", "$1", "instance", "([0-9]+[.][0-9.]+|[^.:]+).*")
+            and on (host) fofoca_host_asleep == 1
+          )
         for: 2m
         labels: {severity: page}
         annotations:

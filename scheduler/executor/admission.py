@@ -31,8 +31,6 @@ from scheduler.settings.imposed_constraints import named_exclusions
 
 FENCE_ENTRIES_MAX = 100_000
 """Number of finished or refused tasks that a node remembers, so that late duplicate requests start nothing."""
-AWAITS_HEADROOM_SINCE = 8
-"""The queue leader of an older cluster would keep choosing a node that has no headroom for an evicted task."""
 
 Refusal = tuple[str, int, int]
 """The reason for a refusal, followed by the required and free amounts if a resource is insufficient."""
@@ -63,8 +61,6 @@ class Admission(NodePart):
     def _peak_refusal(self, request: Admit, id_: AllocationId) -> Refusal | None:
         """Return a refusal if other batch tasks have taken the headroom of an evicted one since its placement."""
         if not request.memory_peaks or request.spec.kind is not JobKind.BATCH or request.spec.gang is not None:
-            return None
-        if not self._cluster_version.allows(AWAITS_HEADROOM_SINCE):
             return None
         peak_bytes = dict(request.memory_peaks).get(id_.index, 0)
         if peak_bytes > max(0, self._capacity.headroom.memory_bytes) and self._capacity.releases():

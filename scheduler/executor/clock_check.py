@@ -15,7 +15,7 @@ from scheduler.core.clock import WallClock
 from scheduler.model.report import Report
 
 SKEW_MAX_S = 30.0
-"""Nodes whose clocks differ by more than this reject each other's calls (see `cluster.encryption`)."""
+"""Nodes whose clocks differ by more than this reject each other's calls (see `cluster.gossip.encryption`)."""
 
 
 class _PeerClock(NamedTuple):

@@ -26,6 +26,8 @@ from scheduler.model.report import NO_REASON, REASON_CHARS_MAX
 from scheduler.model.task import Allocation, AllocationId
 
 DRAIN_KEY = "accepting"
+POWER_KEY = "closed for power"
+"""The `META` row that exists while the host is not awake. A restarted agent needs it until it has read the store."""
 HOMES_LISTED_MAX = 3
 
 
@@ -44,13 +46,19 @@ class DrainState(NodePart):
     def __init__(self, node: NodeShared) -> None:
         super().__init__(node)
         self._deadline_unix_s: float | None = None
-        self._is_cordoned = False
+        self.is_cordoned = False
+        self._is_draining = False
+        self._is_closed_for_power = False
+        self._evicts_for_power = False
         self._clock = WallClock()
         self._evictions = self._retransmitter("evictions", self._send_pending)
         self._timers.handle(drain=self.on_timer)
 
     def restore(self, fx: Effects, rows: Rows, unix_s: float) -> None:
         self._clock.sync(fx.now, unix_s)
+        if POWER_KEY in rows.get(META, {}):
+            self._is_closed_for_power = True
+            self._apply()
         raw = rows.get(META, {}).get(DRAIN_KEY)
         if raw is not None:
             row = msgspec.msgpack.decode(raw, type=DrainRecord)
@@ -69,11 +77,11 @@ class DrainState(NodePart):
 
     def on_drain(self, fx: Effects, event: Drain) -> None:
         """Stop accepting tasks, and evict services now and batch tasks at the deadline."""
-        if event.only_if_accepting and self._is_cordoned:
+        if event.only_if_accepting and self.is_cordoned:
             return
         self._clock.sync(fx.now, event.unix_s)
         deadline = None if event.deadline_s is None else self._clock.unix_s(fx.now) + event.deadline_s
-        if event.reason or not self._is_cordoned:  # Adding a deadline must not erase the reason.
+        if event.reason or not self.is_cordoned:  # Adding a deadline must not erase the reason.
             self._reporter.cordon_reason = _reason(event)
         self._set(fx, accepting=False, draining=True, deadline_unix_s=deadline)
         self._write(fx)
@@ -87,6 +95,18 @@ class DrainState(NodePart):
                 NoticeKind.NODE_DRAINED, with_reason(text, event.reason[:REASON_CHARS_MAX]), node=self._me, by=event.by
             )
         )
+
+    def close_for_power(self, fx: Effects, *, is_closed: bool, evicts: bool) -> None:
+        """Close or open the node for its power state. An operator's cordon or drain is independent of this."""
+        if (is_closed, evicts) == (self._is_closed_for_power, self._evicts_for_power):
+            return
+        if is_closed:
+            fx.put(META, POWER_KEY, fx.row(True))
+        else:
+            fx.delete(META, POWER_KEY)
+        self._is_closed_for_power = is_closed
+        self._evicts_for_power = evicts
+        self._set(fx, not self.is_cordoned, self._is_draining, self._deadline_unix_s)
 
     def on_timer(self, fx: Effects) -> None:
         """Evict all remaining tasks because the drain deadline has passed."""
@@ -145,20 +165,24 @@ class DrainState(NodePart):
     def _set(self, fx: Effects, accepting: bool, draining: bool, deadline_unix_s: float | None) -> None:
         self._timers.cancel(("drain", None))
         self._deadline_unix_s = deadline_unix_s
-        self._is_cordoned = not accepting
-        self._reporter.set_accepting(accepting, draining=draining)
+        self.is_cordoned = not accepting
+        self._is_draining = draining
+        self._apply()
         if deadline_unix_s is not None:
             self._timers.set(("drain", None), max(fx.now, self._clock.to_monotonic(deadline_unix_s)))
         for id_, local in self._allocations.items():
             if local.live:
-                if draining and local.allocation.spec.kind is JobKind.SERVICE:
+                if self._reporter.draining and local.allocation.spec.kind is JobKind.SERVICE:
                     self._evictions.send(local.allocation.home, id_)
                 else:
                     self._evictions.acknowledge(local.allocation.home, id_)
 
+    def _apply(self) -> None:
+        accepting = not self.is_cordoned and not self._is_closed_for_power
+        self._reporter.set_accepting(accepting, draining=self._is_draining or self._evicts_for_power)
+
     def _write(self, fx: Effects) -> None:
-        reporter = self._reporter
-        row = DrainRecord(reporter.accepting, reporter.draining, self._deadline_unix_s, reporter.cordon_reason)
+        row = DrainRecord(not self.is_cordoned, self._is_draining, self._deadline_unix_s, self._reporter.cordon_reason)
         fx.put(META, DRAIN_KEY, fx.row(row))
 
     def _send_pending(self, fx: Effects, home: str, ids: list[AllocationId]) -> None:

@@ -576,7 +576,7 @@ class Executor(Component):
             self.drain_state.on_adopted(fx, allocation)
 
     def _send_condition(self, fx: Effects, local: LocalAllocation) -> None:
-        unix_s = self._wall.unix_s(fx.now) if self._cluster_version.allows(8) else 0.0
+        unix_s = self._wall.unix_s(fx.now)
         fx.send(local.allocation.home, ConditionChanged(local.allocation.id, self.freezer.condition(local), unix_s))
 
     def _track(self, fx: Effects, local: LocalAllocation) -> None:

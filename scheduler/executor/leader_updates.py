@@ -64,7 +64,7 @@ class LeaderUpdates(Component):
         if spec.gang is not None and spec.gang.size > 1:
             self._send_exit(fx, GangMemberEnded(id_.job, id_.index, spec.gang.size))
         draws = quota_demands(self._settings, allocation.owner, spec)
-        if draws and self._cluster_version.allows(8):
+        if draws:
             self._send_exit(fx, QuotaTaskEnded(id_, allocation.home, spec.request, draws))
 
     def _send_exit(self, fx: Effects, ended: GangMemberEnded | QuotaTaskEnded) -> None:

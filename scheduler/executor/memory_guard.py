@@ -9,6 +9,9 @@ All sites have one common share, and each may use all of it. Sites are numerous,
 page request allocates memory faster than the guard can poll. If they do grow together, the kernel kills the one that is
 furthest above its request.
 
+A service without a request of its own counts as within its request. With `Policy.reserve_usage`, the node also reserves
+its measured usage.
+
 Under pressure the guard escalates, and emits an event for each step:
 
 - Sleeping sites give up their memory first.
@@ -44,10 +47,11 @@ from scheduler.model.actions import CapMemory
 from scheduler.model.events import MemoryMeasured
 from scheduler.model.job import JobSpec
 from scheduler.model.notice import NoticeKind, format_notice_text
-from scheduler.model.resources import format_amount
+from scheduler.model.resources import Resources, format_amount
 from scheduler.model.site import is_site_job
 from scheduler.model.task import AllocationId, Result
-from scheduler.overcommit.relief import choose_victim
+from scheduler.overcommit.relief import choose_victim, has_default_request, is_evictable
+from scheduler.settings.quotas import exceeded_quotas
 
 LOW_FREE = 0.1
 CRITICAL_FREE = 0.03
@@ -74,6 +78,8 @@ OVER_REQUEST_GRACE_S = 0.0
 EVICTION_GRACE_S = 2.0
 FREEZE_MAX_S = 30.0
 """Maximum duration of a freeze, which gives other tasks time to exit."""
+RESERVATION_STEP_BYTES = 32 << 20
+"""The unit in which a reservation follows measured usage. Each change is reported to all nodes."""
 
 
 class MemoryGuard(NodePart):
@@ -97,6 +103,10 @@ class MemoryGuard(NodePart):
         it.
         """
         self._sizes: dict[AllocationId, int] = {}
+        self._measured_requests: dict[AllocationId, int] = {}
+        """The request with which each service counts that has none of its own."""
+        self._reserved_bytes: dict[AllocationId, int] = {}
+        """The memory that is reserved for each of those services."""
         self._sites: set[AllocationId] = set()
         self._throttled: set[AllocationId] = set()
         self._has_frozen = False
@@ -185,6 +195,8 @@ class MemoryGuard(NodePart):
         """
         id_ = local.allocation.id
         cap_bytes, _ = self._caps.pop(id_, (0, False))
+        self._measured_requests.pop(id_, None)
+        self._reserved_bytes.pop(id_, None)
         self._sites.discard(id_)
         if _is_burstable(local.allocation.spec):
             self.on_restored(local)
@@ -195,6 +207,8 @@ class MemoryGuard(NodePart):
     def allocation_ended(self, id_: AllocationId) -> None:
         self._caps.pop(id_, None)
         self._sizes.pop(id_, None)
+        self._measured_requests.pop(id_, None)
+        self._reserved_bytes.pop(id_, None)
         self._sites.discard(id_)
         self._throttled.discard(id_)
         self._forget_unless_monitored()
@@ -210,25 +224,72 @@ class MemoryGuard(NodePart):
         self._has_frozen = self._has_frozen and self._is_low
         used = {id_: size for id_, size in event.tasks if id_ in self._allocations and self._allocations[id_].live}
         burstable = {id_: size for id_, size in used.items() if _is_burstable(self._allocations[id_].allocation.spec)}
+        for id_, size in burstable.items():
+            if has_default_request(self._allocations[id_].allocation.spec):
+                self._reserve_usage(id_, size)
+        yielded_bytes = self._evictable_bytes(used) if self._measured_requests else 0
         for id_, share in self._shares(burstable).items():
             requested = self._allocations[id_].allocation.spec.request.memory_bytes
-            self._cap(fx, id_, max(burstable[id_], requested), share)
+            growth_bytes = share + yielded_bytes if id_ in self._measured_requests else share
+            self._cap(fx, id_, max(burstable[id_], requested), growth_bytes)
             self._report_throttling(fx, id_, burstable[id_] - requested)
         self._report_kills(fx, event)
         if has_sleeping_sites:
             self._sleeping_sites.reclaim_memory(fx, event, urgent=is_low)
-        elif free < CRITICAL_FREE * allocatable or event.stalled > CRITICAL_STALL:
+        elif free < CRITICAL_FREE * allocatable or event.stalled > CRITICAL_STALL or self._service_lacks_memory(free):
             self._relieve(fx, used)
 
     # --- Internals
 
     @property
     def _is_overcommitted(self) -> bool:
-        return self._capacity.committed.memory_bytes > self._capacity.allocatable.memory_bytes
+        unreserved_bytes = sum(size - self._reserved_bytes[id_] for id_, size in self._measured_requests.items())
+        return self._capacity.committed.memory_bytes + unreserved_bytes > self._capacity.allocatable.memory_bytes
 
     def _is_restricted(self, id_: AllocationId) -> bool:
         """Return whether a task may not grow beyond its request."""
-        return self._is_low and not (self._spares_sites and id_ in self._sites)
+        return self._is_low and id_ not in self._measured_requests and not (self._spares_sites and id_ in self._sites)
+
+    def _reserve_usage(self, id_: AllocationId, size_bytes: int) -> None:
+        """Count a service's usage in place of its default request, unless its owner could not request that much."""
+        allocation = self._allocations[id_].allocation
+        request = allocation.spec.request
+        reserved = self._capacity.reserved(id_)
+        former_bytes = self._measured_requests.get(id_, request.memory_bytes)
+        if reserved.memory_bytes != self._reserved_bytes.get(id_, request.memory_bytes):  # A resize is in progress.
+            return
+        wanted_bytes = max(request.memory_bytes, -(-size_bytes // RESERVATION_STEP_BYTES) * RESERVATION_STEP_BYTES)
+        if former_bytes == wanted_bytes + RESERVATION_STEP_BYTES:
+            wanted_bytes = former_bytes
+        grown_spec = replace(allocation.spec, request=Resources(request.cpu_milli, wanted_bytes, request.extra))
+        if any(exceeded_quotas(self._settings, allocation.owner, grown_spec)):
+            self._measured_requests.pop(id_, None)
+            wanted_bytes = request.memory_bytes
+        else:
+            self._measured_requests[id_] = wanted_bytes
+        if not self._settings.policy.reserve_usage:
+            wanted_bytes = request.memory_bytes
+        self._reserved_bytes[id_] = wanted_bytes
+        if wanted_bytes != reserved.memory_bytes:
+            self._capacity.resize(id_, Resources(reserved.cpu_milli, wanted_bytes, reserved.extra))
+
+    def _service_lacks_memory(self, free_bytes: int) -> bool:
+        """Return whether memory is low, and a service that has outgrown its default request may need more than is free.
+
+        Batch tasks must then yield early, because without overcommit the kernel would kill the service before them.
+        """
+        for id_, size_bytes in self._measured_requests.items():
+            spec = self._allocations[id_].allocation.spec
+            if spec.request.memory_bytes < size_bytes < spec.limit.memory_bytes - free_bytes:
+                return self._is_low
+        return False
+
+    def _evictable_bytes(self, used: Mapping[AllocationId, int]) -> int:
+        return sum(size for id_, size in used.items() if is_evictable(self._allocations[id_].allocation.spec))
+
+    def _excess_bytes(self, id_: AllocationId, size_bytes: int) -> int:
+        request = self._allocations[id_].allocation.spec.request
+        return size_bytes - self._measured_requests.get(id_, request.memory_bytes)
 
     def _forget_unless_monitored(self) -> None:
         """Discard the last measurement while no task causes new ones. It includes tasks that have exited."""
@@ -330,10 +391,9 @@ class MemoryGuard(NodePart):
         """
         if any(allocation.eviction_reason and allocation.result is None for allocation in self._allocations.values()):
             return
-        live = ((self._allocations[id_], size) for id_, size in used.items())
         victim = choose_victim(
-            eviction_candidate(fx.now, local, self._job_policy, size - local.allocation.spec.request.memory_bytes)
-            for local, size in live
+            eviction_candidate(fx.now, self._allocations[id_], self._job_policy, self._excess_bytes(id_, size))
+            for id_, size in used.items()
         )
         all_within_request = victim is None or victim.excess_bytes <= 0
         if all_within_request and (not self._is_overcommitted or self._freeze(fx, used)):

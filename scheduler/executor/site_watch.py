@@ -211,7 +211,7 @@ class SiteWatch(NodePart):
         spec = site.allocation.spec
         rules = requirements(spec)
         for node in self._view.nodes():
-            has_capacity = node.name != self._me and fits(spec.request, node.free)
+            has_capacity = node.name != self._me and node.usable and fits(spec.request, node.free)
             if has_capacity and self._view.is_feasible_on(node.name, spec.request, rules):
                 yield node
 

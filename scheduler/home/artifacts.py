@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Iterator
 
 from scheduler.home.job_table import JobTable
@@ -9,6 +10,9 @@ from scheduler.home.jobs import Job
 from scheduler.home.reruns import successes
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
 from scheduler.model.spec.transfers import Input
+
+CALL_INPUTS = ".fofoca/needs/"
+"""The directory in which a Python call receives the results of other calls."""
 
 
 def artifacts_of(jobs: JobTable, owner: str, source: Input) -> list[tuple[str, str]]:
@@ -33,6 +37,18 @@ def artifacts_of(jobs: JobTable, owner: str, source: Input) -> list[tuple[str, s
         parent = source.directory or spec.name
         archives.append((digest, parent + below if below else source.directory))
     return archives
+
+
+def node_with_inputs(jobs: JobTable, job: Job) -> str:
+    """Return the node that produced most inputs of a Python call, or "". Only this home's jobs are counted."""
+    counts = Counter[str]()
+    for job_input in job.spec.files.inputs:
+        source, element = jobs.find(job_input.job) or (None, None)
+        if source is None or not job_input.directory.startswith(CALL_INPUTS):
+            continue
+        if element is not None or source.spec.array is None:
+            counts[source.task(element or 0).node] += 1
+    return max(counts, key=counts.__getitem__, default="")
 
 
 def checkpoints_of(job: Job, indices: Iterable[int]) -> tuple[tuple[int, str], ...]:

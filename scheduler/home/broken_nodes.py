@@ -1,17 +1,17 @@
 """Keep jobs away from nodes on which only their own failures show a fault, such as a missing mount.
 
 Bin packing favors such a node, because its tasks exit at once and leave it empty. All decisions apply to one cohort
-(see `cohorts.py`), so one user's failures never take a node away from other users. `failure_streaks.py` weighs the
+(see `Cohort`), so one user's failures never take a node away from other users. `failure_streaks.py` weighs the
 evidence.
 """
 
 from __future__ import annotations
 
+from dataclasses import dataclass, field
 from itertools import islice
 from math import inf
 
 from scheduler.core.effects import Effects
-from scheduler.home.cohorts import Cohort, CohortKey, cohort_key
 from scheduler.home.failure_streaks import FailureStreaks, Streak
 from scheduler.home.jobs import Job
 from scheduler.home.task_actions import HomeComponent, TaskActions
@@ -43,6 +43,56 @@ PROBE_FACTOR = 4
 """An avoided node receives one task after `PROBE_S`. Each further interval is this many times longer."""
 IDLE_PROBE_S = 30.0
 """The interval between probes while the cohort runs nowhere else."""
+
+CohortKey = tuple[str, str, int]
+"""The owner, the image, and the ID of an array or 0."""
+
+
+def cohort_key(job: Job) -> CohortKey:
+    array_id = job.id if job.spec.array is not None else 0
+    return job.record.owner, job.spec.image, array_id
+
+
+@dataclass(slots=True)
+class Cohort:
+    """The tasks whose results count as evidence about the same nodes.
+
+    The elements of an array form a cohort. So do one user's other batch jobs with the same image, because workflow
+    engines submit a job for each step. A cohort never spans users or home nodes, and is not durable.
+    """
+
+    key: CohortKey
+    array: Job | None = None
+    streaks: FailureStreaks = field(default_factory=FailureStreaks)
+    succeeded_jobs: int = 0
+    failed_s: float = 0.0
+    """The time of the latest failure."""
+    running: dict[int, Job] = field(default_factory=dict)
+    waiting: dict[int, Job] = field(default_factory=dict)
+    """The waiting jobs whose constraints depend on the streaks."""
+
+    @property
+    def successes(self) -> int:
+        if self.array is None:
+            return self.succeeded_jobs
+        return self.array.succeeded_count
+
+    @property
+    def is_obsolete(self) -> bool:
+        if self.array is not None:
+            return self.array.finished
+        return not (self.running or self.waiting or self.streaks.by_node)
+
+    def track(self, job: Job) -> None:
+        """Update the indexes after a job has changed."""
+        if job.slots:
+            self.running[job.id] = job
+        else:
+            self.running.pop(job.id, None)
+        if job.failing_nodes and job.placeable:
+            self.waiting[job.id] = job
+        else:
+            self.waiting.pop(job.id, None)
 
 
 class BrokenNodes(HomeComponent):

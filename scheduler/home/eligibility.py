@@ -17,6 +17,7 @@ from scheduler.core.clock import format_time
 from scheduler.core.effects import Effects
 from scheduler.core.records import put_job
 from scheduler.home import budget_limits, deadlines
+from scheduler.home.artifacts import node_with_inputs
 from scheduler.home.dependencies import (
     NAMED_MAX,
     NEVER_SATISFIED,
@@ -332,3 +333,5 @@ class Eligibility(Component):
             if job.spec.queueing.unmet is Unmet.CANCEL:
                 self._to_cancel[job.id] = text
             yield PendingReason("dependency", text + tracker.advice(), "never-met")
+        elif job.input_node is None:
+            job.input_node = node_with_inputs(self._jobs, job)

@@ -36,8 +36,10 @@ from scheduler.placement.affinity import address_constraints, affinity_constrain
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.components import assign_nodes, members_in
 from scheduler.placement.diagnosis import (
+    ASLEEP,
     EMPTY_DIAGNOSIS,
     NO_RESERVED_NODES,
+    WAKING,
     Diagnosis,
     DiagnosisCache,
     DisabledNodes,
@@ -205,7 +207,10 @@ def explain(
 def _node_causes(job: Job, diagnosis: Diagnosis, view: ClusterView, reserved: ReservedNodeMap) -> list[str]:
     """Return the reasons why the nodes cannot run a waiting job now."""
     components = _describe_components(job, view, reserved, when_idle=False)
-    causes = [components] if components and diagnosis.able else describe_causes(job, diagnosis)
+    if components and diagnosis.able:
+        causes = [components, *(str(group) for group in diagnosis.disabled() if group.why in (ASLEEP, WAKING))]
+    else:
+        causes = describe_causes(job, diagnosis)
     flexible = None if job.tasks else with_unused_shape(job.spec)
     if flexible and flexible.gang and diagnosis.fitting < flexible.gang.nodes:
         search = LayoutSearch(flexible.gang.shape(flexible.request), rule_in(requirements(job.spec)))
@@ -332,7 +337,7 @@ def _after_topology_wait(job: Job) -> Job | None:
 
 def _permitted_nodes(job: Job, view: ClusterView, reserved: ReservedNodeMap) -> list[Node]:
     required = requirements(job.spec)
-    nodes = (node for node in view.nodes() if node.usable and node.name not in reserved)
+    nodes = (node for node in view.nodes() if node.is_plannable and node.name not in reserved)
     return [node for node in nodes if first_unmet(required, node.labels) is None]
 
 
@@ -344,7 +349,7 @@ def _describe_components(job: Job, view: ClusterView, reserved: ReservedNodeMap,
     required = requirements(job.spec)
     if not job.exclusive_demand.exceeds_quota:
         required = next_task_constraints(job, required, view)
-    nodes = _permitted_nodes(job, view, reserved)
+    nodes = [node for node in _permitted_nodes(job, view, reserved) if when_idle or node.usable]
     if search := search_in(required):
         return describe_missing_slots(search, nodes, when_idle=when_idle)
     if assign_nodes(
@@ -369,7 +374,7 @@ def _describe_unschedulable(job: Job, diagnosis: Diagnosis, diagnoses: Diagnosis
         return main_unschedulable_reason(relaxed, diagnoses)
     gang = job.spec.gang
     needed = gang.nodes if gang is not None else 1
-    disabled = sum(group.nodes for group in diagnosis.disabled())
+    disabled = sum(group.nodes for group in diagnosis.disabled() if group.why not in (ASLEEP, WAKING))
     excluded = sum(diagnosis.excluded.values())
     candidates = diagnosis.nodes - disabled - excluded
     if diagnosis.able >= needed:

@@ -48,7 +48,10 @@ def next_task_constraints(job: Job, of_spec: tuple[Constraint, ...], view: Clust
     if job.spec.site is not None:
         constraints += (prefer_site_room(job.spec.site.expected_bytes),)
     # The failures of other jobs do not override this job's own preferences.
-    return (*constraints, *_prefer_others(set(job.failing_nodes) - handled))
+    constraints += _prefer_others(set(job.failing_nodes) - handled)
+    if job.input_node:
+        constraints += (Constraint("node", Operator.IN, (job.input_node,), soft=True),)
+    return constraints
 
 
 def with_memory_need(

@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
+from operator import attrgetter
 
 import msgspec
 
@@ -137,6 +138,8 @@ class Job:
     """The tasks whose attempts are missing (see `missing_attempts.py`), and for how long each retry was delayed."""
     restart_node: str = ""
     """The node that a service's controller prefers for this instance's next attempt."""
+    input_node: str | None = None
+    """The node that the job prefers because it has its inputs, or None until its dependencies are satisfied."""
     ledger_wait: LedgerWait | None = None
     is_parked: bool = False
     """Whether an instance may not start, because another node controls its service or during `ledger_wait`."""
@@ -196,6 +199,11 @@ class Job:
     @property
     def spec(self) -> JobSpec:
         return self.record.spec
+
+    # `JobFilter.select_common` reads these under the same names as in `JobFacets`.
+    owner = property(attrgetter("record.owner"))
+    name = property(attrgetter("record.spec.name"))
+    submitted_unix_s = property(attrgetter("record.submitted_unix_s"))
 
     @property
     def task_time_limits(self) -> dict[int, float | None]:

@@ -75,6 +75,8 @@ class KnownHomes(Component):
         if name == self._me:
             return ""
         status = UNAVAILABLE_REASONS.get(self._view.membership(name))
+        if status is not None and self._view.may_be_off(name):
+            status = f"is asleep (run `fofoca node wake {name}`)"
         home = self._view.get(name)
         if status is None and home is not None and home.report is not None and home.report.clock_off_s:
             status = f"cannot be contacted: {home.report.trouble}"

@@ -47,19 +47,12 @@ def with_origin(jobs: JobTable, job: Job, spec: JobSpec, *, continues: bool) -> 
     return replace(spec, origin=Origin(origin.job, origin.array, tuple(runs)))
 
 
-def keeping_output(spec: JobSpec, *, can_rename: bool) -> JobSpec:
-    """Return a rerun's spec that preserves the output files of earlier runs.
-
-    Nodes of release 0.7 cannot rename those files. Without `can_rename`, a rerun with the same IDs appends to them.
-    """
+def keeping_output(spec: JobSpec) -> JobSpec:
+    """Return a rerun's spec that preserves the output files of earlier runs."""
     if spec.script is None or spec.script.append:
         return spec
-    if can_rename:
-        origin = spec.origin or Origin(job=0, array=spec.array)
-        return replace(spec, origin=replace(origin, keeps_output=True))
-    if not spec.original_job:
-        return spec
-    return replace(spec, script=replace(spec.script, append=True))
+    origin = spec.origin or Origin(job=0, array=spec.array)
+    return replace(spec, origin=replace(origin, keeps_output=True))
 
 
 def _is_complete(origin: Origin, spec: JobSpec) -> bool:

@@ -1,6 +1,6 @@
 """Let a job that lists several partitions wait in all of them.
 
-Each attempt records its partition. The job's spec names one too, for the API and for agents of release 0.7. An array
+Each attempt records its partition. The job's spec names one too, for the API. An array
 names its preferred open partition, and any other job moves to the one in which it starts.
 """
 
@@ -24,12 +24,7 @@ def has_choice(policy: JobPolicy, job: Job) -> bool:
     """Return whether a job's next attempt may start in another partition than that of its spec."""
     if not job.spec.queueing.partitions or job.finished or job.task_time_limits or job.has_raised_retry:
         return False
-    return not job.slots or chooses_per_element(policy, job)
-
-
-def chooses_per_element(policy: JobPolicy, job: Job) -> bool:
-    """Return whether the tasks of a job can run in different partitions, which release 0.7 could not take over."""
-    return job.spec.array is not None and policy.version.allows(8)
+    return not job.slots or job.spec.array is not None
 
 
 def other_specs(policy: JobPolicy, job: Job) -> dict[str, JobSpec]:

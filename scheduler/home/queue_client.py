@@ -15,7 +15,7 @@ from scheduler.core.effects import Effects
 from scheduler.home.deferral import deferred_until_unix_s, just_after_s
 from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
-from scheduler.home.partition_choice import chooses_per_element, has_choice, move, other_specs
+from scheduler.home.partition_choice import has_choice, move, other_specs
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.model.config import QUICK_RETRY_S
 from scheduler.model.gossip import LeaderStatus
@@ -173,7 +173,7 @@ class QueueClient(Component):
         spec = other_specs(self._job_policy, job).get(directive.partition)
         if spec is None:
             return False
-        if not chooses_per_element(self._job_policy, job):
+        if job.spec.array is None:
             move(fx, self._job_policy, job, spec)
             return True
         # The nodes do not receive this partition's constraints, and they may have changed since the last report.

@@ -96,7 +96,7 @@ class QuotaReporter(Component):
 
     def on_exited(self, job: Job, id_: AllocationId) -> None:
         """Return an attempt's quotas, and confirm that to the leader (see `queue/quota_returns.py`)."""
-        if self._cluster_version.allows(8) and (job.id in self._demands or self.demands(job)):
+        if job.id in self._demands or self.demands(job):
             self._exited.setdefault(job.id, []).append(id_)
             self.update_job(job)
 

@@ -2,12 +2,13 @@
 
 All rules for restarts and retries are in one table. `classify_exit` determines the outcome of the attempt, and
 `RESTART_RULES` maps that outcome and the kind of job to the next step. `task_actions.py` applies the step to the task,
-and `gangs.py` applies it to a whole gang. `budget_limits.py` and `memory_retries.py` have the only exceptions.
+and `gangs.py` applies it to a whole gang. `budget_limits.py` and `next_memory` have the only exceptions.
 """
 
 from __future__ import annotations
 
 import enum
+from bisect import bisect_left
 
 import msgspec
 
@@ -19,14 +20,22 @@ from scheduler.home.gangs import Gangs, may_restart
 from scheduler.home.jobs import Job
 from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Transition
-from scheduler.home.memory_retries import next_memory
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.unfit_nodes import UnfitNodes
+from scheduler.model.errors import InvalidSpec, LimitExceeded
+from scheduler.model.formatting import format_size
 from scheduler.model.job import JobKind, JobSpec, OnLost
+from scheduler.model.resize import resized
 from scheduler.model.task import AllocationId, Result, TaskRecord
+from scheduler.placement.cluster_view import ClusterView
+from scheduler.placement.requirements import requirements
+from scheduler.settings.job_policy import JobPolicy
+from scheduler.settings.quotas import exceeded_quotas
 
 STABLE_S = 60.0
 """The run time after which a service's restart backoff is reset."""
+
+MEMORY_STEP_BYTES = 1 << 20
 
 
 class AttemptOutcome(enum.StrEnum):
@@ -291,3 +300,39 @@ class RestartPolicy(HomeComponent):
             self._unfit_nodes.exclude(fx, job, job.tasks[index].node, result.describe(), pause_s)
         self._task_actions.advance(fx, job, index, Transition.RETRY, reason=result.describe(), result=result)
         self._task_actions.retry_later(fx, job, index, pause_s)
+
+
+def next_memory(policy: JobPolicy, view: ClusterView, job: Job, index: int) -> tuple[int, str]:
+    """Return the memory for a task's next attempt, or 0 if it cannot get more, and a reason for its owner.
+
+    The memory doubles, unless the job's ceiling, its owner's limits or the largest node allow only less.
+    """
+    spec = job.with_task_memory(job.planning_spec, index)
+    limit_bytes = max(spec.request.memory_bytes, spec.limit.memory_bytes)
+    wanted_bytes = min(2 * limit_bytes, spec.retry_memory_bytes)
+    failure = f"out of memory at {format_size(limit_bytes)}"
+    if wanted_bytes <= limit_bytes:
+        return 0, f"{failure}, the most that --retry-memory allows"
+
+    def refusal(memory_bytes: int) -> str:
+        return _memory_refusal(policy, view, job.record.owner, resized(spec, memory_bytes=memory_bytes))
+
+    largest_first = range(wanted_bytes, limit_bytes, -MEMORY_STEP_BYTES)
+    position = bisect_left(largest_first, True, key=lambda memory_bytes: not refusal(memory_bytes))
+    if position == len(largest_first):
+        return 0, f"{failure}, and cannot retry with more: {refusal(largest_first[-1])}"
+    memory_bytes = largest_first[position]
+    return memory_bytes, f"{failure}, retrying with {format_size(memory_bytes)}"
+
+
+def _memory_refusal(policy: JobPolicy, view: ClusterView, owner: str, spec: JobSpec) -> str:
+    """Return the reason why a task with this spec could never start, or ""."""
+    if not view.is_feasible(spec.request, requirements(spec)):
+        return "no suitable node has more"
+    try:
+        policy.check_resized(owner, spec)
+    except InvalidSpec as error:
+        return error.expected.rstrip(".")
+    except LimitExceeded as error:
+        return str(error).rstrip(".")
+    return next(map(str, exceeded_quotas(policy.settings, owner, spec, None)), "")

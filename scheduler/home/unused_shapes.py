@@ -14,7 +14,7 @@ from scheduler.settings.job_policy import JobPolicy
 
 def restored_shapes(policy: JobPolicy, view: ClusterView, jobs: Iterable[Job]) -> Iterator[tuple[Job, JobSpec]]:
     """Yield each such job with its new spec. A job's set of tasks cannot change after its first placement."""
-    if not (policy.settings.policy.slurm_compatible and policy.version.allows(8)):
+    if not policy.settings.policy.slurm_compatible:
         return
     for job in jobs:
         spec = None if job.tasks or job.ranges or job.finished else with_unused_shape(job.spec)

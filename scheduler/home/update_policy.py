@@ -50,7 +50,7 @@ def permitted_update(
         old.constraints,
         old.queueing.partition,
     )
-    if may_not_fit and not (job.tasks or job.ranges) and policy.version.allows(8):
+    if may_not_fit and not (job.tasks or job.ranges):
         new = spread_if_too_large(new, view)
     if new.gang is not None and (may_not_fit or new.gang != old.gang):
         new = with_needed_nodes(new, requirements(new), view)

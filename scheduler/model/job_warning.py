@@ -43,6 +43,8 @@ class WarningCode(enum.StrEnum):
     """The script writes to a directory that exists only inside its container."""
     LAB_SCRIPT = "lab-script"
     """The script belongs to the owner of a lab, so it has no output file."""
+    CHANGED_BY_RULE = "changed-by-rule"
+    """The operator's submission rule has changed the request."""
 
 
 class JobWarning(str):

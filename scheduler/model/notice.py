@@ -48,6 +48,8 @@ class NoticeKind(enum.StrEnum):
     NODE_CORDONED = "node.cordoned"
     NODE_UNCORDONED = "node.uncordoned"
     NODE_DRAINED = "node.drained"
+    POWER_CHANGED = "power.changed"  # The host is switched off or on.
+    POWER_FAILED = "power.failed"
     NODE_UNFIT = "node.unfit"  # A fault prevents the node from working.
     NODE_FIT = "node.fit"
     ETCD_CHANGED = "etcd.changed"  # A member of the managed etcd was added, removed or moved.
@@ -66,6 +68,7 @@ class NoticeKind(enum.StrEnum):
     BACKUP_DAMAGED = "backup.damaged"  # A verification found damage, which it may have repaired.
     SETTING_CHANGED = "setting.changed"
     SETTING_REMOVED = "setting.removed"
+    RULE_FAILED = "rule.failed"  # The operator's submission rule raised an error or was too slow.
     KEYS_CHANGED = "keys.changed"
     EVENTS_LOST = "events.lost"  # A node's event file was corrupt.
     TOKEN_USED = "token.used"  # noqa: S105 (not a password) First use on a node.

@@ -12,6 +12,7 @@ from scheduler.model.resources import NOTHING, Resources
 
 SITE_PREFIX = "site "
 """With a site's key, this takes the place of a service's OWNER/NAME."""
+STAYS_AWAKE = -1
 
 
 class Resident(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -55,6 +56,11 @@ class Inventory(msgspec.Struct, frozen=True):
     accepting: bool = True
     gpu_reserve: Resources | None = None
     """The CPU and memory that tasks without GPUs leave for each free GPU."""
+    keep_rank: int | None = None
+    """While hosts may sleep, the host's position in the order in which placement uses empty hosts.
+
+    It is `STAYS_AWAKE` if emptying the host would save nothing.
+    """
 
 
 class Demand(msgspec.Struct, frozen=True):

@@ -38,6 +38,10 @@ _ULIMITS = re.compile(r"((ALL|NONE|AS|CORE|CPU|DATA|FSIZE|MEMLOCK|NOFILE|NPROC|R
 """Matches a comma-separated list of limit names. The lookahead rejects a trailing comma."""
 _RESERVED = re.compile(r"(user-)?(jobs|submitted)|tasks|time|job-.*|.*-minutes")
 """Matches the names of quota dimensions that are not resources."""
+_NAME_FIELDS = (
+    "groups", "denied_accounts", "allowed_qos", "denied_qos", "partitions", "preempts", "excluded_nodes",
+    "excluded_partitions",
+)  # fmt: skip
 CHANGES_MAX = 100
 """The number of settings that one transaction can change. etcd allows 128 operations."""
 
@@ -319,19 +323,45 @@ class Policy(Setting, frozen=True, tag="policy"):
     """Whether a rerun of failed tasks gets its own Slurm IDs by default, instead of those of its first job."""
     slurm_compatible: bool = False
     """Whether the Slurm commands behave as Slurm's do wherever earlier releases differed."""
+    reserve_usage: bool = False
+    """Whether new tasks must fit beside the measured usage of a Compose service without memory keys."""
+
+
+class Power(Setting, frozen=True, tag="power"):
+    """The policy for switching empty hosts off, and on again when work needs them."""
+
+    enabled: bool = False
+    """Whether hosts sleep and wake automatically. Operators' requests do not depend on this."""
+    idle_s: float = 600.0
+    """How long a host must be empty before it sleeps."""
+    spare: dict[str, float] = msgspec.field(default_factory=dict)
+    """The free capacity that stays awake, in cores (`cpu`), bytes (`memory`), units of a custom resource, or empty
+    hosts (`nodes`).
+    """
+    excluded_nodes: tuple[str, ...] = ()
+    excluded_partitions: tuple[str, ...] = ()
+    boot_timeout_s: float = 600.0
+    stop_timeout_s: float = 60.0
+    """How long a host may take to switch off. It is neither used nor woken during this time."""
+    retry_s: float = 600.0
+    """The pause after a failure to switch a host. It doubles with each further failure, up to eight times as long."""
+    pack: bool = False
+    """Whether automatic rebalancing also moves services to empty their hosts."""
 
 
 AnySetting = (
     Partition | Account | User | Licence | Reservation | Ranking | Preemption | Association | Qos | Safety | Policy
-)
+    | Power
+)  # fmt: skip
 KINDS: dict[str, type[Setting]] = {str(kind.__struct_config__.tag): kind for kind in get_args(AnySetting)}
 S = TypeVar("S", bound=Setting)
 NO_PREEMPTION = Preemption()
 DEFAULT_RANKING = Ranking()
 DEFAULT_POLICY = Policy()
+DEFAULT_POWER = Power()
 RESOURCE_FIELDS = (
     "resources_max", "minutes_max", "run_minutes_max", "job_resources_min", "job_resources_max", "user_resources_max",
-    "account_resources_max", "billing",
+    "account_resources_max", "billing", "spare",
 )  # fmt: skip
 _NEWEST_FIELDS: dict[type[Setting], tuple[str, ...]] = {
     Partition: Partition.__struct_fields__[Partition.__struct_fields__.index("default_for_services") :],
@@ -348,6 +378,7 @@ _NEWEST_FIELDS: dict[type[Setting], tuple[str, ...]] = {
         "inherit_sandbox",
         "rerun_new_ids",
         "slurm_compatible",
+        "reserve_usage",
     ),
     Safety: ("final_removal",),
 }
@@ -406,6 +437,10 @@ BOUNDS: dict[str, tuple[float, float, str]] = {
     "times_max": (0, PREEMPTIONS_MAX, f"Use a number from 0 to {PREEMPTIONS_MAX}."),
     "schedule_lost_grace_s": SECONDS,
     "rebalance_moves_per_hour": (0, 1000, "Use a number up to 1000, or 0 to disable automatic rebalancing."),
+    "idle_s": SECONDS,
+    "boot_timeout_s": (1, 86_400, "Use a duration from one second to one day."),
+    "stop_timeout_s": (1, 86_400, "Use a duration from one second to one day."),
+    "retry_s": (1, 86_400, "Use a duration from one second to one day."),
     "batch_lost_grace_s": (0, LOST_GRACE_MAX_S, "Use a duration of up to one day."),
 }
 """The (minimum, maximum, error hint) of each numeric field, for every kind of setting that has the field."""
@@ -440,7 +475,7 @@ def check_setting(name: str, value: AnySetting | None) -> None:
     _check_names(getattr(value, "users", ()), getattr(value, "accounts", ()))
     privileged_users = getattr(value, "coordinators", getattr(value, "service_users", ()))
     _check_names(users=privileged_users, accounts=())
-    for field in ("groups", "denied_accounts", "allowed_qos", "denied_qos", "partitions", "preempts"):
+    for field in _NAME_FIELDS:
         names = getattr(value, field, ())
         is_valid = len(names) <= NAMES_MAX and all(
             0 < len(listed_name) <= 256 and listed_name.isprintable() for listed_name in names
@@ -474,7 +509,7 @@ def check_setting(name: str, value: AnySetting | None) -> None:
             )
             ordered = 0 < value.start_unix_s < value.end_unix_s <= 1e11
             require(ordered, "end_unix_s", value.end_unix_s, "The end time must be after the start time.")
-        case Ranking() | Preemption() | Safety() | Policy():
+        case Ranking() | Preemption() | Safety() | Policy() | Power():
             require(
                 short_name == "default", "name", short_name, f"There is only one {kind} setting. Use {kind}/default."
             )
@@ -508,10 +543,12 @@ def _check_accounting(value: AnySetting) -> None:
         for name, amount in amounts.items():
             expected = "Use cpu, memory, billing or the name of a custom resource, such as gpu or gpu/a100."
             require(_RESOURCE.fullmatch(name) and not _RESERVED.fullmatch(name), field, name, expected)
-            require(name != NODES or "resources" in field, field, name, "Nodes have no budget and no weight.")
+            counts_nodes = "resources" in field or field == "spare"
+            require(name != NODES or counts_nodes, field, name, "Nodes have no budget and no weight.")
             require(
                 name != BILLING or field != BILLING, field, name, "Give weights for cpu, memory or gpu, for example."
             )
+            require(name != BILLING or field != "spare", field, name, "Use cpu, memory, nodes or a custom resource.")
             maximum = 1e6 if field == BILLING else 1e21
             require(0 <= amount <= maximum, f"{field}.{name}", amount, f"Use a number from 0 to {maximum:g}.")
     for field in ("description", "organization"):
@@ -549,12 +586,19 @@ FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
     (Preemption, "by_qos"): 7,
     (Policy, "rerun_new_ids"): 8,
     (Policy, "slurm_compatible"): 8,
+    (Policy, "reserve_usage"): 9,
 }
 """The cluster version that introduced each field that the previous release rejects, by kind of setting and field."""
 
 
+KIND_VERSIONS: dict[type[Setting], int] = {Power: 9}
+"""The cluster version that introduced each kind of setting that the previous release rejects."""
+
+
 def gated_fields(value: Setting) -> dict[str, int]:
-    """Return the cluster version of each field in FIELD_VERSIONS that differs from its default."""
+    """Return the cluster version of a new kind, or of each field in FIELD_VERSIONS that differs from its default."""
+    if type(value) in KIND_VERSIONS:
+        return {f"{value.__struct_config__.tag}/default": KIND_VERSIONS[type(value)]}
     versions = {}
     for field in msgspec.structs.fields(value):
         since = FIELD_VERSIONS.get((type(value), field.name))

@@ -80,6 +80,8 @@ class ClusterState(msgspec.Struct, frozen=True, kw_only=True):
     unix_s: float
     reports: list[Report]
     """The reports of the live nodes."""
+    ready_s: dict[str, float] = {}
+    """The seconds until each sleeping or starting host of `reports` could accept tasks."""
     settings: list[tuple[str, AnySetting]] = []
     config: dict[str, str | int | float] = {}
     """The fields of the queue leader's `SchedulerConfig` that affect the queue."""

@@ -65,8 +65,6 @@ def require_version(spec: JobSpec, version: ActiveVersion) -> None:
     """Raise VersionTooLow if the spec uses a feature that is newer than the cluster's active version."""
     if version.is_current:
         return
-    if spec.gang is not None and spec.array is not None:
-        version.require(8, "an array of multi-node jobs")
     for row in used_options(spec):
         version.require(row.since, _as_typed(row))
 

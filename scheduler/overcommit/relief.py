@@ -1,11 +1,13 @@
-"""Choose the task to stop when a node is nearly out of memory.
+"""Define the order in which tasks lose their memory when a node runs out, for the agent and for the kernel.
 
-A task within its request is never chosen while another task exceeds its request. The first victim is the task that is
-furthest above its request. If there is none, the node is overcommitted, and the victim is the task in the lowest tier
-that loses the least work.
+1. Tasks above their requests, starting with the largest excess. A service without a request of its own counts with its
+   measured usage instead (see `has_default_request`).
+2. Evictable batch tasks, starting with the lowest tier and the least lost work.
+3. The other tasks whose memory is overcommitted.
+4. Guaranteed tasks.
 
-The kernel's OOM killer may act first. `task_kernel_score` makes it spare the same tasks. This module is pure, so agents
-and simulations make the same choice.
+The agent stops only tasks of the first two groups, with `choose_victim`. The kernel may act first, or have to continue,
+and `task_kernel_score` gives it the order. This module is pure, so agents and simulations make the same choice.
 """
 
 from __future__ import annotations
@@ -22,6 +24,9 @@ The kernel adds the score to a process's size and kills the process with the hig
 """
 TASK_SCORE_BIAS = 10
 """The score added to tasks, so that they are killed before host processes of the same size."""
+DEFAULT_REQUEST_BYTES = 256 << 20
+DEFAULT_LIMIT_BYTES = 2 << 30
+"""The request and the limit of a Compose service without memory keys. Databases need more than that request."""
 
 
 class EvictionCandidate(NamedTuple):
@@ -45,6 +50,15 @@ def is_evictable(spec: JobSpec) -> bool:
     return is_restartable and not spec.limits.guaranteed
 
 
+def has_default_request(spec: JobSpec) -> bool:
+    """Return whether a service has the memory values that stand for a Compose file without any.
+
+    The values identify such a service because a new field would change its definition, and so replace its instances.
+    """
+    has_defaults = spec.request.memory_bytes == DEFAULT_REQUEST_BYTES and spec.limit.memory_bytes == DEFAULT_LIMIT_BYTES
+    return has_defaults and spec.service is not None and not spec.limits.guaranteed
+
+
 def choose_victim(candidates: Iterable[EvictionCandidate]) -> EvictionCandidate | None:
     """Return the task to stop, or None if no task is eligible."""
     tasks = list(candidates)
@@ -58,20 +72,31 @@ def choose_victim(candidates: Iterable[EvictionCandidate]) -> EvictionCandidate 
     )
 
 
-def task_kernel_score(spec: JobSpec, offered_bytes: int, *, overcommits: bool) -> int:
+def task_kernel_score(spec: JobSpec, offered_bytes: int, *, overcommits: bool, guarantees: bool = True) -> int:
     """Return the `oom_score_adj` for each process of a task, on a node that offers `offered_bytes`.
 
+    `guarantees` is whether the node accepts guaranteed tasks.
+
     If the node overcommits memory, even the smallest process of an evictable task is rated above the node's whole
-    memory. A process of any other task reaches that rating only by exceeding the task's request.
+    memory. A process of another task reaches that rating only by exceeding the task's request. It is still rated above
+    a guaranteed task, whose request fits on the node beside its own.
+
+    Without overcommit, only a task above its request can cause a shortage, so tasks without a higher limit come last.
     """
-    if overcommits and is_evictable(spec):
-        return OOM_SCORE_MAX
     request_bytes = spec.request.memory_bytes
-    is_burstable = spec.limit.memory_bytes > request_bytes
-    if overcommits and is_burstable:
-        # The kernel rounds, and also counts shared pages that are not charged to the task.
-        request_bytes += 2 * TASK_SCORE_BIAS * offered_bytes // OOM_SCORE_MAX
-    return kernel_score(request_bytes, offered_bytes, within_request=not is_burstable)
+    if not overcommits:
+        return kernel_score(request_bytes, offered_bytes, within_request=spec.limit.memory_bytes <= request_bytes)
+    if is_evictable(spec):
+        return OOM_SCORE_MAX
+    if spec.limits.guaranteed:
+        return TASK_SCORE_BIAS
+    if has_default_request(spec):
+        # On a small node, the whole limit would make the service outlast guaranteed tasks.
+        protected_bytes = min(DEFAULT_LIMIT_BYTES, offered_bytes // 2) if guarantees else DEFAULT_LIMIT_BYTES
+        request_bytes = max(request_bytes, protected_bytes)
+    # The kernel rounds, and also counts shared pages that are not charged to the task.
+    margin_bytes = 2 * TASK_SCORE_BIAS * offered_bytes // OOM_SCORE_MAX
+    return max(TASK_SCORE_BIAS, kernel_score(request_bytes + margin_bytes, offered_bytes, within_request=False))
 
 
 def kernel_score(request_bytes: int, offered_bytes: int, *, within_request: bool) -> int:

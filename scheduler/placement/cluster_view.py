@@ -8,7 +8,7 @@ double bookings, because every node decides about its own resources.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Container, Hashable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Hashable, Iterable, Iterator, Mapping
 from math import inf
 
 from msgspec.structs import replace
@@ -16,6 +16,7 @@ from sortedcontainers import SortedList
 
 from scheduler.model.gossip import OverflowLabels, with_labels
 from scheduler.model.job import Constraint
+from scheduler.model.power import HostPower
 from scheduler.model.report import Report
 from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
 from scheduler.model.timeline import HomeIndex, Timeline
@@ -25,7 +26,7 @@ from scheduler.placement.engine import NO_NODES
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.node import UNKNOWN, Membership, Node
 from scheduler.placement.reasons import RUNNERS_UP, seen_headroom
-from scheduler.placement.requirements import FAILOVER_LABEL
+from scheduler.placement.requirements import FAILOVER_LABEL, failover_host
 from scheduler.placement.score import Policy
 from scheduler.placement.stages import StagedSearch
 
@@ -67,6 +68,8 @@ class ClusterView:
         self._feasible_cache: dict[tuple[Resources, tuple[Constraint, ...]], bool] = {}
         self._physical_shortages: dict[tuple[Resources, tuple[Constraint, ...]], int] = {}
         self._cache_version = -1
+        self.on_use: Callable[[str], None] = lambda _name: None
+        """Called with a host that may sleep, whenever a report or a claim shows that it is in use."""
 
     # --- Membership
 
@@ -127,9 +130,7 @@ class ClusterView:
             node.number = number
             self._add_alive(node)
         self._update_leader()
-        self.capacity_version += 1
-        self.version += 1
-        self._on_node_changed(node)
+        self._on_availability(node)
 
     def expect(self, name: str, number: int) -> None:
         """Register a host that belongs to the cluster, although gossip may not have reported it yet."""
@@ -164,9 +165,9 @@ class ClusterView:
         self.leader = self._alive[0][1] if self._alive else self.me
 
     def forget(self, name: str) -> None:
-        """Remove a node from the view, unless it is alive or placements in flight still claim its capacity."""
+        """Remove a node from the view, unless it is alive, sleeps, or has placements in flight."""
         node = self._nodes.get(name)
-        if node is not None and not node.alive and node.claimed == Resources():
+        if node is not None and not node.alive and node.claimed == Resources() and not node.power.may_be_off:
             del self._nodes[name]
             self._short_of_addresses.discard(name)
             self._homes.remove(name)
@@ -178,6 +179,65 @@ class ClusterView:
         self.changes += 1
         self.changed[node.name] = None
         self._engine.update_node(node)
+
+    # --- Sleeping hosts
+
+    def may_be_off(self, name: str) -> bool:
+        """Return whether a host is switched off on purpose, or is about to be. It then has no tasks."""
+        return self._nodes.get(name, UNKNOWN).power.may_be_off
+
+    def standby_reports(self) -> list[Report]:
+        """Return the reports that the sleeping and the starting hosts would send if they were awake."""
+        return [node.drained_report for node in self._nodes.values() if node.drained_report and node.is_standby]
+
+    def set_power(self, record: HostPower) -> None:
+        """Apply a host's power record. It describes a sleeping host even if gossip has forgotten the host."""
+        node = self._nodes.get(record.name)
+        drained = record.report if record.state.may_be_off else None
+        if node is None and drained is None:
+            return
+        node = node or self._nodes.setdefault(record.name, Node(record.name))
+        node.power = record.state
+        node.drained_report = drained
+        if drained is not None and record.name != self.me:
+            if node.membership is Membership.UNHEARD:
+                node.membership = Membership.LEFT
+            if node.report is not None and failover_host(node.report):
+                node.set_report(_with_size_of(drained, node.report))
+            else:
+                self.update_report(replace(drained, accepting=False))
+        self._on_availability(node)
+
+    def set_ready(self, name: str, ready_s: float) -> None:
+        """Set the time at which a standby host could accept tasks. Infinity ends the standby."""
+        node = self._nodes.get(name)
+        if node is None:
+            return
+        was_standby = node.is_standby
+        node.ready_s = ready_s
+        if node.is_standby != was_standby:
+            self._on_availability(node)
+        else:
+            self.version += 1
+            self.changed[name] = None
+
+    def set_idle_containers(self, node: Node, containers: int | None) -> None:
+        if node.idle_containers != containers:
+            node.idle_containers = containers
+            self._engine.update_free(node)
+
+    @property
+    def is_consolidating(self) -> bool:
+        return self._engine.is_consolidating
+
+    def set_consolidating(self, is_consolidating: bool) -> None:
+        """Set whether placement avoids idle hosts, so that they can sleep."""
+        self._engine.set_consolidating(is_consolidating)
+
+    def _on_availability(self, node: Node) -> None:
+        self.capacity_version += 1
+        self.version += 1
+        self._on_node_changed(node)
 
     # --- Capacity
 
@@ -217,7 +277,9 @@ class ClusterView:
         affects_election = node.alive and (node.number, could_lead) != (report.number, not report.clock_off_s)
         if affects_election:
             self._alive.discard((node.number, node.name))
-        node.set_report(report)
+        node.set_report(_with_size_of(node.drained_report, report))
+        if node.idle_containers is not None and not node.is_empty:
+            self.on_use(node.name)
         if has_few_addresses(report.all_runs or report.runs):
             self._short_of_addresses.add(node.name)
         else:
@@ -251,9 +313,7 @@ class ClusterView:
         report = with_labels(node.report, overflow)
         if report is not node.report:
             node.set_report(report)
-            self.capacity_version += 1
-            self.version += 1
-            self._on_node_changed(node)
+            self._on_availability(node)
 
     def update_images(self, name: str, held: frozenset[bytes]) -> None:
         node = self._nodes.setdefault(name, Node(name))
@@ -278,6 +338,8 @@ class ClusterView:
             node.claimed_tags.update(tags)
             node.update_tags()
         node.in_flight[key] = (end_s, amount)
+        if node.idle_containers is not None:
+            self.on_use(name)
         node.claimed = node.claimed + amount
         if node.report is not None:
             node.free = node.free - amount
@@ -351,7 +413,7 @@ class ClusterView:
         return ""
 
     def is_feasible(self, request: Resources, constraints: tuple[Constraint, ...]) -> bool:
-        """Return whether any usable node could run such a task if it were empty.
+        """Return whether any usable or standby node could run such a task if it were empty.
 
         Constraints on running tasks are ignored. The result is cached until `capacity_version` changes.
         """
@@ -502,7 +564,23 @@ class ClusterView:
 
 
 def _is_feasible_on(node: Node, request: Resources, constraints: tuple[Constraint, ...]) -> bool:
-    return node.usable and first_unmet(constraints, node.labels) is None and fits(request, node.largest)
+    return node.is_plannable and first_unmet(constraints, node.labels) is None and fits(request, node.largest)
+
+
+def _with_size_of(host: Report | None, failover: Report) -> Report:
+    """If a report is from a failover agent, return it with the size and the labels of its sleeping host."""
+    if host is None or not failover_host(failover):
+        return failover
+    return replace(
+        failover,
+        capacity=host.capacity,
+        allocatable=host.allocatable,
+        cpu_ratio_permille=host.cpu_ratio_permille,
+        memory_ratio_permille=host.memory_ratio_permille,
+        outlook=host.outlook,
+        spare=host.spare,
+        labels=(*host.labels, (FAILOVER_LABEL, failover_host(failover))),
+    )
 
 
 def _supersedes(report: Report, old: Report) -> bool:

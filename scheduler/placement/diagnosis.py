@@ -25,6 +25,7 @@ CACHE_MAX = 1000
 STALE_SHARE = 100
 """A cached diagnosis tolerates one change per this many nodes."""
 NAMED_MAX = 3
+WAKING_NAMED_MAX = 16
 
 
 class ExhaustedDimension(msgspec.Struct, frozen=True):
@@ -63,6 +64,8 @@ class DisabledNodes(msgspec.Struct, frozen=True):
 
     def __str__(self) -> str:
         names = ", ".join(self.names) if len(self.names) == self.nodes else ""
+        if self.why == WAKING and not names:
+            names = f"{', '.join(self.names)} and {self.nodes - len(self.names)} more"
         details = ", ".join(filter(None, (names, self.trouble)))
         reason = "unreachable" if self.why == UNREACHABLE else self.why
         summary = f"{self.nodes} {pluralize('node', self.nodes)} {reason}"
@@ -73,6 +76,10 @@ CORDONED = "cordoned"
 UNFIT = "unfit"
 UNREACHABLE = "not in reach"
 STARTING = "starting"
+ASLEEP = "asleep"
+WAKING = "starting up"
+SWITCHED_OFF = "switched off"
+START_FAILED = "failed to start"
 RESERVED = "reserved"
 """The values of `DisabledNodes.why`. Nodes of all releases exchange them, so they must not change."""
 ReservedNodeMap = Mapping[str, str]
@@ -124,19 +131,20 @@ class Diagnosis:
 
     def add_node(self, node: Node) -> None:
         self.nodes += 1
-        if not node.alive or node.report is None:
-            self._disable(node, STARTING if node.alive else UNREACHABLE, detail="")
-        elif FAILOVER_LABEL in node.labels:  # The host failed, and another node took over its jobs.
-            self._disable(node, UNREACHABLE, detail="")
-        elif node.report.is_unfit:
-            self._disable(node, UNFIT, node.report.trouble)
-        elif not node.report.accepting:
-            self._disable(node, CORDONED, detail="")
-        elif (constraint := first_unmet(self._constraints, node.labels)) is not None:
+        constraint = first_unmet(self._constraints, node.labels)
+        # The labels of a host that is off are known, so it is named only if waking it would help.
+        is_excluded_while_off = constraint is not None and node.power.may_be_off and FAILOVER_LABEL not in node.labels
+        if not node.is_plannable and not is_excluded_while_off:
+            self._disable(node, *_unavailability(node))
+        elif constraint is not None:
             text = describe_missing(constraint)
             self.excluded[text] = self.excluded.get(text, 0) + 1
         elif node.name in self._reserved:
             self._disable(node, RESERVED, self._reserved[node.name])
+        elif node.is_standby and fits(self._request, node.largest):
+            self._disable(node, ASLEEP if node.power.is_leaving else WAKING, detail="")
+            self.able += 1
+            self.large_enough += 1
         else:
             self._check_capacity(node)
 
@@ -181,7 +189,7 @@ class Diagnosis:
             for shortage in shortages(self._request, node.largest):
                 self.too_small.setdefault(shortage.dimension, []).append(shortage)
         count, names = self._disabled.get((reason, detail), (0, []))
-        if count < NAMED_MAX:
+        if count < (WAKING_NAMED_MAX if reason == WAKING else NAMED_MAX):
             names.append(node.name)
         self._disabled[reason, detail] = count + 1, names
 
@@ -197,6 +205,19 @@ class Diagnosis:
             too_small = sum(never for _, never in shortfalls)
             dimensions.append(ExhaustedDimension(name, first.need, most_free, len(shortfalls), too_small))
         return tuple(sorted(dimensions, key=lambda dimension: -dimension.never))
+
+
+def _unavailability(node: Node) -> tuple[str, str]:
+    """Return the kind and the details of the reason why a node accepts no tasks."""
+    if node.power.may_be_off:
+        return (SWITCHED_OFF, "use `fofoca node wake`") if node.power.is_leaving else (START_FAILED, "will be retried")
+    if not node.alive or node.report is None:
+        return STARTING if node.alive else UNREACHABLE, ""
+    if FAILOVER_LABEL in node.labels:  # The host failed, and another node took over its jobs.
+        return UNREACHABLE, ""
+    if node.report.is_unfit:
+        return UNFIT, node.report.trouble
+    return CORDONED, ""
 
 
 EMPTY_DIAGNOSIS = Diagnosis(Resources(), ())

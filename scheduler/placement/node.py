@@ -6,12 +6,17 @@ import enum
 from collections import Counter
 from collections.abc import Hashable
 from dataclasses import dataclass, field
+from math import inf
 
+from scheduler.model.allocated import GPU
 from scheduler.model.gossip import OverflowLabels
+from scheduler.model.power import PowerState
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.timeline import Timeline
 from scheduler.placement.affinity import RUNNING_TAGS, merge_tags
+
+_RANK_RADIX = 100_000
 
 
 class Membership(enum.StrEnum):
@@ -57,6 +62,13 @@ class Node:
     """The memory that the claims are expected to need beyond their requests. It is part of `unbacked_bytes`."""
     is_limited: bool = False
     """Whether the headroom is less than the free capacity."""
+    power: PowerState = PowerState.AWAKE
+    drained_report: Report | None = None
+    """The last report of a host that may be off."""
+    ready_s: float = inf
+    """The time at which a standby host could accept tasks (see `scheduler/power/standby.py`)."""
+    idle_containers: int | None = None
+    """The number of containers with which the host counts as idle, or None if it never sleeps automatically."""
 
     @property
     def headroom(self) -> Resources:
@@ -71,7 +83,45 @@ class Node:
     @property
     def usable(self) -> bool:
         """Whether the node accepts new tasks."""
-        return self.alive and self.report is not None and self.report.accepting
+        return self.alive and self.report is not None and self.report.accepting and self.power is PowerState.AWAKE
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether the node accepts no tasks now, but is woken if a job needs it."""
+        return self.ready_s < inf and self.report is not None and not self.usable
+
+    @property
+    def is_plannable(self) -> bool:
+        return self.usable or self.is_standby
+
+    @property
+    def usable_from_s(self) -> float:
+        """The earliest start of a task on a plannable node, which is -inf unless it is on standby."""
+        return self.ready_s if self.is_standby else -inf
+
+    @property
+    def is_asleep(self) -> bool:
+        """Whether the host must boot before it can accept tasks, and has not been switched on."""
+        return self.power in (PowerState.STOPPING, PowerState.ASLEEP)
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether the node runs nothing but global services."""
+        return not self.in_flight and self.report is not None and self.report.containers <= (self.idle_containers or 0)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the host is empty and may sleep."""
+        return self.idle_containers is not None and self.is_empty
+
+    @property
+    def keep_rank(self) -> int:
+        """The host's position in the order in which empty hosts are used and woken. They are emptied in reverse.
+
+        Hosts with fewer GPUs come first, then larger hosts, and then lower numbers.
+        """
+        cores = min(self.largest.cpu_milli // 1000, _RANK_RADIX - 1)
+        return ((self.largest.get(GPU) + 1) * _RANK_RADIX - cores) * _RANK_RADIX + self.number
 
     def set_report(self, report: Report) -> None:
         """Store a newer report and update the derived fields."""

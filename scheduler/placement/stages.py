@@ -1,5 +1,7 @@
 """The built-in preferences of placement: nodes with headroom come first, and nodes with GPUs come last.
 
+While hosts may sleep, idle hosts are also avoided, and are used in a fixed order.
+
 A search passes through stages, and the first stage in which the task fits decides. Each stage offers a part of the
 nodes' free capacity. The last one offers all of it, so no task waits because of these preferences.
 
@@ -65,6 +67,10 @@ def _most_memory_headroom(node: Node, capacity: Resources) -> int:
     return (node.unbacked_bytes - capacity.memory_bytes) >> 20
 
 
+def _keep_rank(node: Node, _capacity: Resources) -> int:
+    return node.keep_rank
+
+
 @dataclass(slots=True, eq=False)
 class _Stage:
     capacity_of: Callable[[Node], Resources]
@@ -73,6 +79,12 @@ class _Stage:
     engine: PlacementEngine | None = None
     outdated: dict[str, Node] = field(default_factory=dict)
     """The nodes whose capacity has changed since the engine's last search."""
+
+
+def _split_by_use(stage: _Stage) -> tuple[_Stage, _Stage]:
+    """Return a stage of the hosts in use, and one that orders the remaining hosts of `stage` by their `keep_rank`."""
+    in_use = _Stage(lambda node: _UNAVAILABLE if node.is_idle else stage.capacity_of(node))
+    return in_use, _Stage(stage.capacity_of, _keep_rank)
 
 
 class StagedSearch:
@@ -96,6 +108,9 @@ class StagedSearch:
         self._short_of_cpu = _Stage(_within_memory_headroom, _least_cpu_load)
         self._short_of_memory = _Stage(lambda node: node.free, _most_memory_headroom)
         self._created: dict[_Stage, PlacementEngine] = {}
+        self._split = {stage: _split_by_use(stage) for stage in (self._without_gpus, self._with_headroom)}
+        self._split[self._beside_reserve] = _split_by_use(self._beside_reserve)
+        self.is_consolidating = False
         self._select_stages()
         self.ranks_by_level = self._main.ranks_by_level
 
@@ -120,6 +135,10 @@ class StagedSearch:
         self._main.update_free(node)
         for stage in self._created:
             stage.outdated[name] = node
+
+    def set_consolidating(self, is_consolidating: bool) -> None:
+        self.is_consolidating = is_consolidating
+        self._select_stages()
 
     def remove_node(self, name: str) -> None:
         self._nodes.pop(name, None)
@@ -218,6 +237,12 @@ class StagedSearch:
         if 0 < len(self._gpu_nodes) < len(self._nodes):
             stages.insert(0, self._without_gpus)
         self._cpu_job_stages = tuple(stages)
+        if self.is_consolidating:
+            self._gpu_job_stages = self._consolidated(self._gpu_job_stages)
+            self._cpu_job_stages = self._consolidated(self._cpu_job_stages)
+
+    def _consolidated(self, stages: tuple[_Stage, ...]) -> tuple[_Stage, ...]:
+        return tuple(part for stage in stages for part in self._split.get(stage, (stage,)))
 
     def _stages(self, request: Resources) -> tuple[_Stage, ...]:
         if request.extra and count_gpus(request):

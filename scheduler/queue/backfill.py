@@ -179,16 +179,14 @@ class BackfillPlan:
         If the job must be near other tasks, only the nodes whose current tasks suit it count.
         """
         if requires_other_tasks(eq_class.constraints):
-            nearby = (node for node in self._view.nodes() if _is_eligible(node, eq_class.constraints))
-            return any(fits(eq_class.amount, node.largest) for node in nearby)
+            return bool(self._feasible_nodes(eq_class))
         if not eq_class.nodes:
             return self._view.is_feasible(eq_class.amount, eq_class.constraints)
         self._invalidate_caches()
         key = (eq_class.amount, eq_class.constraints)
         count = self._feasible_counts.get(key)
         if count is None:
-            eligible = self.eligible_nodes(eq_class.constraints).values()
-            feasible_nodes = [node for node in eligible if fits(eq_class.amount, node.largest)]
+            feasible_nodes = self._feasible_nodes(eq_class)
             rule = rule_in(eq_class.constraints)
             if members := eq_class.members:
                 feasible_nodes = assign_nodes(members, feasible_nodes, lambda size, node: fits(size, node.largest))
@@ -201,11 +199,17 @@ class BackfillPlan:
             self._feasible_counts[key] = count
         return count >= eq_class.nodes
 
+    def _feasible_nodes(self, eq_class: EquivalenceClass) -> list[Node]:
+        standby = (node for node in self._view.nodes() if node.is_standby)
+        nodes = [node for node in standby if first_unmet(eq_class.constraints, node.labels) is None]
+        nodes += self.eligible_nodes(eq_class.constraints).values()
+        return [node for node in nodes if fits(eq_class.amount, node.largest)]
+
     # --- Reservations
 
     def awaited_nodes(self, now: float, queued: QueuedJob, scope: Scope) -> NodeSet:
         """Return the nodes that a job is waiting for. There are none if waiting would never let it start."""
-        nodes = scope.nodes & self.scopes.usable
+        nodes = scope.nodes & self.scopes.plannable
         search = queued.eq_class.search
         if not scope.is_exact or (search and not search.shape.fits_on_any(nodes.bit_count())):
             estimate = self._estimate(now, queued.eq_class)

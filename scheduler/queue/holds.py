@@ -76,7 +76,7 @@ class HoldSender(Component):
         change waits for the next renewal.
         """
         for node, reservations in holds.items():
-            planned = _by_job(reservations)
+            planned = {} if self._view.may_be_off(node) else _by_job(reservations)
             sent = self._sent.pop(node, {})
             for job in [job for job in sent if job not in planned]:
                 self._send(node, sent.pop(job), NOTHING)

@@ -78,17 +78,17 @@ class QueueLeader(Component):
     def __init__(self, shared: Shared, releases: ReleaseEstimates) -> None:
         super().__init__(shared)
         self._epoch_suffix = (shared.boot_epoch * NODE_NUMBER_RADIX + shared.number) % EPOCH_RADIX
-        self._plan = BackfillPlan(shared.view, releases, is_conservative=shared.config.queue_policy == "conservative")
-        self.waitlist = Waitlist(shared, self._plan.is_feasible, self._plan.scopes.scope)
+        self.plan = BackfillPlan(shared.view, releases, is_conservative=shared.config.queue_policy == "conservative")
+        self.waitlist = Waitlist(shared, self.plan.is_feasible, self.plan.scopes.scope)
         self.directives = PlacementDirectives(shared)
         self._holds = HoldSender(shared, self.directives.numbers)
-        self.preemption = PreemptionPlanner(shared, self._plan, self.directives)
-        self._yields = YieldPlanner(shared, self.waitlist, self._plan, self.preemption, self.on_preemption_retry_timer)
-        self.rooms = RoomHolds(shared, self.waitlist, self._plan, self.on_preemption_retry_timer)
+        self.preemption = PreemptionPlanner(shared, self.plan, self.directives)
+        self._yields = YieldPlanner(shared, self.waitlist, self.plan, self.preemption, self.on_preemption_retry_timer)
+        self.rooms = RoomHolds(shared, self.waitlist, self.plan, self.on_preemption_retry_timer)
         self._pass = SchedulingPass(
             shared=shared,
             waitlist=self.waitlist,
-            plan=self._plan,
+            plan=self.plan,
             directives=self.directives,
             holds=self._holds,
             preemption=self.preemption,
@@ -123,7 +123,7 @@ class QueueLeader(Component):
         return self.waitlist.queue.position(job_id)
 
     def node_set(self, names: list[str]) -> NodeSet:
-        return self._plan.scopes.set_of(names)
+        return self.plan.scopes.set_of(names)
 
     def _is_uncontested(self, entry: WaitlistEntry) -> bool:
         """Return whether a service would get the capacity that its old instance frees, despite the jobs ahead.
@@ -135,7 +135,7 @@ class QueueLeader(Component):
             return False
         if queued.key not in self.waitlist.queue or queued.key in self.waitlist.licences:
             return False
-        scopes = self._plan.scopes
+        scopes = self.plan.scopes
         nodes = scopes.permitted(queued.eq_class.constraints)
         ahead = self.waitlist.queue.constraints_ahead_of(queued.rank)
         return bool(nodes) and not any(scopes.permitted(constraints) & nodes for constraints in ahead)
@@ -143,20 +143,25 @@ class QueueLeader(Component):
     def _start_s(self, job_id: int) -> float:
         start_s = self.preemption.expected_start_s(job_id)
         for entry in self.waitlist.entries_of(job_id):
-            start_s = min(start_s, self._plan.planned_start_s(entry.queued.key))
+            start_s = min(start_s, self.plan.planned_start_s(entry.queued.key))
         return start_s
 
     def _is_head(self, job_id: int) -> bool:
-        return any(entry.queued.key in self._plan.reservations for entry in self.waitlist.entries_of(job_id))
+        return any(entry.queued.key in self.plan.reservations for entry in self.waitlist.entries_of(job_id))
 
     def expected_starts_s(self) -> dict[int, float]:
         """Return the expected start time of each job that has a reservation."""
-        planned = ((job_id, self._start_s(job_id)) for job_id in map(job_of, self._plan.reservations))
+        planned = ((job_id, self._start_s(job_id)) for job_id in map(job_of, self.plan.reservations))
         return {job_id: due_s for job_id, due_s in planned if due_s < inf}
 
     def holds_on(self, node: str) -> tuple[NodeReservation, ...]:
         """Return the capacity that is reserved for waiting jobs on a node."""
-        return tuple(self._plan.holds.get(node, ()))
+        return tuple(self.plan.holds.get(node, ()))
+
+    @property
+    def knows_queue(self) -> bool:
+        """Whether this node is the leader, and has collected the waiting jobs from the home nodes."""
+        return self.leading and not self._unsynced
 
     @property
     def is_idle(self) -> bool:
@@ -266,7 +271,7 @@ class QueueLeader(Component):
         self.preemption.clear()
         self._yields.clear()
         self.rooms.clear()
-        self._plan.clear()
+        self.plan.clear()
         self._pass.clear()
         self._holds.clear()
         self.reported_homes.clear()
@@ -294,7 +299,7 @@ class QueueLeader(Component):
 
     def _remove(self, job_id: int) -> None:
         for option in self.waitlist.entries_of(job_id):
-            self._plan.drop(option.queued.key)
+            self.plan.drop(option.queued.key)
         entry = self.waitlist.remove(job_id)
         if entry is not None:
             for number in entry.directives:
@@ -412,7 +417,7 @@ class QueueLeader(Component):
     def on_hold_renewal_timer(self, fx: Effects) -> None:
         """Resend the capacity holds for waiting jobs to their nodes before the holds expire."""
         if self.leading:
-            self._holds.renew(fx, self._plan.holds)
+            self._holds.renew(fx, self.plan.holds)
 
     def flush(self, fx: Effects) -> None:
         """Finish an event: run a scheduling pass if one is due, send pending messages and publish the queue length."""
@@ -545,7 +550,7 @@ class QueueLeader(Component):
         if not self._positions_due:
             self._positions_due = list(self.waitlist.entries)
         due = self._positions_due
-        keys = (*self.waitlist.queue.first(POSITIONS_SENT_MAX), *self._plan.reservations, *due[-POSITIONS_SENT_MAX:])
+        keys = (*self.waitlist.queue.first(POSITIONS_SENT_MAX), *self.plan.reservations, *due[-POSITIONS_SENT_MAX:])
         for job_id in dict.fromkeys(map(job_of, keys)):
             entry = self.waitlist.entries.get(job_id)
             if entry is None:

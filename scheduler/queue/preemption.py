@@ -11,26 +11,27 @@ that are being stopped count as expected releases in the next plan.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 from math import inf
+from typing import NamedTuple
 
 from scheduler.core.effects import Effects
 from scheduler.model.config import QUICK_RETRY_S
 from scheduler.model.messages import Preempt, PreemptResponse
 from scheduler.model.report import GangKey, PreemptibleCapacity
-from scheduler.model.resources import Resources
+from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.settings import PreemptMode
 from scheduler.placement.choice import unmet_preferences
 from scheduler.placement.components import assign_nodes
 from scheduler.placement.fit import fits
-from scheduler.placement.flexible import LayoutSearch
+from scheduler.placement.flexible import LayoutSearch, Shares
 from scheduler.placement.node import UNKNOWN, Node
 from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
+from scheduler.placement.victims import minimal_subset
 from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.equivalence import ANY_QOS, QueuedJob
-from scheduler.queue.gang_victims import GangVictims
 from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.queue.releases import ReleaseEstimates, ReleasesByPreemption
 from scheduler.settings.shared import Component, Shared
@@ -50,6 +51,52 @@ NO_COST = -1, 0
 """The cost of a node on which a job already fits."""
 CostFunction = Callable[[Resources, Node], Cost | None]
 """Returns the cost of freeing an amount on a node, or None if that is impossible."""
+
+GANGS_MAX = 16
+"""The most gangs to choose among. Each one costs up to two layout searches."""
+
+
+class GangVictims(NamedTuple):
+    """Chooses the gangs that a flexible gang preempts, so that it uses all the nodes that each of them leaves."""
+
+    search: LayoutSearch
+    nodes: Sequence[Node]
+    capacity_of: Callable[[Node], PreemptibleCapacity | None]
+    needed_free: Callable[[Resources, Node], Resources]
+
+    def fewest(self, planned: Mapping[str, Resources]) -> list[GangKey]:
+        """Return a part of a plan's victims that alone frees enough capacity, or [] if there is none."""
+        gangs: dict[GangKey, None] = {}
+        for node in self.nodes:
+            if node.name in planned:
+                gangs |= dict.fromkeys(self._unavoidable(planned[node.name], node))
+        if not gangs:
+            return []
+        return minimal_subset(list(gangs)[:GANGS_MAX], lambda chosen: bool(self.layout_without(chosen))) or []
+
+    def layout_without(self, gangs: Sequence[GangKey]) -> Shares:
+        free = {node.name: node.free + self._held(gangs, node) for node in self.nodes}
+
+        def can_run(amount: Resources, node: Node) -> bool:
+            return fits(self.needed_free(amount, node), free[node.name])
+
+        slots = {node.name: self.search.slots_where(can_run, node) for node in self.nodes}
+        return self.search.choose(self.nodes, slots)
+
+    def _unavoidable(self, amount: Resources, node: Node) -> list[GangKey]:
+        """Return the gangs that a node preempts to free an amount, even if it preempts all other tasks first."""
+        capacity = self.capacity_of(node)
+        if capacity is None:
+            return []
+        gangs = [gang for gang, _ in capacity.gangs]
+        free = capacity.free - node.claimed - self._held(gangs, node)
+        needed = self.needed_free(amount, node)
+        return minimal_subset(gangs, lambda chosen: fits(needed, free + self._held(chosen, node))) or []
+
+    def _held(self, gangs: Sequence[GangKey], node: Node) -> Resources:
+        capacity = self.capacity_of(node)
+        amounts = capacity.gangs if capacity is not None else ()
+        return sum((amount for gang, amount in amounts if gang in gangs), NOTHING)
 
 
 @dataclass(slots=True)

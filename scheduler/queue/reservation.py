@@ -121,7 +121,7 @@ class BackfillReservation:
     def _update_node(self, name: str) -> None:
         self._gaps.pop(name, None)
         node = self._view.get(name)
-        if node is None or not node.usable:
+        if node is None or not node.is_plannable:
             self._plan_node(name, None)
         elif self.scope.is_exact or first_unmet(self.queued.eq_class.constraints, node.labels) is None:
             self._plan_node(name, node)
@@ -135,7 +135,7 @@ class BackfillReservation:
     def _free_s(self, amount: Resources, node: Node) -> float:
         """Return when the job can take `amount` on a node without delaying a better-ranked job."""
         amount = required_free(amount, peak_in(self.queued.eq_class.constraints), node)
-        time_s = max(self._releases.earliest_free_s(node, amount), self.scope.not_before_s)
+        time_s = max(self._releases.earliest_free_s(node, amount), self.scope.not_before_s, node.usable_from_s)
         if node.name not in self._all_holds:
             return time_s
         ahead = [hold for hold in self._all_holds[node.name] if hold.restricts(self.queued)]
@@ -281,7 +281,8 @@ class FlexibleReservation(BackfillReservation):
         openings = self._search.openings(node, releases)
         ahead = [hold for hold in self._all_holds.get(node.name, ()) if hold.restricts(self.queued)]
         if not ahead:
-            return [(max(time_s, self.scope.not_before_s), name, slots) for time_s, name, slots in openings]
+            not_before_s = max(self.scope.not_before_s, node.usable_from_s)
+            return [(max(time_s, not_before_s), name, slots) for time_s, name, slots in openings]
         # The job can also use what the better-ranked jobs leave.
         candidates = {slots for _, _, slots in openings}
         for capacity in accumulate((released for _, released in releases), initial=node.free):

@@ -139,7 +139,7 @@ class SchedulingPass(Component):
         """Place the heads that fit, and collect the others in `_heads`."""
         former_heads, self._heads = self._heads, {}
         lanes = self._waitlist.queue.lanes.values()
-        search = HeadSearch(lanes, self._plan.scopes.usable, preempts=self._preemption.is_on)
+        search = HeadSearch(lanes, self._plan.scopes.plannable, preempts=self._preemption.is_on)
         held_count = 0
         for key, scope in search:
             if self._budget <= 0 or self._must_repeat:

@@ -92,8 +92,8 @@ class NodeScopes:
         self.bits: dict[str, NodeSet] = {}
         self._names: list[str] = []
         self._unused_bits: list[NodeSet] = []
-        self.usable: NodeSet = 0
-        """The nodes that accept new tasks."""
+        self.plannable: NodeSet = 0
+        """The nodes that accept new tasks, or will once they are woken."""
         self._reports: dict[str, Report] = {}
         self._profiles: dict[str, _Profile] = {}
         self._matching: dict[tuple[Constraint, ...], NodeSet] = {}
@@ -133,10 +133,10 @@ class NodeScopes:
         if node is None or node.report is None:
             return self._remove(name)
         bit = self.bits.get(name) or self._add(name)
-        if node.usable:
-            self.usable |= bit
+        if node.is_plannable:
+            self.plannable |= bit
         else:
-            self.usable &= ~bit
+            self.plannable &= ~bit
         if self._reports.get(name) is not node.report:
             self._reports[name] = node.report
             self._set_profile(name, _profile_of(node, node.report))
@@ -165,7 +165,7 @@ class NodeScopes:
         if bit:
             del self._reports[name], self._profiles[name]
             self._unused_bits.append(bit)
-            self.usable &= ~bit
+            self.plannable &= ~bit
             self._invalidate()
         return bit
 

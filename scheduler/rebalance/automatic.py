@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Mapping, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
-from scheduler.model.rebalance import Demand, Inventory, MoveCause, RebalancePlan
+from scheduler.model.rebalance import STAYS_AWAKE, Demand, Inventory, MoveCause, RebalancePlan
+from scheduler.model.settings import NODES
 from scheduler.rebalance.layout import Layout
-from scheduler.rebalance.planner import plan_balance, plan_room
+from scheduler.rebalance.packing import occupants
+from scheduler.rebalance.planner import plan_balance, plan_packing, plan_room
 from scheduler.rebalance.room import RoomSearch
 
 HOUR_S = 3600.0
@@ -55,9 +58,20 @@ class History(msgspec.Struct, frozen=True):
 
 
 def plan_automatically(
-    inventories: Sequence[Inventory], demands: Iterable[Demand], history: History, moves_per_hour: int
+    inventories: Sequence[Inventory],
+    demands: Sequence[Demand],
+    history: History,
+    moves_per_hour: int,
+    packs: bool = False,
+    needed: Collection[str] = (),
+    spare: Mapping[str, float] | None = None,
 ) -> RebalancePlan:
-    """Make room for the first job that only services block. If there is none, relieve and spread."""
+    """Make room for the first job that only services block. If there is none, relieve and spread.
+
+    With `packs`, it then empties hosts while no job waits, and spreading uses no host that is empty. It empties no
+    host that would stay awake, because it is in `needed` or provides the `spare` capacity.
+    """
+    inventories = [replace(host, keep_rank=STAYS_AWAKE) if host.name in needed else host for host in inventories]
     moves_max = max(0, moves_per_hour - history.spent)
     served = {job for _, job in history.jobs}
     by_job = defaultdict(list)
@@ -73,4 +87,30 @@ def plan_automatically(
         plan = plan_room(inventories, job_demands, moves_max)
         if plan.moves:
             return plan
-    return plan_balance(inventories, moves_max, frozenset((service, node) for _, service, node in history.barred))
+    barred = {(service, node) for _, service, node in history.barred}
+    is_overloaded = any(min(host.margin.cpu_milli, host.margin.memory_bytes) < 0 for host in inventories)
+    if packs and not is_overloaded:
+        idle = (host for host in layout.hosts if not occupants(host) and host.inventory.keep_rank != STAYS_AWAKE)
+        barred.update(("", host.name) for host in idle)
+    plan = plan_balance(inventories, moves_max, frozenset(barred))
+    if plan.moves or demands or is_overloaded or not packs:
+        return plan
+    return plan_packing(_with_spare_awake(layout, spare or {}), moves_max)
+
+
+def _with_spare_awake(layout: Layout, spare: Mapping[str, float]) -> list[Inventory]:
+    """Return the inventories, with `STAYS_AWAKE` for the hosts whose sleep would leave less than the spare capacity."""
+    hosts = sorted(layout.hosts, key=lambda host: (bool(occupants(host)), -(host.inventory.keep_rank or 0)))
+    surplus = {name: -round(amount * 1000 if name == "cpu" else amount) for name, amount in spare.items()}
+    surplus.pop(NODES, None)  # Packing never reduces the number of empty hosts.
+    for name in surplus:
+        surplus[name] += sum(host.free.get(name) for host in hosts if host.inventory.accepting)
+    inventories = {host.name: host.inventory for host in layout.hosts}
+    for host in hosts:
+        size = host.inventory.largest
+        is_movable = all(task.resident.is_movable for task in occupants(host))
+        if any(size.get(name) > max(0, amount) for name, amount in surplus.items()):
+            inventories[host.name] = replace(host.inventory, keep_rank=STAYS_AWAKE)
+        elif is_movable and host.inventory.accepting and host.inventory.keep_rank != STAYS_AWAKE:
+            surplus = {name: amount - size.get(name) for name, amount in surplus.items()}
+    return list(inventories.values())

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from scheduler.model.rebalance import STAYS_AWAKE
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.placement.fit import fits
 from scheduler.rebalance.layout import Host, Layout, Step, Task, dependent_of
@@ -30,10 +31,12 @@ def _load(host: Host) -> Resources:
 
 
 def _by_size(layout: Layout) -> list[Host]:
+    """Return the hosts in the order in which to empty them. While hosts may sleep, placement uses the reverse order."""
     reference = max(layout.hosts, key=lambda host: host.inventory.largest.cpu_milli)
 
-    def order(host: Host) -> tuple[bool, float, int]:
-        return host.inventory.accepting, share(host.inventory.largest, reference), len(host.tasks)
+    def order(host: Host) -> tuple[bool, int, float, int]:
+        inventory = host.inventory
+        return inventory.accepting, -(inventory.keep_rank or 0), share(inventory.largest, reference), len(host.tasks)
 
     return sorted(layout.hosts, key=order)
 
@@ -46,11 +49,10 @@ def _usable(host: Host) -> Resources:
 
 def _empty_hosts(layout: Layout, steps_max: int, reopened: Host | None = None) -> int:
     """Try to empty each host, smallest first, and return the number of emptied hosts."""
-    closed = frozenset(host for host in layout.hosts if not occupants(host) and host is not reopened)
+    hosts = [host for host in _by_size(layout) if host.inventory.keep_rank != STAYS_AWAKE]
+    closed = frozenset(host for host in hosts if not occupants(host) and host is not reopened)
     candidates = [
-        host
-        for host in _by_size(layout)
-        if occupants(host) and all(task.resident.is_movable for task in occupants(host))
+        host for host in hosts if occupants(host) and all(task.resident.is_movable for task in occupants(host))
     ]
     emptied = 0
     for position, host in enumerate(candidates):

@@ -134,10 +134,10 @@ def _spreading_move(layout: Layout, step: Step) -> Move:
     return _move(step, MoveCause.SPREAD, reason, effect)
 
 
-def plan_packing(inventories: Iterable[Inventory]) -> RebalancePlan:
+def plan_packing(inventories: Iterable[Inventory], moves_max: int = MOVES_MAX) -> RebalancePlan:
     """Empty as many hosts as possible. Preferences, including the default spread, only choose among the targets."""
     layout = Layout(inventories)
-    pack(layout, MOVES_MAX)
+    pack(layout, moves_max)
     empty = tuple(host.name for host in layout.hosts if not occupants(host))
     moves = []
     for step in layout.steps:

@@ -45,8 +45,9 @@ from scheduler.model.schedule import (
     parse_run_key,
     run_key,
 )
+from scheduler.model.service import Service, service_key
 from scheduler.model.spec.queueing import After, Dependency
-from scheduler.placement.node import Membership
+from scheduler.placement.node import Membership, Node
 from scheduler.schedules.clock_jumps import AHEAD_S, is_ahead, rewind
 from scheduler.schedules.times import ScheduleTimes
 from scheduler.services.definitions import SCHEDULE_KIND, Definitions
@@ -96,8 +97,9 @@ class Ballot:
 class ScheduleController(Component):
     """The schedule controller of one node."""
 
-    def __init__(self, shared: Shared, jobs: HomeJobs, executor: Executor) -> None:
+    def __init__(self, shared: Shared, jobs: HomeJobs, executor: Executor, services: Definitions[Service]) -> None:
         super().__init__(shared)
+        self._services = services
         self._jobs = jobs
         self._executor = executor
         self.definitions: Definitions[Schedule] = Definitions(SCHEDULE_KIND, shared)
@@ -254,7 +256,14 @@ class ScheduleController(Component):
         except SchedulerError as error:
             return Run(unix_s, why=str(error))
 
+    def job_of(self, schedule: Schedule, spec: JobSpec) -> JobSpec:
+        """Return `spec` as a schedule submits it now. Raises UnknownService if the schedule's service is gone."""
+        if not schedule.service:
+            return spec
+        return in_service_environment(spec, self._services.require(service_key(schedule.owner, schedule.service)))
+
     def _submit(self, fx: Effects, schedule: Schedule, spec: JobSpec, unix_s: int, manual: int = 0) -> Run:
+        spec = self.job_of(schedule, spec)
         submission = SubmitJob(schedule.owner, spec, self._wall.unix_s(fx.now), run_key(schedule.name, unix_s, manual))
         job_id = self._jobs.submit(fx, submission)
         self._runs.setdefault(schedule.key, {})[job_id] = unix_s
@@ -436,7 +445,7 @@ class ScheduleController(Component):
                 fx.act(ClaimRun(RunClaim(key, scheduled_time, me, horizon_unix_s)))
         verdict = self._verdict(ballot)
         if verdict is False:
-            absent = tuple(node.name for node in self._view.nodes() if not node.alive)[:UNCONFIRMED_MAX]
+            absent = tuple(node.name for node in self._voters() if not node.alive)[:UNCONFIRMED_MAX]
             skipped = Run(scheduled_time, why="an unreachable node may already have started it")
             self._record_outcome(fx, replace(schedule, unconfirmed=absent), skipped)
         elif verdict and (not silent or fx.now >= ballot.started_s + VOTE_RETRY_S):
@@ -450,7 +459,7 @@ class ScheduleController(Component):
 
         Unreachable hosts count as voters, and removed hosts do not.
         """
-        voters = {node.name for node in self._view.nodes()} - self._view.removed
+        voters = {node.name for node in self._voters()} - self._view.removed
         votes = [granted for node, granted in ballot.votes.items() if node in voters]
         needed = len(voters) // 2 + 1
         if not ballot.votes[self._me] or ballot.is_claimed is False or votes.count(False) > len(voters) - needed:
@@ -461,10 +470,14 @@ class ScheduleController(Component):
             return True
         return None
 
+    def _voters(self) -> list[Node]:
+        """Return all nodes but the sleeping hosts. Hosts sleep only if etcd, and not a majority, approves the runs."""
+        return [node for node in self._view.nodes() if node.alive or not (node.power.may_be_off and self._claims_runs)]
+
     def _start_approved(self, fx: Effects, schedule: Schedule, ballot: Ballot) -> None:
         """Start a run that a majority has approved, unless an earlier run may be active on a node that did not vote."""
         accounted_for = ballot.votes.keys() | (self._view.removed - self._view.handing_over)
-        non_voters = (node for node in self._view.nodes() if node.name not in accounted_for)
+        non_voters = (node for node in self._voters() if node.name not in accounted_for)
         silent = {node.name: node.number for node in non_voters if not self._is_given_up(fx.now, node.name)}
         unconfirmed = dict.fromkeys((*schedule.unconfirmed, ballot.unrecorded_by))
         schedule = replace(schedule, unconfirmed=tuple(node for node in unconfirmed if node in silent))
@@ -501,3 +514,37 @@ class ScheduleController(Component):
     def emit_event(fx: Effects, schedule: Schedule, kind: NoticeKind, text: str, by: str = "") -> None:
         """Emit an event about a schedule."""
         fx.notify(Notice(kind, text, owner=schedule.owner, service=schedule.name, by=by))
+
+
+def in_service_environment(spec: JobSpec, service: Service) -> JobSpec:
+    """Return a job with a service's image, variables, secrets, configs, user, directory and networks.
+
+    They come from the latest healthy version, so a failing release does not affect the job. The job's own values take
+    precedence. Volumes are left out, because the job would write to them beside the service.
+    """
+    source = service.spec_of(service.proven or service.version) or service.versions[-1].spec
+    inherited = source.files.without_secret_sources()
+    secrets = {secret.name: secret for secret in (*inherited.secrets, *spec.files.secrets)}
+    configs = {config.target: config for config in (*inherited.configs, *spec.files.configs)}
+    contents = {content.target: content for content in (*inherited.contents, *spec.files.contents)}
+    files = replace(
+        spec.files, secrets=tuple(secrets.values()), configs=tuple(configs.values()), contents=tuple(contents.values())
+    )
+    networking = replace(
+        spec.networking,
+        segments=source.networking.segments,
+        isolated=source.networking.isolated,
+        internal=spec.networking.internal or source.networking.internal,
+    )
+    return replace(
+        spec,
+        image=source.image,
+        image_digest=source.image_digest,
+        env=tuple(sorted((dict(source.env) | dict(spec.env)).items())),
+        files=files,
+        project=source.project,
+        networking=networking,
+        security=replace(spec.security, user=spec.security.user or source.security.user),
+        script=spec.script or (None if source.is_batch_script else source.script),
+        literal_labels=spec.literal_labels or source.literal_labels,
+    )

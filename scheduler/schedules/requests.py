@@ -80,7 +80,7 @@ class ScheduleRequests(Component):
             new.spec.kind.value,
             "Only batch jobs can be scheduled, because a service runs continuously.",
         )
-        self._check(SubmitJob(new.owner, new.spec, event.unix_s))
+        self._check(SubmitJob(new.owner, self._controller.job_of(new, new.spec), event.unix_s))
         check_total_size(new.spec, OBJECT_BYTES_MAX, "A scheduled job", len(new.source))
         times = ScheduleTimes(new.every, new.timezone, new.born)
         if event.test:

@@ -357,9 +357,8 @@ class ServiceController(Component):
             return False
         spec = self._as_placed(service.owner, instance_spec(service, service.version))
         required = self._job_policy.constraints(spec, fx.now)
-        eligible = {
-            node.name for node in self._view.nodes() if self._view.is_feasible_on(node.name, spec.request, required)
-        }
+        awake = (node.name for node in self._view.nodes() if node.usable)
+        eligible = {name for name in awake if self._view.is_feasible_on(name, spec.request, required)}
         instances = self.observer.instances(service, self.local_jobs(service.key), fx.now)
         occupied = {instance.node for instance in instances if not instance.leaving}
         eligible |= {name for name in occupied if is_temporarily_unavailable(self._view, name)}

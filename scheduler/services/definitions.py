@@ -142,7 +142,9 @@ class Definitions(ObjectTable[Any], Generic[V]):
             self.schedule_failover(fx, value)
             return ""
         self.write(fx, key, replace(value, keeper=self._me))  # type: ignore[type-var]
-        if self._view.alive(value.keeper):
+        if self._view.may_be_off(value.keeper):
+            reason = "is switched off"
+        elif self._view.alive(value.keeper):
             reason = f"cannot control {self._kind.name}"
         else:
             reason = "is unreachable"

@@ -23,7 +23,7 @@ def is_temporarily_unavailable(view: ClusterView, name: str) -> bool:
     Running containers outlive all of these. The node therefore keeps its instance until that is declared lost.
     """
     node = view.get(name)
-    if node is None:
+    if node is None or node.power.may_be_off:
         return False
     if not view.has_host(name):
         return node.membership in (Membership.DOWN, Membership.LEFT)

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from scheduler.model.job import JobSpec
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.service import Service, is_service_name
+from scheduler.model.spec.deploy import Pull
 
 PROJECT_LENGTH_MAX = 50
 NAME_LENGTH_MAX = 63
@@ -184,7 +185,7 @@ def differs_only_in_marks(old: JobSpec | None, new: JobSpec) -> bool:
 
 
 def _unmarked(spec: JobSpec) -> JobSpec:
-    deploy = replace(spec.deploy, may_complete=False, monitor_s=None, failure_action=None)
+    deploy = replace(spec.deploy, may_complete=False, monitor_s=None, failure_action=None, pull=Pull.ALWAYS)
     files = replace(spec.files, external_volumes=())
     return replace(spec, project="", deploy=deploy, files=files.without_secret_sources())
 

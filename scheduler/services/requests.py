@@ -389,7 +389,7 @@ class ServiceRequests(Component):
         silent_nodes = table.silent_nodes(now)
         warnings = []
         for node in self._view.nodes():
-            if node.alive or node.name in self._view.removed:
+            if node.alive or node.power.may_be_off or node.name in self._view.removed:
                 continue
             if node.name not in silent_nodes:
                 warnings.append(f"{node.name} is unreachable; if its host is running, its ports will miss this update")

@@ -16,6 +16,7 @@ from scheduler.model.settings import (
     AnySetting,
     Association,
     Partition,
+    Power,
     Qos,
     User,
 )
@@ -195,6 +196,8 @@ def check_references(settings: ClusterSettings, name: str, value: AnySetting | N
         require(
             value.qos == DEFAULT_QOS or settings.get(Qos, value.qos), "qos", value.qos, f"Create qos/{value.qos} first."
         )
+    if isinstance(value, Power):
+        _check_power(settings, value)
     if isinstance(value, Association):
         account = short_name.partition(":")[0]
         require(settings.get(Account, account), "name", name, f"Create account/{account} first.")
@@ -213,3 +216,10 @@ def check_references(settings: ClusterSettings, name: str, value: AnySetting | N
             exempt_names |= {*old.qos, old.default_qos}
         for qos in (*value.qos, value.default_qos):
             require(qos in exempt_names or settings.get(Qos, qos), "qos", qos, f"Create qos/{qos} first.")
+
+
+def _check_power(settings: ClusterSettings, power: Power) -> None:
+    expected = "Packing needs a budget. Run `fofoca settings set policy/default rebalance_moves_per_hour=10` first."
+    require(not power.pack or settings.policy.rebalance_moves_per_hour, "pack", power.pack, expected)
+    for name in set(power.excluded_partitions) - set(settings.power.excluded_partitions):
+        require(settings.get(Partition, name), "excluded_partitions", name, f"Create partition/{name} first.")

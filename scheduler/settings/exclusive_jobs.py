@@ -192,7 +192,8 @@ class ExclusiveJobs:
         if key not in self._sizes:
             sizes: dict[Resources, list[str]] = {}
             for node in self._view.nodes():
-                if node.usable and fits(spec.request, node.largest) and first_unmet(constraints, node.labels) is None:
+                is_suitable = fits(spec.request, node.largest) and first_unmet(constraints, node.labels) is None
+                if is_suitable and node.is_plannable:
                     sizes.setdefault(self._size_of(node.name), []).append(node.name)
             smallest_first = sorted(sizes, key=lambda size: list(size.items()))
             self._sizes[key] = {size: sizes[size] for size in smallest_first}

@@ -1,12 +1,9 @@
 """Give a flexible request the fixed layout that releases up to 0.7 chose at submission, where that is still needed.
 
-Without `Policy.slurm_compatible`, scripts can rely on equal shares on the fewest nodes of their range. Below cluster
-version 8, other agents understand no other form.
+Without `Policy.slurm_compatible`, scripts can rely on equal shares on the fewest nodes of their range.
 """
 
 from __future__ import annotations
-
-from itertools import groupby
 
 from msgspec.structs import replace
 
@@ -15,7 +12,7 @@ from scheduler.model.job import Constraint, JobSpec, Operator
 from scheduler.model.layout import Slots, sufficient_nodes
 from scheduler.model.resources import WHOLE
 from scheduler.model.shape import Shape, largest_of
-from scheduler.model.spec.gang import Gang, GangComponent, UnusedShape
+from scheduler.model.spec.gang import Gang, UnusedShape
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.flexible import search_in
 from scheduler.placement.gang_nodes import suitable_nodes
@@ -24,11 +21,11 @@ from scheduler.placement.topology import choose_nodes
 
 
 def settle_layout(
-    spec: JobSpec, constraints: tuple[Constraint, ...], view: ClusterView, *, slurm_compatible: bool, must_fix: bool
+    spec: JobSpec, constraints: tuple[Constraint, ...], view: ClusterView, *, slurm_compatible: bool
 ) -> JobSpec:
     """Return a spec whose gang has `per_task` in the form in which it is queued.
 
-    `constraints` include those of the job's partition. With `must_fix`, the result is never flexible.
+    `constraints` include those of the job's partition.
     """
     gang = spec.gang
     search = search_in(constraints)
@@ -36,22 +33,18 @@ def settle_layout(
     assert search is not None
     prefers_fixed = gang.range_is_optional and not slurm_compatible
     gang = replace(gang, range_is_optional=False)
-    if not (prefers_fixed or must_fix):
+    if not prefers_fixed:
         return replace(spec, gang=gang)
     shape = gang.shape(spec.request)
     nodes = suitable_nodes(view, spec, constraints)
     slots = {node.name: search.shape.slots(node.largest) for node in nodes}
-    nodes_max = min(len(nodes), shape.counts.most_nodes) if must_fix else gang.nodes
-    for count in range(gang.nodes, nodes_max + 1):
-        share = _even_share(shape, count)
-        able = [node for node in nodes if slots[node.name].tasks >= share.tasks and slots[node.name].gpus >= share.gpus]
-        if choose_nodes(able, count, search.rule):
-            unused = UnusedShape(gang, spec.request, spec.limit) if prefers_fixed else None
-            return replace(_fixed(spec, gang, [share] * count), unused_shape=unused)
-    shares = sorted(search.choose(nodes, slots).values(), reverse=True)
-    if not shares and (must_fix or not nodes):  # Suitable nodes may join later.
-        return _fixed(spec, gang, [_even_share(shape, gang.nodes)] * gang.nodes)
-    return _fixed(spec, gang, shares) if must_fix else replace(spec, gang=replace(gang, prefer_most_nodes=False))
+    share = _even_share(shape, gang.nodes)
+    able = [node for node in nodes if slots[node.name].tasks >= share.tasks and slots[node.name].gpus >= share.gpus]
+    if choose_nodes(able, gang.nodes, search.rule):
+        return replace(_fixed(spec, gang, share), unused_shape=UnusedShape(gang, spec.request, spec.limit))
+    if not nodes:  # Suitable nodes may join later.
+        return _fixed(spec, gang, share)
+    return replace(spec, gang=replace(gang, prefer_most_nodes=False))
 
 
 def with_needed_nodes(spec: JobSpec, constraints: tuple[Constraint, ...], view: ClusterView) -> JobSpec:
@@ -89,7 +82,7 @@ def spread_if_too_large(spec: JobSpec, view: ClusterView) -> JobSpec:
     if flexible is None or flexible.gang is None:
         return spec
     optional = replace(flexible, gang=replace(flexible.gang, range_is_optional=True))
-    settled = settle_layout(optional, requirements(flexible), view, slurm_compatible=False, must_fix=False)
+    settled = settle_layout(optional, requirements(flexible), view, slurm_compatible=False)
     return settled if settled.gang is not None and settled.gang.is_flexible else spec
 
 
@@ -98,25 +91,19 @@ def _even_share(shape: Shape, nodes: int) -> Slots:
     return Slots(max(counts.tasks_per_node_min, -(-counts.tasks // nodes)), -(-counts.gpus // nodes))
 
 
-def _fixed(spec: JobSpec, gang: Gang, shares: list[Slots]) -> JobSpec:
+def _fixed(spec: JobSpec, gang: Gang, share: Slots) -> JobSpec:
     shape = gang.shape(spec.request)
-    components = []
-    for amount, equal in groupby(map(shape.amount, shares)):
-        sizes = {"cpu_milli": amount.cpu_milli, "memory_bytes": amount.memory_bytes}
-        components.append(GangComponent(nodes=len(list(equal)), extra=dict(amount.extra), **sizes))
     fixed = Gang(
-        nodes=len(shares),
+        nodes=gang.nodes,
         within=gang.within,
         domains_max=gang.domains_max,
         prefer_within=gang.prefer_within,
         within_wait_s=gang.within_wait_s,
-        components=tuple(components) if len(components) > 1 else (),
         including=gang.including,
     )
-    smallest = Slots(min(share.tasks for share in shares), min(share.gpus for share in shares))
-    script = spec.script and replace(spec.script, tasks=gang.tasks or sum(map(shape.tasks_of, shares)))
-    spec = replace(with_request(spec, shape.amount(smallest)), script=script)
-    if len(shares) > 1:
+    script = spec.script and replace(spec.script, tasks=gang.tasks or shape.tasks_of(share) * gang.nodes)
+    spec = replace(with_request(spec, shape.amount(share)), script=script)
+    if gang.nodes > 1:
         return replace(spec, gang=fixed)
     on_named_node = [Constraint("node", Operator.IN, (name,)) for name in gang.including]
     return replace(spec, gang=None, constraints=(*spec.constraints, *on_named_node))

@@ -1,6 +1,6 @@
 """Maintain the copy of a partition's constraints and priority in a job's spec.
 
-The settings are the source of these values. Agents of release 0.7 and the API's `asked` expect them in the spec.
+The settings are the source of these values. The API's `asked` expects them in the spec.
 """
 
 from __future__ import annotations

@@ -10,11 +10,13 @@ from scheduler.core.versioned_map import TOMBSTONE_TTL_S, VersionedMap, next_ver
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.settings import (
     DEFAULT_POLICY,
+    DEFAULT_POWER,
     DEFAULT_RANKING,
     KINDS,
     NO_PREEMPTION,
     AnySetting,
     Policy,
+    Power,
     Preemption,
     Ranking,
     Reservation,
@@ -79,6 +81,10 @@ class ClusterSettings(VersionedMap[SettingEntry]):
     @property
     def policy(self) -> Policy:
         return self.get(Policy, "default") or DEFAULT_POLICY
+
+    @property
+    def power(self) -> Power:
+        return self.get(Power, "default") or DEFAULT_POWER
 
     def new_entry(self, name: str, value: AnySetting | None, author: int, unix_s: float) -> SettingEntry:
         """Return a new entry that supersedes the current one. Raises InvalidSpec if the change is not valid."""

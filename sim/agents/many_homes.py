@@ -232,7 +232,7 @@ class ManyHomes(Machines):
         if isinstance(resolved, str):  # The agents still decide. They can also accept a job and never start it.
             self.refused[job] = resolved
         spec = self._resolver.shapes.job(*request)
-        if spec is None:
+        if spec is None or details.refusal:
             return
         spec = self._resolver.without_overrun(details.user, spec)
         spec = self._specs[job] = msgspec.structs.replace(spec, name=f"j{job}", attempts_max=ATTEMPTS_MAX)

@@ -23,7 +23,7 @@ def durable_state(machine: Scheduler) -> dict[str, object]:
     """Return the parts of a scheduler's memory that must survive a restart, by a descriptive name."""
     parts = machine._parts
     state: dict[str, object] = {
-        "the cordon": (parts.executor.drain_state._is_cordoned, parts.executor.reporter.cordon_reason),
+        "the cordon": (parts.executor.drain_state.is_cordoned, parts.executor.reporter.cordon_reason),
         "the daily usage": {number: day.rows() for number, day in parts.home.usage.days.items()},
         "the votes on scheduled times": dict(parts.schedules._votes),
         "the timelines": parts.home.job_ids.timelines,

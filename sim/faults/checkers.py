@@ -28,8 +28,8 @@ from scheduler.model.schedule import parse_run_key, run_key
 from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.model.task import Allocation, AllocationId, Result, TaskRecord
 from scheduler.model.task_range import FIRST_ATTEMPT
+from scheduler.queries.views import JobView
 from scheduler.queue.leader import NODE_NUMBER_RADIX
-from scheduler.views import JobView
 from sim.checks.durability import difference_errors, durable_state, restored_state
 from sim.checks.guarantees import (
     Attempt,

@@ -11,11 +11,11 @@ from collections.abc import Sequence
 from typing import TypeVar
 
 from cluster import Gossip
-from cluster.core import Core
-from cluster.membership import MemberEntry, MemberTable
-from cluster.state import Buckets, StateStore
-from cluster.wire import Entry as StateEntry
-from cluster.wire import Status
+from cluster.gossip.core import Core
+from cluster.gossip.membership import MemberEntry, MemberTable
+from cluster.gossip.state import Buckets, StateStore
+from cluster.gossip.wire import Entry as StateEntry
+from cluster.gossip.wire import Status
 
 Key = TypeVar("Key")
 

@@ -31,7 +31,7 @@ from cluster import (
     Status,
     StreamReply,
 )
-from cluster.membership import Address
+from cluster.gossip.membership import Address
 from scheduler.model.events import Event, MemberUp
 from scheduler.model.gossip import to_gossip_event, to_member_event
 from sim.gossip.converged import converge

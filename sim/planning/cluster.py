@@ -25,7 +25,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import replace
 from fractions import Fraction
 from pathlib import Path
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, Any, Literal, NamedTuple
 
 import msgspec
 
@@ -42,6 +42,7 @@ from sim.text_files import Findings, read_text
 from sim.traces.batch import NO_RULES, SlurmRules
 
 NODES_MAX = 1_000_000
+USABLE_STATES = ("alive", "asleep", "starting")
 TYPES_MAX = 1000
 CORES_MAX = 4096
 """The largest plausible number of cores on one node."""
@@ -51,7 +52,8 @@ _CPU = re.compile(r"(\d+(?:\.\d+)?)(m?)")
 _SIZE = re.compile(r"(\d+(?:\.\d+)?) ?([KMGTP]?)i?B?", re.IGNORECASE)
 
 Labels = tuple[tuple[str, str], ...]
-Ratio = Annotated[float, msgspec.Meta(ge=0.1, le=100)]
+AUTO = "auto"
+Ratio = Annotated[float, msgspec.Meta(ge=0.1, le=100)] | Literal["auto"]
 
 
 class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -149,10 +151,18 @@ class SchedulerTable(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         if self.policy not in (None, *PLACEMENT_POLICIES):
             raise InvalidSpec("policy", self.policy, f"Use one of: {', '.join(PLACEMENT_POLICIES)}.")
         changes = {field: value for field, value in msgspec.structs.asdict(self).items() if value is not None}
-        for resource in ("cpu", "memory"):
-            if f"overcommit_{resource}" in changes:
-                changes[f"{resource}_ratio_permille"] = round(1000 * changes.pop(f"overcommit_{resource}"))
-        return replace(config, **changes)
+        ratios = {resource: changes.pop(f"overcommit_{resource}", None) for resource in ("cpu", "memory")}
+        return with_ratios(replace(config, **changes), ratios)
+
+
+def with_ratios(config: SchedulerConfig, ratios: Mapping[str, float | str | None]) -> SchedulerConfig:
+    """Return the configuration with an overcommit ratio, or AUTO, for "cpu" and "memory". None changes nothing."""
+    fields: dict[str, Any] = {}
+    for resource, ratio in ratios.items():
+        if ratio is not None:
+            fields[f"learn_{resource}"] = ratio == AUTO
+            fields[f"{resource}_ratio_permille"] = 1000 if isinstance(ratio, str) else round(1000 * ratio)
+    return replace(config, **fields)
 
 
 def parse_scheduler_table(fields: Mapping[str, object]) -> SchedulerTable:
@@ -219,7 +229,7 @@ def to_cluster(live: Live) -> Cluster:
     """
     kinds: dict[tuple[Resources, Labels], list[str]] = {}
     for node in live.nodes:
-        if live.states.get(node.node) == "alive" and node.report is not None:
+        if live.states.get(node.node) in USABLE_STATES and node.report is not None:
             kinds.setdefault((node.report.allocatable, _shared_labels(node.report.labels)), []).append(node.node)
     if not kinds:
         raise BadValue("snapshot", "a cluster without live nodes", "At least one node must be alive.")
@@ -324,7 +334,7 @@ def format_snapshot(nodes: Iterable[Mapping[str, Any]]) -> tuple[str, list[str]]
     groups: dict[tuple[Resources, Labels], list[str]] = {}
     left_out: list[str] = []
     for node in nodes:
-        if node["state"] != "alive":
+        if node["state"] not in USABLE_STATES:
             left_out.append(node["name"])
             continue
         allocatable = node["allocatable"]

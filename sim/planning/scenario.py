@@ -9,6 +9,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass
+from math import ceil
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -17,6 +18,8 @@ from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import JobSpec, Operator
 from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Partition
+from scheduler.power.standby import ASSUMED_BOOT_S
+from scheduler.services.global_mode import is_global
 from scheduler.settings.job_policy import NODE
 from sim.agents.many_homes import POLICIES as QUEUE_POLICIES
 from sim.agents.many_homes import ManyHomesConfig, replay_homes
@@ -24,6 +27,7 @@ from sim.planning.cluster import Cluster, NodeType
 from sim.records import Record
 from sim.replay import engines
 from sim.replay.agents_queue import AgentsQueue
+from sim.replay.contention import overcommits, usage_assumption
 from sim.replay.engines import AGENT_SIMULATION, FAST_QUEUE, FOFOCA_QUEUE, PLANNER, Engine
 from sim.replay.failing import replay_failing
 from sim.replay.fast_queue import FastQueue, JobCache
@@ -31,6 +35,8 @@ from sim.replay.job_resolver import JobResolver, Rules
 from sim.replay.job_shapes import Host
 from sim.replay.jobs import AGENTS, Schedule, Watch, replay_jobs
 from sim.replay.outages import Outage, to_processor_outages
+from sim.replay.overcommitted_queue import OvercommittedQueue
+from sim.replay.sleeping import ETCD_MEMBERS
 from sim.replay.workload import Details, Workload
 from sim.text_files import Findings
 from sim.traces.batch_trace import BatchTrace
@@ -79,6 +85,10 @@ class Scenario(Record):
     """The home nodes and the network of an agent simulation, which then replaces the other engines."""
     label: str = AGENTS
     """The name of the agents' queue in the results."""
+    boot_s: float = ASSUMED_BOOT_S
+    """The time that a sleeping host needs to become ready."""
+    slows_jobs: bool = False
+    """Whether a submission rule has lengthened the run times of the workload."""
 
     @property
     def processors(self) -> int:
@@ -135,10 +145,30 @@ class Scenario(Record):
         return {spec.name: node_type.speed for node_type in types for spec in node_type.specs()}
 
     @property
+    def sleeps(self) -> bool:
+        return "power.enabled" in self.rule_features
+
+    @property
+    def overcommits(self) -> bool:
+        return self.cluster is not None and overcommits(self.config)
+
+    @property
+    def overcommit_assumption(self) -> str:
+        """A clause about the assumption that can reverse a conclusion about overcommit, or "" if there is none."""
+        if not self.overcommits:
+            return ""
+        if self.engine is not FOFOCA_QUEUE:
+            return f"overcommit neither slows nor evicts jobs, because the {self.engine.name} only enlarges the nodes"
+        of_services = "services use only their requests divided by the ratio" if self.services else ""
+        return usage_assumption(self.source.workload, self.config) or of_services
+
+    @property
     def engine(self) -> Engine:
         """The fastest of the permitted engines that honours the scenario's rules."""
         if self.homes is not None:
             return AGENT_SIMULATION
+        if self.overcommits and self.policy in (AGENTS, *QUEUE_POLICIES):
+            return FOFOCA_QUEUE
         if self.policy == AGENTS:
             permitted = [FAST_QUEUE, FOFOCA_QUEUE] if self.fast and self.cluster else [FOFOCA_QUEUE]
         else:
@@ -158,6 +188,10 @@ class Scenario(Record):
             }
             note = f"the {engine.name} ignores {engines.format_features(omitted)}"
             findings.assume(note if better is engine else f"{note} ({advice[better]} simulates more)")
+        if assumption := self.overcommit_assumption:
+            findings.assume(assumption)
+        if self.sleeps and engine is FOFOCA_QUEUE:
+            findings.assume(f"every host starts in {self.boot_s:g} s, and the first {ETCD_MEMBERS} stay awake for etcd")
         disabled = features & engine.honours & self._disabled_features
         if disabled:
             findings.assume(f"the replays ignore {engines.format_features(disabled)}, so that all run the same jobs")
@@ -175,7 +209,7 @@ class Scenario(Record):
 
     def default_policy(self) -> str:
         """Return the agents' policy, or the faster `easy` if the scenario describes nothing but processors."""
-        if self.rule_features - {"node.failures"} or self._speeds:
+        if self.rule_features - {"node.failures"} or self._speeds or self.overcommits:
             return AGENTS
         return default_policy(self.source, on_nodes=self.cluster is not None)
 
@@ -191,7 +225,7 @@ class Scenario(Record):
     def queue(self, on_start: OnStart | None = None) -> AgentsQueue:
         """Create the agents' queue. Without a cluster, only the processors of the jobs count."""
         rules = self._rules(on_start)
-        if self.cluster is None and not self.outages:  # Only failures need individual nodes.
+        if self.cluster is None and not self.outages and not self.sleeps:  # Only these need individual nodes.
             return AgentsQueue([Host("machine", self.processors)], rules, pool=True)
         return AgentsQueue(self.hosts, rules)
 
@@ -218,6 +252,8 @@ class Scenario(Record):
             on_start=on_start,
             config=self.config,
             label=self.policy_name,
+            boot_s=self.boot_s,
+            awake={replica.node for replica in self.services if not is_global(replica.spec)},
         )
 
     @property
@@ -241,14 +277,31 @@ class Scenario(Record):
         speeds = self._speeds
         if speeds:
             work, on_start = _with_speeds(work, speeds, on_start)
+        elif self.overcommits:
+            work = work.select(range(len(work)))  # The replay changes the run times.
+        planner: AgentsQueue | FastQueue
+        if self.overcommits:
+            planner = OvercommittedQueue(self.hosts, self._rules(on_start), self._physical_sizes(), work)
+        else:
+            planner = self._replay_queue(on_start)
         return replay_jobs(
             workload=work,
             processors=self.processors,
             policy=AGENTS,
             clairvoyant=self.clairvoyant,
             watch=watch,
-            planner=self._replay_queue(on_start),
+            planner=planner,
         )
+
+    def _physical_sizes(self) -> dict[str, Resources]:
+        """Return the size of each node without the overcommit ratios."""
+        assert self.cluster is not None
+        sizes: dict[str, Resources] = {}
+        for kind in self.cluster.types:
+            cpu_milli = ceil(kind.cpu_milli * 1000 / self.config.cpu_ratio_permille)
+            memory_bytes = ceil(kind.memory_bytes * 1000 / self.config.memory_ratio_permille)
+            sizes |= {spec.name: Resources(cpu_milli, memory_bytes) for spec in kind.specs()}
+        return sizes
 
     def _homes_config(self, homes: ManyHomesConfig) -> ManyHomesConfig:
         queue_policy = self.queue_policy if self.policy == AGENTS else self.policy

@@ -14,13 +14,15 @@ import msgspec
 
 from scheduler.model.settings import EVERYONE, Partition, Preemption, PreemptMode, User
 from sim.planning.cluster import Cluster
+from sim.planning.compare import overcommit_caveats
 from sim.planning.scenario import Scenario, Settings
 from sim.planning.sweep import Parameters, sweep
 from sim.replay.jobs import Schedule, Watch
 from sim.replay.outages import Outage
+from sim.results.lost_work import newly_lost
 from sim.results.report import batch_report
-from sim.results.validation import validate
-from sim.results.waits import Groups, describe_change, waits_table
+from sim.results.validation import UNRELIABLE, validate
+from sim.results.waits import ALL, Groups, describe_change, waits_of, waits_table, with_caveats
 from sim.traces.batch_trace import BatchTrace
 
 MORE_TYPES_MAX = 3
@@ -36,6 +38,7 @@ class Alternative(NamedTuple):
     name: str
     question: str
     scenario: Scenario
+    caveats: Sequence[str] = ()
 
 
 def build_alternatives(source: BatchTrace, cluster: Cluster, settings: Settings) -> Iterator[Alternative]:
@@ -124,13 +127,30 @@ def replay_all(changes: Sequence[Alternative]) -> Iterator[Schedule]:
         yield played["schedule"]
 
 
-def answers_of(changes: Sequence[Alternative], columns: Mapping[str, Groups]) -> list[tuple[str, str]]:
+def answers_of(
+    changes: Sequence[Alternative], schedules: Sequence[Schedule], columns: Mapping[str, Groups]
+) -> list[tuple[str, str]]:
     """Return a (question, answer) pair for each alternative scenario."""
-    return [
-        (alternative.question, describe_change(columns[BASELINE], columns[alternative.name]))
-        for alternative in changes
-        if alternative.question
-    ]
+    answers = []
+    for alternative, schedule in zip(changes[1:], schedules[1:], strict=True):
+        waits = columns[alternative.name]
+        before = _waits_of_remaining_jobs(schedules[0], schedule)
+        grown = len(alternative.scenario.source.workload) - len(changes[0].scenario.source.workload)
+        waits = {**waits, ALL: waits[ALL]._replace(jobs=waits[ALL].jobs - grown)}
+        lost = newly_lost(alternative.scenario.source.workload, schedules[0], schedule)
+        loss = lost.sentences() if lost.is_material else []
+        costs = overcommit_caveats(alternative.scenario, schedules[0], schedule)
+        answer = " ".join([*loss, *alternative.caveats, with_caveats(describe_change(before, waits), costs)])
+        answers.append((alternative.question, answer))
+    return answers
+
+
+def _waits_of_remaining_jobs(past: Schedule, future: Schedule) -> Groups:
+    """Return the past waits of the jobs that the future does not reject. The count of all jobs stays unchanged."""
+    rejected_ids = {future.workload.ids[job] for job in future.dropped}
+    starts = zip(past.workload.ids, past.starts_s, strict=True)
+    waits = waits_of(past._replace(starts_s=[None if job_id in rejected_ids else at_s for job_id, at_s in starts]))
+    return {**waits, ALL: waits[ALL]._replace(jobs=waits_of(past)[ALL].jobs)}
 
 
 def site_report(
@@ -143,6 +163,8 @@ def site_report(
 ) -> str:
     """Return an HTML report that compares each scenario with the baseline cluster, including wait times."""
     waits = [waits_table(columns, columns[BASELINE])]
-    trust = ("How far can these answers be trusted?", validate(schedules[0]).describe())
-    answers = [trust, *answers_of(changes, columns)]
+    validation = validate(schedules[0], source.left_out)
+    trust = ("How far can these answers be trusted?", validation.describe())
+    answers = answers_of(changes, schedules, columns)
+    answers.insert(0 if validation.verdict == UNRELIABLE else 1, trust)
     return batch_report(schedules, name or source.workload.name, notes, waits, source.begin_unix_s, answers)

@@ -33,7 +33,8 @@ class BatchInputs:
 
     def __init__(self, source: BatchTrace, settings: Settings = (), config: SchedulerConfig | None = None) -> None:
         self.workload = source.workload
-        self._scenario = Scenario(source, settings=settings, config=config or SchedulerConfig())
+        config = config or SchedulerConfig()
+        self._scenario = Scenario(source, settings=settings, queue_policy=config.queue_policy, config=config)
         self._inputs: dict[int, Workload] = {0: source.workload}
 
     @property

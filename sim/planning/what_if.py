@@ -16,7 +16,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -36,7 +36,7 @@ from scheduler.model.messages import BATCH_MAX, Gone
 from scheduler.model.ranges import ranges_contain
 from scheduler.model.report import RANGES
 from scheduler.model.resources import WHOLE, Resources
-from scheduler.model.settings import SettingEntry
+from scheduler.model.settings import AnySetting, SettingEntry
 from scheduler.model.task import Allocation, AllocationId, Result, TaskRecord
 from scheduler.snapshot import JobCopy, NodeSnapshot
 from sim.agents.machines import QUIET_S, Host, Links, Machines, quiet_config
@@ -78,6 +78,10 @@ class Changes:
     owner: str = "what-if"
     placement: str = ""
     """The placement policy of all nodes. If the snapshot names the same `module:function`, both forecasts use it."""
+    settings: Mapping[str, AnySetting] = field(default_factory=dict)
+    """The settings to add or replace, by name."""
+    config: Mapping[str, Any] = field(default_factory=dict)
+    """The fields of `SchedulerConfig` to replace on all nodes."""
 
 
 class Wait(NamedTuple):
@@ -294,7 +298,7 @@ class _Forecast(Machines):
     def _config(self, node: NodeSnapshot) -> SchedulerConfig:
         rules = node.rules
         assert rules is not None
-        values = msgspec.structs.asdict(rules)
+        values = msgspec.structs.asdict(rules) | dict(self._changes.config)
         if self._placement is not None:
             values.update(policy=self._placement.policy, score_function=self._placement.score_function)
         for name in ("cpu", "memory"):
@@ -304,7 +308,7 @@ class _Forecast(Machines):
         return quiet_config(**values, left_grace_s=LEFT_GRACE_S, lost_grace_s=LEFT_GRACE_S)
 
     def _common_rows(self, host: Host, node: NodeSnapshot) -> None:
-        for name, value in node.settings:
+        for name, value in {**dict(node.settings), **self._changes.settings}.items():
             host.disk[SETTINGS][name] = _encode(SettingEntry(name, 1, 1, value))
         today = int(self._live.taken_unix_s // DAY_S)
         for account, user, charge_s in node.charges:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
-from sim.planning.cluster import Cluster
 from sim.planning.scenario import Scenario
 from sim.purchase.calibration import PLAIN, calibrate
 from sim.replay.workload import Workload
+from sim.results.lost_work import LostWork, newly_lost
 from sim.results.measures import mean, percentile
 from sim.results.validation import GOOD, Validation, compare_waits
 
@@ -29,6 +29,7 @@ class HistoryComparison(NamedTuple):
     models: dict[str, tuple[Waits, Waits]]
     """The waits without and with the change, by wait model."""
     warnings: list[str]
+    lost: LostWork
 
     def document(self) -> dict[str, Any]:
         """Return the comparison as a JSON-compatible dictionary."""
@@ -39,27 +40,28 @@ class HistoryComparison(NamedTuple):
 
 
 def compare_history(
-    today: Scenario, changed: Cluster, progress: Callable[[str], None] = lambda _text: None
+    today: Scenario, changed: Scenario, progress: Callable[[str], None] = lambda _text: None
 ) -> HistoryComparison:
     """Replay the scenario on both clusters. Calibrated models are added unless the plain replay is accurate."""
     work = today.source.workload
-    resized = today.with_size(changed)
+    future = changed.source.workload
     progress("replaying the history")
-    starts = today.replay().starts_s
+    replays = today.replay(), changed.replay()
+    starts = replays[0].starts_s
     validation = compare_waits(work, starts)
-    models = {PLAIN: (_waits(work, starts), _waits(work, resized.replay().starts_s))}
+    models = {PLAIN: (_waits(work, starts), _waits(future, replays[1].starts_s))}
     calibration = None if validation.verdict == GOOD else calibrate(today, starts, progress)
     if calibration:
         for model in calibration.models:
             if model.name not in models:
                 progress(f"replaying the history in the {model.name} model")
-                models[model.name] = _waits(work, model.starts(today)), _waits(work, model.starts(resized))
+                models[model.name] = _waits(work, model.starts(today)), _waits(future, model.starts(changed))
     warnings = calibration.warnings() if calibration else []
     before, after = models[PLAIN]
     lost = after.not_started - before.not_started
     if lost > 0:
         warnings.append(f"After the change, {lost} more of the {len(work)} jobs cannot run. The waits omit them.")
-    return HistoryComparison(validation, models, warnings)
+    return HistoryComparison(validation, models, warnings, newly_lost(future, *replays))
 
 
 def _waits(work: Workload, starts_s: Sequence[float | None]) -> Waits:

@@ -37,12 +37,13 @@ MISSING_INPUTS = {
     "gpu_requests": "Add gres/gpu to AccountingStorageTRES in slurm.conf, and export AllocTRES and ReqTRES.",
     "memory_requests": "If the cluster allocates memory, export AllocTRES, and check that SelectTypeParameters in "
     "slurm.conf includes memory.",
-    "holds": "Leave out periods with downtime, reservations or other nodes than today. If you have not, export the "
-    "Eligible column, which shows holds and dependencies, and add the limits with --assoc and --qos.",
+    "holds": "Leave out periods with downtime, reservations or other nodes than today, with --since and --until. If "
+    "you have not, export the Eligible column, which shows holds and dependencies, and add the limits with --assoc and "
+    "--qos.",
     "job_requests": "Export the history with sacct, with the columns Eligible, End and ReqTRES. If those jobs were not "
     "waiting for resources, remove their rows.",
     "real_demand": "If those jobs were mistakes, remove their rows. If they are pending, export again later.",
-    "former_nodes": "Describe all nodes that ran during the history, and name those that are gone with --retire.",
+    "former_nodes": "Describe all nodes that ran during the history, and name those that are gone with --remove.",
     "offers": "Offer a node type that can run those jobs, or check the partition's limits.",
     "node_size": "Give the node type the cores and memory of today's nodes, and express its advantage with speed=.",
     "history": "Export a longer history, or lower --confidence.",

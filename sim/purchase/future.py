@@ -64,6 +64,13 @@ def future_of(today: Scenario, request: PurchaseRequest, months: int) -> Future:
     return Future(scenario, waiting, growth)
 
 
+def after_removal(scenario: Scenario, names: Sequence[str]) -> Scenario:
+    """Return the scenario without some nodes. Their service replicas move to other nodes, or wait for one."""
+    future = future_of(scenario, PurchaseRequest(offers=(), retire=names, months=1), months=1)
+    scenario, unplaced = place_services(future.scenario, future.replicas)
+    return scenario._replace(services=[*scenario.services, *(replica._replace(node="") for replica in unplaced)])
+
+
 def _scaled(request: Resources, factor: float) -> Resources:
     extra = tuple((name, int(count * factor)) for name, count in request.extra)
     return Resources(round(request.cpu_milli * factor), round(request.memory_bytes * factor), extra)
@@ -92,7 +99,7 @@ def retired_nodes(scenario: Scenario, names: Sequence[str]) -> set[str]:
     groups |= {name: [name] for name in nodes}
     if unknown := [name for name in names if name not in groups]:
         examples = ", ".join(list(groups)[:5])
-        raise BadValue("retire", repr(unknown[0]), f"Use the name of a node or a node type, such as {examples}.")
+        raise BadValue("remove", repr(unknown[0]), f"Use the name of a node or a node type, such as {examples}.")
     return {node for name in names for node in groups[name]}
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from math import floor, sqrt
+from math import floor, inf, sqrt
 from statistics import fmean, linear_regression, stdev
 from typing import NamedTuple
 
@@ -24,12 +24,17 @@ REGULAR_SPREAD = 0.01
 
 
 def latest_weeks(source: BatchTrace) -> BatchTrace:
-    """Return the last `HISTORY_WEEKS` of a trace. Older jobs that were still running or waiting are carried over."""
+    """Return the last `HISTORY_WEEKS` of a trace."""
     work = source.workload
     if not len(work) or work.submit_s[-1] - work.submit_s[0] <= HISTORY_WEEKS * WEEK_S + DAY_S:
         return source
-    begin_s = work.submit_s[-1] - HISTORY_WEEKS * WEEK_S
-    old, recent = split(work, [work.submit_s[0], begin_s])
+    return between(source, work.submit_s[-1] - HISTORY_WEEKS * WEEK_S, inf)
+
+
+def between(source: BatchTrace, begin_s: float, end_s: float) -> BatchTrace:
+    """Return the jobs submitted in a period. Older jobs that were still running or waiting are carried over."""
+    work = source.workload
+    old, recent, _ = split(work, [work.submit_s[0], begin_s, end_s])
     waits_s = work.recorded_waits_s or [None] * len(work)
     starts = ((work.submit_s[job] + (waits_s[job] or 0.0), job) for job in old)
     carried = sorted((start_s, job) for start_s, job in starts if start_s + work.run_s[job] > begin_s)
@@ -43,7 +48,7 @@ def latest_weeks(source: BatchTrace) -> BatchTrace:
             recent_work.recorded_waits_s[index] = max(0.0, start_s - begin_s)
         if recent_work.details:
             recent_work.details[index] = recent_work.details[index]._replace(carried=True)
-    unserved = source.unserved and [job for job in source.unserved if job.submit_s >= begin_s]
+    unserved = source.unserved and [job for job in source.unserved if begin_s <= job.submit_s < end_s]
     # Skipped rows have no times, so they are assumed to be spread evenly.
     left_out = {reason: count * len(recent_work) // len(work) for reason, count in source.left_out.items()}
     return source._replace(workload=recent_work, unserved=unserved, left_out=left_out)

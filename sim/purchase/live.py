@@ -13,9 +13,9 @@ from scheduler.home.history import EndedTask
 from scheduler.model.job import JobKind, State
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
-from scheduler.model.settings import Partition
 from scheduler.model.task import TaskRecord
 from scheduler.placement.fit import fits
+from scheduler.settings.inherited import without_inherited
 from sim.errors import BadValue
 from sim.planning.cluster import Cluster, to_cluster
 from sim.planning.live_snapshot import Live, pending_tasks
@@ -48,8 +48,6 @@ def batch_capacity(
     added = list(added_nodes(live, changes))
     nodes = [snapshot for snapshot in (*live.nodes, *added) if snapshot.node not in (*changes.drain, *changes.remove)]
     reports = {node.node: _overcommitted(node.report, changes) for node in nodes if node.report is not None}
-    if any(report.cpu_ratio_permille > 1000 or report.memory_ratio_permille > 1000 for report in reports.values()):
-        findings.assume("overcommit makes the nodes larger by its ratios, and does not slow jobs down")
     replicas = [replica for replica in service_replicas(live, moved) if replica.node in reports]
     for replica in replicas:
         report = reports[replica.node]
@@ -72,8 +70,8 @@ def batch_capacity(
 
 def service_replicas(live: Live, moved: Sequence[Moved] = ()) -> list[Replica]:
     """Return the instances of services that are starting, running or waiting for a node."""
+    settings = {name for node in live.nodes for name, _ in node.settings}
     destinations = {move.task: move.now for move in moved}
-    settings = {name: setting for node in live.nodes for name, setting in node.settings}
     replicas = []
     for _, job in live.jobs():
         record = job.record
@@ -84,9 +82,8 @@ def service_replicas(live: Live, moved: Sequence[Moved] = ()) -> list[Replica]:
             if not (record.cancelled or record.held):
                 nodes += [""] * pending_tasks(job)
             service = f"{record.owner}/{spec.service.name if spec.service else record.id}"
-            partition = settings.get(f"partition/{spec.queueing.partition}")
-            if isinstance(partition, Partition):
-                spec = replace(spec, constraints=(*spec.constraints, *partition.constraints))
+            if spec.queueing.inherited is not None and f"partition/{spec.queueing.partition}" in settings:
+                spec = without_inherited(spec, spec.queueing.inherited)  # A purchase can extend the partition.
             replicas += [Replica(node, spec.request, service, spec, record.id) for node in nodes]
     return replicas
 

@@ -18,7 +18,7 @@ from sim.planning.scenario import Scenario
 
 NEW_PREFIX = "new."
 EXAMPLE = "cpu:cpu=64,memory=256G,price=9000"
-PARTITIONS_HELP = "with --settings, as shown under 'Plan for another scheduler' in docs/guides/purchase-planning.md"
+PARTITIONS_HELP = "with --settings, as shown under 'Cluster files' in docs/reference/simulator.md"
 NO_PARTITIONS = f"The cluster has no partitions. Remove partitions=, or describe them {PARTITIONS_HELP}."
 
 
@@ -29,13 +29,14 @@ class Offer(NamedTuple):
     running: float = 0.0
     """The running cost of one node per year."""
     partitions: tuple[str, ...] = ()
-    """The partitions that the nodes join. By default, they are those of the most similar existing nodes."""
+    """The partitions that the nodes join. By default, they are those of the most similar existing nodes, and those
+    that run only services."""
 
     def cost(self, years: float) -> float:
         return self.node.price + self.running * years
 
 
-def parse_offer(text: str) -> Offer:
+def parse_offer(text: str, *, needs_price: bool = True) -> Offer:
     """Parse `NAME:cpu=64,memory=256G,price=9000,running=800,speed=1.2,partitions=batch+long`. Raises BadValue."""
     name, _, rest = text.partition(":")
     pairs = [pair.partition("=") for pair in rest.split(",")]
@@ -55,14 +56,17 @@ def parse_offer(text: str) -> Offer:
     if not running.replace(".", "", 1).isdecimal():
         raise BadValue("node-type", repr(text), "running must be the cost of one node per year, such as 800.")
     offer = Offer(node, float(running), tuple(filter(None, offer_fields.get("partitions", "").split("+"))))
-    if not (isfinite(offer.cost(1)) and offer.cost(1) > 0) or node.cpu_milli < 1000:
+    has_price = isfinite(offer.cost(1)) and offer.cost(1) > 0
+    if (needs_price and not has_price) or node.cpu_milli < 1000:
         raise BadValue("node-type", repr(text), f"A node needs a price and at least one core, as in {EXAMPLE}.")
     return offer
 
 
-def partition_members(scenario: Scenario) -> dict[str, list[str]]:
-    """Return the names of the nodes in each partition."""
+def partition_members(scenario: Scenario, *, with_full_nodes: bool = False) -> dict[str, list[str]]:
+    """Return the names of the nodes in each partition. A full node has less than one core left for batch jobs."""
     labels = [{NODE: host.name, **dict(host.labels)} for host in scenario.hosts]
+    if with_full_nodes and scenario.cluster is not None:
+        labels = [{NODE: spec.name, **kind.labels} for kind in scenario.cluster.types for spec in kind.specs()]
     members = {}
     for name, value in scenario.effective_settings:
         if isinstance(value, Partition):
@@ -77,10 +81,13 @@ class Expansion:
     Raises BadValue if an offer names an unknown partition.
     """
 
-    def __init__(self, scenario: Scenario, offers: Sequence[Offer]) -> None:
+    def __init__(self, scenario: Scenario, offers: Sequence[Offer], prefix: str = NEW_PREFIX) -> None:
         assert scenario.cluster is not None
         self._types = scenario.cluster.types
-        self._members = partition_members(scenario)
+        self._prefix = prefix
+        self._members = partition_members(scenario, with_full_nodes=True)
+        self._service_partitions = {replica.spec.queueing.partition for replica in scenario.services if replica.spec}
+        self._service_partitions -= {details.partition for details in scenario.source.workload.details}
         self.offers = [offer._replace(partitions=self._partitions_of(offer)) for offer in offers]
 
     def apply(self, scenario: Scenario, counts: Sequence[int]) -> Scenario:
@@ -89,7 +96,7 @@ class Expansion:
             return scenario
         assert scenario.cluster is not None
         added = [
-            replace(offer.node.overcommitted(scenario.config), name=NEW_PREFIX + offer.node.name, count=count)
+            replace(offer.node.overcommitted(scenario.config), name=self._prefix + offer.node.name, count=count)
             for offer, count in zip(self.offers, counts, strict=True)
         ]
         members = {name: list(nodes) for name, nodes in self._members.items()}
@@ -121,7 +128,8 @@ class Expansion:
             if _difference(offer.node, node_type) == nearest
             for spec in node_type.specs()
         }
-        return tuple(name for name, nodes in self._members.items() if name == offer.node.name or alike & set(nodes))
+        joined = {offer.node.name, *self._service_partitions}
+        return tuple(name for name, nodes in self._members.items() if name in joined or alike & set(nodes))
 
 
 def _difference(new: NodeType, old: NodeType) -> tuple[bool, bool, float]:

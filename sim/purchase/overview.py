@@ -38,10 +38,14 @@ class Table(NamedTuple):
 
 def overview(plan: PurchasePlan) -> list[Table]:
     """Return the tables that follow the recommendation."""
+    if plan.lost.is_material:
+        return []
     return [table for table in (_options(plan), _recorded_waits(plan)) if table is not None]
 
 
 def appendix_tables(plan: PurchasePlan) -> list[Table]:
+    if plan.lost.is_material:
+        return []
     return [table for table in (_loads(plan), _alternatives(plan)) if table is not None]
 
 

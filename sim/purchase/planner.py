@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
+from sim.planning.compare import overcommit_caveats
 from sim.planning.fleet_search import Fleet, with_count
 from sim.planning.node_fit import describe_oversized
 from sim.planning.scenario import Scenario
@@ -42,6 +43,7 @@ from sim.purchase.services import is_pinned
 from sim.purchase.study import Study
 from sim.purchase.wording import plural
 from sim.replay.jobs import AGENTS
+from sim.results.lost_work import NO_LOSS, LostWork, cpu_use, newly_lost
 from sim.results.measures import percentile
 
 ALL_MODELS_JOBS_MAX = 500
@@ -57,14 +59,16 @@ def plan_purchase(
     progress: Progress = lambda _text: None,
     *,
     on_share: Callable[[float], None] | None = None,
+    proposed: Scenario | None = None,
 ) -> PurchasePlan:
     """Plan which nodes to add to the scenario's cluster.
 
     `failures` is each node's mean time between failures and mean repair time, in seconds. It applies to forecasts, but
     not to the validation. `progress` receives a description of each step. Before that, `on_share` receives the
-    estimated share of the work that is done. Raises BadValue for an invalid request.
+    estimated share of the work that is done. `proposed` is the scenario with further changes, such as other settings.
+    It replaces `scenario` in the forecasts only. Raises BadValue for an invalid request.
     """
-    return _Planner(scenario, request, failures, Meter(progress, on_share)).plan()
+    return _Planner(scenario, request, failures, Meter(progress, on_share), proposed).plan()
 
 
 def estimate_need(scenario: Scenario, request: PurchaseRequest) -> Estimate | None:
@@ -74,16 +78,21 @@ def estimate_need(scenario: Scenario, request: PurchaseRequest) -> Estimate | No
 
 def _describe_partitions(node_type: str, partitions: Sequence[str]) -> str:
     noun = "partitions" if len(partitions) > 1 else "partition"
-    return f"New {node_type} nodes join the {noun} {', '.join(partitions)}."
+    return f"New nodes of type {node_type} join the {noun} {', '.join(partitions)}."
 
 
 class _Planner(Study):
     """Adds the margin to the result of a study, and collects the evidence for the report."""
 
     def __init__(
-        self, scenario: Scenario, request: PurchaseRequest, failures: tuple[float, float] | None, meter: Meter
+        self,
+        scenario: Scenario,
+        request: PurchaseRequest,
+        failures: tuple[float, float] | None,
+        meter: Meter,
+        proposed: Scenario | None,
     ) -> None:
-        super().__init__(scenario, request, failures, meter, compares_models=True)
+        super().__init__(scenario, request, failures, meter, compares_models=True, proposed=proposed)
         self._meter = meter
         self._older_jobs = len(scenario.source.workload) - len(self.recorded.source.workload)
         self._table = load_table()
@@ -113,7 +122,8 @@ class _Planner(Study):
         doubts = list(self.doubts)
         if self.request.targets and self.is_reliable:
             doubts += confidence_doubts(self.request.confidence, self.periods.parts)
-        options = {} if self.is_declined else self._options(chosen, choice.needed)
+        lost, caveats = self._costs(chosen)
+        options = {} if self.is_declined or lost.is_material else self._options(chosen, choice.needed)
         by_month = self._months(self.expected)
         causes = self._causes(history)
         alternatives: dict[str, Forecast] = {}
@@ -153,9 +163,12 @@ class _Planner(Study):
             recorded=self._record(),
             options=options,
             margin=self._margin,
-            chances=None if self._estimate is None else self._chances(self._estimate),
+            chances=None if self._estimate is None or lost.is_material else self._chances(self._estimate),
             no_chance_reason=self._no_chance_reason(),
             demands=self._demands(),
+            caveats=caveats,
+            lost=lost,
+            cpu_use=None if self.proposed.overcommits else cpu_use(source.workload),
             shortage=None if self.is_declined else self._remaining_shortage(history, chosen),
         )
 
@@ -262,6 +275,20 @@ class _Planner(Study):
 
     # --- Evidence
 
+    def _costs(self, fleet: Fleet) -> tuple[LostWork, list[str]]:
+        """Return the work that the changes lose after a purchase, and the caveats for the headline."""
+        bought, _ = self.forecaster.bought(self.future, fleet)
+        if self.is_declined or not can_replay(bought) or (self.proposed is self.today and not bought.overcommits):
+            return NO_LOSS, []
+        bought = bought.with_workload(self.trial.draws[0].work)
+        replays = self.today.replay(), bought.replay()
+        caveats = overcommit_caveats(bought, *replays)
+        lost = newly_lost(bought.source.workload, *replays)
+        if lost.is_material and not self.forecaster.get(self.trial, fleet).forecast.score.unrunnable:
+            return lost, caveats
+        # Jobs that lack nodes already miss the targets, and the plan then names the nodes or the budget to add.
+        return lost._replace(is_material=False), [*lost.sentences(), *caveats]
+
     def _record(self) -> Recorded | None:
         if self.evidence.recorded is None:
             return None
@@ -316,11 +343,12 @@ class _Planner(Study):
         request = self.request
         method = self.evidence.method(request.model)
         results = {request.months: self.forecaster.get(history, self.nothing).forecast}
-        if not (any(request.growth.values()) or request.service_growth or request.retire):
+        if not (any(request.growth.values()) or request.service_growth or request.retire or request.changes):
             return {0: results[request.months]}
 
         def simulate(month: int) -> None:
-            trial = self.draw(f"month {month}", future_of(self.today, request, month), method, draws_max=1)
+            cluster = self.proposed if month else self.today
+            trial = self.draw(f"month {month}", future_of(cluster, request, month), method, draws_max=1)
             results[month] = self.forecaster.get(trial, self.nothing).forecast
 
         simulate(0)

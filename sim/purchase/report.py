@@ -21,7 +21,7 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
     (_, recommendation), *appendix = summary(plan)
     headline, *details = recommendation.splitlines()
     omits_jobs = bool(plan.basis.bad_lines or plan.basis.jobs_left_out)
-    is_warning = omits_jobs or not plan.meets_targets
+    is_warning = omits_jobs or bool(plan.caveats) or not plan.meets_targets
     if plan.meets_targets and plan.verdict != CANNOT_TELL:
         answer = []
         if plan.chances is not None and plan.chance is not None:
@@ -32,21 +32,23 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
     details = [line for line in details if line not in answer and not line.startswith(CAUTION)]
     parts: list[Part] = [{"kind": "headline", "title": headline, "text": "\n".join(answer), "warning": is_warning}]
     parts += _section("Cautions", [line[0].upper() + line[1:] for line in cautions])
-    charts = _cost_chart(plan)
+    charts = [] if plan.lost.is_material else _cost_chart(plan)
     if plan.demand:
         charts.append(_demand_chart(plan.demand, plan.request.months))
     if charts:
         parts.append({"kind": "row", "parts": charts})
     parts += [_table(*table) for table in overview(plan)]
     parts += _section("Details", details)
-    if plan.verdict != CANNOT_TELL:
+    if plan.verdict != CANNOT_TELL and not plan.lost.is_material:
         parts += _order(plan)
     parts.append({"kind": "divider", "title": "Appendix"})
     parts += [_table(*table) for table in appendix_tables(plan)]
     parts.append({"kind": "answers", "pairs": appendix})
-    subtitle = f"For {describe_load(plan)}. Costs are in the currency of the quoted prices."
+    targets = " and a ".join(target.describe() for target in plan.request.targets)
+    goal = f" for a {targets}" if targets else ""
+    subtitle = f"Capacity plan for {title}, with {describe_load(plan)}. Costs are in the currency of the quoted prices."
     return page(
-        f"Capacity plan for {title}",
+        f"What should we buy{goal}?",
         subtitle,
         parts,
         [*plan.assumptions, *(note.removeprefix("assumed: ") for note in notes)],

@@ -10,6 +10,7 @@ from typing import NamedTuple
 from sim.errors import BadValue
 from sim.planning.targets import Target, parse_target
 from sim.purchase.calibration import CALIBRATED, CAPACITY, PLAIN
+from sim.purchase.growth import grow
 from sim.purchase.offers import EXAMPLE, Offer
 from sim.records import Record
 from sim.replay.workload import Workload
@@ -107,6 +108,8 @@ class PurchaseRequest(Record):
     """Selects the added jobs and the failures with which the recommendation is checked."""
     down: int = 0
     """The number of nodes that can be down at once while all service replicas still have a node."""
+    changes: Sequence[str] = ()
+    """The names of the other changes to the future cluster, for the report."""
 
     def cost(self, fleet: Sequence[int]) -> float:
         """Return the cost of a number of nodes of each offer, including spares and running costs."""
@@ -132,12 +135,19 @@ class PurchaseRequest(Record):
             raise BadValue("confidence", f"{self.confidence:.1%}", f"Use 0% to {CONFIDENCE_MAX:.0%}.")
         if not 0 <= self.service_growth <= GROWTH_MAX:
             raise BadValue("service-growth", f"{self.service_growth:.0%}", f"Use 0% to {GROWTH_MAX:.0%}.")
-        for growth in self.growth.values():
-            if not -1 < growth <= GROWTH_MAX:
-                raise BadValue("growth", f"{growth:.0%}", f"Use more than -100% and at most {GROWTH_MAX:.0%}.")
-        _check_names("growth", "account", list(self.growth), {details.account for details in work.details})
+        check_growth(self.growth, work)
         partitions = {details.partition for details in work.details}
         _check_names("target", "partition", [target.partition for target in self.targets], partitions)
+
+
+def check_growth(growth: Mapping[str, float], work: Workload) -> None:
+    """Raise BadValue if a growth is out of range, names an account without jobs, or leaves no job."""
+    for share in growth.values():
+        if not -1 < share <= GROWTH_MAX:
+            raise BadValue("growth", f"{share:.0%}", f"Use more than -100% and at most {GROWTH_MAX:.0%}.")
+    _check_names("growth", "account", list(growth), {details.account for details in work.details})
+    if len(work) and min(growth.values(), default=0) < 0 and not len(grow(work, growth)):
+        raise BadValue("growth", "a decline that leaves no job", "Use a smaller decline.")
 
 
 def _check_names(option: str, kind: str, names: Sequence[str], known: set[str]) -> None:

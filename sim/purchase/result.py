@@ -18,6 +18,7 @@ from sim.purchase.options import RECOMMENDED, SPREADSHEET
 from sim.purchase.outlook import Forecast
 from sim.purchase.request import AUTO, PurchaseRequest, WaitTarget
 from sim.records import Record
+from sim.results.lost_work import NO_LOSS, LostWork
 from sim.results.validation import NEGLIGIBLE_S, Validation
 
 BUY = "buy"
@@ -204,6 +205,11 @@ class PurchasePlan(Record):
     """The keys of `alternatives` that also meet the targets with the margin."""
     begin_unix_s: float = 0.0
     """The time from which the trace's times count, or 0 if it has no dates."""
+    caveats: Sequence[str] = ()
+    """Sentences for the headline about costs and omissions that could reverse the recommendation."""
+    lost: LostWork = NO_LOSS
+    cpu_use: float | None = None
+    """The share of their requested CPU time that jobs used, if it is known and the nodes are not overcommitted."""
 
     @property
     def chance(self) -> float | None:
@@ -227,7 +233,7 @@ class PurchasePlan(Record):
     @property
     def is_feasible(self) -> bool:
         """Whether the recommendation meets the targets in the replay of the history as a whole."""
-        return not self.has_goal or self.recommendation.forecast.score.met
+        return not self.lost.is_material and (not self.has_goal or self.recommendation.forecast.score.met)
 
     @property
     def verdict(self) -> str:
@@ -235,7 +241,7 @@ class PurchasePlan(Record):
         if any(doubt.prevents_answer for doubt in self.doubts) and self.request.model == AUTO:
             return CANNOT_TELL
         if not self.is_feasible:
-            return TARGETS_MISSED
+            return CANNOT_TELL if self.lost.is_material and self.lost.is_assumed else TARGETS_MISSED
         if self.has_goal and not self.confidence.reached:
             return LOW_CONFIDENCE
         return BUY if self.recommendation.add else BUY_NOTHING
@@ -340,6 +346,7 @@ class PurchasePlan(Record):
         load_keys = ("kind", "partition", "resource", "today", "without_purchase", "with_purchase")
         return {
             "verdict": self.verdict,
+            "lost_work": self.lost._asdict(),
             "doubts": [{"reason": doubt.reason, "missing": list(doubt.missing)} for doubt in self.doubts],
             "recommendation": {
                 **self._purchase(self.recommendation),
@@ -437,7 +444,7 @@ class PurchasePlan(Record):
         waits = {target.key: wait_s for target, wait_s in zip(self.metrics, forecast.waits_s, strict=True)}
         return {
             "waits": waits,
-            "meets_targets": forecast.score.met if self.has_goal else None,
+            "meets_targets": forecast.score.met and not self.lost.is_material if self.has_goal else None,
             "unstable": forecast.unstable,
         }
 

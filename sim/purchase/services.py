@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from scheduler.model.job import Constraint, Operator
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
+from scheduler.model.settings import Partition
 from scheduler.placement.affinity import affinity_constraints, tags
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Membership
@@ -40,6 +41,7 @@ class ServicePlacer:
         self._sizes: dict[str, Resources] = {}
         self._tags: Counter[str] = Counter()
         self._new_nodes: list[str] = []
+        self._settings = dict(scenario.effective_settings)
         running = defaultdict(list)
         for replica in scenario.services:
             running[replica.node].append(replica)
@@ -139,7 +141,8 @@ class ServicePlacer:
         spec = replica.spec
         if spec is None:
             return ()
-        rules = []
+        partition = self._settings.get(f"partition/{spec.queueing.partition}")
+        rules = list(partition.constraints) if isinstance(partition, Partition) else []
         for rule in dict.fromkeys((*requirements(spec), *affinity_constraints(spec, replica.job))):
             if _is_pin(rule):  # An operator who retires or outgrows a node also moves its data.
                 rules.append(replace(rule, soft=True))

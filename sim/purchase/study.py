@@ -50,7 +50,8 @@ POOL_SPEEDUP = 3
 class Study:
     """The replays of one request. Creating it runs the search, whose results are `trial`, `choice` and `doubts`.
 
-    `recorded` has the jobs that ran, and `today` also those that never started. Raises BadValue for an invalid request.
+    `recorded` has the jobs that ran, and `today` also those that never started. `proposed` is `today` after
+    the changes other than the purchase. Raises BadValue for an invalid request.
     """
 
     def __init__(
@@ -61,16 +62,19 @@ class Study:
         meter: Meter,
         *,
         compares_models: bool,
+        proposed: Scenario | None = None,
     ) -> None:
         self.recorded = _prepare(scenario, request)
         self.failures = failures
         work = with_unserved(self.recorded.source)
         request.check(work)
         self.today = self.recorded.with_workload(work)
-        self.future = future_of(self.today, request, request.months)
-        if len(work) and min(request.growth.values(), default=0) < 0 and not len(grow(work, request.growth)):
-            raise BadValue("growth", "a decline that leaves no job", "Use a smaller decline.")
-        self.expansion, self.warnings = useful_offers(self.today, self.future, request.offers)
+        self.proposed = self.today
+        if proposed is not None:
+            proposed = _prepare(proposed, request)
+            self.proposed = proposed.with_workload(with_unserved(proposed.source))
+        self.future = future_of(self.proposed, request, request.months)
+        self.expansion, self.warnings = useful_offers(self.proposed, self.future, request.offers)
         self.request = request._replace(offers=self.expansion.offers)
         self.metrics = list(request.targets) or [parse_wait_target("p95_wait<=0s")]
         self.has_goal = bool(request.targets) or not len(work)
@@ -88,7 +92,7 @@ class Study:
             self.recorded, self.metrics, self.periods, request.model, meter.step, compares_models=compares_models
         )
         self.method = self.evidence.method(request.model)
-        ample = ample_cluster(self.today, self.expansion)
+        ample = ample_cluster(self.proposed, self.expansion)
         self.doubts = list(self.evidence.doubts)
         self.doubts += doubts.unserved_doubts(self.recorded, self.today, self.metrics)
         self.doubts += doubts.unrunnable_doubts(ample, self.metrics)
@@ -122,7 +126,7 @@ class Study:
 
     def draw(self, name: str, future: Future, method: Method, draws_max: int = DRAWS_MAX, seed: int = 0) -> Trial:
         """Return a trial with draws of the grown jobs. Together, the draws copy each job about equally often."""
-        work = self.today.source.workload
+        work = future.scenario.source.workload
         is_random = len(work) and (any(future.growth.values()) or self.failures is not None)
         count = min(draws_max, self._draws) if is_random else 1
         draws = []
@@ -210,7 +214,7 @@ def _prepare(scenario: Scenario, request: PurchaseRequest) -> Scenario:
         remedy = "No service is running. Plan the live cluster or a snapshot of it, or remove the option."
         raise BadValue("service-growth", f"{request.service_growth:.0%}", remedy)
     if request.down and not scenario.services:
-        raise BadValue("down", request.down, "No service is running. For batch jobs, use --failures or --retire.")
+        raise BadValue("down", request.down, "No service is running. For batch jobs, use --failures or --remove.")
     scenario = scenario._replace(source=latest_weeks(scenario.source))
     if any(offer.node.speed != 1 for offer in request.offers):
         scenario = scenario._replace(policy=AGENTS)

@@ -26,11 +26,13 @@ from sim.purchase.wording import (
 )
 from sim.results.measures import format_wait
 from sim.results.validation import NEGLIGIBLE_S, UNRELIABLE
+from sim.results.waits import with_caveats
 
 DECLINE_MAX = -0.9
 SHORT_HISTORY_S = 13 * 86_400.0
 """Two weeks of submissions span a little less than 14 days."""
 NOTABLE_SHARE = 0.05
+LOW_CPU_USE = 0.6
 UNLIKELY_TARGET_S = 300
 """A smaller target without a unit is probably meant in minutes, hours or days."""
 CAUSE_LABELS = {
@@ -50,6 +52,9 @@ MAIN_CAUSES = {
 
 def summary(plan: PurchasePlan) -> list[tuple[str, str]]:
     """Return the plan's main statements as (heading, text), starting with the recommendation."""
+    if plan.lost.is_material:  # The waits and loads omit the lost jobs, so they would mislead.
+        lines = [" ".join(plan.lost.sentences()), "No purchase is recommended with this change.", *plan.caveats]
+        return [("Recommendation", "\n".join(lines)), ("Basis", "\n".join(_basis(plan)))]
     sections = [
         ("Recommendation", _recommendation(plan)),
         ("Uncertainty", _uncertainty(plan) if plan.basis.jobs else []),
@@ -96,6 +101,10 @@ def describe_load(plan: PurchasePlan) -> str:
         text = f"{' and '.join(parts)} in {plural(request.months, 'month')}"
     else:
         text = "today's load"
+    if request.changes:
+        text += f", and {', '.join(request.changes)}"
+    if plan.basis.jobs and plan.basis.failures is not None:
+        text += ", and node failures"
     if not request.retire:
         return text
     return f"{text}, and without the {plural(plan.basis.nodes_retired, 'retired node')}"
@@ -131,6 +140,7 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
     best = plan.recommendation
     request = plan.request
     lines = _headline(plan)
+    lines[0] = with_caveats(lines[0], [*plan.caveats, *_pinned_caveats(plan)])
     if best.add and request.spare:
         lines.append(f"This includes {plural(request.spare, 'spare node')} of each type.")
     if best.add and not plan.basis.jobs:
@@ -168,8 +178,18 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
             )
     lines += _shortage(plan)
     lines += _free_changes(plan)
+    lines += _overcommit_hint(plan)
     lines += [f"Caution: {doubt.reason}" for doubt in plan.doubts]
     return [*lines, *_cautions(plan)]
+
+
+def _overcommit_hint(plan: PurchasePlan) -> list[str]:
+    if not plan.recommendation.add or plan.cpu_use is None or plan.cpu_use >= LOW_CPU_USE:
+        return []
+    return [
+        f"Jobs used only {plan.cpu_use:.0%} of the CPU time that they requested. Before you buy, run "
+        "`fofoca sim overcommit`, and plan again with its ratio as --overcommit."
+    ]
 
 
 def _chance(plan: PurchasePlan) -> list[str]:
@@ -308,14 +328,18 @@ def _unit_cautions(plan: PurchasePlan) -> list[str]:
     ]
 
 
+def _pinned_caveats(plan: PurchasePlan) -> list[str]:
+    pinned = plan.basis.pinned_services
+    if not (pinned and (plan.request.down or plan.basis.failures is not None)):
+        return []
+    return [
+        f"However, volumes or constraints tie {plural(len(pinned), 'service')}, such as {pinned[0]}, to one node. "
+        "No purchase keeps such a service running while its node is down."
+    ]
+
+
 def _failure_cautions(plan: PurchasePlan) -> list[str]:
     plans_failures = plan.request.down or plan.basis.failures is not None
-    pinned = plan.basis.pinned_services
-    if plans_failures and pinned:
-        return [
-            f"Caution: volumes or constraints tie {plural(len(pinned), 'service')}, such as {pinned[0]}, to one node. "
-            "No purchase keeps such a service running while its node is down."
-        ]
     if plan.request.spare and not plans_failures and not plan.recommendation.add:
         option = "--down 1" if plan.basis.replicas else "--failures"
         return [f"Caution: --spare only adds to a purchase. To test whether a node can fail, use {option}."]

@@ -47,6 +47,7 @@ from sim.replay.processor_pool import PoolOrders, PoolPlan, PoolReleases
 from sim.replay.quota_meter import HOME, QuotaMeter
 from sim.replay.share_meter import ShareMeter
 from sim.replay.shortcuts import CachedReleases, DirectPass
+from sim.replay.sleeping import SleepingHosts
 
 USAGE_REPORT_INTERVAL_S = 300.0
 """The interval between fair-share usage updates. A share that is computed over a week barely changes in this time."""
@@ -66,6 +67,7 @@ class AgentsQueue(JobResolver):
         self.wake_s = inf
         self.preempted: Preempted = Counter()
         self.failures = 0
+        self.lost_core_s = 0.0
         self._hosts = hosts
         settings = self.policy.settings
         self._has_reservations = any(isinstance(setting, Reservation) for _, setting in rules.settings)
@@ -107,10 +109,13 @@ class AgentsQueue(JobResolver):
             self._orders = self._create_orders(shared)
             plan = BackfillPlan(self._view, CachedReleases(self._view), is_conservative=is_conservative)
         self._waitlist = Waitlist(shared, plan.is_feasible, plan.scopes.scope)
+        self.sleeping: SleepingHosts | None = None
+        if shared.settings.power.enabled:
+            self.sleeping = SleepingHosts(shared, self._waitlist, plan, self._rules.boot_s, self._rules.awake)
         self._quotas = QuotaMeter(self.policy, self._waitlist.quotas)
         self._preemption = InstantPreemption(shared, plan, self._orders, self._running, self.preempted)
         is_plain = not (pool or self._has_reservations or self._preemption.is_on or has_budgets(shared.settings))
-        self._starts_directly = is_plain and self.config.queue_policy == "easy"
+        self._starts_directly = is_plain and self.config.queue_policy == "easy" and self.sleeping is None
         holds = NoHolds(shared, self._orders.numbers)
         yields = YieldPlanner(shared, self._waitlist, plan, self._preemption, lambda _fx: None)
         rooms = RoomHolds(shared, self._waitlist, plan, lambda _fx: None)
@@ -150,6 +155,8 @@ class AgentsQueue(JobResolver):
     def submitted(self, now_s: float, job: int, need: int, estimate_s: float) -> Sequence[int]:
         if not self._jobs:
             self._skip_idle_time(now_s)
+        if self.sleeping is not None:
+            self.sleeping.on_submit(now_s)
         resolved = self.resolve(now_s, need, estimate_s, self._rules.details(job))
         if isinstance(resolved, str):
             self.dropped[job] = resolved
@@ -272,11 +279,15 @@ class AgentsQueue(JobResolver):
         """Run scheduling passes until no more jobs can start, and return the started jobs."""
         started: list[int] = []
         self._preemption.next_s = inf
+        if self.sleeping is not None:
+            self.sleeping.before_pass(now_s)
         if self._waiting:
             self._quotas.refresh(now_s)
             fx = Effects(now_s)
             while self._pass_once(fx, started):
                 pass
+        if self.sleeping is not None:
+            self.sleeping.after_pass(now_s)
         self._set_wake()
         return started
 
@@ -320,6 +331,8 @@ class AgentsQueue(JobResolver):
         self._quotas.start(now_s, job, resolved)
         self._charges.start(now_s, (resolved.account, resolved.owner), resolved.billing)
         self._preemption.started(now_s)
+        if self.sleeping is not None:
+            self.sleeping.on_start(now_s)
         if self._rules.on_start is not None:
             self._rules.on_start(job, nodes)
 
@@ -337,6 +350,8 @@ class AgentsQueue(JobResolver):
     def _interrupt(self, now_s: float, job: int) -> bool:
         """Stop a running job, and return whether it waits again. The end event of this run is ignored."""
         resolved, _ = self._jobs[job]
+        run = self._running[job]
+        self.lost_core_s += (now_s - run.since_s) * sum(run.shares[node].cpu_milli for node in run.nodes) / 1000
         self._release(now_s, job)
         self._interrupted[job] += 1
         if can_requeue(resolved.spec):
@@ -363,14 +378,15 @@ class AgentsQueue(JobResolver):
         return has_new_ranks
 
     def _set_wake(self) -> None:
-        """Set the next wake-up time. While no job is waiting or running, nothing matters until the next submission."""
+        """Set the next wake-up time. While no job is waiting or running, only sleeping hosts need a timer."""
+        power_s = self.sleeping.next_s if self.sleeping is not None else inf
         if not self._jobs:
-            self.wake_s = inf
+            self.wake_s = power_s
             return
         change_s = self._changes[-1].time_s if self._changes else inf
         lost_s = self._lost[0][0] if self._lost else inf
         quota_s = self._quotas.next_refresh_s() if self._waiting else inf
-        self.wake_s = min(self._reservation_change_s, change_s, lost_s, quota_s, self._preemption.next_s)
+        self.wake_s = min(self._reservation_change_s, change_s, lost_s, quota_s, self._preemption.next_s, power_s)
 
     def _skip_idle_time(self, now_s: float) -> None:
         while self._changes and self._changes[-1].time_s < now_s:

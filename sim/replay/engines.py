@@ -54,11 +54,14 @@ _PREEMPTION = _features("preemption", "mode run_min_s patience_s times_max by_qo
 _NOTICES = _features("partition qos", "preempt_notice_s") | _features("preemption", "grace_s warn_signal")
 _RESTARTS = frozenset({"partition.requeue", "job.requeued"})
 
+SLEEP = _features("power", "enabled idle_s spare excluded_nodes excluded_partitions stop_timeout_s")
+"""The features of sleeping hosts. The agent simulation of a trace has no programs that switch hosts."""
+
 PLANNER = Engine("planner", frozenset({"scheduler.queue_policy", "node.failures"}))
 FAST_QUEUE = Engine(
     "fast queue",
     frozenset(REQUESTS)
-    | _features("job", "user account partition qos")
+    | _features("job", "user account partition qos refusal")
     | _features("node", "speed")
     | _features("partition", "constraints time_limit_max_s priority users accounts open default tier billing qos")
     | _features("partition", "denied_accounts allowed_qos denied_qos job_resources_min job_resources_max")
@@ -79,6 +82,7 @@ FOFOCA_QUEUE = Engine(
     PLANNER.honours
     | FAST_QUEUE.honours
     | DROPS_JOBS
+    | SLEEP
     | _PREEMPTION
     | _RESTARTS
     | _features(_LIMITED, "minutes_max budget_decays run_minutes_max")
@@ -86,7 +90,7 @@ FOFOCA_QUEUE = Engine(
     | _features("scheduler", "policy near_equal_permille reservations_max")
     | {"licence.count", "job.licences", "policy.batch_lost_grace_s"},
 )
-AGENT_SIMULATION = Engine("agent simulation", FOFOCA_QUEUE.honours | {"preemption.freeze_timed"})
+AGENT_SIMULATION = Engine("agent simulation", FOFOCA_QUEUE.honours - SLEEP | {"preemption.freeze_timed"})
 
 ACCOUNTING_LIMITS = frozenset(
     feature
@@ -112,7 +116,8 @@ WITHOUT_EFFECT = (
     | _features("policy", "services service_users freeze resize bursting stop_grace_max_s service_stop_grace_max_s")
     | _features("policy", "python_image python_index nesting builder_image user_images_bytes_max isolate_projects")
     | _features("policy", "schedule_lost_grace_s rebalance_moves_per_hour strict_resize inherit_sandbox")
-    | _features("policy", "rerun_new_ids slurm_compatible")
+    | _features("policy", "rerun_new_ids slurm_compatible reserve_usage")
+    | _features("power", "boot_timeout_s retry_s pack")
 )
 _DEFAULT_CONFIG = SchedulerConfig()
 
@@ -132,6 +137,8 @@ def rule_features(settings: Settings, config: SchedulerConfig, *, has_outages: b
         features -= _PREEMPTION | _NOTICES
         if not has_outages:
             features -= _RESTARTS
+    if "power.enabled" not in features:
+        features -= SLEEP
     if has_outages:
         features.add("node.failures")
     else:

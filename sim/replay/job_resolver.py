@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from math import inf
 from typing import NamedTuple
@@ -19,6 +19,7 @@ from scheduler.model.messages import Draws
 from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Partition, SettingEntry
 from scheduler.placement.requirements import requirements
+from scheduler.power.standby import ASSUMED_BOOT_S
 from scheduler.settings.associations import charged_account
 from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.quotas import default_time_limit_s, describe_exceeded_quotas, quota_demands, quota_usage
@@ -60,6 +61,9 @@ class Rules(NamedTuple):
     """The agents' configuration, except for `queue_policy`."""
     label: str = "fofoca"
     """The name of the policy in the results."""
+    boot_s: float = ASSUMED_BOOT_S
+    awake: Collection[str] = ()
+    """The hosts that never sleep, because they run services."""
 
 
 class ResolvedJob(NamedTuple):
@@ -118,6 +122,8 @@ class JobResolver:
         return any(isinstance(job, ResolvedJob) and job.spec.has_layouts for job in self._resolved.values())
 
     def _resolve(self, now_s: float, need: int, estimate_s: float, details: Details) -> ResolvedJob | str:
+        if details.refusal:
+            return details.refusal
         spec = self.shapes.job(need, estimate_s, details)
         owner = details.user
         settings = self.policy.settings

@@ -8,7 +8,7 @@ then job ends in start order, and then planner wake-ups.
 from __future__ import annotations
 
 import gc
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from heapq import heappop, heappush
 from math import inf
@@ -20,6 +20,8 @@ from sim.replay.backfill import PLANNERS, Planner
 from sim.replay.checked_planner import CheckedPlanner
 from sim.replay.job_resolver import JobResolver, Rules
 from sim.replay.job_shapes import Host
+from sim.replay.overcommitted_queue import OvercommittedQueue
+from sim.replay.sleeping import IdleTime
 from sim.replay.watching import requests_stop
 from sim.replay.workload import Details, Workload
 
@@ -49,6 +51,13 @@ class StartTimes(list[float | None]):
         """Whether jobs received their exact requests, which can be fractions of cores."""
         self.dropped: Mapping[int, str] = {}
         self.preempted: Mapping[int, int] = {}
+        self.evicted: Mapping[int, int] = {}
+        self.slowed: Collection[int] = ()
+        self.overruns: Collection[int] = ()
+        """The jobs that exceed their time limits only because they were slowed."""
+        self.lost_core_s = 0.0
+        self.idle_time = IdleTime()
+        """It is measured only if hosts may sleep."""
 
 
 class Schedule(NamedTuple):
@@ -77,6 +86,10 @@ class Schedule(NamedTuple):
     def dropped(self) -> Mapping[int, str]:
         """The reason for each job that was rejected, or that was interrupted and not requeued."""
         return self.starts_s.dropped if isinstance(self.starts_s, StartTimes) else {}
+
+    @property
+    def idle_time(self) -> IdleTime:
+        return self.starts_s.idle_time if isinstance(self.starts_s, StartTimes) else IdleTime()
 
     @property
     def preempted(self) -> Mapping[int, int]:
@@ -119,7 +132,14 @@ def replay_jobs(
         for job in (*planner.waiting_jobs(), *planner.dropped):  # Any earlier runs were interrupted.
             starts_s[job] = None
         starts_s.preempted = planner.preempted
+        starts_s.lost_core_s = planner.lost_core_s
+        if planner.sleeping is not None:
+            starts_s.idle_time = planner.sleeping.idle_time
         policy = planner.name
+    if isinstance(planner, OvercommittedQueue):
+        starts_s.evicted = planner.evicted
+        starts_s.slowed = planner.slowed
+        starts_s.overruns = planner.overruns
     return Schedule(
         workload=workload,
         processors=processors,

@@ -23,6 +23,7 @@ from scheduler.overcommit.history import PeerProfiles, decode_digest, encode_dig
 from scheduler.overcommit.node import Claim, NodeOvercommit, OvercommitPolicy, Use
 from scheduler.overcommit.relatives import Relatives
 from sim.errors import BadValue
+from sim.replay.contention import SharedNode
 from sim.replay.nodes import Demand, NodeSpec
 
 STEP_S = 300.0
@@ -227,7 +228,7 @@ class UsageGossip:
     Every node receives every digest, so all nodes share one copy of the received data.
     """
 
-    def __init__(self, nodes: Sequence[NodeLimits]) -> None:
+    def __init__(self, nodes: Sequence[NodeLimits | SharedNode]) -> None:
         self._nodes = [node.agent for node in nodes]
         self._elsewhere = PeerProfiles()
         for node in self._nodes[1:]:

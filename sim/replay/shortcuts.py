@@ -14,7 +14,7 @@ from sim.replay.instant_orders import InstantPass
 
 
 class CachedReleases(ReleaseEstimates):
-    """Estimates that stay valid until a node's claims change, because the nodes of a replay send no reports."""
+    """Estimates that stay valid until a node's free capacity changes."""
 
     def __init__(self, view: ClusterView) -> None:
         super().__init__(view)
@@ -24,8 +24,8 @@ class CachedReleases(ReleaseEstimates):
         if free is not None:
             return super().earliest_free_s(node, amount, free)
         entry = self._cache.get(node.name)
-        if entry is None or entry[0] is not node.claimed:  # Each claim and release creates a new object.
-            entry = self._cache[node.name] = node.claimed, {}
+        if entry is None or entry[0] is not node.free:  # Each claim, release and report creates a new object.
+            entry = self._cache[node.name] = node.free, {}
         _, times_s = entry
         time_s = times_s.get(amount)
         if time_s is None:
@@ -47,7 +47,7 @@ class DirectPass(InstantPass):
         (head,) = self._heads.values()
         self._refresh(fx)
         reservation = self._plan.reservations.get(head.key)
-        if reservation is None or self._plan.scopes.usable & ~reservation.scope.nodes:
+        if reservation is None or self._plan.scopes.plannable & ~reservation.scope.nodes:
             return {}, False  # The job could become the head for other nodes.
         factor = self._waitlist.shares.relative_factor(pending.account, pending.owner)
         job_rank = rank(pending.priority, pending.since_s, pending.job, factor, self._settings.ranking, pending.tier)

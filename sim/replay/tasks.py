@@ -26,6 +26,7 @@ from sim.replay.fleet import Fleet, make_fleet
 from sim.replay.fragmentation import Fragmentation, TaskKind
 from sim.replay.nodes import WHOLE_MILLI, Demand, Node, NodeSpec, Placement
 from sim.replay.watching import requests_stop
+from sim.values import csv_text
 
 WATCH_EVERY = 64
 SHAPES_MAX = 1000
@@ -321,9 +322,7 @@ def write_csv(out: IO[str], outcome: PlacementOutcome | Sequence[Landed]) -> Non
     writer = csv.writer(out, lineterminator="\n")
     writer.writerow(("task", "arrive_s", "leave_s", "node", "cpu_milli", "memory_mib", "gpus", "gpu_milli"))
     for number, (arrive_s, leave_s, demand, node) in enumerate(landed, 1):
-        # Prevent spreadsheets from evaluating the name as a formula.
-        name = f"'{node}" if node.startswith(("=", "+", "-", "@", "\t", "\r")) else node
-        writer.writerow((number, arrive_s, "" if leave_s == inf else leave_s, name, *demand[:4]))
+        writer.writerow((number, arrive_s, "" if leave_s == inf else leave_s, csv_text(node), *demand[:4]))
 
 
 def _main_demand(demand: Demand, has_gpus: bool) -> int:

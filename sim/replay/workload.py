@@ -55,12 +55,33 @@ class Details(NamedTuple):
     qos: str = ""
     carried: bool = False
     """Whether the job was already running or pending when the trace began. Such jobs are not arrivals of that day."""
+    refusal: str = ""
+    """The reason why a submission rule keeps the job from finishing."""
+
+
+class JobUsage(NamedTuple):
+    """A job's mean CPU usage and its peak memory, as fractions of its request. None means that it was not measured."""
+
+    cpu: float | None = None
+    memory: float | None = None
+
+
+UNMEASURED = JobUsage()
+
+
+def job_usage(cpu_s: float, requested_core_s: float, peak_mib: float, requested_mib: float) -> JobUsage:
+    """Convert recorded amounts to fractions. Schedulers record 0 or a negative number if they measured nothing."""
+    cpu = cpu_s / requested_core_s if 0 < cpu_s < math.inf and requested_core_s > 0 else None
+    memory = peak_mib / requested_mib if 0 < peak_mib < math.inf and requested_mib > 0 else None
+    return UNMEASURED if cpu is None and memory is None else JobUsage(cpu, memory)
 
 
 class Workload:
     """Batch jobs in submission order, stored in columns to avoid one object per job."""
 
-    __slots__ = ("details", "estimate_s", "ids", "name", "needs", "recorded_waits_s", "run_s", "submit_s", "users")
+    __slots__ = (
+        "details", "estimate_s", "ids", "name", "needs", "recorded_waits_s", "run_s", "submit_s", "usage", "users",
+    )  # fmt: skip
 
     def __init__(self, name: str) -> None:
         self.name = name
@@ -74,6 +95,8 @@ class Workload:
         """The details of each job. The list is empty if the trace has none."""
         self.recorded_waits_s: list[float | None] = []
         """The wait that the trace records for each job. The list is empty if the trace has none."""
+        self.usage: list[JobUsage] = []
+        """The measured usage of each job. The list is empty if the trace has none."""
 
     def __len__(self) -> int:
         return len(self.ids)
@@ -89,6 +112,8 @@ class Workload:
         self.estimate_s.append(job.estimate_s)
         self.needs.append(job.need)
         self.users.append(job.user)
+        if self.usage:
+            self.usage.append(UNMEASURED)
 
     def sort(self) -> None:
         """Sort the jobs by submission time. The sort is stable."""

@@ -15,12 +15,14 @@ Only finished jobs are measured. In an interrupted replay, the other jobs are co
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import csv
+from collections.abc import Iterator, Mapping, Sequence
 from math import ceil, fsum, inf
 from operator import add, mul, sub
 from typing import IO, NamedTuple
 
 from sim.replay.jobs import Schedule, StartTimes
+from sim.values import csv_text
 
 SLOWDOWN_BOUND_S = 10
 
@@ -47,6 +49,21 @@ class Summary(NamedTuple):
     mean_queue: float
     users: int
     fairness: float
+
+
+class Costs(NamedTuple):
+    """The results of a replay that can worsen while its waits improve."""
+
+    mean_turnaround_s: float
+    rejected: int
+    """The number of jobs that were rejected, failed or never started."""
+    evictions: int
+    lost_core_s: float
+    """The requested core time of the runs that an eviction, a preemption or a node failure interrupted."""
+    slowed: int
+    """The number of jobs that overcommit slowed down by more than 5%."""
+    overruns: int
+    """The number of jobs that exceed their time limits only because they were slowed."""
 
 
 class Outcome(NamedTuple):
@@ -125,6 +142,18 @@ def summarise(schedule: Schedule) -> Summary:
     )
 
 
+def costs_of(schedule: Schedule) -> Costs:
+    starts_s = schedule.starts_s if isinstance(schedule.starts_s, StartTimes) else StartTimes((), {})
+    return Costs(
+        mean_turnaround_s=mean([outcome.end_s - outcome.submit_s for outcome in outcomes(schedule)]),
+        rejected=schedule.starts_s.count(None) if schedule.complete else len(schedule.dropped),
+        evictions=sum(starts_s.evicted.values()),
+        lost_core_s=starts_s.lost_core_s,
+        slowed=len(starts_s.slowed),
+        overruns=len(starts_s.overruns),
+    )
+
+
 def _rounded_up_core_s(schedule: Schedule) -> float:
     """Return the excess in the processor counts of finished jobs, if the policy allocated fractions of cores."""
     work = schedule.workload
@@ -175,14 +204,23 @@ def jain(values: Sequence[float]) -> float:
     return fsum(values) ** 2 / (len(values) * fsum([value * value for value in values]))
 
 
-def write_csv(out: IO[str], schedule: Schedule) -> None:
-    """Write one CSV row per finished job."""
-    out.write("job,user,processors,submit_s,start_s,end_s,wait_s,run_s,estimate_s,bounded_slowdown\n")
-    for outcome in outcomes(schedule):
-        out.write(
-            f"{outcome.id},{outcome.user},{outcome.need},{outcome.submit_s},{outcome.start_s},{outcome.end_s},{outcome.wait_s},"
-            f"{outcome.run_s},{outcome.estimate_s},{outcome.bounded_slowdown:.6f}\n"
-        )
+def write_csv(out: IO[str], schedule: Schedule, nodes: Mapping[int, Sequence[str]] | None = None) -> None:
+    """Write one CSV row per finished job, with its user's name and its `nodes` (by job index) if either is known."""
+    work = schedule.workload
+    has_names = bool(work.details or nodes)
+    header = "job,user,processors,submit_s,start_s,end_s,wait_s,run_s,estimate_s,bounded_slowdown"
+    out.write(f"{header},user_name,nodes\n" if has_names else f"{header}\n")
+    writer = csv.writer(out, lineterminator="\n")
+    until_s = inf if schedule.complete else schedule.until_s
+    finished = (
+        job for job, at_s in enumerate(schedule.starts_s) if at_s is not None and at_s + work.run_s[job] <= until_s
+    )
+    for job, outcome in zip(finished, outcomes(schedule), strict=True):
+        times = outcome.submit_s, outcome.start_s, outcome.end_s, outcome.wait_s, outcome.run_s, outcome.estimate_s
+        row = [outcome.id, outcome.user, outcome.need, *times, f"{outcome.bounded_slowdown:.6f}"]
+        if has_names:
+            row += map(csv_text, (work.details_of(job).user, " ".join(dict.fromkeys((nodes or {}).get(job, ())))))
+        writer.writerow(row)
 
 
 class OccupancyStep(NamedTuple):

@@ -8,9 +8,10 @@ at most 800 intervals or quantiles, and heat maps and charts show an excerpt.
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Sequence
-from operator import attrgetter
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from operator import attrgetter, itemgetter
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from sim.replay.jobs import Schedule
@@ -156,9 +157,13 @@ PLACED_ROWS: Rows = {
 
 
 def placement_report(runs: Sequence[Placed], title: str, notes: Sequence[str] = ()) -> str:
-    """Return an HTML report that compares placement policies on the same arrivals."""
-    names = [run.policy for run in runs]
-    subtitle = f"{runs[0].pods:,} arrivals on {len(runs[0].fill):,} nodes; {', '.join(names)}; seed {runs[0].seed}"
+    """Return an HTML report that compares placement policies on the same arrivals. A policy can have many seeds."""
+    by_policy: dict[str, list[Placed]] = {}
+    for run in runs:
+        by_policy.setdefault(run.policy, []).append(run)
+    names = list(by_policy)
+    runs = [seeds[0] for seeds in by_policy.values()]
+    subtitle = f"{runs[0].pods:,} arrivals on {len(runs[0].fill):,} nodes. The charts show seed {runs[0].seed}."
     curves = [run.curve for run in runs]
     heats = []
     for run in runs:
@@ -170,7 +175,19 @@ def placement_report(runs: Sequence[Placed], title: str, notes: Sequence[str] = 
     plot = _plot(
         title="Allocation as tasks arrive", label=axis, x_unit=unit, y_unit="share", names=names, series=curves, top=1
     )
-    return page(title, subtitle, [_table(names, runs, PLACED_ROWS), plot, *heats], notes)
+    means = [{field: fmean(map(attrgetter(field), seeds)) for field in PLACED_ROWS} for seeds in by_policy.values()]
+    table = _table(names, means, PLACED_ROWS, itemgetter)
+    return page(title, subtitle, [_placement_summary(by_policy), table, plot, *heats], notes)
+
+
+def _placement_summary(by_policy: Mapping[str, Sequence[Placed]]) -> Part:
+    shares = {policy: [run.allocated_fraction for run in runs] for policy, runs in by_policy.items()}
+    lines = []
+    for policy, values in sorted(shares.items(), key=lambda pair: -fmean(pair[1])):
+        spread = f" on average, and {min(values):.1%} to {max(values):.1%} in {len(values)} seeds" if values[1:] else ""
+        lines.append(f"{policy} allocates {fmean(values):.1%}{spread}.")
+    question = "Which policy allocates the most?" if lines[1:] else "How much of the nodes can be allocated?"
+    return {"kind": "answers", "pairs": [[question, "\n".join(lines)]]}
 
 
 OVERCOMMIT_ROWS: Rows = {
@@ -215,8 +232,21 @@ def overcommit_report(runs: Sequence[Overcommitted], title: str, notes: Sequence
         cells = [(_use_text(node), node.memory_used) for node in run.nodes]
         heats.append(_heat_map(f"Mean memory usage per node ({name})", cells))
     return page(
-        title, f"{runs[0].tasks:,} tasks; percentages are relative to node capacity", [table, *plots, *heats], notes
+        title,
+        f"{runs[0].tasks:,} tasks; percentages are relative to node capacity",
+        [_overcommit_summary(names, runs), table, *plots, *heats],
+        notes,
     )
+
+
+def _overcommit_summary(names: Sequence[str], runs: Sequence[Overcommitted]) -> Part:
+    lines = [
+        f"{name}: {run.nodes_used:,} nodes used, {run.refused:,} tasks refused, {run.oom_kills + run.evicted:,} killed "
+        f"or evicted, and {run.cpu_short:.1%} of the CPU demand unmet."
+        for name, run in sorted(zip(names, runs, strict=True), key=lambda pair: (pair[1].refused, pair[1].nodes_used))
+    ]
+    question = "Which ratio runs the most tasks on the fewest nodes, and at what cost?"
+    return {"kind": "answers", "pairs": [[question, "\n".join(lines)]]}
 
 
 def _ratio_text(resource: str, ratio: Amount) -> str:
@@ -274,9 +304,9 @@ def _name(schedule: Schedule) -> str:
     return f"{schedule.policy}, clairvoyant"
 
 
-def _table(names: list[str], runs: Sequence[object], fields: Rows) -> Part:
+def _table(names: list[str], runs: Sequence[object], fields: Rows, getter: Callable[[str], Any] = attrgetter) -> Part:
     rows = [
-        {"name": text, "values": list(map(attrgetter(field), runs)), "unit": unit, "better": better}
+        {"name": text, "values": list(map(getter(field), runs)), "unit": unit, "better": better}
         for field, (text, unit, better) in fields.items()
     ]
     return {"kind": "table", "title": "Results", "columns": ["", *names], "rows": rows}

@@ -8,12 +8,13 @@ from typing import Any, NamedTuple
 
 from sim.replay.jobs import Schedule
 from sim.replay.workload import DAY_S, Details
-from sim.results.measures import format_wait, mean, outcomes, percentile
+from sim.results.measures import Costs, format_wait, mean, outcomes, percentile
 from sim.text_files import Findings
 
 GROUPS_SHOWN = 8
 """The maximum number of partitions, and of users, in a table."""
 ALL = "all"
+FINISHES_LATER = "The mean time from submission to finish rises"
 NOTABLE_S = 60.0
 NOTABLE = 0.05
 """A mean wait counts as changed only if the difference exceeds both this many seconds and this fraction."""
@@ -124,6 +125,28 @@ def describe_change(now: Groups, changed: Groups) -> str:
         direction = "more" if lost > 0 else "fewer"
         sentence += f"; {abs(lost):,} {direction} {noun} would not run"
     return f"{sentence}."
+
+
+def describe_costs(before: Costs, after: Costs) -> str:
+    """Describe the effect of a change on the time from submission to finish, and the harm that overcommit does."""
+    old = format_wait(before.mean_turnaround_s)
+    new = format_wait(after.mean_turnaround_s)
+    verb = "rises" if after.mean_turnaround_s > before.mean_turnaround_s else "falls"
+    change = f"stays at {old}" if old == new else f"{verb} from {old} to {new}"
+    sentence = f"The mean time from submission to finish {change}."
+    harms = []
+    if after.slowed:
+        harms.append(f"slows down {after.slowed:,} of the jobs")
+    if after.overruns:
+        harms.append(f"pushes {after.overruns:,} past their time limits")
+    if after.evictions:
+        harms.append(f"causes {after.evictions:,} {'eviction' if after.evictions == 1 else 'evictions'}")
+    return f"{sentence} Overcommit {' and '.join(harms)}." if harms else sentence
+
+
+def with_caveats(answer: str, caveats: Sequence[str]) -> str:
+    """Join an answer and its caveats. If jobs finish later, that comes first, because a shorter wait is no gain."""
+    return " ".join(sorted([answer, *caveats], key=lambda text: not text.startswith(FINISHES_LATER)))
 
 
 def _compare_waits(now: Waits, changed: Waits) -> str:

@@ -10,6 +10,7 @@ from sim.errors import BadValue
 from sim.tables import first_lines
 from sim.traces import accounting, history, jobcomp, mapped, sacct, swf
 from sim.traces.batch_trace import BatchTrace
+from sim.traces.mapping_file import read_mapping
 
 
 class SlurmRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -66,7 +67,7 @@ def _read(
         history.report_note(head, trace.bad)
         return trace
     if mapping is not None:
-        return mapped.read_jobs(path, mapped.read_mapping(mapping), processors, strict)
+        return mapped.read_jobs(path, read_mapping(mapping), processors, strict)
     if is_accounting_log:
         return accounting.read_accounting(path, processors, strict)
     return sacct.read_sacct(path, processors, strict, cluster=cluster, is_jobcomp=is_jobcomp)

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import NamedTuple
 from unicodedata import normalize
 
-from sim.replay.workload import DAY_S, Details, Job, Workload, peak_processors
+from sim.replay.workload import DAY_S, UNMEASURED, Details, Job, JobUsage, Workload, peak_processors
 from sim.text_files import Findings
 from sim.values import DIGITS_MAX
 
@@ -89,6 +89,7 @@ class TraceRow(NamedTuple):
     details: Details | None = None
     held_s: float = 0.0
     """The time from the submission until the job became eligible to start."""
+    usage: JobUsage = UNMEASURED
 
 
 class RowBuilder:
@@ -109,6 +110,7 @@ class RowBuilder:
         limit_s: int,
         need: int,
         eligible_s: int | None = None,
+        usage: JobUsage = UNMEASURED,
     ) -> TraceRow:
         """Build the row of a job that ran.
 
@@ -134,6 +136,7 @@ class RowBuilder:
             estimated=limit_s > 0,
             details=details,
             held_s=held_s,
+            usage=usage,
         )
 
 
@@ -287,6 +290,8 @@ def batch_trace(
         workload.recorded_waits_s = [
             None if row.start_s is None else max(0, row.start_s - row.job.submit_s) for row in runnable
         ]
+    if any(row.usage is not UNMEASURED for row in runnable):
+        workload.usage = [row.usage for row in runnable]
     workload.sort()
     if unserved is not None:
         ordered = sorted(unserved, key=lambda job: (job.submit_s, job.need, job.limit_s, job.details))

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import re
 from math import ceil
+from typing import Any
 
 import msgspec
 
 from sim.replay.workload import Details
 from sim.text_files import JSON_RECORD, TIME_S_MAX, Findings
-from sim.traces.job_records import JobRecord, JobRecords, unit_mib
+from sim.traces.job_records import JobRecord, JobRecords, measured_mib, measured_s, unit_mib
 from sim.values import QUOTED_CHARS_MAX
 
 RECORD = re.compile(JSON_RECORD.pattern + r"|(?:[^:]*:){5}\d+:[^:]*:-?\d+:\d+:\d+:\d+:", re.ASCII)
@@ -25,6 +26,7 @@ PROJECT = 31
 PARALLEL_ENVIRONMENT = 33
 SLOTS = 34
 TASK = 35
+CPU = 36
 CATEGORY = 39
 LIMITS = ("h_rt", "s_rt")
 MEMORY = ("m_mem_free", "mem_free", "h_vmem", "virtual_free", "h_rss", "h_data")
@@ -57,6 +59,8 @@ class _Record(msgspec.Struct):
     granted_pe: str = "NONE"
     pe_taskid: str = "NONE"
     category: str = ""
+    usage: Any = None
+    """The measurements, in groups whose names depend on the version."""
 
 
 def add_record(records: JobRecords, line: str) -> None:
@@ -87,6 +91,7 @@ def add_record(records: JobRecords, line: str) -> None:
         nodes=nodes,
     )
     job = f"{record.job_number}.{record.task_number}"
+    usage = _measurements(record) if nodes == 1 else {}  # Other hosts can have records of their own.
     records.add(
         JobRecord(
             job=job,
@@ -96,8 +101,15 @@ def add_record(records: JobRecords, line: str) -> None:
             submit_s=submit_s,
             start_s=start_s,
             end_s=end_s,
+            cpu_s=measured_s(str(usage.get("cpu"))),
+            peak_mib=measured_mib(str(usage.get("maxvmem"))),
         )
     )
+
+
+def _measurements(record: _Record) -> dict[str, object]:
+    groups = record.usage.values() if isinstance(record.usage, dict) else ()
+    return next((group for group in groups if isinstance(group, dict) and "cpu" in group), {})
 
 
 def _parse_json(line: str) -> _Record:
@@ -127,6 +139,7 @@ def _parse_fields(line: str) -> _Record:
         granted_pe=fields[PARALLEL_ENVIRONMENT],
         pe_taskid=last["parallel_task"],
         category=last["category"],
+        usage={"usage": {"cpu": fields[CPU], "maxvmem": fields[-1][last.end() :].partition(":")[0]}},
     )
 
 

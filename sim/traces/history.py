@@ -18,12 +18,12 @@ from scheduler.home.history import EndedTask
 from scheduler.model.layout import task_label
 from sim.errors import BadTrace
 from sim.replay.tasks import Visit
-from sim.replay.workload import Job, Workload
+from sim.replay.workload import Job, Workload, job_usage
 from sim.tables import first_lines, has_columns, open_table
 from sim.text_files import Findings
 from sim.traces import openb
-from sim.traces.mapped import Keep, Mapping, TraceColumn, read_mapping
 from sim.traces.mapped import read_visits as read_mapped_visits
+from sim.traces.mapping_file import Keep, Mapping, TraceColumn, read_mapping
 
 COLUMNS = (
     "job", "index", "name", "owner", "account", "kind", "batch", "state", "node", "attempt", "exit_code",
@@ -75,6 +75,7 @@ def mapping_of(head: Sequence[str], base: Mapping) -> Mapping:
     cpu = TraceColumn("cpu_milli", unit="millicores")
     partition = TraceColumn("partition")
     qos = TraceColumn("qos")  # Optional, like the partition.
+    base = replace(base, cpu_used=TASKS.cpu_used, memory_used=TASKS.memory_used, tasks=TraceColumn("gang"))
     return replace(base, qos=qos, partition=partition, nodes=TraceColumn("nodes"), memory=memory, gpus=gpus, cpu=cpu)
 
 
@@ -111,13 +112,16 @@ def to_workload(tasks: Iterable[EndedTask], name: str) -> tuple[Workload, list[f
     users: dict[str, int] = {}
     work = Workload(name)
     starts: list[float] = []
+    usage = []
     for number, task in enumerate(ran, 1):
         run_s = _run_s(task)
         estimate_s = max(task.time_limit_s or 0.0, run_s)
         submit_s = round(task.submitted_unix_s - first_s, 3)
         user = users.setdefault(task.owner, len(users) + 1)
         work.append(Job(number, submit_s, run_s, estimate_s, _processors(task), user))
+        usage.append(job_usage(task.cpu_ns / 1e9, run_s * task.cpu_milli / 1000, 0, 0))
         starts.append(max(submit_s, round(task.started_unix_s - first_s, 3)))
+    work.usage = usage
     return work, starts
 
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import re
 from typing import NamedTuple
 
-from sim.replay.workload import Details
+from sim.replay.workload import Details, job_usage
 from sim.text_files import Findings
 from sim.traces.batch_trace import (
     GAVE_UP_S,
@@ -22,6 +23,8 @@ from sim.traces.batch_trace import (
 from sim.values import DIGITS_MAX, QUOTED_CHARS_MAX
 
 OTHER_EVENTS = "events other than the end of a run"
+_CPU_TIME = re.compile(r"(?:(\d{1,9})-)?(?:(?:(\d{1,9}):)?(\d{1,9}):)?(\d{1,15}(?:[.,]\d+)?)")
+_MEASURED_SIZE = re.compile(r"(\d{1,18}(?:[.,]\d+)?)([KMGTP]?)B?", re.IGNORECASE | re.ASCII)
 
 
 class JobRecord(NamedTuple):
@@ -37,6 +40,8 @@ class JobRecord(NamedTuple):
     eligible_s: int = 0
     is_held: bool = False
     """Whether a job that never ran waited for a hold or a dependency, and not for resources."""
+    cpu_s: float = 0.0
+    peak_mib: float = 0.0
 
     def checked(self) -> JobRecord:
         """Return the record. Raises ValueError if a number is too large to simulate."""
@@ -88,10 +93,25 @@ class JobRecords:
                 eligible_s = max(eligible_s, previous_end_s)
             previous_ends_s[run.job, run.submit_s] = run.end_s
             run_s = run.end_s - run.start_s
-            rows.append(
-                builder.make(run.job, run.details, run.submit_s, run.start_s, run_s, run.limit_s, run.need, eligible_s)
-            )
+            usage = job_usage(run.cpu_s, run.need * run_s, run.peak_mib, run.details.memory_mib)
+            times = run.submit_s, run.start_s, run_s, run.limit_s
+            rows.append(builder.make(run.job, run.details, *times, run.need, eligible_s, usage))
         return rows
+
+
+def measured_s(text: str) -> float:
+    """Parse a CPU time in seconds or as `[[days-]hours:]minutes:seconds[.fraction]`. Return 0 if it is invalid."""
+    match = _CPU_TIME.fullmatch(text)
+    if match is None:
+        return 0.0
+    days, hours, minutes, seconds = match.groups("0")
+    return ((int(days) * 24 + int(hours)) * 60 + int(minutes)) * 60 + float(seconds.replace(",", "."))
+
+
+def measured_mib(text: str, default_unit: str = "") -> float:
+    """Parse a size such as `1024K` or `2.5gb`. Return 0 if it is invalid, because a replay works without it."""
+    match = _MEASURED_SIZE.fullmatch(text)
+    return float(match[1].replace(",", ".")) * unit_mib(match[2] or default_unit) if match else 0.0
 
 
 def unit_mib(unit: str) -> float:

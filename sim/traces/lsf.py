@@ -9,7 +9,7 @@ from math import ceil
 
 from sim.replay.workload import Details
 from sim.text_files import Findings
-from sim.traces.job_records import OTHER_EVENTS, JobRecord, JobRecords, unit_mib
+from sim.traces.job_records import OTHER_EVENTS, JobRecord, JobRecords, measured_mib, measured_s, unit_mib
 
 RECORD = re.compile(r'"JOB_FINISH"|"[A-Z_0-9]+" "[\d.]+" \d+ ')
 END = 2
@@ -24,8 +24,10 @@ DEPENDENCY = 14
 REQUIREMENT = 13
 REQUESTED_HOSTS = 22
 """The field indexes of an LSF job's resource requirement and of the start of its host lists."""
+CPU_TIMES = slice(4, 6)
 PROJECT = 24
 INDEX = 29
+PEAK_MEMORY = 30
 OPTIONS = 48
 """The offsets of the fields after the host lists, relative to the job's status field."""
 RUN_LIMIT_S_MAX = 10 * 366 * 86_400
@@ -57,6 +59,7 @@ def add_record(records: JobRecords, line: str) -> None:
         user=fields[USER], account=project, partition=fields[QUEUE], memory_mib=memory_mib, gpus=gpus, nodes=nodes
     )
     submit_s, start_s, end_s, begin_s = (int(fields[index]) for index in (SUBMIT, START, END, BEGIN))
+    results = fields[status_index:]
     records.add(
         JobRecord(
             job=job,
@@ -68,6 +71,8 @@ def add_record(records: JobRecords, line: str) -> None:
             end_s=end_s,
             eligible_s=begin_s,
             is_held=bool(fields[DEPENDENCY]),
+            cpu_s=sum(map(measured_s, results[CPU_TIMES])),
+            peak_mib=measured_mib(results[PEAK_MEMORY], "K") if len(results) > PEAK_MEMORY else 0.0,
         )
     )
 

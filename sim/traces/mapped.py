@@ -1,37 +1,4 @@
-"""Read any CSV trace through a mapping that assigns a meaning to each column.
-
-The mapping is a TOML file. A column is identified by its name in the header or, with `header = false`, by its
-zero-based index. This mapping reads Azure's public VM trace:
-
-    header = false
-    arrive = {column = 3, unit = "s"}
-    leave = {column = 4, unit = "s"}
-    cpu = {column = 9, unit = "cores", values = {">24" = 30}}
-    memory = {column = 10, unit = "GiB", values = {">64" = 70}}
-
-There are three kinds of trace:
-
-- Tasks use `arrive`, `leave` or `duration`, `cpu` and `memory`.
-- Batch jobs use `submit`, `processors`, either `run` or `start` and `end`, and optionally `wait`, `estimate` and
-  `user`. Rows with the same `id`, submission time and start time count once.
-- Event traces have one row for each start and each end of a task. A task keeps the request that it had at its start.
-
-This mapping reads Google's event trace:
-
-    id = ["collection_id", "instance_index"]
-    event = {column = "type", arrive = ["3"], leave = ["4", "5", "6", "7", "8"]}
-    time = {column = "time", unit = "us"}
-    cpu = {column = "resource_request.cpus", unit = "cores", scale = 64}
-    memory = {column = "resource_request.memory", unit = "GiB", scale = 256}
-
-Other keys:
-
-- `scale` multiplies a column, for example to convert fractions of the largest machine to absolute amounts.
-- `values` replaces specific cell values.
-- `keep = {column = "priority", values = ["Production"]}` skips all other rows.
-- `alike = ["owner", "name"]` groups tasks by these columns. Nodes that learn overcommit ratios expect the tasks of a
-  group to behave similarly.
-- `delimiter` and `decimal` (the decimal separator) are detected from the file if they are omitted.
+"""Read any CSV trace through a mapping, whose format `mapping_file.py` defines.
 
 A time of 2^63 - 1 means "after the end of the trace", as in Google's trace.
 """
@@ -45,18 +12,14 @@ from functools import partial
 from math import ceil, inf, isfinite
 from operator import attrgetter
 from pathlib import Path
-from typing import Annotated, Literal
-
-import msgspec
 
 from scheduler.overcommit.relatives import Relatives, hash_key
-from scheduler.text_encoding import BadText, describe_field_error, parse_toml
 from sim.errors import BadTrace
 from sim.replay.nodes import WHOLE_MILLI, Demand
 from sim.replay.tasks import MeasuredVisit, Visit
-from sim.replay.workload import Details, Job
+from sim.replay.workload import UNMEASURED, Details, Job, JobUsage, job_usage
 from sim.tables import Result, Row, Table, normalize_name, open_headerless_table, open_table, read_with_format_detection
-from sim.text_files import Findings, read_text
+from sim.text_files import Findings
 from sim.traces.batch_trace import (
     DUPLICATE,
     GAVE_UP_S,
@@ -69,6 +32,16 @@ from sim.traces.batch_trace import (
     deduplicate,
 )
 from sim.traces.batch_trace import TraceRow as JobRow
+from sim.traces.mapping_file import (
+    CORE_S,
+    COUNTS,
+    OF_REQUEST,
+    TIMES,
+    UNITS,
+    Events,
+    Mapping,
+    TraceColumn,
+)
 from sim.traces.openb import warn_about_demand_units
 from sim.values import (
     GROUPED,
@@ -86,131 +59,11 @@ from sim.values import (
 OPEN_EVENTS_MAX = 10_000_000
 AMOUNT_MAX = 1 << 50
 NEVER = float((1 << 63) - 1)
-# The first unit in each table is the default.
-TIMES = {"s": 1.0, "us": 1e-6, "ms": 1e-3, "min": 60.0, "h": 3600.0, "d": 86_400.0, "date": 0.0}
-CPUS = {"cores": 1000.0, "millicores": 1.0, "percent": 10.0}
-MIB = 1 << 20
-PERCENT = "percent"
-MEMORIES = {"bytes": 1 / MIB, "KiB": 1 / 1024, "MiB": 1.0, "GiB": 1024.0, "TiB": 1048576.0,
-            "MB": 1e6 / MIB, "GB": 1e9 / MIB, PERCENT: 10.24}  # fmt: skip
-"""Factors that convert to MiB. With `percent`, `scale` is the number of GiB that equals 100%."""
-COUNTS = {"": 1.0}
-OF_REQUEST = "of-request"
-CORE_S = "core-s"
-"""Units of usage: a fraction of the task's request, and core-seconds over the task's lifetime."""
 # Unit suffixes as written by Kubernetes and other tools.
 UNIT_SUFFIXES = {"m": "millicores", "%": "percent", "Ki": "KiB", "Mi": "MiB", "Gi": "GiB", "Ti": "TiB",
          "K": "KiB", "M": "MiB", "G": "GiB", "T": "TiB"}  # fmt: skip
 _WITH_UNIT = re.compile(r"(.*\d) ?([A-Za-z%]+)", re.ASCII)
 ROUNDING = 1e-6
-
-
-class TraceColumn(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The location and interpretation of a column. `form` is a `strptime` date format, such as `%d.%m.%Y %H:%M`."""
-
-    column: str | int
-    unit: str = ""
-    scale: float = 1.0
-    values: dict[str, float | str] = {}
-    form: str = ""
-
-
-class Keep(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A row filter that keeps the rows in which `column` has one of `values`."""
-
-    column: str | int
-    values: list[str]
-
-
-class Events(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The values of an event column that mark the start and the end of a task."""
-
-    column: str | int
-    arrive: list[str]
-    leave: list[str]
-
-
-class Mapping(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The contents of a mapping file. The presence of `arrive`, `event` or `submit` determines the kind of trace."""
-
-    header: bool = True
-    delimiter: Annotated[str, msgspec.Meta(max_length=1)] = ""
-    decimal: Literal["", ".", ","] = ""
-    arrive: TraceColumn | None = None
-    leave: TraceColumn | None = None
-    duration: TraceColumn | None = None
-    cpu: TraceColumn | None = None
-    memory: TraceColumn | None = None
-    gpus: TraceColumn | None = None
-    cpu_used: TraceColumn | None = None
-    memory_used: TraceColumn | None = None
-    alike: list[str | int] = []
-    id: list[str | int] = []
-    event: Events | None = None
-    time: TraceColumn | None = None
-    submit: TraceColumn | None = None
-    start: TraceColumn | None = None
-    end: TraceColumn | None = None
-    run: TraceColumn | None = None
-    estimate: TraceColumn | None = None
-    processors: TraceColumn | None = None
-    nodes: TraceColumn | None = None
-    user: TraceColumn | None = None
-    account: TraceColumn | None = None
-    partition: TraceColumn | None = None
-    qos: TraceColumn | None = None
-    keep: Keep | None = None
-    wait: TraceColumn | None = None
-
-
-UNITS: dict[str, dict[str, float]] = {
-    **dict.fromkeys(("arrive", "leave", "duration", "time"), TIMES),
-    **dict.fromkeys(("submit", "wait", "start", "end", "run", "estimate"), TIMES),
-    "cpu": CPUS,
-    "memory": MEMORIES,
-    "gpus": COUNTS,
-    "cpu_used": {**CPUS, OF_REQUEST: 1.0, CORE_S: 1000.0},
-    "memory_used": {**MEMORIES, OF_REQUEST: 1.0},
-    "processors": COUNTS,
-    "nodes": COUNTS,
-    **dict.fromkeys(("user", "account", "partition", "qos"), COUNTS),
-}
-REQUIRED_KEYS = {"arrive": ("arrive", "cpu"), "event": ("event", "time", "cpu"), "submit": ("submit", "processors")}
-
-
-def _check_job_times(mapping: Mapping, path: str | Path) -> None:
-    if mapping.submit is not None and mapping.run is None and (mapping.start is None or mapping.end is None):
-        raise BadTrace(str(path), "run: set either run, or both start and end, when submit is set")
-    if mapping.wait is not None and mapping.start is not None:
-        raise BadTrace(str(path), "wait: set either wait or start, because each determines the other")
-
-
-def read_mapping(path: str | Path) -> Mapping:
-    """Read and validate a mapping file. Raises BadTrace with the name of the invalid field."""
-    try:
-        mapping = msgspec.convert(parse_toml(read_text(path)), Mapping)
-    except BadText as error:
-        raise BadTrace(str(path), str(error)) from None
-    except msgspec.ValidationError as error:
-        raise BadTrace(str(path), ": ".join(describe_field_error(error))) from None
-    kinds = [kind for kind in REQUIRED_KEYS if getattr(mapping, kind) is not None]
-    if len(kinds) != 1:
-        raise BadTrace(str(path), "set exactly one of arrive (tasks), event (task events) or submit (batch jobs)")
-    for name in REQUIRED_KEYS[kinds[0]]:
-        if getattr(mapping, name) is None:
-            raise BadTrace(str(path), f"{name}: this key is required when {kinds[0]} is set")
-    _check_job_times(mapping, path)
-    if mapping.event is not None and not mapping.id:
-        raise BadTrace(str(path), "id: this key is required to match the events of a task")
-    for name, units in UNITS.items():
-        column: TraceColumn | None = getattr(mapping, name)
-        if column is not None and (column.unit or next(iter(units))) not in units:
-            raise BadTrace(str(path), f"{name}: unit {column.unit!r} is not valid. Use one of {', '.join(units)}")
-        if column is not None and units is MEMORIES and column.unit == PERCENT and column.scale == 1:
-            raise BadTrace(str(path), f"{name}: the unit percent requires scale, the number of GiB that equals 100%")
-        if column is not None and column.form and units is not TIMES:
-            raise BadTrace(str(path), f"{name}: form applies only to date columns")
-    return mapping
 
 
 def read_visits(path: str | Path, mapping: Mapping, strict: bool = False) -> tuple[list[Visit], Findings]:
@@ -284,6 +137,8 @@ def _open(findings: Findings, mapping: Mapping) -> Iterator[tuple[Table, _FieldR
         optional_columns = mapping.cpu_used, mapping.memory_used, mapping.account, mapping.partition, mapping.qos
         optional = [str(column.column) for column in optional_columns if column is not None]
         optional += map(str, mapping.alike)
+        if mapping.tasks is not None:
+            optional.append(str(mapping.tasks.column))
         if mapping.event is None:
             optional += map(str, mapping.id)
         with open_table(findings, names, optional, mapping.delimiter) as table:
@@ -332,6 +187,7 @@ class _FieldReaders:
         self.end = reader_for("end")
         self.processors = reader_for("processors")
         self.nodes = reader_for("nodes")
+        self.tasks = reader_for("tasks")
         self.user = columns_by_name[str(mapping.user.column)] if mapping.user else None
         groups = mapping.account, mapping.partition, mapping.qos
         self.account, self.partition, self.qos = (
@@ -646,7 +502,23 @@ class _JobParser:
         limit_s = max(estimate_s, run_s) if estimated else run_s
         job = Job(self._count, submit_s, run_s, limit_s, need, user)
         began_s = start_s if isfinite(start_s) else None
-        return JobRow(job, self._key(row, submit_s, start_s), began_s, estimated, self._details(row, need))
+        details = self._details(row, need)
+        usage = self._usage(row, job, details) if values.cpu_used or values.memory_used else UNMEASURED
+        return JobRow(job, self._key(row, submit_s, start_s), began_s, estimated, details, usage=usage)
+
+    def _usage(self, row: Row, job: Job, details: Details | None) -> JobUsage:
+        values = self._values
+        try:
+            columns = values.cpu_used, values.memory_used, values.tasks, values.cpu
+            cpu_used, memory_used, tasks, cpu_milli = (read(row) if read else inf for read in columns)
+        except ValueError:
+            return UNMEASURED  # A replay works without the usage, and reports the jobs that lack it.
+        tasks = tasks if 1 < tasks < inf else 1
+        cpu_milli = cpu_milli if cpu_milli < inf else job.need * 1000 / tasks
+        memory_mib = details.memory_mib / tasks if details else 0
+        requested_cpu = {OF_REQUEST: 1, CORE_S: cpu_milli * job.run_s}.get(values.units.get("cpu_used", ""), cpu_milli)
+        requested_memory = 1 if values.units.get("memory_used") == OF_REQUEST else memory_mib
+        return job_usage(cpu_used, requested_cpu, memory_used, requested_memory)
 
     def _note_unserved(self, row: Row, submit_s: float, waited_s: float, requested: float) -> None:
         """Record a job that has no start. Without an end, it may not have waited, so its demand is unknown."""

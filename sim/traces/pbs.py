@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from math import ceil
 
 from sim.replay.workload import Details
-from sim.traces.job_records import OTHER_EVENTS, JobRecord, JobRecords, unit_mib
+from sim.traces.job_records import OTHER_EVENTS, JobRecord, JobRecords, measured_mib, measured_s, unit_mib
 from sim.values import QUOTED_CHARS_MAX, parse_duration_s
 
 RECORD = re.compile(r"(\d\d/\d\d/\d{4} \d\d:\d\d:\d\d);([A-Za-z]+);([^;]*);(.*)", re.ASCII)
@@ -109,6 +109,8 @@ def _request(job: str, pairs: Mapping[str, str], submit_s: int) -> JobRecord:
         end_s=0,
         eligible_s=int(eligible or 0),
         is_held=eligible == "0",
+        cpu_s=measured_s(pairs.get("resources_used.cput", "")),
+        peak_mib=measured_mib(pairs.get("resources_used.mem", "")),
     ).checked()
 
 

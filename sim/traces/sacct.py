@@ -9,7 +9,8 @@ Columns are located by name (see "Job Accounting Fields" in sacct(1)). Times are
 `[days-]hours:minutes:seconds`. The processor count is either a number or the `cpu` entry of a resource list such as
 AllocTRES. Allocated CPUs are preferred, because they exceed the request with whole nodes or hyperthreads.
 
-Job steps such as `123.batch` are ignored. Jobs that never ran or are larger than the cluster are skipped and counted by
+Job steps such as `123.batch` only supply MaxRSS.
+Jobs that never ran or are larger than the cluster are skipped and counted by
 reason. A job's estimate is its time limit, or its run time if that is longer or there is no limit. Array elements,
 components of heterogeneous jobs and each run of a requeued job (`--duplicates`) are separate jobs. A job that is still
 running counts with its elapsed time. Jobs that waited and never started are listed in `BatchTrace.unserved`.
@@ -30,7 +31,7 @@ from math import ceil
 from pathlib import Path
 
 from sim.errors import BadTrace
-from sim.replay.workload import Details, Job
+from sim.replay.workload import UNMEASURED, Details, Job, JobUsage, job_usage
 from sim.tables import Row as Cells
 from sim.tables import Table, converted_table, normalize_name, open_table, read_with_format_detection
 from sim.text_files import Findings, open_text
@@ -49,6 +50,7 @@ from sim.traces.batch_trace import (
     in_job_order,
     mark_requeued,
 )
+from sim.traces.job_records import measured_mib, measured_s
 from sim.values import DIGITS_MAX, MISSING_TIMES, NO_ZONE, QUOTED_CHARS_MAX, parse_duration_s
 
 HOUR_S = 3600
@@ -74,6 +76,7 @@ COLUMNS = {
     "nodes": ("allocnodes", "nnodes"),
     "qos": ("qos",),
 }
+CONTEXT_COLUMNS = ("cluster", "nodelist", "state", "alloctres", "totalcpu", "usercpu", "systemcpu", "maxrss", "ntasks")
 OPTIONAL = (
     "limit", "user", "start", "account", "partition", "resources", "memory", "nodes", "eligible", "requested", "qos",
     "end", "name",
@@ -97,6 +100,7 @@ ROUNDED_MAX = 0.1
 """The share of a partition's core time above which its jobs count as receiving whole nodes."""
 ADVICE = "; run sacct with --parsable2 and without --noheader, or add --mapping if the file is not sacct output"
 _CPUS = re.compile(rf"(?:^|,)cpu=(\d{{1,{DIGITS_MAX}}})(?:,|$)")
+_COUNT = re.compile(r"(?:^|\bcpu=)(\d{1,9})")
 _ELEMENTS = re.compile(r"(\d{1,9})(?:-(\d{1,9})(?::([1-9]\d{0,8}))?)?")
 _NODES = re.compile(r"(?:^|,)node=(\d{1,9})(?:,|$)")
 _GPUS = re.compile(r"(?:^|,)gres/gpu(?::([\w.-]+))?=(\d{1,9})(?=,|$)")
@@ -166,6 +170,8 @@ def _read_rows(
     if reader.steps:
         kind = "job steps" if rows else "job steps, whose IDs contain a period"
         findings.ignore(kind, reader.steps)
+    if reader.step_peaks_mib:
+        rows = list(map(reader.with_step_peak, rows))
     return reader, rows
 
 
@@ -215,7 +221,7 @@ class _Reader:
         self._findings = findings
         self._names = table.names
         indexes = {normalize_name(name): index for index, name in enumerate(table.names)}
-        context = {name: indexes.get(name, -1) for name in ("cluster", "nodelist", "state", "alloctres")}
+        context = {name: indexes.get(name, -1) for name in CONTEXT_COLUMNS}
         self._columns = table.columns | context
         self._cluster = cluster
         self.clusters: set[str] = set()
@@ -225,6 +231,8 @@ class _Reader:
         self.core_s = Counter[str]()
         self.rounded_s = Counter[str]()
         """By partition, the core time of all jobs, and of those that received more than twice their request."""
+        self.step_peaks_mib: dict[str, float] = {}
+        self._has_usage = any(context[name] >= 0 for name in ("totalcpu", "usercpu", "maxrss"))
         self._decimal_ids = decimal_ids
         self._by_end = normalize_name(table.names[table.columns["run"]]) == "end"
         if self._by_end and table.columns["start"] < 0:
@@ -240,6 +248,7 @@ class _Reader:
             self.steps += 1
             if row[columns["job"]].strip().endswith(".0"):
                 self.decimals += 1
+            self._note_step_peak(row)
             return None
         run_s = self._ran_s(row)
         need = self._cpus(row[columns["need"]].strip()) or self._cpus(row[columns["requested_cpus"]].strip())
@@ -263,7 +272,32 @@ class _Reader:
             requested_cpus = self._cpus(row[columns["requested_cpus"]].strip())
             if 0 < 2 * requested_cpus < need:
                 self.rounded_s[details.partition] += need * run_s
-        return self._rows.make(self._job_key(row), details, submit_s, start_s, run_s, limit_s, need, eligible_s)
+        usage = self._usage(row, need * run_s, details.memory_mib) if self._has_usage else UNMEASURED
+        return self._rows.make(self._job_key(row), details, submit_s, start_s, run_s, limit_s, need, eligible_s, usage)
+
+    def _usage(self, row: Cells, core_s: int, memory_mib: int) -> JobUsage:
+        cpu_s = measured_s(self._cell(row, "totalcpu"))
+        if not cpu_s and (user_s := measured_s(self._cell(row, "usercpu"))):
+            cpu_s = user_s + (measured_s(self._cell(row, "systemcpu")) or 0)
+        return job_usage(cpu_s, core_s, measured_mib(self._cell(row, "maxrss")), memory_mib)
+
+    def _note_step_peak(self, row: Cells) -> None:
+        """Record a step's memory. MaxRSS is that of its largest task. Without NTasks, each CPU may have run a task."""
+        peak_mib = measured_mib(self._cell(row, "maxrss"))
+        if not peak_mib:
+            return
+        job, _, step = self._cell(row, "job").partition(".")
+        cpus = self._cell(row, "need") if step.isdecimal() else ""
+        tasks = _COUNT.search(self._cell(row, "ntasks") or cpus)
+        key = f"{job} {self._cell(row, 'cluster')}"
+        self.step_peaks_mib[key] = max(self.step_peaks_mib.get(key, 0.0), peak_mib * (int(tasks[1]) if tasks else 1))
+
+    def with_step_peak(self, row: TraceRow) -> TraceRow:
+        assert isinstance(row.key, tuple)
+        peak_mib = self.step_peaks_mib.get(row.key[0])
+        if not (peak_mib and row.details and row.details.memory_mib):
+            return row
+        return row._replace(usage=JobUsage(row.usage.cpu, peak_mib / row.details.memory_mib))
 
     def _reason_for_no_run_time(self, row: Cells, run_s: int) -> str:
         if self._by_end and self._optional_time_s(row, "end") is None:

@@ -24,7 +24,7 @@ from statistics import median
 from typing import IO
 
 from sim.errors import BadTrace
-from sim.replay.workload import Details, Job, Workload, peak_processors
+from sim.replay.workload import UNMEASURED, Details, Job, Workload, job_usage, peak_processors
 from sim.text_files import Findings, open_text
 from sim.traces.batch_trace import DUPLICATE, GAVE_UP_S, NO_RUN_TIME, BatchTrace, Unserved, warn_about_missing_estimates
 from sim.values import DIGITS_MAX, QUOTED_CHARS_MAX, DecimalComma
@@ -36,6 +36,8 @@ SUBMIT_FIELD = 1
 WAIT_FIELD = 2
 RUN_FIELD = 3
 ALLOCATED_FIELD = 4
+CPU_FIELD = 5
+USED_MEMORY_FIELD = 6
 REQUESTED_FIELD = 7
 LIMIT_FIELD = 8
 MEMORY_FIELD = 9
@@ -88,6 +90,8 @@ class _Reader:
         self.has_extra_fields = False
         self.waits: dict[Job, float] = {}
         self.memory_kib: dict[Job, float] = {}
+        self.used: dict[int, tuple[str, str]] = {}
+        """The CPU seconds and the used KiB per processor, by job ID."""
         self.unserved: dict[tuple[float, float], Unserved] = {}
 
     def read(self, lines: Iterable[str]) -> None:
@@ -116,6 +120,8 @@ class _Reader:
                     self.waits[job] = int(wait) if wait.isdecimal() else _optional_number(wait)
                     if fields[MEMORY_FIELD] != "-1":
                         self.memory_kib[job] = _optional_number(fields[MEMORY_FIELD])
+                    if fields[CPU_FIELD] != "-1" or fields[USED_MEMORY_FIELD] != "-1":
+                        self.used[job.id] = fields[CPU_FIELD], fields[USED_MEMORY_FIELD]
                 else:
                     self._note_unserved(fields)
             except (ValueError, IndexError):
@@ -156,6 +162,8 @@ class _Reader:
             self.processors = in_use
         self.workload.sort()
         self._add_memory()
+        if self.used:
+            self._add_usage()
         if any(wait_s >= 0 for wait_s in self.waits.values()):
             waits = (self.waits.get(job, -1) for job in self.workload)
             self.workload.recorded_waits_s = [wait_s if wait_s >= 0 else None for wait_s in waits]
@@ -172,6 +180,14 @@ class _Reader:
             self.bad.assume("the requested memory in field 10 is too large to be in KB per processor, so it is ignored")
             return
         self.workload.details = [_details(job.user, job.need, self.memory_kib.get(job, 0)) for job in self.workload]
+
+    def _add_usage(self) -> None:
+        work = self.workload
+        for index, job in enumerate(work.ids):
+            cpu_s, used_kib = self.used.get(job, ("-1", "-1"))
+            requested_kib = work.details[index].memory_mib * 1024 / work.needs[index] if work.details else 0
+            peak_kib = _optional_number(used_kib) if requested_kib else 0
+            work.usage.append(job_usage(_optional_number(cpu_s), work.run_s[index], peak_kib, requested_kib))
 
     def _drop_repeated(self) -> None:
         """Remove duplicate lines, which can occur in concatenated files."""
@@ -218,6 +234,8 @@ class _Reader:
         if parsed is not None:
             self.waits[parsed] = _optional_number(fields[WAIT_FIELD])
             self.memory_kib[parsed] = _optional_number(fields[MEMORY_FIELD])
+            if fields[CPU_FIELD] != "-1" or fields[USED_MEMORY_FIELD] != "-1":
+                self.used[job] = fields[CPU_FIELD], fields[USED_MEMORY_FIELD]
         else:
             self._note_unserved(fields)
         return parsed
@@ -382,10 +400,13 @@ def write_swf(
     if note:
         out.write(f"{EXPORT_NOTE}{note}\n")
     lines = []
-    for (job, submit_s, run_s, estimate_s, need, user), start_s in zip(workload, starts, strict=True):
+    usages = workload.usage or [UNMEASURED] * len(workload)
+    for (job, submit_s, run_s, estimate_s, need, user), start_s, usage in zip(workload, starts, usages, strict=True):
+        cpu_s = -1 if usage.cpu is None else round(usage.cpu * run_s, 3)
         wait_s, status = (-1, CANCELLED) if start_s is None else (start_s - submit_s, COMPLETED)
         lines.append(
-            f"{job} {submit_s} {wait_s} {run_s} {need} -1 -1 {need} {estimate_s} -1 {status} {user} -1 -1 -1 -1 -1 -1\n"
+            f"{job} {submit_s} {wait_s} {run_s} {need} {cpu_s} -1 {need} {estimate_s} -1 {status} {user}"
+            " -1 -1 -1 -1 -1 -1\n"
         )
         if len(lines) >= LINES_PER_WRITE:
             out.writelines(lines)

@@ -154,6 +154,7 @@ def test_purchase_benchmark_runs(tmp_path):
         "gateway/customers.py",
         "gateway/density.py",
         "gateway/frozen.py",
+        "overcommit/predicted_finish.py",
         "overcommit/real_node.py",
         "sim/check_pyss.py",
         "site/idle_agent.py",

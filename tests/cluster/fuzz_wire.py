@@ -17,8 +17,9 @@ import time
 
 import msgpack
 
-from cluster import BadPacket, Gossip, GossipConfig, Identity, KeyRing, wire
-from cluster.encryption import Decryptor, Encryptor
+from cluster import BadPacket, Gossip, GossipConfig, Identity, KeyRing
+from cluster.gossip import wire
+from cluster.gossip.encryption import Decryptor, Encryptor
 
 KEY = bytes(32)
 SLOW_S = 0.1

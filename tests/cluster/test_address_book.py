@@ -24,10 +24,8 @@ class Node:
         self.marks = {}
         self.restart(0, {})
 
-    def restart(self, version, saved, *, is_upgraded=True):
+    def restart(self, version, saved):
         self.book = AddressBook(POOLS[self.name], version, copy.deepcopy(saved))
-        if is_upgraded:
-            self.book.enable_delegation()
         self.firewall = set()
         for address, owner in self.containers.items():
             self.book.attach(address, self.marks[owner], (TaskAddresses(owner, 1, 0, (address,)),), 0.0)
@@ -191,18 +189,3 @@ def test_nothing_is_delegated_to_a_peer_of_release_0_7():
     assert server.book.on_response("b", request, replace(client.book.on_request("a", request), services=None))
     server.commit()
     assert not server.has(Delegated, "10.0.1.2")
-
-
-def test_delegation_begins_when_no_peer_can_be_rolled_back():
-    server = Node("a", "b")
-    client = Node("b", "a")
-    server.restart(0, {}, is_upgraded=False)
-    server.replace_container(2, "ana", is_service=True)
-    assert exchange(server, client)
-    server.commit()
-    assert not server.has(Delegated, "10.0.1.2")
-    server.book.enable_delegation()
-    assert server.book.next_introduction(100.0) == "b"
-    assert exchange(server, client)
-    server.commit()
-    assert server.has(Delegated, "10.0.1.2")

@@ -20,9 +20,9 @@ from cluster import (
     StateChanged,
     Status,
     StreamReply,
-    wire,
 )
-from cluster.config import PACKET_BYTES_MAX, PROTOCOL_MAX
+from cluster.gossip import wire
+from cluster.gossip.config import PACKET_BYTES_MAX, PROTOCOL_MAX
 from sim.gossip.world import GossipWorld, SimNode
 from sim.kernel import Kernel
 from sim.network import Link, Network

@@ -8,14 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from cluster import GossipConfig, InvalidConfig, InvalidState, wire
-from cluster.config import ENTRY_BYTES_MAX, STATE_BYTES_MAX, STATE_KEYS_MAX
-from cluster.dissemination import RumourQueue
-from cluster.errors import IllegalTransition
-from cluster.membership import TRANSITIONS, MemberEntry, MemberTable
-from cluster.state import Buckets, StateStore
-from cluster.suspicion import LocalHealth, Suspicion, timeout_s
-from cluster.wire import Status
+from cluster import GossipConfig, InvalidConfig, InvalidState
+from cluster.gossip import wire
+from cluster.gossip.config import ENTRY_BYTES_MAX, STATE_BYTES_MAX, STATE_KEYS_MAX
+from cluster.gossip.dissemination import RumourQueue
+from cluster.gossip.errors import IllegalTransition
+from cluster.gossip.membership import TRANSITIONS, MemberEntry, MemberTable
+from cluster.gossip.state import Buckets, StateStore
+from cluster.gossip.suspicion import LocalHealth, Suspicion, timeout_s
+from cluster.gossip.wire import Status
 
 CONFIG = GossipConfig()
 

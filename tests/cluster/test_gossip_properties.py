@@ -6,7 +6,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 
-from cluster import GossipConfig, Status, wire
+from cluster import GossipConfig, Status
+from cluster.gossip import wire
 from sim.gossip.world import GossipWorld
 from sim.kernel import Kernel
 from sim.network import Link, Network

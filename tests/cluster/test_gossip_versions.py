@@ -3,7 +3,7 @@
 import pytest
 
 from cluster import GossipConfig, Status
-from cluster.config import PROTOCOL_MAX, PROTOCOL_MIN
+from cluster.gossip.config import PROTOCOL_MAX, PROTOCOL_MIN
 from scheduler.model.cluster_version import CURRENT, PREVIOUS
 from sim.gossip.world import GossipWorld
 from sim.kernel import Kernel

@@ -6,8 +6,9 @@ import random
 
 import pytest
 
-from cluster import BadPacket, Gossip, GossipConfig, Identity, KeyRing, NameConflict, StreamReply, wire
-from cluster.inquiry import Inquiry
+from cluster import BadPacket, Gossip, GossipConfig, Identity, KeyRing, NameConflict, StreamReply
+from cluster.gossip import wire
+from cluster.gossip.inquiry import Inquiry
 
 KEY = bytes(range(32))
 CONFIG = GossipConfig()

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from cluster import BadPacket, BodyCipher, InvalidKey, KeyRing, derive_key
-from cluster.encryption import ENCRYPTION_OVERHEAD_BYTES, HEADER_BYTES, WINDOW_PACKETS, Decryptor, Encryptor
+from cluster.gossip.encryption import ENCRYPTION_OVERHEAD_BYTES, HEADER_BYTES, WINDOW_PACKETS, Decryptor, Encryptor
 
 KEY = bytes(32)
 OTHER = bytes([7]) * 32

@@ -5,8 +5,8 @@ from pathlib import Path
 
 import msgspec
 
-from cluster import wire
-from cluster.membership import TRANSITIONS
+from cluster.gossip import wire
+from cluster.gossip.membership import TRANSITIONS
 
 TEXT = (Path(__file__).parents[2] / "docs/internals/gossip.md").read_text()
 

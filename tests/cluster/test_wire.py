@@ -9,8 +9,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from cluster import BadPacket, wire
-from cluster.config import ENTRY_BYTES_MAX, STATE_KEYS_MAX
+from cluster import BadPacket
+from cluster.gossip import wire
+from cluster.gossip.config import ENTRY_BYTES_MAX, STATE_KEYS_MAX
 
 MESSAGES = (
     wire.Ping(1, 2, 3),

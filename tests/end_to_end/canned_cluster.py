@@ -249,7 +249,7 @@ class _CannedResponses:
         days = [time.strftime("%Y-%m-%d", time.gmtime(self.now - 86_400 * ago)) for ago in range(14, -1, -1)]
         return [
             {"day": day, "account": "physics", "user": "ana", "job": None, "name": "", "attempts": 40, "succeeded": 38,
-             **dict.fromkeys(counters, 3600000 * (1 + number % 5))}
+             **dict.fromkeys(counters, 3600000 * (1 + number % 5)), "extra_ms": {"gpu": 1_800_000}}
             for number, day in enumerate(days)
         ]  # fmt: skip
 

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from scheduler.model.resources import Resources
-from scheduler.node_lanes import LANES_MAX, Bar, BarState, LaneQuery, Lanes
+from scheduler.queries.node_lanes import LANES_MAX, Bar, BarState, LaneQuery, Lanes
 
 Document = dict[str, Any]
 

@@ -10,7 +10,7 @@ from node.api.schema.documents import InstanceDocument, ServiceDocument, SiteDoc
 from node.api.storage.volumes import VolumeDocument
 from node.api.workloads.schedules import RunDocument, ScheduleDocument
 from scheduler.model.system_container import root_volume_name
-from scheduler.shares_view import QuotaView, SharesView
+from scheduler.queries.shares_view import QuotaView, SharesView
 
 GIB = 1 << 30
 

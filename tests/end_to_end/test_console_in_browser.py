@@ -288,6 +288,21 @@ def test_overview_of_200_nodes_shows_and_links_to_problems() -> None:
         assert browser.console_errors == []
 
 
+def test_pending_job_has_one_place_and_its_forecast_has_an_age() -> None:
+    summary = "1 task waiting: insufficient CPU; position 479 of 2923 in the queue of leader n1"
+    why = {"summary": summary, "pending_tasks": 1, "place": 453, "competing": 2740, "tasks": [], "reasons": []}
+    forecast = {"age_s": 720, "jobs": [{"start_in_s": 60, "earliest_in_s": 30, "latest_in_s": 90, "note": ""}]}
+    arguments = json.dumps([{"state": "pending"}, why, forecast])
+    with CannedCluster(4) as cluster, Browser() as browser:
+        browser.open(cluster.url)
+        text = browser.run(
+            f"import('./views/job_explanation.js').then(view => view.explanationCard(...{arguments}).textContent)"
+        )
+    assert "Number 453 of 2,740" in text
+    assert "479" not in text
+    assert "calculated 12m ago" in text
+
+
 def test_committed_and_used_resources_are_shown_in_total_and_per_node() -> None:
     cells = "[...document.querySelectorAll('tbody tr')[{}].cells].map(each => each.innerText)"
     with CannedCluster(4) as cluster, Browser(width=1440) as browser:
@@ -305,6 +320,10 @@ def test_committed_and_used_resources_are_shown_in_total_and_per_node() -> None:
         browser.until_text("learned", "table.amounts")
         heads = browser.run("[...document.querySelectorAll('.amounts th[scope=col]')].map(each => each.innerText)")
         assert heads == ["used", "predicted peak", "committed", "permitted", "allocatable", "pressure", "capacity"]
+        browser.until_text("physical", ".trends")
+        save_screenshot(browser, "physical")
+        browser.run("location.hash = '#/usage'")
+        browser.until_text("7.50", "td[data-label='GPU hours']")
         assert browser.console_errors == []
 
 

@@ -14,7 +14,7 @@ import pytest
 import trio
 
 from node.containers.runtime.index import WARM_PREFIX
-from node.containers.runtime.lxc import layer_usage, warm_containers
+from node.containers.runtime.lxc import filesystems, warm_containers
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import ContainerSpec, FileMounts
@@ -153,7 +153,7 @@ async def test_writes_to_root_do_not_use_up_later_tasks_quota(
         line = f"dd if=/dev/zero of=/left{index} bs=1M count=10 2>/dev/null && echo written"
         _, output = await run(lxc_runtime, spec(busybox_image, index, line, files=files))
         assert output == "written\n"
-    monkeypatch.setattr(layer_usage, "LEFTOVER_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(filesystems, "LEFTOVER_BYTES_MAX", 1 << 20)
     await run(lxc_runtime, spec(busybox_image, 3, "true"))
     await run(lxc_runtime, spec(busybox_image, 4, "dd if=/dev/zero of=/left bs=1M count=2", reuse="2"))
     await until(lambda: "kept.1.4.1" not in containers(lxc_runtime))

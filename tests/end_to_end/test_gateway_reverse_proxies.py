@@ -17,8 +17,8 @@ import httpx
 import pytest
 import trio
 
-from node.gateway.proxy.site_request import HEADERS
-from tests.node.gateway.http_parts import (
+from node.features.gateway.proxy.site_request import HEADERS
+from tests.node.features.gateway.http_parts import (
     PATIENCE_S,
     Backend,
     MemorySites,

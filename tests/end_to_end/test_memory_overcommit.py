@@ -40,3 +40,17 @@ def test_ten_growing_arrays_kill_no_service(fofoca: CommandLine) -> None:
         assert (task["state"], task["attempt"]) == ("running", 1)
     assert len(evictions) == ARRAYS * TASKS_PER_ARRAY
     assert 0 < sum(evictions) <= len(evictions)
+
+
+def test_batch_tasks_yield_to_a_service_without_a_request(fofoca: CommandLine) -> None:
+    fofoca("service", "rm", *SERVICES)
+    on_n1 = ("--image", "busybox", "--cpu", "100m", "--stop-grace", 0, "--constraint", "node=n1")
+    hold = "dd if=/dev/zero bs={}M count=1 iflag=fullblock 2>/dev/null | sleep 600"
+    fofoca.ok("service", "deploy", "db", *on_n1, "--limit-memory", "2G", "--", "sh", "-c", hold.format(300))
+    job = fofoca.submit(*on_n1, "--memory", "150M", "--", "sh", "-c", hold.format(130))
+
+    eventually("the batch task is evicted", lambda: fofoca.ok("job", job, "--json").json["tasks"][0].get("evictions"))
+
+    (instance,) = fofoca.ok("service", "show", "db", "--json").json["instances"]
+    (task,) = fofoca.ok("job", instance["job"], "--json").json["tasks"]
+    assert (task["state"], task["attempt"]) == ("running", 1)

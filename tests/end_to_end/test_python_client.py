@@ -223,7 +223,7 @@ def test_map_can_return_exceptions(pool: library.Executor) -> None:
 
     values = pool.map(risky, [1, 0, 2, 3, 4, 6], chunksize=3, return_exceptions=True, timeout=TIMEOUT_S)
     shown = [type(value) if isinstance(value, Exception) else value for value in values]
-    assert shown == [6, ZeroDivisionError, 3, 2, library.JobFailed, library.JobFailed]
+    assert shown == [6, ZeroDivisionError, 3, 2, library.JobFailed, 1]
 
 
 def test_large_argument_is_stored_once_and_large_result_reaches_dependents(

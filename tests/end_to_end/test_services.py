@@ -192,7 +192,7 @@ def test_image_health_check_gates_dependents_and_stops_nothing(
 
     never_healthy = CommandLine(lab.lab, {"THEN": "true", "START": "4s"})
     ran = never_healthy("service", "deploy", "--file", file)
-    assert (ran.code, "failed: exit code 1. Version 1 is still running" in ran.err) == (1, True), ran.err
+    assert (ran.code, "failed: exit code 1. It was rolled back to version 1" in ran.err) == (1, True), ran.err
 
     lab.ok("exec", first["job"], "--", "touch", "/tmp/unwell")
     eventually("it is unhealthy", lambda: lab.ok("service", "show", "db", "--json").json["instances"][0]["unhealthy"])

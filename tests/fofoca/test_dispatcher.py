@@ -217,21 +217,6 @@ def test_exception_and_crash_keep_other_results(tmp_path: Path) -> None:
     assert (type(failed.error), succeeded.values, is_complete) == (ZeroDivisionError, [1], False)
 
 
-@pytest.mark.parametrize("extra", [None, lambda: None, os], ids=["plain", "lambda", "module"])
-def test_calls_of_a_batch_do_not_share_modified_arguments(tmp_path: Path, extra: object) -> None:
-    def count(settings: dict[str, Any]) -> Any:
-        settings["calls"] += 1
-        return settings["calls"]
-
-    settings = {"calls": 0, "extra": extra}
-    sections = [pickling.dumps(count), pickling.dumps([((settings,), {}) for _ in range(3)])]
-    for archive in (payload.runtime_archive(), payload.batches_archive([], sections)):
-        extract(archive.chunks(), tmp_path)
-    subprocess.run([sys.executable, payload.WORKER, payload.PYTHON_VERSION], cwd=tmp_path, check=True)
-    (outcome,), _ = payload.decode_results((tmp_path / layout.RESULT).read_bytes())
-    assert outcome.values == [1, 1, 1]
-
-
 def run_alone(directory: Path, function: Callable[[], Any]) -> Outcome:
     """Run one call in a worker, as a task does."""
     for archive in (payload.runtime_archive(), payload.calls_archive([(pickling.dumps((function, (), {})), [])], b"")):
@@ -277,3 +262,14 @@ def test_result_that_cannot_be_unpickled_names_both_versions() -> None:
 def test_result_of_an_earlier_release_is_decoded() -> None:
     record = pickle.dumps((pickle.dumps([7]), b"", "", 0.5)) + pickle.dumps(None)
     assert payload.decode_results(record) == ([Outcome([7], None, 0.5, pickle.dumps([7]))], True)
+
+
+def test_call_that_runs_out_of_memory_fails_only_as_the_first_of_its_job() -> None:
+    harness, futures = with_shared_job(4)
+    for completed in ([Outcome([2], None, 0.001)], []):
+        job = harness.jobs[-1]
+        job.receiver.deliver([*completed, Outcome([], fofoca.OutOfMemory(job.id, "failed", ""))])
+        harness.advance(0)
+    harness.jobs[-1].finish()
+    assert [job.numbers for job in harness.jobs[PROBES:]] == [[2, 3, 4, 5], [3, 4, 5], [4, 5]]
+    assert [bool(future.exception(0)) for future in futures] == [False, True, False, False]

@@ -222,3 +222,15 @@ def test_counter_does_not_cause_an_upload_for_every_call(project, own):
         own.set_rate(number)
         versions.add(project.code())
     assert 2 <= len(versions) <= 4
+
+
+def test_registry_has_the_entries_of_the_modules_that_the_client_has_imported(project, monkeypatch):
+    project.write("own/__init__.py", "MODELS = {}\ndef names(): return sorted(MODELS)")
+    for path in ("own/linear.py", "own/unused.py", "own_plugin.py"):
+        project.write(path, "import own\nown.MODELS[__name__] = 1")
+    monkeypatch.setitem(sys.modules, "own_plugin", None)  # The fixture then removes it.
+    del sys.modules["own_plugin"]
+    importlib.import_module("own_plugin")
+    importlib.import_module("own.linear")
+    task = project.submit(sys.modules["own"].names)
+    assert (project.result(task), project.reported(task)) == (["own.linear", "own_plugin"], [])

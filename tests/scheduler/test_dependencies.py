@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from scheduler.dependencies import DataKind, dependents, workloads
 from scheduler.model.events import ResourcesMeasured, SetSchedule
 from scheduler.model.resources import Resources
 from scheduler.model.schedule import Schedule
 from scheduler.model.site import SitePhase
 from scheduler.model.spec.files import Config, Files, Secret
+from scheduler.queries.dependencies import DataKind, dependents, workloads
 from scheduler.reencryption import ReencryptSecrets
 from tests.scheduler.cluster import SPEC
 from tests.scheduler.services.service_cluster import ServiceCluster, version

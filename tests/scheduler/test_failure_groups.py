@@ -1,10 +1,10 @@
 """The groups of an array's failures are exact and few, whatever its tasks have printed."""
 
-from scheduler.failure_groups import TRACKED_GROUPS_MAX, FailureGroups
 from scheduler.home.jobs import Job
 from scheduler.model.job import ArrayRange, JobRecord, JobSpec, State
 from scheduler.model.resources import Resources
 from scheduler.model.task import Result, TaskRecord
+from scheduler.queries.failure_groups import TRACKED_GROUPS_MAX, FailureGroups
 
 
 def groups_of(results):

@@ -5,12 +5,12 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from scheduler.forecast import Forecast, with_verdict
 from scheduler.model.job import JobSpec, State
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Licence, PreemptMode, User
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import After, Dependency, Queueing
+from scheduler.queries.forecast import Forecast, with_verdict
 from scheduler.services.instance_spec import instance_spec
 from tests.scheduler.cluster import SPEC, Cluster
 from tests.scheduler.queue.tiered_cluster import set_setting, tiered_cluster

@@ -5,7 +5,7 @@ import random
 import pytest
 
 from scheduler.model.resources import Resources
-from scheduler.node_lanes import BARS_MAX, LANES_MAX, Bar, LaneQuery, Lanes
+from scheduler.queries.node_lanes import BARS_MAX, LANES_MAX, Bar, LaneQuery, Lanes
 
 
 @pytest.mark.parametrize("longest_s", [1, 100, 3000])

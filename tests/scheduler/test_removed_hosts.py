@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from scheduler.model.events import CancelJob, HostsChanged, UsageStored
 from scheduler.model.job import OnLost, State
 from scheduler.model.settings import Account
-from scheduler.stored_usage import merged
+from scheduler.queries.stored_usage import merged
 from sim.faults.plan import Fault, FaultKinds
 from sim.faults.world import World
 from tests.scheduler.cluster import SPEC, Cluster, plan

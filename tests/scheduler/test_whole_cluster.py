@@ -6,13 +6,13 @@ from __future__ import annotations
 
 import msgspec
 
-from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.events import CancelJob, SetAccepting, SubmitJob
 from scheduler.model.job import ArrayRange, Constraint, JobKind, Operator, State
 from scheduler.model.job_id import element_id
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import Gang
 from scheduler.model.timeline import ZERO_UNIX_S
+from scheduler.queries.job_list import JobFilter, ShownTasks
 from tests.scheduler.cluster import MIB, SPEC, Cluster, replace_spec
 
 

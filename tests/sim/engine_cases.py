@@ -177,6 +177,7 @@ def _job_fields() -> Iterator[Case]:
 
     yield case(pair(), memory_mib=10_000)
     yield case(pair(), gpus=2)
+    yield case(pair(), refusal="The rule refused it.")
     yield case(pair(), nodes=2)
     yield case(pair(cores=3, cluster=Cluster((replace(NODE, cpu=5),))), cores=3, cpu_milli=2500)
     with_gpu = ANA._replace(gpus=1)

@@ -21,7 +21,8 @@ from sim.replay.tasks import Visit
 from sim.replay.usage import read_series
 from sim.text_files import Findings
 from sim.traces.machines import read_machines
-from sim.traces.mapped import Keep, Mapping, TraceColumn, read_jobs, read_mapping, read_visits
+from sim.traces.mapped import read_jobs, read_visits
+from sim.traces.mapping_file import Keep, Mapping, TraceColumn, read_mapping
 from sim.traces.openb import read_nodes, read_pods
 from sim.traces.openb import read_visits as read_pod_visits
 from sim.traces.sacct import read_sacct

@@ -10,7 +10,8 @@ import pytest
 from sim.errors import BadTrace
 from sim.replay.nodes import Demand
 from sim.replay.tasks import Visit
-from sim.traces.mapped import Mapping, TraceColumn, read_jobs, read_mapping, read_visits
+from sim.traces.mapped import read_jobs, read_visits
+from sim.traces.mapping_file import Mapping, TraceColumn, read_mapping
 
 TRACES = Path(__file__).parent / "traces"
 EXAMPLES = Path(__file__).parents[2] / "docs/examples/simulation"

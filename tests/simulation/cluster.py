@@ -38,6 +38,7 @@ from tests.simulation.edges.http_client import send
 from tests.simulation.edges.installation import agent_modules, installed
 from tests.simulation.edges.log_capture import LogLine, capture_logs
 from tests.simulation.edges.network import Network
+from tests.simulation.edges.power import PowerSupply
 from tests.simulation.edges.process import Unreachable
 from tests.simulation.edges.runtime import Run
 from tests.simulation.edges.sockets import SocketFactory
@@ -64,6 +65,7 @@ class Cluster:
         self.hosts: dict[str, Host] = {}
         self.network = Network(self.clock, self.rng, self.hosts)
         self.etcd = Etcd(self.network)
+        self.power = PowerSupply()
         self.reachability = Reachability(self)
         self.logs: list[LogLine] = []
         self.crashes: list[Crash] = []

@@ -21,6 +21,7 @@ from node.base.security.keys import ClusterKeys, read_keys
 from tests.simulation.edges.disk import Disk
 from tests.simulation.edges.etcd_server import EtcdServer, SimulatedEtcdProcess
 from tests.simulation.edges.firewall import Firewall
+from tests.simulation.edges.power import run_power_program
 from tests.simulation.edges.process import Process, acting_as
 from tests.simulation.edges.programs import SimulatedCaddy, SimulatedRestic
 from tests.simulation.edges.runtime import Workloads, open_runtime
@@ -34,7 +35,7 @@ API_PORT = 8642
 GOSSIP_PORT = 7946
 RESTART_S = 2.0
 POLL_S = 0.25
-EDGES = Edges(open_runtime, SimulatedEtcdProcess, SimulatedRestic, SimulatedCaddy, compute_forecast)
+EDGES = Edges(open_runtime, SimulatedEtcdProcess, SimulatedRestic, SimulatedCaddy, compute_forecast, run_power_program)
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ import random
 import pytest
 import trio
 
-from node.backup.volumes import capture as capture_module
+from node.features.backup.volumes import capture as capture_module
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
 from tests.simulation.edges.programs import SimulatedView
 from tests.simulation.support.backups import Volume

@@ -7,9 +7,9 @@ import shutil
 import pytest
 import trio
 
-from node.backup.volumes import copies
-from node.backup.volumes.capture import Capture
-from node.backup.volumes.catalogue import BackupCatalogue
+from node.features.backup.volumes import copies
+from node.features.backup.volumes.capture import Capture
+from node.features.backup.volumes.catalogue import BackupCatalogue
 from tests.simulation.cluster import simulated
 from tests.simulation.support.backups import Volume, repositories_of
 

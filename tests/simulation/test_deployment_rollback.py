@@ -92,3 +92,21 @@ def test_compose_up_reports_its_rollback_and_still_fails(shell):
     assert failed.code == 1, failed
     assert "shop: rolled back" in failed.out
     assert [service["command"] for service in shell.ok("service", "ls", "--json").json] == [["good"]]
+
+
+@pytest.mark.parametrize("awaited", ["", "service_healthy"])
+@simulated
+async def test_rollback_does_not_wait_for_the_monitoring_of_another_service(cluster, awaited):
+    await cluster.start([HostSpec()])
+    await outcome(cluster, await up(cluster, {"web": "old", "worker": "old"}))
+    await trio.sleep(35)
+    web = {"name": "web", "definition": SMALL | {"argv": ["new"], "deploy": {"monitor_s": 600}}, "awaited": awaited}
+    worker = {"name": "worker", "definition": SMALL | {"argv": ["sleep", "15"]}}
+    body = {"services": [worker, web] if awaited else [web, worker], "rollback_on_failure": True}
+
+    with trio.fail_after(60):
+        assert await outcome(cluster, await send(cluster, "PUT", "projects/shop", body)) == "failed"
+
+    assert await running(cluster) == {"shop-web": ("old", 1), "shop-worker": ("old", 1)}
+    versions = await send(cluster, "GET", "services/shop-worker/versions")
+    assert [version["outcome"] for version in versions] == ["healthy", "failed"]

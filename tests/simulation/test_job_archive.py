@@ -9,8 +9,8 @@ from contextlib import closing
 import pytest
 import trio
 
-from node.backup import archive
-from node.backup.merge import merge
+from node.features.backup import archive
+from node.features.backup.merge import merge
 from node.history.catalogue import Catalogue
 from node.history.segment_file import digest_of
 from node.slurm.output.accounting import records
@@ -269,7 +269,7 @@ async def test_expired_jobs_are_reported_and_their_files_deleted(cluster, monkey
 )
 @simulated
 async def test_backup_has_the_archive(cluster, monkeypatch, bytes_max, magic):
-    monkeypatch.setattr("node.backup.history.SINGLE_MESSAGE_BYTES_MAX", bytes_max)
+    monkeypatch.setattr("node.features.backup.history.SINGLE_MESSAGE_BYTES_MAX", bytes_max)
     await cluster.start([HOST])
     first = await submit(cluster, "n1", "exit 0")
     await run_jobs(cluster, "n1")

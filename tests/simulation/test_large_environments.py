@@ -6,8 +6,8 @@ import random
 import msgspec
 import trio
 
-from node.backup import archive
-from node.backup.merge import merge
+from node.features.backup import archive
+from node.features.backup.merge import merge
 from node.ledger.row_check import find_bad_rows
 from scheduler.core.records import ENVIRONMENTS, JOBS, read_jobs
 from tests.simulation.cluster import HostSpec, simulated

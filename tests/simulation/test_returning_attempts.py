@@ -120,3 +120,18 @@ async def test_flexible_gang_on_one_node_continues(cluster, home, run_s):
 
     assert len(cluster.runs()) == 1
     assert (await send(cluster, "GET", f"jobs/{job['id']}"))["state"] == "succeeded"
+
+
+@simulated
+async def test_returning_task_does_not_exceed_the_throttle_of_its_array(cluster):
+    await cluster.start([WITH_QUOTA] * 3, ha=True)
+    array = {"argv": ["sleep", "600"], "array": "0-1%1", "cpu_milli": 100, "constraints": ["node=n2"]}
+    await send(cluster, "POST", "jobs", SERVER | array, node="n1")
+    await trio.sleep(5)
+    isolate(cluster, cluster.hosts["n2"])
+    await trio.sleep(60)
+
+    cluster.heal()
+    await trio.sleep(60)
+
+    assert len([run for run in cluster.runs() if run.ended_unix_s is None]) == 1

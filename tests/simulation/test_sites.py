@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from node.base.errors import Busy, Conflict, MissingImage, NodeError, PeerUnreachable, UnknownSite
-from node.gateway.sites.calls import SiteResponse
+from node.features.gateway.sites.calls import SiteResponse
 from scheduler.model.resources import Resources
 from scheduler.model.site import Site, SitePhase, SiteView
 from scheduler.model.spec.networking import Publish

@@ -39,7 +39,7 @@ async def test_last_proved_version_outlasts_crashing_releases(cluster):
         assert status["command"] == ["sleep", str(seconds)]
         assert status["update_failure"]
     versions = await send(cluster, "GET", "services/web/versions")
-    assert [(version["number"], version["outcome"]) for version in versions if version["outcome"] != "unproven"] == [
+    assert [(version["number"], version["outcome"]) for version in versions if version["outcome"] != "failed"] == [
         (1, "healthy")
     ]
 

@@ -70,6 +70,7 @@ def test_every_documented_command_exists_with_its_options() -> None:
     problems = []
     for page in PAGES:
         text = page.read_text().replace("\\\n", " ")
+        text = re.sub(r"(\[--[a-z-]+) [^][\n]*\]", r"\1]", text)  # The values in a usage line are placeholders.
         for line in re.findall(r"(?:^ *|`|\$ |\$\(|bin/)fofoca ([a-z][^`\n]*)", text, re.MULTILINE):
             words = re.split(r" #|[;|&]| [<>]", re.sub(r"'[^']*'|\"[^\"]*\"", "QUOTED", line))[0].split()
             if words[0] == "job" and re.match(r"[0-9A-Z$]", "".join(words[1:2])):

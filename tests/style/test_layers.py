@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
 
@@ -21,27 +22,37 @@ MAY_IMPORT = {
     "node": {"scheduler", "cluster", "fofoca"},
     "fofoca": set(),
 }  # fmt: skip
-ONLY_HERE_SIM = "node/cli/"
-# A subpackage may import only from those to its left. "." stands for the modules directly in the package.
+ONLY_HERE_SIM = ("node/cli/", "node/features/start_forecasts.py", "scheduler/backfill.py")
+# A subpackage may import only from those to its left. "." stands for its other modules.
 ORDER = {
     "scheduler": """model < core < overcommit < placement < settings < queue | home | executor < sites < services
-        < schedules | rebalance < .""",
-    "cluster": ". < replication | store",
+        < schedules | rebalance | power < components | snapshot < queries < .""",
+    "cluster": "gossip < . < replication | store",
     "sim": ". < gossip < replay < traces < results < checks < faults < agents < planning < purchase",
     "node": """base < peers < store < files | history | network < images < volumes < ledger | containers | version
-        < driver < backup | gateway | operations < api < agent < lab
+        < driver < operations < features < api < agent < lab
         < command_support < slurm < cli""",
     "node/base": ". < terminal < notation < http < client < host < security < config",
     "node/peers": "joining | events",
     "node/ledger": "sqlite | etcd < managed_etcd",
     "node/containers": "runtime < allocations",
-    "node/gateway": "sites < proxy < ingress",
+    "node/features": "gateway < ingress | backup | .",
+    "node/features/gateway": "sites < proxy",
     "node/slurm": ". < options < output | site_import < commands",
     "node/api": """schema < framework < console | storage | tasks < jobs < workloads < cluster | operations
         < client_code""",
 }
 # Thin compatibility modules for the import paths that the released manual used.
 OLD_PATHS = {"node/cli/slurm/program.py", "scheduler/backfill.py", "scheduler/model/__init__.py"}
+MODULE_NAME = re.compile(rf"({'|'.join(PACKAGES)})(\.\w+)+(:\w+)?")
+# The modules that these files name are not loaded by their code.
+NOT_USED = {
+    ("node/base/host/public_programs.py", "node.slurm.commands.program"),  # It is written into the installed scripts.
+    # These start the `fofoca` command as a program.
+    ("node/base/host/public_programs.py", "node.cli"),
+    ("node/lab/configuration.py", "node.cli"),
+    ("node/lab/demo.py", "node.cli"),
+}
 PRIVATE_STATE = {"_parts", "_home", "_stored_usage", "_events", "_messages", "_seed"}
 PURE = ("scheduler", "cluster")
 # Modules that provide time, randomness or I/O.
@@ -50,8 +61,10 @@ socket ssl subprocess sys tempfile threading time trio urllib"""
 IMPURE = frozenset(IMPURE_NAMES.split())
 ONLY_USERS = {
     "httpx": {
-        "node/gateway/ingress/renewal_info.py",
+        "node/features/ingress/renewal_info.py",
         "node/images/registry/client.py",
+        "node/base/http/outbound.py",
+        "node/agent/notify/web.py",
         "node/ledger/etcd/connection.py",
         "fofoca/transport/async_agents.py",
     }
@@ -60,6 +73,18 @@ ONLY_USERS = {
 
 def modules(package: str) -> list[Path]:
     return sorted((ROOT / package).rglob("*.py"))
+
+
+def used_modules(path: Path) -> list[tuple[int, str]]:
+    """Return the imports, and the modules that strings name for a late import or for a child process."""
+    found = list(imports(path))
+    for node in all_nodes(path):
+        if isinstance(node, ast.Constant) and isinstance(node.value, str) and MODULE_NAME.fullmatch(node.value):
+            name = node.value.partition(":")[0]
+            location = ROOT / name.replace(".", "/")
+            if location.with_suffix(".py").exists() or (location / "__init__.py").exists():
+                found.append((node.lineno, name))
+    return [(line, name) for line, name in found if (path.relative_to(ROOT).as_posix(), name) not in NOT_USED]
 
 
 @pytest.mark.parametrize("package", PACKAGES)
@@ -71,7 +96,7 @@ def test_packages_import_in_one_direction(package: str) -> None:
         allowed = MAY_IMPORT[package] | {package}
         if relative_path.startswith(ONLY_HERE_SIM):
             allowed |= {"sim"}
-        for line, name in imports(path):
+        for line, name in used_modules(path):
             top = name.split(".")[0]
             if top in PACKAGES and top not in allowed:
                 violations.append(f"{relative_path}:{line} imports {name}")
@@ -81,12 +106,15 @@ def test_packages_import_in_one_direction(package: str) -> None:
 
 
 def child_of(parent: str, module: str) -> str | None:
-    """Return the subdirectory of `parent` that holds a module, "." if it is directly in `parent`, or None."""
+    """Return the subdirectory of `parent` that holds a module, "." if it is directly in `parent`, or None.
+
+    A module that has a layer of its own counts as a subdirectory.
+    """
     path = module.replace(".", "/")
     if not path.startswith(f"{parent}/"):
         return None
     child = path.removeprefix(f"{parent}/").split("/")[0]
-    return child if (ROOT / parent / child / "__init__.py").exists() else "."
+    return child if child in ranks(parent) or (ROOT / parent / child / "__init__.py").exists() else "."
 
 
 def ranks(parent: str) -> dict[str, int]:
@@ -104,7 +132,7 @@ def test_directories_import_only_from_lower_layers(parent: str) -> None:
             continue
         importer = child_of(parent, relative_path.removesuffix(".py"))
         assert importer == "." or importer in order, f"{relative_path}: add the directory {importer} to ORDER"
-        for line, name in imports(path):
+        for line, name in used_modules(path):
             imported = child_of(parent, name)
             if importer in order and imported in order and importer != imported and order[imported] >= order[importer]:
                 violations.append(f"{relative_path}:{line} imports {name}, but {imported}/ is not below {importer}/")

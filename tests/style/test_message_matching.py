@@ -31,7 +31,7 @@ ALLOWED = {
     "node/containers/runtime/lxc/exec_failure.py": {"NOISE"},
     "sim/planning/cluster.py": {"matching"},
     # This pattern masks numbers, and depends on no word.
-    "scheduler/failure_groups.py": {"_NUMBER"},
+    "scheduler/queries/failure_groups.py": {"_NUMBER"},
     # Slurm's reason codes.
     "node/slurm/commands/sacct.py": {"NOT_ELIGIBLE"},
     "node/slurm/limit_reasons.py": {"_IRREGULAR"},

@@ -18,7 +18,7 @@ def test_every_entry_matches_a_test() -> None:
         f"{suites.name_of(path)}::{name}" for path in FILES for name in re.findall(r"\b[Tt]est\w+", path.read_text())
     ]
     tables = [value for name, value in vars(suites).items() if name.isupper() and name != "PARTS"]
-    entries = [entry for table in (*tables, PART_ENTRIES) for entry in table]
+    entries = [entry.partition("[")[0] for table in (*tables, PART_ENTRIES) for entry in table]  # without parameters
     assert [entry for entry in entries if not any(test_id.startswith(entry) for test_id in test_ids)] == []
 
 

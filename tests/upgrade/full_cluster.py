@@ -32,7 +32,7 @@ from scheduler.model.cluster_version import CURRENT, VersionTooLow
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
 from scheduler.model.service import ServiceEntry
-from scheduler.model.settings import FIELD_VERSIONS, KINDS, SettingEntry, check_setting
+from scheduler.model.settings import FIELD_VERSIONS, KIND_VERSIONS, KINDS, SettingEntry, check_setting
 from scheduler.model.used_options import used_options
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.simulation.workload import vocabulary
@@ -100,6 +100,7 @@ OPTION_EXAMPLES: list[Body] = [
 ]
 """Jobs with options that depend on each other. A generated option is added to the first one that allows it."""
 SETTING_EXAMPLES: dict[str, Body] = {
+    "power": {"enabled": False, "excluded_partitions": ["full0"]},  # Sleep needs high availability.
     "partition": {"propagate": "STACK", "default": False, "constraints": ["ssd"]},
     "policy": {"python_index": "https://index.invalid/"},
     "reservation": BASE_SETTINGS["reservation/course"] | {"nodes": ["n2"]},
@@ -242,6 +243,8 @@ def _use_service_options(api: Agents, values: Values) -> None:
 def _use_settings(api: Agents, values: Values) -> None:
     version = api.get("/v1/cluster/version").json()["active"]
     for kind in KINDS:
+        if KIND_VERSIONS.get(KINDS[kind], 0) > version:
+            continue
         for number, body in enumerate(_setting_bodies(values, kind, version)):
             api.put(f"/v1/settings/{_setting_name(kind, number)}", body)
 
@@ -263,7 +266,8 @@ def _setting_bodies(values: Values, kind: str, version: int) -> list[Body]:
 
 
 def _setting_fields(kind: type[msgspec.Struct], version: int) -> list[str]:
-    return [field for field in kind.__struct_fields__ if FIELD_VERSIONS.get((kind, field), 0) <= version]
+    since = KIND_VERSIONS.get(kind, 0)
+    return [field for field in kind.__struct_fields__ if FIELD_VERSIONS.get((kind, field), since) <= version]
 
 
 def _is_valid_setting(kind: str, body: Body) -> bool:
@@ -292,4 +296,4 @@ def unused_features(rows: Content, version: int = CURRENT) -> set[str]:
     for name, setting in read_table(rows, SETTINGS, SettingEntry).items():
         kind_name = name.partition("/")[0]
         unused -= {f"{kind_name}:{field}" for field in msgspec.to_builtins(setting.value)}
-    return unused
+    return unused - {"power:enabled"}

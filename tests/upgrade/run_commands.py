@@ -13,6 +13,7 @@ import os
 import shlex
 import sys
 from importlib import import_module
+from importlib.util import find_spec
 from tempfile import TemporaryFile
 from typing import IO
 
@@ -46,7 +47,7 @@ def run(line: str) -> tuple[int | None, str, str]:
 if __name__ == "__main__":
     names = [*dict(walk(program)), *slurm.COMMANDS]
     for module in (
-        "node.backup.restore",
+        "node.features.backup.restore" if find_spec("node.features") else "node.backup.restore",
         "node.lab.control",
         *(f"node.slurm.commands.{name}" for name in slurm.COMMANDS),
     ):

@@ -1,21 +1,35 @@
-"""Record the warnings and the printed text of calls for the client. Both also remain in the task's log."""
+"""Record the warnings, printed text and log records of calls for the client. All also remain in the task's log.
+
+Text and log records are also sent as live entries, as are the small records of a batch. A live entry is a length and a
+pickled (source, number, content). For a record, the source is None and the number is the call's position. Otherwise the
+source identifies the process, and the client uses the number to show each entry only once.
+"""
 
 from __future__ import annotations
 
+import _thread
 import io
+import os
+import pickle
 import sys
 import warnings
 
+from .layout import LIVE, OFFSET_BYTES, path_of
+
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Callable
     from typing import Any
 
 OUTPUT_CHARS_MAX = 64 << 10
 WARNINGS_MAX = 100
 MESSAGE_CHARS_MAX = 10_000
+LIVE_BYTES_MAX = 32 << 20
 
 TaskWarning = tuple[str, list[tuple[str, str]], str, int, str]
 """A warning's text, the module and name of its category and each base class, and its file, line and module."""
+Entry = tuple[bytes, int, str | dict[str, object]]
+"""The source and the number of a printed text or of the attributes of a log record."""
 
 
 class _Events:
@@ -23,35 +37,113 @@ class _Events:
 
     def __init__(self) -> None:
         self._clear()
+        self._start_process()
+        self._handler: Any = None
+        self._log_levels: dict[str, int] = {}
+
+    def _start_process(self) -> None:
+        self.lock = _thread.RLock()
+        self._source = os.urandom(8)
+        self._count = 0
+        self.live: Callable[[bytes], object] | None = None
+        """Sends a live entry. It is called with `lock`."""
 
     def _clear(self) -> None:
         self.notices: list[str] = []
         """The texts that the client issues as ClusterWarning."""
         self._warnings: dict[object, TaskWarning] = {}
-        self._output: list[str] = []
+        self._output: list[Entry] = []
         self._output_chars = 0
 
     def install(self) -> None:
         sys.stdout = _RecordedStream(sys.stdout)
         sys.stderr = _RecordedStream(sys.stderr)
         warnings.showwarning = self._add_warning
+        os.register_at_fork(after_in_child=self._start_process)
 
-    def take(self) -> tuple[list[str], list[TaskWarning], str]:
+    def write_live_file(self) -> None:
+        """Append the live entries to a file, which the client reads if the task runs for long enough."""
+        descriptor = os.open(path_of(LIVE), os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+
+        def append(entry: bytes) -> None:
+            os.write(descriptor, entry)
+            if os.lseek(descriptor, 0, os.SEEK_CUR) > LIVE_BYTES_MAX:
+                self.live = None
+
+        self.live = append
+
+    def send_record(self, position: int, record: bytes) -> None:
+        with self.lock:
+            self._send((None, position, record))
+
+    def _send(self, entry: object) -> None:
+        if self.live is not None:
+            data = pickle.dumps(entry)
+            try:
+                self.live(len(data).to_bytes(OFFSET_BYTES, "big") + data)
+            except (OSError, RuntimeError):  # The entry still arrives with the call's result.
+                self.live = None
+
+    def forward_logs(self, levels: dict[str, int] | None = None) -> None:
+        """Apply the levels of the client's loggers, and forward log records. The root logger has the name ""."""
+        if not levels or levels == self._log_levels:
+            return
+        import logging
+
+        if self._handler is None:
+            self._handler = logging.Handler()
+            self._handler.emit = self._add_log_record
+            self._handler.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
+            logging.lastResort = self._handler
+            configure = logging.basicConfig
+
+            def configure_instead(**options: Any) -> None:
+                logging.root.removeHandler(self._handler)  # With a handler, `basicConfig` would have no effect.
+                configure(**options)
+
+            logging.basicConfig = configure_instead
+        has_own_handler = any(handler is not self._handler for handler in logging.root.handlers)
+        if "" in levels and not has_own_handler:
+            logging.root.addHandler(self._handler)
+        for name in (self._log_levels.keys() | levels.keys()) - ({""} if has_own_handler else set()):
+            logging.getLogger(name).setLevel(levels.get(name, logging.NOTSET if name else logging.WARNING))
+        self._log_levels = levels
+
+    def _add_log_record(self, record: Any) -> None:
+        try:
+            line = self._handler.format(record)
+        except Exception:  # noqa: BLE001 (as with any handler, a wrong format must not fail the call)
+            self._handler.handleError(record)
+            return
+        print(line, file=sys.__stderr__)
+        plain = {name: value for name, value in vars(record).items() if type(value) in (str, int, float, bool)}
+        self._add({**plain, "msg": record.message}, len(line))
+
+    def take(self) -> tuple[list[str], list[TaskWarning], str, list[Entry]]:
         if self._output_chars > OUTPUT_CHARS_MAX:
-            self._output.append("\n[The rest of this output is only in the job's log.]\n")
+            self._output.append((self._source, self._count, "\n[The rest of this output is only in the job's log.]\n"))
         if len(self._warnings) == WARNINGS_MAX:
             self.notices.append(f"A call issued {WARNINGS_MAX} warnings. Any further ones are only in the job's log.")
         if self._warnings:
             # Any change of the filters lets Python repeat a warning. The client's filters decide whether to show it.
             warnings.simplefilter("default", append=True)
-        taken = self.notices, list(self._warnings.values()), "".join(self._output)
+        taken = self.notices, list(self._warnings.values()), "", self._output
         self._clear()
         return taken
 
     def add_output(self, text: str) -> None:
-        if text and self._output_chars < OUTPUT_CHARS_MAX:
-            self._output.append(text[: OUTPUT_CHARS_MAX - self._output_chars])
-        self._output_chars += len(text)
+        if text:
+            self._add(str(text), len(text))
+
+    def _add(self, content: str | dict[str, object], chars: int) -> None:
+        with self.lock:
+            self._count += 1
+            self._send((self._source, self._count, content))
+            spare_chars = OUTPUT_CHARS_MAX - self._output_chars
+            self._output_chars += chars
+            if spare_chars > 0:
+                stored = content[:spare_chars] if isinstance(content, str) else content
+                self._output.append((self._source, self._count, stored))
 
     def _add_warning(
         self, message: Any, category: type[Warning], filename: str, lineno: int, file: Any = None, line: Any = None

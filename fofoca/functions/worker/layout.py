@@ -8,14 +8,15 @@ These files are in `.fofoca/`, beside a copy of `start.py`:
 - `module-state`: the pickled digests of those modules' variables in the client.
 - `objects/`: large arguments and the values of `put`, each named after its content.
 - `initializer`: the pickled function that runs before the first call, its arguments, and their names in the script.
-- `batches`, for `map`: a table of offsets, the pickled dependencies, the pickled function, and one pickled list of
-  (args, kwargs) for each task. If `keep-going` exists, an exception does not stop the batch.
+- `batches`, for `map`: a table of offsets, the index of the job's first task with the dependencies of each task, the
+  function with the client's log levels, and a list of argument tuples for each task. All but the table are pickled.
+- `live`: written by this program while calls run. See `events.py`.
 - `calls`, for `submit`: a pickled secret, and a pickled list with the pickled (function, args, kwargs) and the
   dependencies of each call. The secret authenticates the report of a slow call, because a call may print untrusted
   text.
 - `needs/JOB/`: the artifacts of each job whose future is an argument.
-- `result`: written by this program. It has one pickled record for a batch or for each call, followed by a pickled None.
-  A record is (values, exception, traceback, seconds, versions, notices, warnings, output). The first two are pickled
+- `result`: written by this program. It has one pickled record for one or more calls, followed by a pickled None.
+  A record is (values, exception, traceback, seconds, versions, fields of `TaskEvents`). The first two are pickled
   separately, so that the traceback is available even if the client cannot unpickle the exception. Large values are in
   a file `result.N`, and the record has its path instead. The records of earlier releases lack the last fields.
 
@@ -26,7 +27,7 @@ import os
 
 DIRECTORY = ".fofoca"
 BATCHES = DIRECTORY + "/batches"
-KEEP_GOING = DIRECTORY + "/keep-going"
+LIVE = DIRECTORY + "/live"
 CALLS = DIRECTORY + "/calls"
 RESULT = DIRECTORY + "/result"
 NEEDS = DIRECTORY + "/needs"
@@ -46,6 +47,10 @@ THREADS = "FOFOCA_THREADS"
 CONNECT = "FOFOCA_CONNECT"
 CACHE_BYTES = "FOFOCA_CACHE_BYTES"
 FRESH_DIRECTORY = "FOFOCA_FRESH_DIRECTORY"
+CALL_LIMITS = "FOFOCA_CALL_LIMITS"
+"""The arguments of `Supervisor`, separated by spaces. A task with only one call needs none."""
+RETURNED_FILES = "FOFOCA_RETURNED_FILES"
+"""The patterns of the files that the user receives, one on each line."""
 
 ROOT = __file__.rpartition(f"/{LIBRARY}/")[0]
 """The task's work directory."""

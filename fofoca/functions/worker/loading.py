@@ -9,11 +9,15 @@ import sys
 
 from .initializer import initializer
 from .layout import CACHE_BYTES, INITIALIZER, NEEDS, OBJECTS, RESULT, path_of
+from .results import seek_member
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Sequence
     from typing import IO, Any
+
+    Need = int | bytes | tuple[int | str, str]
+    """A future's job ID, its pickled values, or the job ID or the archive that has them together with their file."""
 
 
 class _StoredValues:
@@ -58,11 +62,12 @@ stored = _StoredValues()
 
 
 class Unpickler(pickle.Unpickler):
-    """Replaces futures and stored objects with their values. `needs` has each future's job ID or pickled values."""
+    """Replaces futures and stored objects with their values. `needs` has the location of each future's value."""
 
-    def __init__(self, file: IO[bytes], needs: list[int | bytes]) -> None:
-        super().__init__(file)
+    def __init__(self, file: IO[bytes], needs: Sequence[Need], buffers: Sequence[memoryview] = ()) -> None:
+        super().__init__(file, buffers=buffers)
         self._needs = needs
+        self._need_values: dict[int, object] = {}
         self._bytearrays: dict[int, bytearray] = {}
         self.definitions: list[Any] = []
         """The functions and classes that were sent with their code."""
@@ -105,9 +110,13 @@ class Unpickler(pickle.Unpickler):
         except (ImportError, AttributeError):
             return type(name, (Warning,), {})
 
-    def persistent_load(self, reference: int | tuple[str, str, int]) -> object:
+    def persistent_load(self, reference: int | bytes | tuple[str, str, int]) -> object:
         if isinstance(reference, int):
-            return _load_need(self._needs[reference])
+            if reference not in self._need_values:  # pickle does not memoize references.
+                self._need_values[reference] = _load_need(self._needs[reference])
+            return self._need_values[reference]
+        if isinstance(reference, bytes):
+            return loads(reference, self._needs)
         kind, name, identity = reference
         if kind == "warning":
             return self._warning_class(*name.split(":"))
@@ -163,11 +172,17 @@ def forget_classes() -> None:
         module._DYNAMIC_CLASS_TRACKER_BY_ID.clear()
 
 
-def loads(data: bytes, needs: list[int | bytes]) -> Any:
+def loads(data: bytes, needs: Sequence[Need]) -> Any:
     return Unpickler(io.BytesIO(data), needs).load()
 
 
-def _load_need(need: int | bytes) -> object:
+def _load_need(need: Need) -> object:
+    if isinstance(need, tuple):
+        origin, name = need
+        is_job = isinstance(origin, int)
+        with open(path_of(f"{NEEDS}/{origin}/{name}" if is_job else f"{OBJECTS}/{origin}"), "rb") as file:
+            buffers = [] if is_job else seek_member(file, name)
+            return ValueUnpickler(file, [], buffers).load()[0]
     values: Any = need
     if isinstance(need, int):
         with open(path_of(f"{NEEDS}/{need}/{RESULT}"), "rb") as file:

@@ -47,6 +47,12 @@ class _Import:
     def exempt_changed(self) -> None:
         self._exempt.update(name for name, digest in self._current().items() if digest != self._fresh.get(name))
 
+    def has_other_collection(self, client: ClientVariables) -> bool:
+        """Return whether a variable that other modules can fill has another value in the client."""
+        names = (name for name in client.keys() - self._exempt if client[name][0] != self._fresh.get(name))
+        values = (vars(self._module).get(name.partition(".")[0]) for name in names)
+        return any(not isinstance(value, (int, float, str, bytes, tuple, type(None))) for value in values)
+
     def new_differences(self, client: ClientVariables, process_specific: set[str]) -> list[str]:
         names = [name for name in client.keys() - self._exempt if client[name][0] != self._fresh.get(name)]
         if not names:
@@ -129,6 +135,13 @@ class _ModuleState:
         """Exempt the variables that the initializer has just set up."""
         for imported in list(self._imports.values()):
             imported.exempt_changed()
+
+    def missing_imports(self) -> list[str]:
+        """Return the modules that only the client has imported, if they may explain a difference."""
+        imports = list(self._imports.items()) if self._is_due else []
+        if any(imported.has_other_collection(self._client.get(name, {})) for name, imported in imports):
+            return [name for name in self._client if name not in sys.modules]
+        return []
 
     def compare(self) -> None:
         if not self._is_due:

@@ -119,6 +119,15 @@ def activate() -> None:
         sys.path.insert(0, path_of(_STUBS))
 
 
+def complete_registries() -> None:
+    """Import the client's other modules if a collection here lacks their effects, as a registry of plug-ins would."""
+    for name in module_state.missing_imports():
+        try:
+            importlib.import_module(name)
+        except (Exception, SystemExit) as error:  # noqa: BLE001 (the call may not need it)
+            print(f"Cannot import {name}, which the client has imported: {error!r}", file=sys.__stderr__)
+
+
 def replace_stub(name: str) -> None:
     _install_finder()
     del sys.modules[name]

@@ -8,33 +8,82 @@ import os
 import pickle
 import sys
 
-from .layout import DIRECTORY, RESULT, path_of
+from .layout import DIRECTORY, OBJECTS, RESULT, path_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import IO, Any
 
+HELD_MEMBER = RESULT + ".0"
+"""The file in the archive of a value that a warm worker holds."""
+FREE_BYTES_MIN = 2 << 30
+"""The free disk space below which a warm worker sends its values to the client instead of holding them."""
+MAPPED_BYTES_MIN = 8 << 20
+"""Smaller buffers are copied, because each map needs a file descriptor."""
+_TAR_BLOCK_BYTES = 512
+
 _result_numbers = itertools.count()
+is_warm = False
 
 
 class _Output:
-    """The target of a pickler. Large content goes to a file, so that it needs no copy in memory."""
+    """The target of a pickler. Large content goes to a file, so that it needs no copy in memory.
 
-    def __init__(self, bytes_max: float) -> None:
+    With `may_hold`, the file is a tar archive among the objects, which other workers and the file store accept. Large
+    buffers such as arrays follow the pickle as separate members, so that a reader can map them instead of copying them.
+    """
+
+    def __init__(self, bytes_max: float, may_hold: bool) -> None:
         self.file: IO[bytes] = io.BytesIO()
         self.name = ""
         self._bytes_max = bytes_max
+        self._may_hold = may_hold
+        self._buffers: list[memoryview] = []
 
     def write(self, data: Any) -> None:
         view = pickle.PickleBuffer(data).raw()
         if not self.name and self.file.tell() + len(view) > self._bytes_max:
-            buffered_content = self.content()
-            self.name = f"{RESULT}.{next(_result_numbers)}"
-            os.makedirs(path_of(DIRECTORY), exist_ok=True)
-            self.file = open(path_of(self.name), "wb")  # noqa: SIM115 (`_dump_with` closes it)
-            self.file.write(buffered_content)
+            self._open_file()
         self.file.write(view)
+
+    def _open_file(self) -> None:
+        buffered_content = self.content()
+        os.makedirs(path_of(OBJECTS), exist_ok=True)
+        disk = os.statvfs(path_of(DIRECTORY))
+        if self._may_hold and disk.f_bavail * disk.f_frsize >= FREE_BYTES_MIN:
+            self.name = f"{OBJECTS}/{os.urandom(16).hex()}"
+            buffered_content = bytes(_TAR_BLOCK_BYTES) + buffered_content
+        else:
+            self.name = f"{RESULT}.{next(_result_numbers)}"
+        self.file = open(path_of(self.name), "wb")  # noqa: SIM115 (`_dump_with` closes it)
+        self.file.write(buffered_content)
+
+    def is_in_band(self, buffer: pickle.PickleBuffer) -> bool:
+        if len(buffer.raw()) <= max(self._bytes_max, MAPPED_BYTES_MIN):
+            return True
+        if not self.name:
+            self._open_file()
+        if not self.name.startswith(OBJECTS):
+            return True
+        self._buffers.append(buffer.raw())
+        return False
+
+    def finish_archive(self) -> None:
+        import tarfile
+
+        def header(name: str, size_bytes: int) -> bytes:
+            member = tarfile.TarInfo(name)
+            member.size = size_bytes
+            return member.tobuf(tarfile.GNU_FORMAT)
+
+        pickle_bytes = self.file.tell() - _TAR_BLOCK_BYTES
+        for number, buffer in enumerate(self._buffers):
+            padding = bytes(-self.file.tell() % _TAR_BLOCK_BYTES)
+            self.file.writelines((padding, header(f"{HELD_MEMBER}.{number}", len(buffer)), buffer))
+        self.file.write(bytes(-self.file.tell() % _TAR_BLOCK_BYTES + 2 * _TAR_BLOCK_BYTES))
+        self.file.seek(0)
+        self.file.write(header(HELD_MEMBER, pickle_bytes))
 
     def content(self) -> bytes:
         self.file.seek(0)
@@ -42,9 +91,12 @@ class _Output:
 
 
 def _dump_with(dump: Callable[..., None], value: object, bytes_max: float) -> bytes | str:
-    output = _Output(bytes_max)
+    may_hold = is_warm and isinstance(value, list) and len(value) == 1
+    output = _Output(bytes_max, may_hold)
     try:
-        dump(value, output, pickle.HIGHEST_PROTOCOL)
+        dump(value, output, pickle.HIGHEST_PROTOCOL, buffer_callback=output.is_in_band if may_hold else None)
+        if output.name.startswith(OBJECTS):
+            output.finish_archive()
         return output.name or output.content()
     except BaseException:
         if output.name:
@@ -64,6 +116,20 @@ def dump_value(value: object, bytes_max: float = float("inf")) -> bytes | str:
     import cloudpickle
 
     return _dump_with(cloudpickle.dump, value, bytes_max)
+
+
+def seek_member(archive: IO[bytes], name: str) -> list[memoryview]:
+    """Move to a pickle in a tar archive, and return copy-on-write maps of its buffers. Raises KeyError without it."""
+    import mmap
+    import tarfile
+
+    with tarfile.TarFile(fileobj=archive) as members:
+        buffers = [member for member in members if member.name.startswith(f"{name}.")]
+        archive.seek(members.getmember(name).offset_data)
+    if not buffers:
+        return []
+    content = memoryview(mmap.mmap(archive.fileno(), 0, access=mmap.ACCESS_COPY))
+    return [content[member.offset_data : member.offset_data + member.size] for member in buffers]
 
 
 def describe(error: BaseException) -> tuple[bytes | str, str]:

@@ -3,7 +3,8 @@
 A message is a length followed by a pickle. A request is (call, module files, new objects, dropped names), where the
 call is (needs, sections, keep_going) or None. A response is (content of the result file, large values, whether the
 worker can run another call). New objects and large values are sizes by name, and their contents follow the message. A
-worker that yields sends None and exits.
+large value whose name is that of an object stays in the worker instead. A worker that yields sends None, and exits at
+the end of the session, so that the client can first move these values. Live entries precede a response as bytes.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ import sys
 import threading
 import time
 
-from . import modules
+from . import modules, results
 from .calls import run_batch, run_calls
 from .events import events
 from .initializer import initializer
@@ -154,10 +155,12 @@ def _handle(source: IO[bytes]) -> list[bytes]:
 def _respond(output: IO[bytes], records: list[bytes]) -> None:
     names = [values for values, *_ in map(pickle.loads, records) if isinstance(values, str)]
     sizes = {name: os.path.getsize(path_of(name)) for name in names}
-    results = b"".join((*records, pickle.dumps(None)))
+    content = b"".join((*records, pickle.dumps(None)))
     is_reusable = work_directory.restore()
-    output.write(encode_message((results, sizes, is_reusable)))
+    output.write(encode_message((content, sizes, is_reusable)))
     for name, size_bytes in sizes.items():
+        if name.startswith(OBJECTS):
+            continue
         with open(path_of(name), "rb") as file:
             os.unlink(path_of(name))
             output.writelines(read_chunks(file.read, size_bytes))
@@ -166,12 +169,25 @@ def _respond(output: IO[bytes], records: list[bytes]) -> None:
 
 def serve() -> int:
     """Run calls until the session ends or the scheduler needs this worker's resources."""
+    results.is_warm = True
     yield_requests = _YieldRequests()
     input_fd, output_fd = _accept()
     with open(input_fd, "rb") as source, open(output_fd, "wb") as output:
+
+        def send_live(entry: bytes) -> None:
+            output.write(encode_message(entry))
+            output.flush()
+
         while yield_requests.wait_for_input(input_fd):
             if not source.peek(1):
                 return 0
-            _respond(output, _handle(source))
+            events.live = send_live
+            records = _handle(source)
+            with events.lock:  # A thread of the call may still print.
+                events.live = None
+            _respond(output, records)
         output.write(encode_message(None))
+        output.flush()
+        while source.read(CHUNK_BYTES):  # The client may have sent another call in the meantime.
+            pass
     return 0

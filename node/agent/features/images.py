@@ -36,6 +36,11 @@ def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts, member: LocalM
         if base.store.has_quorum_writes:
             await replicas.copy_imported(digest)
 
+    async def hand_over() -> int:
+        digests = {image.digest for image in images.store.images()}
+        return await replicas.hand_over([digest for digest in sorted(digests) if not images.can_pull(digest)])
+
+    wiring.copiers.append(hand_over)
     images.announce(publish)
     images.is_announced_by = partial(_is_announced_by, base)
     images.on_imported = on_imported

@@ -18,7 +18,7 @@ from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.driver.archiver import Archiver
 from node.driver.dependency_service import DependencyService
-from node.driver.start_forecasts import ComputeForecast, StartForecasts
+from node.features.start_forecasts import ComputeForecast, StartForecasts
 from node.history.archive import JobArchive
 from node.history.catalogue import Catalogue
 from node.history.segments import Segments
@@ -48,7 +48,8 @@ def start(wiring: Wiring, config: AgentConfig, base: BaseParts, parts: Scheduler
     nursery.start_soon(parts.handlers.run_claims.run, locator)
     nursery.start_soon(parts.exec_sessions.run)
     nursery.start_soon(parts.notifier.run)
-    _start_archiving(config, base, parts, locator, nursery)
+    _start_archiving(config, base, parts, locator, wiring)
+    wiring.copiers.append(parts.files.hand_over)
     wiring.api.add(ExecSessions, parts.exec_sessions)
     wiring.api.add(LogReader, parts.runner.logs)
 
@@ -64,7 +65,7 @@ def start_forecasts(
 
 
 def _start_archiving(
-    config: AgentConfig, base: BaseParts, parts: SchedulerParts, locator: RecordLocator, nursery: trio.Nursery
+    config: AgentConfig, base: BaseParts, parts: SchedulerParts, locator: RecordLocator, wiring: Wiring
 ) -> None:
     def goal() -> Goal:
         """Request as many copies as etcd writes before it confirms a change."""
@@ -74,5 +75,7 @@ def _start_archiving(
     assert parts.home.archive is not None
     retention = Retention(config.scheduler.history_keep_s, config.scheduler.history_bytes_max)
     read_ledger = partial(read_home, config.ledger, config.cluster.name, locator=locator)
-    Archiver(parts.home.archive, parts.driver, base.hosts, retention, goal, read_ledger).start(nursery)
-    start_supervised(nursery, parts.home.recall_watched_jobs)
+    archiver = Archiver(parts.home.archive, parts.driver, base.hosts, retention, goal, read_ledger)
+    archiver.start(wiring.nursery)
+    wiring.copiers.append(archiver.hand_over)
+    start_supervised(wiring.nursery, parts.home.recall_watched_jobs)

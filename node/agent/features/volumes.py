@@ -11,14 +11,14 @@ from cluster.volume_backups import BackupPolicy
 from fofoca.routes import API
 from node.agent.features.wiring import Wiring
 from node.agent.parts import BaseParts, SchedulerParts
-from node.backup.volumes.catalogue import BackupCatalogue
-from node.backup.volumes.pause import Pauses
-from node.backup.volumes.restic import Restic
-from node.backup.volumes.runner import VolumeBackups
 from node.base import logs
 from node.base.errors import ApiProblem, NodeError
 from node.base.security.tokens import Principal, Role
 from node.base.supervision import start_supervised
+from node.features.backup.volumes.catalogue import BackupCatalogue
+from node.features.backup.volumes.pause import Pauses
+from node.features.backup.volumes.restic import Restic
+from node.features.backup.volumes.runner import VolumeBackups
 from node.operations.runner import Caller, Send
 from node.volumes.transfers import VolumeTransfers
 
@@ -30,7 +30,7 @@ log = logs.get("backups")
 
 def start(
     wiring: Wiring, base: BaseParts, parts: SchedulerParts, directory: Path, restic: type[Restic], send: Send
-) -> None:
+) -> BackupCatalogue:
     backups = _backups(directory, base, parts, restic)
 
     async def restore() -> None:
@@ -43,6 +43,7 @@ def start(
     wiring.host_tasks.extend([backups.run, restore])
     wiring.api.add(VolumeTransfers, base.volume_transfers)
     wiring.api.add(VolumeBackups, backups)
+    return backups.catalogue
 
 
 def _backups(directory: Path, base: BaseParts, parts: SchedulerParts, restic: type[Restic]) -> VolumeBackups:
@@ -92,7 +93,7 @@ async def _restore_automatically(base: BaseParts, backups: VolumeBackups, send: 
         # An agent that was stopped, as for an upgrade, has left. Its tasks still run and write to their volumes.
         stopped_hosts = [name for name, state in base.gossip.states().items() if state == "left"]
         now_s = trio.current_time()
-        reachable = [*base.volumes.hosts(), *stopped_hosts]
+        reachable = [*base.volumes.hosts(), *stopped_hosts, *base.hosts.power.off]
         earlier_due_s = due_s
         due_s = {}
         for key, policy in catalogue.policies.items():

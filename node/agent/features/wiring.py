@@ -17,3 +17,5 @@ class Wiring:
     api: Providers = field(default_factory=Providers)
     host_tasks: list[Callable[[], Awaitable[None]]] = field(default_factory=list)
     """Supervised tasks that run while the agent serves requests. A failover agent does not run them."""
+    copiers: list[Callable[[], Awaitable[int]]] = field(default_factory=list)
+    """For each kind of content, the function that copies it to other hosts before this one sleeps."""

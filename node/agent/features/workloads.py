@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+
 from node.agent.features.wiring import Wiring
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.route_checks import RouteChecks
-from node.gateway.ingress.caddy_process import CaddyProcess
-from node.gateway.ingress.container_access import ContainerAccess
-from node.gateway.ingress.controller import IngressController
-from node.gateway.ingress.directory import IngressDirectory
-from node.gateway.proxy.catalogue import Catalogue
-from node.gateway.sites.directory import SiteDirectory
+from node.features.gateway.proxy.catalogue import Catalogue
+from node.features.gateway.sites.directory import SiteDirectory
+from node.features.ingress.caddy_process import CaddyProcess
+from node.features.ingress.container_access import ContainerAccess
+from node.features.ingress.controller import IngressController
+from node.features.ingress.directory import IngressDirectory
 from node.operations.rebalancer import Rebalancer
 
 
-def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
+def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts, needed_hosts: Callable[[], frozenset[str]]) -> None:
     wiring.nursery.start_soon(parts.services.run)
     if base.network is not None:
         wiring.nursery.start_soon(RouteChecks(base.network, parts.services, base.peers, parts.hosts, base.version).run)
@@ -23,7 +26,7 @@ def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
     wiring.api.add(IngressDirectory, parts.ingress)
     rebalancer = Rebalancer(base.store, base.peers, parts.driver.machine, base.operations)
     wiring.api.add(Rebalancer, rebalancer)
-    wiring.host_tasks.append(rebalancer.run)
+    wiring.host_tasks.append(partial(rebalancer.run, needed_hosts))
 
 
 def start_ingress(wiring: Wiring, base: BaseParts, parts: SchedulerParts, process: CaddyProcess) -> None:

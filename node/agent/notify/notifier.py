@@ -6,10 +6,11 @@ file per notification. The file is removed when the notification is delivered or
 
 from __future__ import annotations
 
+import random
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
 from ipaddress import ip_address, ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -20,7 +21,6 @@ import trio
 
 from node.agent.notify import texts, web
 from node.agent.notify.addresses import AddressPolicy
-from node.agent.notify.delivery_limits import DeliveryLimiter
 from node.agent.notify.web import DeliveryError
 from node.base import logs
 from node.base.config.notify import NotifySection
@@ -29,13 +29,13 @@ from node.base.host.durable_file import write_durably
 from node.base.host.set_aside import is_set_aside, set_aside_if_damaged
 from node.base.lazy_module import lazy_module
 from scheduler.core.shares import is_below_threshold
-from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.errors import UnknownJob
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import JobWarning, WarningCode
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.spec.notify import Notify, Occasion
-from scheduler.views import JobSummary
+from scheduler.queries.job_list import JobFilter, ShownTasks
+from scheduler.queries.views import JobSummary
 
 if TYPE_CHECKING:
     from node.agent.notify import mail
@@ -43,7 +43,9 @@ else:
     mail = lazy_module("node.agent.notify.mail")
 
 RETRY_DELAYS_S = (5.0, 60.0, 600.0)
-"""The delays between delivery attempts. There is one more attempt than there are delays."""
+"""The shortest delays between delivery attempts. There is one more attempt than there are delays."""
+JITTER = 0.3
+"""The largest random extension of a delay, as a fraction. It spreads the retries of simultaneous notifications."""
 WAITING_MAX = 10_000
 DEDUPLICATION_MAX = 10_000
 TASKS_INCLUDED_MAX = 100
@@ -51,11 +53,50 @@ EXPIRY_S = 86_400.0
 
 log = logs.get("notify")
 
+AT_ONCE_MAX = 64
+OWNER_AT_ONCE_MAX = 8
+RECEIVER_AT_ONCE_MAX = 2
+
+
+class DeliveryLimiter:
+    """The concurrency limits for deliveries. Each limiter exists only while a delivery holds it or waits for it.
+
+    An unresponsive receiver therefore delays only its own notifications. An owner with many such receivers does not
+    delay other owners.
+    """
+
+    def __init__(self) -> None:
+        self._limits: dict[Hashable, trio.CapacityLimiter] = {}
+
+    @asynccontextmanager
+    async def slot(self, owner: str, receiver: str) -> AsyncIterator[None]:
+        """Hold a delivery slot while the block runs.
+
+        The receiver's limit is acquired first, so that a notification waiting for it does not occupy a shared slot.
+        """
+        async with (
+            self._limit((owner, receiver), RECEIVER_AT_ONCE_MAX),
+            self._limit(owner, OWNER_AT_ONCE_MAX),
+            self._limit(None, AT_ONCE_MAX),
+        ):
+            yield
+
+    @asynccontextmanager
+    async def _limit(self, key: Hashable, count_max: int) -> AsyncIterator[None]:
+        limit = self._limits.setdefault(key, trio.CapacityLimiter(count_max))
+        try:
+            async with limit:
+                yield
+        finally:
+            if not limit.borrowed_tokens and not limit.statistics().tasks_waiting:
+                self._limits.pop(key, None)
+
 
 class Notification(msgspec.Struct, frozen=True):
     """A notification and its recipient.
 
-    `to` is an email address if `subject` is set, and otherwise a URL. `owner` is the job's owner.
+    `to` is an email address if `subject` is set, and otherwise a URL. `owner` is the job's owner. `failures` counts the
+    failed attempts, and `not_before_unix_s` is the earliest time for a retry that the receiver accepts.
     """
 
     key: str
@@ -64,6 +105,8 @@ class Notification(msgspec.Struct, frozen=True):
     content: str
     since_unix_s: float
     owner: str = ""
+    failures: int = 0
+    not_before_unix_s: float = 0.0
 
     @property
     def receiver(self) -> str:
@@ -267,7 +310,10 @@ class Notifier:
             await trio.to_thread.run_sync((self._directory / notification.key).unlink)
 
     async def _send_with_retries(self, notification: Notification, limiter: DeliveryLimiter) -> None:
-        for pause_s in (*RETRY_DELAYS_S, None):
+        remaining_s = notification.not_before_unix_s - time.time()
+        if remaining_s > 0:
+            await trio.sleep(min(remaining_s, EXPIRY_S))
+        for pause_s in (*RETRY_DELAYS_S[notification.failures :], None):
             try:
                 async with limiter.slot(notification.owner, notification.receiver):
                     await self._send(notification)
@@ -278,9 +324,15 @@ class Notifier:
                     )
                     return
                 log.info("notification failed, will retry", to=notification.to, about=notification.key, why=str(error))
+                jitter_s = random.uniform(0, JITTER * pause_s)
+                not_before_unix_s = time.time() + min(error.delay_s, EXPIRY_S) + jitter_s if error.delay_s else 0.0
+                notification = msgspec.structs.replace(
+                    notification, failures=notification.failures + 1, not_before_unix_s=not_before_unix_s
+                )
+                await trio.to_thread.run_sync(self._persist, [notification])
+                await trio.sleep(min(max(pause_s, error.delay_s), EXPIRY_S) + jitter_s)
             else:
                 return
-            await trio.sleep(pause_s)
 
     async def _send(self, notification: Notification) -> None:
         if notification.subject:
@@ -288,7 +340,9 @@ class Notifier:
                 self._settings.sendmail, notification.to, notification.subject, notification.content.splitlines()
             )
         else:
-            await web.call(notification.to, notification.content.encode(), notification.key, self._address_policy)
+            content = notification.content.encode()
+            use_proxy = self._settings.use_proxy
+            await web.call(notification.to, content, notification.key, self._address_policy, use_proxy=use_proxy)
 
 
 def _occasion(notice: Notice) -> Occasion | None:

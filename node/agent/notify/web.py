@@ -5,8 +5,8 @@ Redirects are not followed. The connection goes only to an address that `address
 
 from __future__ import annotations
 
+import os
 import ssl
-from collections.abc import Iterable
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -14,49 +14,88 @@ import trio
 
 from fofoca.transport.trust import client_tls_context
 from node.agent.notify.addresses import AddressPolicy
-from node.base.errors import NodeError
+from node.base.errors import NodeError, first_message
+from node.base.http import outbound
 from node.base.lazy_module import lazy_module
 
 if TYPE_CHECKING:
-    import httpcore
+    import httpx
 else:
-    httpcore = lazy_module("httpcore")
+    httpx = lazy_module("httpx")
 
-TIMEOUT_S = 10.0
-RETRYABLE_STATUSES = frozenset({408, 425, 429, 500, 502, 503, 504})
+ADDRESS_TIMEOUT_S_MIN = 2.0
 
 
 class DeliveryError(NodeError):
-    """A notification could not be delivered. `retryable` is true if another attempt may succeed."""
+    """A notification could not be delivered. If `retryable`, an attempt after at least `delay_s` may succeed."""
 
-    def __init__(self, reason: str, *, retryable: bool) -> None:
+    def __init__(self, reason: str, *, retryable: bool, delay_s: float = 0.0) -> None:
         super().__init__(reason)
         self.retryable = retryable
+        self.delay_s = delay_s
 
 
-async def call(url: str, content: bytes, key: str, policy: AddressPolicy) -> None:
+async def call(url: str, content: bytes, key: str, policy: AddressPolicy, *, use_proxy: bool = False) -> None:
     """Make one attempt to POST `content` to `url`. Raises DeliveryError on failure.
 
     `key` is an idempotency key that stays the same across retries, so that the receiver can detect duplicates.
     """
-    headers = [("Content-Type", "application/json"), ("Idempotency-Key", key), ("User-Agent", "fofoca")]
-    timeouts = dict.fromkeys(("connect", "read", "write", "pool"), TIMEOUT_S)
+    headers = {"Content-Type": "application/json", "Idempotency-Key": key, "User-Agent": "fofoca"}
     try:
-        async with httpcore.AsyncConnectionPool(
-            ssl_context=await _tls_context() if url.lower().startswith("https:") else None,
-            network_backend=_backend(policy),
-        ) as pool:
-            with trio.fail_after(2 * TIMEOUT_S):
-                async with pool.stream(
-                    "POST", url, headers=headers, content=content, extensions={"timeout": timeouts}
-                ) as response:
-                    status = response.status
+        with trio.fail_after(outbound.READ_TIMEOUT_S):
+            response = await _post(httpx.Request("POST", url, headers=headers, content=content), policy, use_proxy)
     except trio.TooSlowError:
-        raise DeliveryError(f"no response within {2 * TIMEOUT_S:g} s", retryable=True) from None
-    except (OSError, httpcore.NetworkError, httpcore.TimeoutException, httpcore.ProtocolError) as error:
-        raise DeliveryError(str(error) or type(error).__name__, retryable=True) from None
-    if status >= 300:
-        raise DeliveryError(f"the server responded with status {status}", retryable=status in RETRYABLE_STATUSES)
+        raise DeliveryError(f"no response within {outbound.READ_TIMEOUT_S:g} s", retryable=True) from None
+    except (OSError, httpx.HTTPError) as error:
+        raise DeliveryError(first_message(error), retryable=True) from None
+    except (outbound.InvalidProxy, httpx.InvalidURL) as error:
+        raise DeliveryError(str(error), retryable=False) from None
+    if not response.is_success:
+        delay_s = outbound.requested_delay_s(response)
+        reason = f"the server responded with status {response.status_code}"
+        raise DeliveryError(reason, retryable=delay_s is not None, delay_s=delay_s or 0.0)
+
+
+async def _post(request: httpx.Request, policy: AddressPolicy, use_proxy: bool) -> httpx.Response:
+    """Send a request to the first of its host's addresses that accepts a connection. The response's body is not read.
+
+    The checked address replaces the name in the URL. Neither this host nor a proxy resolves the name again, which
+    prevents DNS rebinding.
+    """
+    url = request.url
+    host = url.raw_host.decode()
+    addresses = await _allowed_addresses(host, url.port or 0, policy)
+    proxy = outbound.proxy_for(url.scheme, url.host, url.port, os.environ) if use_proxy else ""
+
+    async def verify_host_in_tunnel(event: str, arguments: dict[str, Any]) -> None:
+        if event == "proxy.start_tls.started":  # httpcore ignores `sni_hostname` behind a proxy.
+            arguments["server_hostname"] = host
+
+    connect_timeout_s = max(outbound.CONNECT_TIMEOUT_S / len(addresses), ADDRESS_TIMEOUT_S_MIN)
+    request.extensions = {"trace": verify_host_in_tunnel} if proxy else {"sni_hostname": host}
+    request.extensions["timeout"] = {"connect": connect_timeout_s}
+    async with outbound.open_client(await _tls_context(), proxy) as client:
+        while True:
+            request.url = url.copy_with(host=addresses.pop(0))
+            try:
+                response = await client.send(request, stream=True)
+            except (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError):
+                if not addresses:
+                    raise
+            else:
+                await response.aclose()
+                return response
+
+
+async def _allowed_addresses(host: str, port: int, policy: AddressPolicy) -> list[str]:
+    """Resolve a host name. Raises DeliveryError if any of its addresses is blocked, and OSError if it has none."""
+    resolved = await trio.socket.getaddrinfo(host, port, type=trio.socket.SOCK_STREAM)
+    addresses = list(dict.fromkeys(str(socket_address[0]) for *_, socket_address in resolved))
+    for address in addresses:
+        reason = policy.blocked_reason(address)
+        if reason:
+            raise DeliveryError(reason, retryable=False)
+    return addresses
 
 
 async def _tls_context() -> ssl.SSLContext:
@@ -70,31 +109,3 @@ async def _tls_context() -> ssl.SSLContext:
 @cache
 def _load_tls_context() -> ssl.SSLContext:
     return client_tls_context()
-
-
-def _backend(policy: AddressPolicy) -> Any:
-    class CheckedBackend(httpcore.AsyncNetworkBackend):
-        """Resolves a hostname once and connects to the checked address, which prevents DNS rebinding."""
-
-        _real = httpcore.TrioBackend()
-
-        async def connect_tcp(
-            self,
-            host: str,
-            port: int,
-            timeout: float | None = None,
-            local_address: str | None = None,
-            socket_options: Iterable[Any] | None = None,
-        ) -> Any:
-            resolved = await trio.socket.getaddrinfo(host, port, type=trio.socket.SOCK_STREAM)
-            addresses = list(dict.fromkeys(str(socket_address[0]) for *_, socket_address in resolved))
-            for address in addresses:
-                reason = policy.blocked_reason(address)
-                if reason:
-                    raise DeliveryError(reason, retryable=False)
-            return await self._real.connect_tcp(addresses[0], port, timeout, local_address, socket_options)
-
-        async def sleep(self, seconds: float) -> None:
-            await trio.sleep(seconds)
-
-    return CheckedBackend()

@@ -14,10 +14,10 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, ResponseType, route
 from node.api.storage.images import list_images
 from node.api.storage.volumes import backup_fields
-from node.backup import archive, history, summary
-from node.backup.collector import BackupCollector
-from node.backup.volumes.runner import VolumeBackups
 from node.base.errors import InvalidValue
+from node.features.backup import archive, history, summary
+from node.features.backup.collector import BackupCollector
+from node.features.backup.volumes.runner import VolumeBackups
 from node.images.exchange import ImageExchange
 from node.ledger.managed_etcd.high_availability import HighAvailability
 
@@ -75,7 +75,7 @@ async def back_up(
     job_archive = services.jobs.archive
     if job_archive is not None:
         backup = await history.with_archive(backup, job_archive.segments, partial=body.partial)
-    backup = await trio.to_thread.run_sync(summary.for_clients, backup, services.jobs.machine.version)
+    backup = await trio.to_thread.run_sync(summary.for_clients, backup)
     try:
         if job_archive is not None and backup.archived_jobs:
             writer = history.choose_writer(backup, recipient)

@@ -6,7 +6,7 @@ from typing import Annotated
 
 import msgspec
 
-from cluster.links import BrokenLink
+from cluster.gossip.links import BrokenLink
 from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
@@ -94,7 +94,7 @@ async def show(
     pairs = overlapping_nodes(statuses)
     if pairs:
         document = msgspec.structs.replace(document, overlapping_pools=pairs)
-    if context.declares("links") and context.flag("links") and context.services.jobs.machine.version.allows(8):
+    if context.declares("links") and context.flag("links"):
         links = await find_broken_links(context.services.peers, context.services.hosts.others().reachable)
         document = msgspec.structs.replace(document, broken_links=links or msgspec.UNSET)
     return msgspec.structs.replace(document, version=monitor.status())

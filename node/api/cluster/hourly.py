@@ -16,7 +16,7 @@ from node.base.errors import NotPermitted, UnknownSite, shorten
 from node.base.security.tokens import check_user_name
 from node.driver.hourly_file import KEEP_HOURS, Hour
 from node.driver.hourly_usage import HOUR_S, SITE_KEY_MAX, HourlyUsage
-from node.gateway.sites.directory import SiteDirectory
+from node.features.gateway.sites.directory import SiteDirectory
 
 
 class HourDocument(msgspec.Struct, frozen=True, kw_only=True):

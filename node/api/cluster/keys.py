@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ipaddress
 import re
+from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -14,7 +15,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.api.framework.services import Services
 from node.api.schema.documents import KeysDocument, NodeKeysDocument
-from node.base.errors import InvalidValue, NotPermitted
+from node.base.errors import Conflict, InvalidValue, NotPermitted
 from node.base.security.keys import parse_key
 from node.peers.dependents import Dependents
 from node.peers.key_rotation import KeyRotation, KeyTable
@@ -22,6 +23,7 @@ from node.store.maintenance import reencrypt_durably
 from node.store.store import Store
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.notice import NoticeKind
+from scheduler.model.power import PowerRequest, requested
 from scheduler.model.risk import Risk, RiskCode
 
 if TYPE_CHECKING:
@@ -62,6 +64,8 @@ async def change(context: RequestContext, *, keys: KeyRotation, store: Store) ->
     if operation == "use":
         context.check_risks(*_split_risks(context, await keys.table()))
     elif keys.is_secondary(value):
+        if not context.flag("force"):
+            await _require_awake_hosts(context, value)
         risks = await _reencrypt_secrets(context.services, keys, store, value)
         risks += _lockout_risks(context, await keys.table(), value)
         if context.flag("force"):
@@ -78,7 +82,8 @@ async def change(context: RequestContext, *, keys: KeyRotation, store: Store) ->
 
 def _split_risks(context: RequestContext, table: KeyTable) -> list[Risk]:
     """Return the risk of a change on a minority of the hosts. Only a majority is sure to know all earlier changes."""
-    hosts = context.services.hosts.records.names()
+    records = context.services.hosts.records
+    hosts = [name for name in records.names() if name not in records.power.off]
     reached = {row.name for row in _keys_document(context, table).nodes if row.ids}
     missing = [name for name in hosts if name not in reached]
     if not missing or 2 * len(missing) < len(hosts):
@@ -89,6 +94,22 @@ def _split_risks(context: RequestContext, table: KeyTable) -> list[Risk]:
     )
     remedy = "Use another node, wait for the hosts, or remove those that are gone with `fofoca node rm`."
     return [Risk(RiskCode.SPLIT_KEYS, danger, remedy)]
+
+
+async def _require_awake_hosts(context: RequestContext, key_id: str) -> None:
+    """Wake the sleeping hosts and raise Conflict, if there are any. They may have no other key than `key_id`."""
+    power = context.services.hosts.records.power
+    names = sorted(power.off)
+    if not names:
+        return
+    await power.request(
+        [name for name in names if power.off[name].request is not PowerRequest.REBOOT],
+        partial(requested, request=PowerRequest.WAKE, by=context.principal.name, reason="key rotation"),
+    )
+    raise Conflict(
+        f"Cannot remove key {key_id} yet, because sleeping hosts may need it to rejoin: {abbreviate_list(names, 5)}. "
+        "They are being woken. Try again when `fofoca node ls` shows them as alive."
+    )
 
 
 def _lockout_risks(context: RequestContext, table: KeyTable, key_id: str) -> list[Risk]:

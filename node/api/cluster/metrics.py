@@ -6,6 +6,7 @@ That also bounds the number of series.
 
 from __future__ import annotations
 
+import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
@@ -15,14 +16,14 @@ import trio
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
-from cluster.host_status import REACHABLE_STATES, STATES
+from cluster.host_status import REACHABLE_STATES, SLEEP_STATES, STATES
 from cluster.volume_backups import BackupState
 from node.api.framework import ingress_documents, node_documents
 from node.api.framework.services import Services
-from node.backup.volumes.runner import VolumeBackups
 from node.base.host.inventory import Pressure, read_pressure
 from node.driver.timings import Histogram, MeasureSource
-from node.gateway.ingress.directory import IngressDirectory
+from node.features.backup.volumes.runner import VolumeBackups
+from node.features.ingress.directory import IngressDirectory
 from node.ledger.managed_etcd.high_availability import HighAvailability
 from node.store.store import Store
 from scheduler.model.service import ServiceState, ServiceView
@@ -111,9 +112,24 @@ class NodeCollector:
     def _cluster(self) -> Iterator[Metric]:
         states = Counter(host.state for host in self._services.hosts.statuses().values())
         help_text = "Number of nodes by state, as seen by this node."
-        yield _labelled_gauge("state", "members", help_text, {state: states[state] for state in STATES})
+        yield _labelled_gauge(
+            "state", "members", help_text, {state: states[state] for state in (*STATES, *SLEEP_STATES)}
+        )
+        yield from self._power()
         help_text = "Cluster objects that this node cannot decode or apply. Its log names them."
         yield _gauge("unusable_objects", help_text, len(self._store.cache.unusable))
+
+    def _power(self) -> Iterator[Metric]:
+        hosts = self._services.hosts.records
+        records = hosts.power.all.values()
+        slept_s = sum(record.total_sleep_s(time.time()) for record in records)
+        yield _gauge("hosts_slept_seconds", "Total time that the cluster's hosts have slept.", slept_s)
+        failed = sum(bool(record.error) for record in records)
+        yield _gauge("hosts_power_failed", "Hosts that could not be switched off or on.", failed)
+        addresses = [profile.gossip_address[0] for profile in map(hosts.profile, hosts.power.off) if profile]
+        help_text = "1 for the name and for the address of each host that is switched off on purpose."
+        is_asleep = {self._services.node: 0} | dict.fromkeys([*hosts.power.off, *addresses], 1)
+        yield _labelled_gauge("host", "host_asleep", help_text, is_asleep)
 
     def _high_availability(self) -> Iterator[Metric]:
         if self._protection is None:

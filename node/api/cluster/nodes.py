@@ -14,13 +14,13 @@ from node.api.framework import node_documents
 from node.api.framework.forward import JOB_ID_MAX, at_node
 from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import ResponseType, route
+from node.api.framework.routes import LocalHandler, ResponseType, route
 from node.api.schema.documents import MemberDocument, NodeDocument, NodeOrderDocument, VersionDocument
 from node.api.storage.images import list_cluster_images
-from node.backup.collector import BackupCollector
-from node.backup.volumes.runner import VolumeBackups
 from node.base.errors import Conflict, NotFound, shorten
 from node.driver.host_removal import HostRemoval
+from node.features.backup.collector import BackupCollector
+from node.features.backup.volumes.runner import VolumeBackups
 from node.images.exchange import ImageExchange
 from node.peers.gossip import GossipService
 from scheduler.model.events import Drain, SetAccepting
@@ -240,19 +240,31 @@ async def drain(context: RequestContext) -> DrainedDocument:
     return DrainedDocument(node=node, accepting=False, draining=True, warnings=warnings, warning_codes=codes)
 
 
+async def _at_node_unless_dormant(context: RequestContext, handle_locally: LocalHandler) -> Any:
+    if context.services.hosts.records.is_dormant(context.path("name")):
+        return await handle_locally()
+    return await at_node(context, handle_locally)
+
+
 @route(
     "GET /v1/nodes/{name}/snapshot",
     Parameter("after", "integer", "the last job ID of the previous page", JOB_ID_MAX),
     Parameter.up_to("count", "maximum number of jobs", JOBS_PER_PAGE_MAX),
     Parameter("all_fields", YES, "include the job options and settings that release 0.6 lacks"),
-    at=at_node,
+    at=_at_node_unless_dormant,
     responses=(ResponseType(NodeSnapshot),),
     operators="take a snapshot of a node",
 )
 async def snapshot(context: RequestContext) -> Response:
     """Return a page of a node's unfinished jobs and allocations, for capacity planning."""
     machine = context.services.jobs.machine
+    name = context.path("name")
     page = machine.snapshot(trio.current_time(), context.integer("after"), context.integer("count"))
+    if name != context.services.node:  # The host sleeps, and has no jobs.
+        page = NodeSnapshot(name, page.unix_s, rules=page.rules, settings=page.settings)
+    power = context.services.hosts.records.power.off.get(name)
+    if power is not None and power.report is not None and not context.integer("after"):
+        page = msgspec.structs.replace(page, report=power.report)  # A sleeping host's capacity counts.
     content = msgspec.json.encode(page)
     if not context.flag("all_fields"):
         content = await trio.to_thread.run_sync(_reduce_snapshot, content)
@@ -274,4 +286,4 @@ async def backup(context: RequestContext, *, collector: BackupCollector | None) 
         raise Conflict(
             f"Cannot back up the ledger of {services.node}: it is stored in etcd. Use `fofoca cluster backup`."
         )
-    return StreamingResponse(await backups.make(services.jobs.machine.version), media_type="application/vnd.sqlite3")
+    return StreamingResponse(await backups.make(for_clients=True), media_type="application/vnd.sqlite3")

@@ -26,9 +26,9 @@ from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.job import format_constraint
 from scheduler.model.notice import NoticeKind
 from scheduler.model.risk import Risk, RiskCode
-from scheduler.model.settings import Account, Partition, Setting
+from scheduler.model.settings import Account, Partition, Power, Setting
 
-SERVICES_NAMED_MAX = 10
+NAMES_MAX = 10
 _decode = msgspec.json.Decoder(dict[str, Any]).decode
 
 
@@ -165,6 +165,9 @@ async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> l
 
     def decide(name: str, change: SettingChangeBody) -> Setting | None:
         values[name] = _new_value(name, change, _all(context))
+        value = values[name]
+        if isinstance(value, Power) and value.enabled and not context.services.hosts.records.power.is_available:
+            raise Conflict("Cannot let hosts sleep without high availability. Run `fofoca cluster enable-ha`.")
         if not context.principal.operator:
             coordinators.check_change(context.services.jobs.machine.cluster_settings, name, values[name])
         return values[name]
@@ -182,7 +185,22 @@ async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> l
     if has_jobs_max and not context.services.policy.slurm_compatible:
         danger = "Without slurm_compatible, jobs_max has no effect on an account. Use submitted_jobs_max instead."
         context.risks.append(Risk(RiskCode.UNENFORCED_LIMIT, danger))
+    for value in values.values():
+        if isinstance(value, Power):
+            _warn_about_unknown_names(context, value)
     return [document(name, value) for name, value in values.items() if value is not None]
+
+
+def _warn_about_unknown_names(context: RequestContext, power: Power) -> None:
+    """Warn about hosts and resources that the cluster lacks. They are accepted, because a host can join later."""
+    sizes = [node.report.largest for node in context.services.jobs.machine.nodes() if node.report is not None]
+    hosts = sorted(set(power.excluded_nodes).difference(context.services.hosts.records.names()))
+    resources = [name for name in power.spare if name != settings.NODES and not any(size.get(name) for size in sizes)]
+    for field, noun, names in (("excluded_nodes", "name", hosts), ("spare", "resource", resources)):
+        if names:
+            listed = abbreviate_list(names, NAMES_MAX)
+            danger = f"{field} has no effect for {listed}, because no host has such a {noun}. Check the spelling."
+            context.risks.append(Risk(RiskCode.UNENFORCED_LIMIT, danger))
 
 
 def _new_value(name: str, change: SettingChangeBody, current_settings: Mapping[str, Setting]) -> Setting | None:
@@ -224,7 +242,7 @@ async def _commit(context: RequestContext, decisions: Mapping[str, Callable[[], 
             context.record_event(NoticeKind.SETTING_REMOVED, f"{name} is removed")
     reasons = {key: reason for key, reason in refused_services().items() if key not in already_refused}
     if reasons:
-        names = abbreviate_list(list(reasons), SERVICES_NAMED_MAX)
+        names = abbreviate_list(list(reasons), NAMES_MAX)
         reason = next(iter(reasons.values()))
         danger = f"These services can no longer start or replace instances: {names}. {reason.rstrip('.')}."
         context.risks.append(Risk(RiskCode.IN_USE, danger))

@@ -10,11 +10,11 @@ from node.api.framework.routes import MISSING, route
 from node.api.schema.documents import JobSummaryDocument
 from node.base.errors import InvalidValue
 from node.base.security.tokens import check_user_name
-from node.gateway.sites.directory import SiteDirectory
+from node.features.gateway.sites.directory import SiteDirectory
 from node.store.suspensions import Suspensions
-from scheduler.job_list import JobFilter
 from scheduler.model.job import State
 from scheduler.model.notice import NoticeKind
+from scheduler.queries.job_list import JobFilter
 
 JOBS_MAX = 100
 UNFINISHED = frozenset({State.PENDING, State.RUNNING})

@@ -44,12 +44,11 @@ from node.base.errors import (
 from node.base.notation.task_ranges import format_ranges, parse_ranges
 from node.base.security.tokens import Principal
 from node.peers.method import Method, msgpack
-from node.peers.rpc import call_all
 from scheduler.model.errors import ForeignJob, UnknownJob, UnknownService
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.job_id import home_number
 from scheduler.model.ranges import Ranges
-from scheduler.views import JobView
+from scheduler.queries.views import JobView
 
 METHOD = Method("http", msgpack(ForwardedRequest), msgpack(ForwardedResponse))
 WAITING_METHOD = Method("http.wait", METHOD.request, METHOD.response)
@@ -199,6 +198,9 @@ async def send_to_home(context: RequestContext, requested_id: int, path: str = "
         recorded = await serve_from_record(services, issuer, _as_forwarded(context, path))
         if recorded is not None:
             return _to_http_response(recorded)
+        if is_archived and issuer in services.hosts.records.power.off:
+            absence = services.hosts.records.power.describe_absence(issuer, f"the home node of job {requested_id}")
+            raise HostUnreachable(issuer, absence)
         if is_archived and context.request.method != "GET":
             raise Conflict(
                 f"Cannot change or rerun job {requested_id}: its home node, {issuer}, was removed from the cluster. "
@@ -256,6 +258,8 @@ async def at_node(context: RequestContext, handle_locally: LocalHandler, name: s
         recorded = await serve_from_record(context.services, name, _as_forwarded(context))
         if recorded:
             return _to_http_response(recorded)
+    if context.request.method != "GET" or not context.services.homes.status(name).is_reachable:
+        context.services.hosts.require_awake(name)
     if (
         not context.forwarded
         and context.services.peers.address_of(name) is None
@@ -273,6 +277,7 @@ async def at_node(context: RequestContext, handle_locally: LocalHandler, name: s
 
 async def at_host(context: RequestContext, handle_locally: LocalHandler, name: str) -> Any:
     """Handle a request for the data on a host's disk, which its failover agent lacks. "" stands for this node."""
+    context.services.hosts.require_awake(name)
     if name and context.services.hosts.status(name).is_taken_over:
         raise HostUnreachable(name, f"the host {name} is unreachable, and only the host itself has this data")
     return await at_node(context, handle_locally, name or context.services.node)
@@ -348,7 +353,9 @@ def _unconfirmed_change(key: str) -> OutcomeUnknown:
 
 
 def _is_archived(services: Services, home: str) -> bool:
-    """Return whether a host was removed, and no agent manages its jobs any more."""
+    """Return whether a host was removed or sleeps, and no agent manages its jobs."""
+    if services.hosts.records.is_dormant(home):
+        return True
     return home in services.hosts.records.removed() and bool(node_documents.archived_homes(services, [home]))
 
 
@@ -392,13 +399,6 @@ async def collect_from_all(
     context.missing += [*missing, *unreachable]
     decode = msgspec.json.Decoder(list[kind]).decode  # type: ignore[valid-type]
     return [row for response in responses.values() for row in decode(response.body)]
-
-
-async def from_records(context: RequestContext, homes: Sequence[str]) -> dict[str, ForwardedResponse]:
-    """Return responses to a job query on behalf of unreachable home nodes, for those whose records are available."""
-    request = _as_forwarded(context)
-    responses = await call_all(homes, lambda home: serve_from_record(context.services, home, request))
-    return {home: response for home, response in responses.items() if response is not None}
 
 
 def _as_forwarded(context: RequestContext, path: str = "") -> ForwardedRequest:

@@ -18,9 +18,9 @@ from node.base import logs
 from node.base.errors import InvalidValue, NodeError
 from node.base.http.heads import Malformed, next_head, parse_raw_head
 from node.base.http.streams import BufferedStream
-from node.gateway.proxy.errors import Refused, refused_head
-from node.gateway.proxy.framing import Body, body_of
-from node.gateway.proxy.head import Request, read_request
+from node.features.gateway.proxy.errors import Refused, refused_head
+from node.features.gateway.proxy.framing import Body, body_of
+from node.features.gateway.proxy.head import Request, read_request
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp, Message, Scope

@@ -9,7 +9,7 @@ import msgspec
 
 from cluster.ingress import Route, active_routes, host_name_problem
 from node.api.framework.services import Services
-from node.gateway.ingress.directory import IngressDirectory, validity_of
+from node.features.ingress.directory import IngressDirectory, validity_of
 
 
 class HostNameDocument(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,19 +13,27 @@ from typing import Any, NamedTuple
 import msgspec
 import trio
 
-from cluster.host_status import HomeStatus
+from cluster.host_status import SLEEP_STATES, HomeStatus
 from cluster.hosts import HostProfile
 from node.api.framework.services import Services
-from node.api.schema.documents import Amounts, MemberDocument, NodeDocument, NodeReservationDocument, Ratios
+from node.api.schema.documents import (
+    Amounts,
+    MemberDocument,
+    NodeDocument,
+    NodeReservationDocument,
+    Ratios,
+)
+from node.api.schema.power_documents import NodePowerDocument
 from node.api.schema.render import to_document
 from node.peers.dependents import Dependents
 from node.peers.gossip import GossipService
+from scheduler.model.power import HostPower
 from scheduler.model.report import Outlook, Report
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
 from scheduler.model.settings import Partition, Reservation
 from scheduler.placement.fit import first_unmet
 from scheduler.placement.requirements import FAILOVER_LABEL, failover_host
-from scheduler.views import NodeStatus
+from scheduler.queries.views import NodeStatus
 
 ENCODE_BATCH_SIZE = 200
 LISTED_AFTER_REMOVAL_S = 30 * 86_400.0
@@ -47,10 +55,11 @@ class NodeFacts(NamedTuple):
     home: HomeStatus
     failed_host: HostProfile | None
     """The node's own host, if the other facts describe a failover agent."""
+    power: HostPower | None
 
 
 def archived_homes(services: Services, job_homes: Collection[str] | None = None) -> list[str]:
-    """Return the removed hosts whose finished jobs a job list must read from etcd.
+    """Return the removed and sleeping hosts whose finished jobs a job list must read from etcd.
 
     `job_homes` are the home nodes of the jobs that were requested by ID. Other lists include a host's jobs for
     at most `LISTED_AFTER_REMOVAL_S`, and only until the archive has them, because they read each such ledger.
@@ -66,7 +75,12 @@ def archived_homes(services: Services, job_homes: Collection[str] | None = None)
     removed = services.hosts.records.removed()
     present = services.homes.states() if removed else {}
     since_unix_s = time.time() - LISTED_AFTER_REMOVAL_S
-    return [name for name, host in removed.items() if name not in present and is_listed(name, host.since_unix_s)]
+    homes = [name for name, host in removed.items() if name not in present and is_listed(name, host.since_unix_s)]
+    dormant = services.hosts.records.dormant()
+    if job_homes is not None:
+        return homes + [name for name in dormant if name in job_homes]
+    activity = services.jobs.activity
+    return homes + [name for name in dormant if activity is None or activity.has_had_jobs(name)]
 
 
 def dependents(services: Services) -> Dependents:
@@ -137,17 +151,23 @@ def _facts(
     host = services.hosts.status(name)
     # The scheduler has a failover agent's last report until the returned host sends its own.
     describes_failover_agent = host.is_taken_over or bool(failover_host(node.report))
+    power = services.hosts.records.power.all.get(name)
+    report = node.report or _UNKNOWN
+    if host.is_asleep and power is not None and power.report is not None:
+        report = power.report
+        describes_failover_agent = False
     return NodeFacts(
         name=name,
         number=node.number,
         state="failed" if describes_failover_agent and host.is_running else host.state,
         leads=name == leader,
         address=services.hosts.records.api_address(name) or announced,
-        report=node.report or _UNKNOWN,
+        report=report,
         reservations=reservations.get(name, ()),
         partitions=partitions,
         home=services.homes.status(name),
         failed_host=_profile(services, name) if describes_failover_agent else None,
+        power=power,
     )
 
 
@@ -162,7 +182,7 @@ def members(services: Services, gossip: GossipService) -> list[MemberDocument]:
         host_id = gossiped.host_id or services.hosts.records.host_id(gossiped.name)
         member = msgspec.structs.replace(gossiped, host_id=host_id)
         status = services.hosts.status(member.name)
-        if status.is_taken_over:
+        if status.is_taken_over or status.is_asleep:
             host, port = _profile(services, member.name).gossip_address
             member = msgspec.structs.replace(member, state=status.state, host=host, port=port)
         documents.append(member)
@@ -178,6 +198,8 @@ def _failed_host_report(host: HostProfile, failover_node: str) -> Report:
 
 def _document(facts: NodeFacts) -> NodeDocument:
     failover_node = failover_host(facts.report)
+    if facts.state in SLEEP_STATES and facts.home.holder != facts.name:
+        failover_node = facts.home.holder
     failed_host = facts.failed_host
     report = _failed_host_report(failed_host, failover_node) if failed_host else facts.report
     closed_for, closed_by, closed_unix_s = report.closed_for
@@ -212,8 +234,13 @@ def _document(facts: NodeFacts) -> NodeDocument:
         orphans=dict(report.orphans),
         reservations=facts.reservations,
         partitions=sorted(partitions) or msgspec.UNSET,
+        power=_power(facts.power) if facts.power else msgspec.UNSET,
         **_outlook(report.outlook),
     )
+
+
+def _power(record: HostPower) -> NodePowerDocument:
+    return to_document(NodePowerDocument, record, earlier_sleep_s=record.slept_s)
 
 
 def _outlook(outlook: Outlook | None) -> dict[str, Any]:

@@ -81,6 +81,7 @@ CACHE = Parameter(
     "cache", ("off", "use", "renew"), "limit the calls to other nodes, for clients that poll a large cluster"
 )
 OWNER = Parameter("owner", "string", "only this user's items")
+PINS = Parameter("pins", "string", "resolved image tags, reserved for operations")
 OF_USER = Parameter("owner", "string", "the owner, which defaults to the caller. Only operators can name another user")
 
 

@@ -21,8 +21,8 @@ from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.ranges import Ranges
 from scheduler.model.risk import Consent, Risk, risks_to_warn_about
 from scheduler.model.settings import Safety
+from scheduler.queries.views import JobView
 from scheduler.text_encoding import BadText, check_json_depth, decode_text
-from scheduler.views import JobView
 
 FORWARDED = "fofoca.forwarded"
 DELEGATED = "fofoca.delegated"
@@ -176,6 +176,12 @@ class RequestContext:
 
     def path(self, name: str) -> str:
         return str(self.request.path_params[name])
+
+    def pins(self) -> str:
+        """Return the parameter `pins`. Clients cannot set it, because the submission rule does not see its digests."""
+        if not (self.forwarded or DELEGATED in self.request.scope):
+            self.refuse("pins", because="only operations can set it. To select a digest, use the image NAME@DIGEST")
+        return self.text("pins") if self.declares("pins") else ""
 
     def record_event(self, kind: NoticeKind, text: str) -> None:
         """Record an event for a change that the caller made."""

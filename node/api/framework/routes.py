@@ -17,6 +17,7 @@ from functools import cached_property, partial
 from typing import Any, Concatenate, NamedTuple, TypeVar, get_type_hints
 
 import msgspec
+import trio
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
@@ -92,6 +93,8 @@ class Route:
     async def handle(self, context: RequestContext, bound_handler: Callable[..., Awaitable[Any]]) -> Response:
         """Handle a request, locally or on the responsible node."""
         handle_locally = partial(bound_handler, context)
+        if context.request.method not in READS and not context.forwarded:
+            context.services.hosts.records.power.used_s = trio.current_time()
         # Read the body now if the request may have to be forwarded.
         may_forward = self.at is not None and context.request.method not in READS
         takes_body = "body" in self.types

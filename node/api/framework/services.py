@@ -6,10 +6,7 @@ Jobs and nodes come from the scheduler as views, and node/api/schema/render.py c
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import (
-    Callable,
-    Iterator,
-)
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
@@ -19,8 +16,8 @@ import trio
 
 from node.api.framework.auth import Authenticator
 from node.api.framework.job_list_cache import JobListCache
-from node.api.framework.job_search_cache import JobSearchCache
 from node.base.errors import Busy
+from node.history.facets import ArchiveFacets
 from node.peers.events.cluster import ClusterEvents
 from scheduler.model.job import JobSpec
 from scheduler.model.settings import Policy
@@ -30,11 +27,12 @@ if TYPE_CHECKING:
     from node.driver.home_service import HomeService
     from node.driver.recorded_homes import RecordedHomes
     from node.driver.service_control import ServiceControl
+    from node.features.ingress.directory import IngressDirectory
     from node.files.exchange import FileExchange
-    from node.gateway.ingress.directory import IngressDirectory
     from node.operations.runner import Operations
     from node.peers.rpc import Peers
     from node.volumes.user_volumes import UserVolumes
+    from scheduler.settings.submit_rule import Submission
 from node.driver.host_views import Homes, Hosts
 from scheduler.model.spec.user import HostUser
 
@@ -92,6 +90,8 @@ class AdmissionRules:
     has_containers: bool = False
     """Whether this node runs containers, so that a job needs an image."""
     is_lab: bool = False
+    uses_nat: bool = False
+    """Whether containers reach the containers of other nodes only on published ports."""
     homes_by_owner: bool
     """Whether the volume for sites' home directories is partitioned by owner."""
     check_notify: Callable[[JobSpec, bool], None]
@@ -99,6 +99,8 @@ class AdmissionRules:
     notify_warning: Callable[[JobSpec], str]
     """Returns a warning if this node cannot send the job's notifications."""
     ingress: IngressDirectory
+    submit_rule: Callable[[Submission], Awaitable[Submission | str]] | None = None
+    """Returns the request as the operator's rule has changed it, or the rule's refusal."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -128,7 +130,9 @@ class Services:
     """By object, the locks of the requests that change some fields and keep the others."""
     long_polls: LongPolls = field(default_factory=LongPolls)
     job_list_cache: JobListCache = field(default_factory=JobListCache)
-    job_search: JobSearchCache = field(default_factory=JobSearchCache)
+    ledger_scan: trio.Lock = field(default_factory=trio.Lock)
+    """Held during the search of a ledger, so that the next search can reuse its scan."""
+    archive_facets: ArchiveFacets = field(default_factory=ArchiveFacets)
     rolling_responses: JobListCache = field(default_factory=lambda: JobListCache(queries_bytes_max=32 << 20))
     """The stored responses for requests with the `cache` parameter (rolling_cache.py)."""
     encoded_nodes: dict[str, tuple[object, bytes]] = field(default_factory=dict)

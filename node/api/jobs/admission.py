@@ -19,6 +19,7 @@ from node.api.framework import host_accounts
 from node.api.framework.request import RequestContext
 from node.api.jobs.admission_checks import Request, run_checks
 from node.api.jobs.admission_context import Submitter, with_context, with_service_image
+from node.api.jobs.admission_rule import with_submit_rule
 from node.api.jobs.partitions import admit_partitions
 from node.api.jobs.plain_processes import image_warnings
 from node.api.jobs.warnings import WARNINGS_MAX, dependency_warnings, ineffective_options, warnings_of
@@ -151,6 +152,10 @@ async def _admit_change(
     host_accounts.check_change(context.principal, replace(change, new=spec))
     if spec.gang is not None and spec.gang.is_flexible:  # The checks below divide by its counts and iterate over them.
         check_gang(spec.gang, spec.request)
+    if kind in (Work.JOB, Work.RERUN, Work.SCHEDULE):
+        spec, rule_warnings = await with_submit_rule(request, replace(change, new=spec))
+        warnings += rule_warnings
+        change = replace(change, new=spec)
     if change.affects(_PARTITION):
         queued = change.old if change.source is Source.EDIT else None
         spec, partition_warnings = await admit_partitions(request, spec, queued)

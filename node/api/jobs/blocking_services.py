@@ -8,7 +8,7 @@ import trio
 from node.api.framework.request import RequestContext
 from node.api.schema.documents import ExplanationDocument
 from scheduler.model.formatting import abbreviate_list
-from scheduler.rebalance_queries import Blocker
+from scheduler.queries.rebalance_queries import Blocker
 
 NAMES_MAX = 5
 

@@ -11,7 +11,7 @@ from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.base.errors import InvalidValue
-from node.driver.start_forecasts import StartForecasts
+from node.features.start_forecasts import StartForecasts
 
 IDS_MAX = 1_000
 
@@ -64,7 +64,7 @@ async def show(context: RequestContext, *, forecasts: StartForecasts) -> Any:
             status=current.status, age_s=current.age_s, refresh_in_s=current.refresh_in_s, jobs=jobs
         )
 
-    if not forecasts.is_available:  # A leader of release 0.7 does not have this route.
+    if not forecasts.is_available:
         return await handle_locally()
     return await at_leader(context, handle_locally)
 

@@ -22,7 +22,7 @@ from scheduler.core.clock import format_time
 from scheduler.model.events import StopOrphans
 from scheduler.model.layout import task_label
 from scheduler.model.task import AllocationId
-from scheduler.views import HeldTask
+from scheduler.queries.views import HeldTask
 
 SHOWN_MAX = 3
 

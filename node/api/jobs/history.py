@@ -24,9 +24,9 @@ from node.history.segment_file import Order, Query
 from scheduler.home.archived import FinishedJob
 from scheduler.home.history import TASKS_PER_PAGE_MAX, EndedPage, EndedTask, ended_tasks
 from scheduler.home.jobs import Job
-from scheduler.job_list import JobFilter
-from scheduler.job_rows import Row
 from scheduler.model.spec.queueing import UNIX_MAX_S
+from scheduler.queries.job_list import JobFilter
+from scheduler.queries.job_rows import Row
 
 UNPAGED_JOBS = 20_000
 """The default number of archived jobs in a response that has no pages."""
@@ -40,7 +40,7 @@ async def archived_rows(
 ) -> list[Row]:
     """Return the archived jobs that belong in a list. `recent` has the jobs from the ledgers, in the list's order."""
     archive = context.services.jobs.archive
-    if archive is None or (job_filter.states and not any(state.final for state in job_filter.states)):
+    if archive is None or job_filter.selects_only_unfinished:
         return []
     ledger_ids = {job_id for _, job_id, _ in recent}
     if job_filter.ids:

@@ -25,7 +25,7 @@ from scheduler.model.events import CancelJob, HoldJob, ReleaseJob
 from scheduler.model.job import State
 from scheduler.model.job_id import home_number
 from scheduler.model.ranges import Ranges
-from scheduler.views import JobView
+from scheduler.queries.views import JobView
 
 JOBS_MAX = 1_000
 JOBS_PER_EVENT = 100

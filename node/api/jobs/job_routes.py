@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from starlette.responses import Response
 
 from node.api.framework.forward import at_home
-from node.api.framework.parameters import OF_USER, STRICT, TASKS, WAIT, YES, Parameter
+from node.api.framework.parameters import OF_USER, PINS, STRICT, TASKS, WAIT, YES, Parameter
 from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, call, route
@@ -57,6 +57,7 @@ TASKS_EXPLAINED_MAX = 100
     STRICT,
     HOME,
     KEY,
+    PINS,
     OF_USER,
     at=at_requested_home,
     responses=(ResponseType((SubmittedDocument, SubmittedListDocument), 201), ResponseType(ForecastDocument)),
@@ -91,7 +92,7 @@ async def submit(context: RequestContext) -> SubmittedDocument | SubmittedListDo
             context,
             Work.JOB,
             work,
-            lambda specs: services.jobs.submit(owner, specs[0], key),
+            lambda specs: services.jobs.submit(owner, specs[0], key, context.pins()),
             owner=owner,
             submitter=submitter,
         )

@@ -17,8 +17,9 @@ from node.api.framework.request import RequestContext
 from node.api.schema import render
 from node.api.schema.documents import AskedDocument, JobSummaryDocument
 from node.base.errors import InvalidValue
-from scheduler.job_rows import LongRow, Row
-from scheduler.views import JobSummary
+from scheduler.queries.job_list import JobFilter
+from scheduler.queries.job_rows import LongRow, Row
+from scheduler.queries.views import JobSummary
 
 SPLIT_ROWS = 2_000
 ALWAYS_SENT = ("id", "submitted_unix_s", "ended_unix_s", "aliases", "eligible_unix_s", "slurm_compatible")
@@ -29,7 +30,7 @@ IMPLIED_FIELDS = {
     "asked.is_placeholder": "asked.directory",
     "asked.deadline_unix_s": "asked.time_limit_s",
 }
-"""Maps a field to an older one that also selects it, because nodes of release 0.7 reject a request that names it."""
+"""Maps a field to an older one that also selects it, because released clients name only the older one."""
 FIELDS = frozenset(
     (*JobSummaryDocument.__struct_fields__, *(f"asked.{name}" for name in AskedDocument.__struct_fields__))
 )
@@ -37,14 +38,15 @@ FIELDS = frozenset(
 Batches = Iterator[list[Row]]
 
 
-class _Position(msgspec.Struct, frozen=True, gc=False):
+class Position(msgspec.Struct, frozen=True, order=True, gc=False):
     submitted_unix_s: float
     id: int
 
 
 _encode = msgspec.json.Encoder().encode
-_decode_summary = msgspec.json.Decoder(JobSummaryDocument).decode
-_decode_position = msgspec.json.Decoder(_Position).decode
+decode_summary = msgspec.json.Decoder(JobSummaryDocument).decode
+decode_summaries = msgspec.json.Decoder(list[JobSummaryDocument]).decode
+_decode_position = msgspec.json.Decoder(Position).decode
 _split_array = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
 
@@ -81,6 +83,11 @@ def _json_array(items: list[bytes]) -> bytes:
     return b",".join(items)
 
 
+async def local_rows(context: RequestContext, job_filter: JobFilter, page_bytes: int = 0) -> list[Row]:
+    batches = context.services.jobs.machine.job_rows(job_filter, encode_summary)
+    return await collect(for_caller(context, batches), context.services.job_list_cache.building, page_bytes)
+
+
 def for_caller(context: RequestContext, batches: Iterable[list[Row] | LongRow]) -> Batches:
     """Yield the scheduler's rows as the caller may see them. Each batch has a bounded cost, and may be empty."""
     fields = read_fields(context)
@@ -97,7 +104,7 @@ def _redact(context: RequestContext, rows: list[Row]) -> list[Row]:
     redacted = list(rows)
     for index, (_, _, encoded) in enumerate(rows):
         if may_name_jobs(encoded):
-            redacted[index] = row_of(redact_for_caller(context, _decode_summary(encoded)))
+            redacted[index] = row_of(redact_for_caller(context, decode_summary(encoded)))
     return redacted
 
 

@@ -11,8 +11,8 @@ import trio
 from node.api.framework.request import RequestContext
 from node.api.schema.documents import NodeShareDocument
 from node.api.tasks.steps import JobAttempts, read_steps
-from scheduler.job_rows import Row
 from scheduler.model.task import AllocationId
+from scheduler.queries.job_rows import Row
 
 BATCH_JOBS = 500
 BATCH_BYTES = 1 << 20

@@ -10,23 +10,21 @@ from collections.abc import Sequence
 import msgspec
 import trio
 
-from node.api.framework.forward import FAN_OUT_TIMEOUT_S, get_from
-from node.api.framework.forwarded_requests import PREFIX
+from node.api.framework.forward import FAN_OUT_TIMEOUT_S
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import call
 from node.api.framework.services import Services
-from node.api.schema.documents import ExplanationDocument, QueueDocument
-from node.base.errors import Busy, PeerError, PeerRefused
+from node.api.schema.documents import ExplanationDocument
+from node.base.errors import Busy, PeerError
 from node.peers.method import NOTHING, Method, msgpack
-from scheduler.job_index import partition_names
 from scheduler.model.job import JobSpec
-from scheduler.queue_places import Candidate, Place
+from scheduler.queries.job_index import partition_names
+from scheduler.queries.queue_places import Candidate, Place
 
 ORDER = Method("queue.order", NOTHING, msgpack(list[int]))
 PLACES = Method("queue.places", msgpack(list[int]), msgpack(dict[int, Place]))
 AHEAD = Method("queue.ahead", msgpack(Candidate), msgpack(int))
 PLACES_PER_CALL = 1_000
-LISTED_PER_PAGE = 5_000
 
 
 @call(ORDER)
@@ -54,7 +52,7 @@ class LeaderQueue:
         self._context = context
         self._peers = context.services.peers
         self._leader = context.services.jobs.machine.leader
-        self._listed: dict[int, Place] | None = None
+        self._has_failed = False
         self.responder = ""
         """The leader, once it has responded."""
 
@@ -62,18 +60,15 @@ class LeaderQueue:
         """Return the queued jobs in scheduling order. They can include jobs that the caller may not see."""
         try:
             ids = await self._peers.call(self._leader, ORDER, None, FAN_OUT_TIMEOUT_S)
-        except PeerRefused:
-            self._listed = await self._read_list()
-            return list(self._listed)
         except (PeerError, Busy):
-            self._listed = {}
+            self._has_failed = True
             return []
         self.responder = self._leader
         return ids
 
     async def places(self, ids: Sequence[int]) -> dict[int, Place]:
-        if self._listed is not None:
-            return self._listed
+        if self._has_failed:
+            return {}
         places: dict[int, Place] = {}
         for first in range(0, len(ids), PLACES_PER_CALL):
             batch = list(ids[first : first + PLACES_PER_CALL])
@@ -84,22 +79,6 @@ class LeaderQueue:
             places |= batch_places
             self.responder = self._leader
         return places
-
-    async def _read_list(self) -> dict[int, Place]:
-        """Return the positions in the queue of a leader that runs release 0.7, in order."""
-        places: dict[int, Place] = {}
-        first = 0
-        while True:
-            body = await get_from(self._context, self._leader, f"{PREFIX}queue?first={first}&count={LISTED_PER_PAGE}")
-            if body is None:
-                return {}
-            rows = msgspec.json.decode(body, type=QueueDocument).jobs
-            queued = {row.job: Place(row.position, start_in_s=row.start_in_s) for row in rows if row.position}
-            places |= queued
-            if len(queued) < LISTED_PER_PAGE:
-                self.responder = self._leader
-                return places
-            first += LISTED_PER_PAGE
 
 
 async def with_place(context: RequestContext, document: ExplanationDocument) -> ExplanationDocument:

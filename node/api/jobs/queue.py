@@ -20,8 +20,8 @@ from node.api.schema import render
 from node.api.schema.documents import ForecastDocument, JobSummaryDocument, QueueDocument, WaitingDocument
 from node.api.schema.render import to_document
 from scheduler.model.job import JobSpec
-from scheduler.shares_view import SharesView
-from scheduler.views import WaitingView
+from scheduler.queries.shares_view import SharesView
+from scheduler.queries.views import WaitingView
 
 DEFAULT_COUNT = 1_000
 SHOWN_MAX = 10_000

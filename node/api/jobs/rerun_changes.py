@@ -1,4 +1,4 @@
-"""Give a rerun another memory request, time limit or uploads, as if it had been submitted with them."""
+"""Give a rerun another memory request, time limit, uploads or definition, as if it had been submitted with them."""
 
 from __future__ import annotations
 
@@ -88,6 +88,39 @@ def with_changes(
     if time_limit_s is not None:
         spec = replace(spec, time_limit_s=time_limit_s)
     return [*specs[:position], spec, *specs[position + 1 :]]
+
+
+def require_same_shape(
+    jobs: JobTable, workflow: str, specs: Mapping[str, JobSpec], needs: Mapping[str, tuple[str, ...]]
+) -> None:
+    """Raise Conflict unless these steps have the names, dependencies and array indices of a workflow's first run."""
+    members = {job.id: job.spec for job in jobs.values() if job.spec.workflow == workflow}
+    first_runs = {spec.name: spec for _, spec in sorted(members.items(), reverse=True)}
+    advice = "Submit it as a new workflow."
+    for name in sorted(first_runs.keys() ^ specs.keys()):
+        raise Conflict(f"Cannot rerun the workflow, because the step {name} was added or removed. {advice}")
+    for name, first in first_runs.items():
+        first_needs = {members[need.job].name for need in first.queueing.after if need.job in members}
+        if first_needs != set(needs[name]):
+            raise Conflict(f"Cannot rerun the workflow, because the needs of the step {name} have changed. {advice}")
+        if _indices(first) != _indices(specs[name]):
+            raise Conflict(f"Cannot rerun the workflow, because the array of the step {name} has changed. {advice}")
+
+
+def _indices(spec: JobSpec) -> tuple[object, ...] | None:
+    array = spec.array
+    return None if array is None else (array.first, array.last, array.step, array.listed)
+
+
+def with_links(corrected: JobSpec, planned: JobSpec) -> JobSpec:
+    """Return a step's new definition with the dependencies, the inputs and the array tasks of its planned rerun."""
+    queueing = replace(corrected.queueing, after=planned.queueing.after, after_any=planned.queueing.after_any)
+    files = replace(corrected.files, inputs=planned.files.inputs)
+    array = corrected.array
+    if array is not None and planned.array is not None:
+        tasks = planned.array
+        array = replace(array, first=tasks.first, last=tasks.last, step=tasks.step, listed=tasks.listed)
+    return replace(corrected, queueing=queueing, files=files, array=array)
 
 
 def describe_lost_increases(jobs: JobTable, job: Job, planned: list[JobSpec], changed: list[JobSpec]) -> Iterator[str]:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 import msgspec
 from starlette.responses import Response
@@ -13,15 +13,16 @@ from node.api.framework.parameters import CACHE, OWNER, YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import HISTORY, MISSING, ResponseType, route
 from node.api.jobs.cluster_search import ClusterSearch
-from node.api.jobs.job_list import IDS, IDS_MAX, LIMIT_MAX, NAME, PERIOD, read_ids
+from node.api.jobs.job_list import IDS, IDS_MAX, LIMIT_MAX, NAME, PERIOD, read_ids, read_names
+from node.api.jobs.list_rows import decode_summary
 from node.api.jobs.places import LeaderQueue
 from node.api.schema.documents import JobSummaryDocument
 from node.base.errors import InvalidValue
-from scheduler.job_index import partition_names
-from scheduler.job_search import GROUPS, NO_JOBS, STATES, UNFINISHED, Hit, JobCounts, JobSearch, Sort
-from scheduler.partition_view import PartitionView
-from scheduler.queue_places import Place
-from scheduler.shares_view import SharesView, ShareView
+from scheduler.queries.job_index import partition_names
+from scheduler.queries.job_search import GROUPS, NO_JOBS, STATES, UNFINISHED, Hit, JobCounts, JobSearch, Sort
+from scheduler.queries.partition_view import PartitionView
+from scheduler.queries.queue_places import Place
+from scheduler.queries.shares_view import SharesView, ShareView
 
 WORDS_MAX = 20
 FIRST = Parameter("first", "integer", "number of matches to skip", LIMIT_MAX)
@@ -75,9 +76,6 @@ class OverviewDocument(msgspec.Struct, frozen=True, kw_only=True):
     users: list[UserLoadDocument]
 
 
-_decode_summary = msgspec.json.Decoder(JobSummaryDocument).decode
-
-
 @route(
     "GET /v1/search",
     Parameter("text", "string", "words in a job's ID, name, owner, account, partition, nodes, image or command"),
@@ -122,7 +120,7 @@ async def search_jobs(context: RequestContext) -> Response:
 
 async def _encoded_rows(cluster: ClusterSearch, queue: LeaderQueue, hits: Sequence[Hit]) -> list[msgspec.Raw]:
     listed = await cluster.rows([hit.id for hit in hits])
-    jobs = {hit: _decode_summary(listed[hit.id]) for hit in hits if hit.id in listed}
+    jobs = {hit: decode_summary(listed[hit.id]) for hit in hits if hit.id in listed}
     schedulable = {job.id for job in jobs.values() if job.tasks.get("pending") and not job.unschedulable}
     places = await queue.places(sorted(schedulable))
     rows = []
@@ -174,15 +172,6 @@ def read_words(text: str) -> tuple[str, ...]:
     if len(words) > WORDS_MAX:
         raise InvalidValue("text", text[:80], f"Use at most {WORDS_MAX} words.")
     return words
-
-
-def read_names(parameter: str, text: str, valid: Collection[str]) -> tuple[str, ...]:
-    """Return the distinct names in a comma-separated parameter. Raises InvalidValue."""
-    names = tuple(dict.fromkeys(filter(None, text.split(","))))
-    for name in names:
-        if name not in valid:
-            raise InvalidValue(parameter, name[:80], f"Use a comma-separated list of these values: {', '.join(valid)}.")
-    return names
 
 
 @route("GET /v1/overview", CACHE, headers=MISSING)

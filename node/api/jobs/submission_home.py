@@ -17,6 +17,7 @@ async def at_requested_home(context: RequestContext, handle_locally: LocalHandle
     """Handle a submission on the node in the parameter `home`, or by default on this node."""
     home = context.text("home") or context.services.node
     if home != context.services.node:
+        context.pins()  # The home node trusts this parameter in a forwarded request.
         # A forwarded request carries neither the caller's local account nor any header.
         if context.principal.account is not None:
             context.refuse("home", because="a local account can submit only on its own node")

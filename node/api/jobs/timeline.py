@@ -20,11 +20,11 @@ from node.api.jobs.job_list import fetch_summaries
 from node.base.errors import InvalidValue
 from node.history.segment_file import Query
 from scheduler.home.jobs import Job
-from scheduler.job_list import JobFilter
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition
-from scheduler.node_lanes import LANES_MAX, RECORDS_MAX, Bar, LaneQuery, Lanes
-from scheduler.partition_view import usable_partitions
+from scheduler.queries.job_list import JobFilter
+from scheduler.queries.node_lanes import LANES_MAX, RECORDS_MAX, Bar, LaneQuery, Lanes
+from scheduler.queries.partition_view import usable_partitions
 
 WINDOW_MAX_S = 7 * 86_400
 ARCHIVED_JOBS_MAX = 2_000

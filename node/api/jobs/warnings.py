@@ -64,7 +64,7 @@ async def _scheduler_warnings(context: RequestContext, owner: str, spec: JobSpec
     if warnings:
         for dependency in spec.queueing.after:
             home = issuing_home(services, dependency.job)
-            if home not in services.hosts.records.removed():
+            if home not in services.hosts.records.removed() and not services.hosts.records.is_dormant(home):
                 continue
             if await get_from(context, home, f"{PREFIX}jobs/{dependency.job}?count=0") is None:
                 break  # Each further request could wait for a timeout.

@@ -15,11 +15,12 @@ from node.api.framework.parameters import CACHE, OWNER, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import HISTORY, route
 from node.api.jobs.cluster_search import ClusterSearch
-from node.api.jobs.job_list import rows_by_id
-from node.api.jobs.search import COUNT, FIRST, read_names, read_owner, read_words
+from node.api.jobs.job_list import read_names, rows_by_id
+from node.api.jobs.list_rows import decode_summary
+from node.api.jobs.search import COUNT, FIRST, read_owner, read_words
 from node.api.schema.documents import JobSummaryDocument
 from node.base.errors import HomeUnreachable, NotFound
-from scheduler.job_search import JobSearch, WorkflowStep
+from scheduler.queries.job_search import JobSearch, WorkflowStep
 
 PRECEDENCE = ("running", "pending", "failed", "lost", "cancelled", "succeeded")
 """A workflow has the first of these states that any of its steps has."""
@@ -66,9 +67,6 @@ class WorkflowDocument(WorkflowSummaryDocument, frozen=True, kw_only=True):
 
     steps: list[WorkflowStepDocument]
     complete: bool
-
-
-_decode_summary = msgspec.json.Decoder(JobSummaryDocument).decode
 
 
 @route(
@@ -136,7 +134,7 @@ async def show_workflow(context: RequestContext) -> WorkflowDocument:
     names: dict[int, str] = {}
     shown: dict[str, WorkflowStepDocument] = {}
     for number, step_id in enumerate(sorted(steps.keys() & rows.keys())):
-        row = _decode_summary(rows[step_id])
+        row = decode_summary(rows[step_id])
         # A rerun omits the dependencies that were already satisfied.
         needs = shown[row.name].needs if row.name in shown else _needs(row, names)
         shown[row.name] = WorkflowStepDocument(id=row.id, name=row.name, state=row.state, tasks=row.tasks, needs=needs)
@@ -154,7 +152,7 @@ async def _requested_step(context: RequestContext) -> JobSummaryDocument:
         raise HomeUnreachable(context.missing[0], requested_id, "it is not responding")
     if not rows:
         raise unknown_job(context.services, requested_id)
-    job = _decode_summary(rows[min(rows)])
+    job = decode_summary(rows[min(rows)])
     if not job.asked.workflow:
         raise NotFound(f"Job {requested_id} is not a step of a workflow.")
     return job

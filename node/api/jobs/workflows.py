@@ -23,7 +23,9 @@ from node.api.jobs.job_routes import KEY_LENGTH_MAX, idempotency_key
 from node.api.jobs.rerun_changes import (
     describe_lost_increases,
     describe_old_copies,
+    require_same_shape,
     with_changes,
+    with_links,
     with_uploads,
     without_missed_deadlines,
 )
@@ -46,7 +48,6 @@ from scheduler.model.spec.queueing import DEPENDENCIES_MAX, Unmet
 from scheduler.settings.resubmission import as_submitted
 
 STEPS_MAX = 10_000
-APPEND_WARNING = "the cluster's upgrade is not complete, so this rerun appends to the earlier run's output files"
 
 
 class StepBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -73,6 +74,7 @@ class RerunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `hold` holds the first of the new jobs.
     `memory_bytes` and `time_limit_s` replace the values of the job in the path, but not those of other steps.
     `uploads` maps the digest of an upload to the digests that replace it. Only the job's owner can use it.
+    `workflow` has the corrected definitions for the steps that `failed` repeats. Only the job's owner can use it.
     """
 
     failed: bool = False
@@ -84,6 +86,7 @@ class RerunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     memory_bytes: int | None = None
     time_limit_s: float | None = None
     uploads: dict[str, tuple[str, ...]] = {}
+    workflow: WorkflowBody | None = None
 
 
 class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -102,33 +105,39 @@ class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 @route("POST /v1/workflows", STRICT, HOME, KEY, at=at_requested_home, status=201)
 async def submit_workflow(context: RequestContext, body: WorkflowBody) -> NamedJobsDocument:
     """Submit a workflow. If a step does not succeed, the steps that depend on it are cancelled."""
-    services = context.services
-    owner = context.principal.name
     workflow = secrets.token_hex(8)
     names = _dependency_order(body.jobs)
     positions = {name: position for position, name in enumerate(names)}
-    needs: list[tuple[int, ...]] = []
+    steps: list[Step] = []
     for name in names:
         dependencies = dict.fromkeys(body.jobs[name].needs)
-        needs.append(tuple(positions[dependency] for dependency in dependencies))
-    steps = [_step_spec(name, body.jobs[name], workflow) for name in names]
-    key = idempotency_key(context)
+        needs = tuple(positions[dependency] for dependency in dependencies)
+        steps.append(Step(_step_spec(name, body.jobs[name], workflow), needs))
+    ids, warnings = await _submit_steps(context, body, steps, idempotency_key(context))
+    jobs = dict(zip(names, ids, strict=True))
+    return NamedJobsDocument(jobs=jobs, home=context.services.node, **warning_fields(warnings[:WARNINGS_MAX]))
+
+
+async def _submit_steps(
+    context: RequestContext, body: WorkflowBody, steps: list[Step], key: str, check: Callable[[], None] = lambda: None
+) -> tuple[list[int], list[str]]:
+    """Admit and submit new or corrected steps. `check` runs after the admission, and can refuse them."""
+    requested = [step.spec for step in steps]
 
     async def commit(specs: list[JobSpec]) -> list[int]:
-        for position, step in enumerate(steps):
+        check()
+        for position, step in enumerate(requested):
             # A step that receives artifacts starts in its work directory, and not in the submitter's.
-            if step.script is None and any(steps[earlier].files.artifacts for earlier in needs[position]):
+            if step.script is None and any(body.jobs[name].job.files.artifacts for name in body.jobs[step.name].needs):
                 specs[position] = replace(specs[position], script=None)
-        return await services.jobs.submit_all(owner, specs, key, needs)
+        return await context.services.jobs.submit_all(context.principal.name, specs, key, steps)
 
     try:
-        ids, warnings = await admit(context, Work.JOB, steps, commit, submitter=body.submitter)
+        return await admit(context, Work.JOB, requested, commit, submitter=body.submitter)
     except InvalidValue as error:
         # Admission identifies a job by its position, as in `[2].image`, but the request has names.
-        field = re.sub(r"^\[(\d+)]", lambda match: f"jobs.{names[int(match[1])]}", error.field)
+        field = re.sub(r"^\[(\d+)]", lambda match: f"jobs.{requested[int(match[1])].name}", error.field)
         raise error.for_field(field) from None
-    jobs = dict(zip(names, ids, strict=True))
-    return NamedJobsDocument(jobs=jobs, home=services.node, **warning_fields(warnings[:WARNINGS_MAX]))
 
 
 def _dependency_order(steps: dict[str, StepBody]) -> list[str]:
@@ -214,13 +223,27 @@ def _requested_specs(context: RequestContext, body: RerunBody, steps: list[Step]
         specs[0] = replace(specs[0], queueing=replace(specs[0].queueing, hold=True))
     if body.requeue:
         return specs, warnings
-    output_keeping_specs = [keeping_output(spec, can_rename=home.machine.version.allows(8)) for spec in specs]
-    must_append = [spec.script for spec in output_keeping_specs] != [spec.script for spec in specs]
-    return output_keeping_specs, [*warnings, APPEND_WARNING] if must_append else warnings
+    return [keeping_output(spec) for spec in specs], warnings
+
+
+def _corrected_steps(context: RequestContext, body: RerunBody, table: JobTable, steps: list[Step]) -> list[Step]:
+    """Return a rerun's steps with their new definitions, linked to the steps that are not repeated."""
+    job = context.job
+    assert body.workflow is not None
+    if context.principal.name != job.owner:
+        raise NotPermitted(f"Cannot change the steps of job {job.id}. Only its owner can do that.")
+    if not job.spec.workflow:
+        raise Conflict(f"Cannot correct the steps of job {job.id}, because it is not part of a workflow.")
+    if body != RerunBody(failed=True, key=body.key, workflow=body.workflow):
+        raise InvalidValue("failed", body.failed, "Use `workflow` with `failed`, and without other changes.")
+    definitions = body.workflow.jobs
+    specs = {name: _step_spec(name, step, job.spec.workflow) for name, step in definitions.items()}
+    require_same_shape(table, job.spec.workflow, specs, {name: step.needs for name, step in definitions.items()})
+    return [step._replace(spec=with_links(specs[step.spec.name], step.spec)) for step in steps]
 
 
 def _describe_earlier_rerun(job_id: int, earlier: Job, body: RerunBody) -> str:
-    has_changes = body.memory_bytes is not None or body.time_limit_s is not None
+    has_changes = body.memory_bytes is not None or body.time_limit_s is not None or body.workflow is not None
     if has_changes and not earlier.finished:
         advice = f"to change its request, run `fofoca job cancel {earlier.id}` and repeat this command"
     else:
@@ -273,19 +296,26 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
                 same_ids=same_ids,
             )
 
-        async def commit(specs: list[JobSpec]) -> list[int]:
+        def require_same_plan() -> None:
             if not services.jobs.has_rerun(owner, body.key) and plan() != steps:
                 raise Conflict(f"Cannot rerun job {context.job.id}: its workflow has just changed. Try again.")
+
+        async def commit(specs: list[JobSpec]) -> list[int]:
+            require_same_plan()
             admitted = [step._replace(spec=spec) for spec, step in zip(specs, steps, strict=True)]
             return await _resubmit(services.jobs, owner, admitted, body.key)
 
         steps = plan()
-        requested, notes = _requested_specs(context, body, steps)
         table = related_jobs()
-        notes += describe_lost_increases(table, table[context.job.id], [step.spec for step in steps], requested)
-        work = requested[0] if len(requested) == 1 else requested
-        ids, warnings = await admit(context, Work.RERUN, work, commit, owner=owner)
-        warnings = [*warnings, *notes]
+        if body.workflow is not None:
+            corrected = _corrected_steps(context, body, table, steps)
+            ids, warnings = await _submit_steps(context, body.workflow, corrected, body.key, require_same_plan)
+        else:
+            requested, notes = _requested_specs(context, body, steps)
+            notes += describe_lost_increases(table, table[context.job.id], [step.spec for step in steps], requested)
+            work = requested[0] if len(requested) == 1 else requested
+            ids, warnings = await admit(context, Work.RERUN, work, commit, owner=owner)
+            warnings = [*warnings, *notes]
         table = related_jobs()
         warnings += [
             f"the tasks of job {array.id} that its aftercorr dependency cancelled were not submitted again "

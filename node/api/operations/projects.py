@@ -105,11 +105,13 @@ async def apply(context: RequestContext, body: ProjectBody) -> OperationDocument
         body,
         services=[replace(service, definition=service.definition | {"project": name}) for service in body.services],
     )
+    has_nat = context.services.admission.uses_nat and len(context.services.hosts.statuses()) > 1
     if context.flag("plan"):
-        plan = await evaluate(context, projects.check_project(owner, body))
+        plan = await evaluate(context, projects.check_project(owner, body, has_nat=has_nat))
         return Response(msgspec.json.encode(plan), media_type="application/json")
+    planning = projects.plan_deployment(name, owner, body, secrets.token_hex(8), has_nat=has_nat)
     try:
-        return await start(context, DEPLOYMENT, name, projects.plan_deployment(name, owner, body, secrets.token_hex(8)))
+        return await start(context, DEPLOYMENT, name, planning)
     except (ApiProblem, Conflict):
         await context.services.operations.record_failure(owner, name)
         raise

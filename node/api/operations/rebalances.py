@@ -93,7 +93,7 @@ async def rebalance(context: RequestContext, body: RebalanceBody, *, rebalancer:
     operation = None
     if plan.moves and not body.plan:
         await rebalancer.record(plan, is_automatic=False)
-        steps = steps_for(plan, secrets.token_hex(8), context.services.jobs.machine.version, is_automatic=False)
+        steps = steps_for(plan, secrets.token_hex(8), is_automatic=False)
         operation = await start(context, KIND, "the cluster", steps)
     return RebalanceDocument(**msgspec.structs.asdict(plan), operation=operation)
 

@@ -15,13 +15,13 @@ from node.api.framework.routes import route
 from node.api.operations.tracking import OperationDocument, start
 from node.api.storage.volume_transfers import check_volume_name
 from node.api.storage.volumes import require_volume
-from node.backup.volumes.runner import VolumeBackups
 from node.base.errors import Conflict, InvalidValue
+from node.features.backup.volumes.runner import VolumeBackups
 from node.operations.restores import VOLUMES_MAX, RestoreBody, plan_restore
 from scheduler.model.formatting import abbreviate_list
 
 if TYPE_CHECKING:
-    from node.backup.volumes.catalogue import BackupCatalogue
+    from node.features.backup.volumes.catalogue import BackupCatalogue
 
 _S3_URL = re.compile(r"https?://[A-Za-z0-9.:\[\]-]{1,255}(/[A-Za-z0-9_][A-Za-z0-9._-]{0,62}){1,8}")
 _S3_KEY = re.compile(r"[!-~]{1,256}")

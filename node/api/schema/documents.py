@@ -10,6 +10,7 @@ from typing import Any, NotRequired, TypedDict
 
 import msgspec
 
+from node.api.schema.power_documents import NodePowerDocument
 from node.base.security.tokens import Role
 from scheduler.home.aliases import JobAlias
 from scheduler.model.spec.gang import Gang, GangComponent
@@ -43,7 +44,7 @@ class NodeReservationDocument(msgspec.Struct, frozen=True, kw_only=True):
 class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A node, as seen by the responding node.
 
-    - `state`: alive, suspect, down, failed or left.
+    - `state`: alive, suspect, down, failed, left, asleep or starting.
     - `trouble`: a description of what the node currently cannot do. If it can do nothing, `accepting` is false.
     - `closed_for`: the operator's reason for cordoning or draining the node.
     - `suspect`: the evidence, if an array recently avoided the node because its tasks failed only there.
@@ -56,6 +57,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `reservations`: the current and future reservations, earliest first.
     - `stand_in`: the failover node that has taken over the jobs of this failed node.
     - `partitions`: the partitions that include the node. It is absent if there are none.
+    - `power`: absent unless the host has been switched off, or has been requested to.
     """
 
     name: str
@@ -87,6 +89,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     reservations: tuple[NodeReservationDocument, ...] = ()
     stand_in: str = ""
     partitions: list[str] | msgspec.UnsetType = msgspec.UNSET
+    power: NodePowerDocument | msgspec.UnsetType = msgspec.UNSET
 
 
 class NodeOrderDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -354,6 +357,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     workflow: str = ""
     original_job: int = 0
     sync_manifest: str = ""
+    artifacts: tuple[str, ...] = ()
 
 
 class WaitingDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -823,6 +827,7 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `definition`: the body that deploys the current version. It is present when one service is read without `wait_s`.
     - `starts`, `changes`: in a deployment plan, the number of additional instances and the fields that differ.
     - `would_fail`: in a deployment plan, the reason why the deployment would fail. It is absent if none is known.
+    - `pins`: in a deployment plan, the resolved registry tags as NAME:TAG@DIGEST, separated by semicolons.
     - `warnings`: possible mistakes in the deployment or in the placement of its instances.
     - `warning_codes`: in the response to a deployment, a code for each warning ("" for none).
     """
@@ -856,6 +861,7 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     monitoring: str | msgspec.UnsetType = msgspec.UNSET
     update_failure: str | msgspec.UnsetType = msgspec.UNSET
     definition: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
+    pins: str | msgspec.UnsetType = msgspec.UNSET
     would_fail: str | msgspec.UnsetType = msgspec.UNSET
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
     warning_codes: list[str] | msgspec.UnsetType = msgspec.UNSET
@@ -864,8 +870,8 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
 class ServiceVersionDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A stored version of a service.
 
-    - `outcome`: healthy if all its instances have been ready, failed if its rollout failed, and otherwise unproven.
-      A version also becomes unproven if an instance fails during its monitoring period.
+    - `outcome`: healthy if all its instances have been ready, failed if its rollout or its monitoring has failed, and
+      otherwise unproven.
     - `definition`: the body that deploys it, with the service's current `replicas` and `at_once`.
     """
 

@@ -66,7 +66,7 @@ class RegistryDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class PrunedDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """An image copy that a node removed, or would remove in a dry run."""
+    """An image copy or a cached layer that a node removed, or would remove in a dry run."""
 
     node: str
     digest: str

@@ -41,8 +41,8 @@ from scheduler.model.spec.script import Script
 from scheduler.model.spec.sizing import MemoryUnit
 from scheduler.model.task import Failure, Result
 from scheduler.placement.diagnosis import STARTING, UNREACHABLE
+from scheduler.queries.views import JobSummary, JobView, TaskView
 from scheduler.settings.imposed_constraints import constraint_sources
-from scheduler.views import JobSummary, JobView, TaskView
 
 WORDS_MAX = 20
 WORD_LENGTH_MAX = 100
@@ -172,6 +172,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         project=spec.project,
         original_job=spec.original_job,
         sync_manifest=manifest_digest(spec.files.uploads, spec.files.artifacts),
+        artifacts=spec.files.artifacts,
     )
 
 

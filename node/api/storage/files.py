@@ -50,9 +50,20 @@ async def list_files(context: RequestContext) -> list[FileDocument]:
 @route("POST /v1/files/missing")
 async def missing_files(context: RequestContext, body: DigestsDocument) -> DigestsDocument:
     """Return the digests that you still have to upload, and postpone the expiry of the others."""
+    return DigestsDocument(await context.services.files.missing(context.principal.name, _listed(body)))
+
+
+@route("POST /v1/files/expendable")
+async def mark_expendable(context: RequestContext, body: DigestsDocument) -> DigestsDocument:
+    """Allow the eviction of these archives when you reach your quota. Return those that the cluster has."""
+    located = await context.services.files.locate(context.principal.name, _listed(body), "expend")
+    return DigestsDocument(list(located))
+
+
+def _listed(body: DigestsDocument) -> list[str]:
     if len(body.digests) > DIGESTS_PER_QUERY:
         raise InvalidValue("digests", len(body.digests), f"List at most {DIGESTS_PER_QUERY:,} digests per request.")
-    return DigestsDocument(await context.services.files.missing(context.principal.name, body.digests))
+    return body.digests
 
 
 @route("PUT /v1/files/{digest}", status=201, body_type=BYTES)

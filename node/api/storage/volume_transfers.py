@@ -13,8 +13,8 @@ from node.api.framework.parameters import OF_USER, YES, Parameter
 from node.api.framework.request import RequestContext, read_body
 from node.api.framework.routes import BYTES, ResponseType, route
 from node.api.storage.volumes import require_volume
-from node.backup.volumes.runner import VolumeBackups
 from node.base.errors import Conflict, InvalidValue, NotFound
+from node.features.backup.volumes.runner import VolumeBackups
 from node.volumes.transfer import CHUNK_BYTES, NO_TRANSFER, Transfer, TransferDocument
 from node.volumes.transfers import VolumeTransfers
 from scheduler.model.errors import OperationNotAllowed
@@ -22,7 +22,7 @@ from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.risk import Risk, RiskCode
 
 if TYPE_CHECKING:
-    from node.backup.volumes.runner import VolumeBackups
+    from node.features.backup.volumes.runner import VolumeBackups
     from node.volumes.transfers import VolumeTransfers
 
 NEW_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,199}")
@@ -67,6 +67,7 @@ async def start(
             node = await services.volumes.destination(owner, name, body.node)
     else:
         node = require_volume(context, owner, name).node
+        services.hosts.require_awake(node)
         if body.kind == "import" and services.hosts.status(node).is_taken_over:
             raise Conflict(
                 f"Cannot import into the volume {name}: the host of {node} is unreachable. If it is permanently gone, "

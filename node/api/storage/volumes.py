@@ -13,11 +13,11 @@ from node.api.framework.parameters import CACHE, OF_USER, OWNER, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.rolling_cache import AGE_HEADER
 from node.api.framework.routes import MISSING, route
-from node.backup.volumes.runner import VolumeBackups
 from node.base.errors import Conflict, HostUnreachable, NotFound
-from scheduler.dependencies import SERVICE_KINDS, DataKind
+from node.features.backup.volumes.runner import VolumeBackups
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.risk import Risk, RiskCode
+from scheduler.queries.dependencies import SERVICE_KINDS, DataKind
 
 if TYPE_CHECKING:
     from node.volumes.registry import UserVolume
@@ -35,7 +35,7 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
     true if the node's host did not report the volume. `stopping` lists the tasks of `used_by` that are shutting down.
     `job_names` has the name of the service or job of each task in `used_by`. `id` stays the same when the volume
     moves, and differs for a later volume of the same name. `backup` is the state of its backups, and `backup_unix_s` is
-    the time of the latest one.
+    the time of the latest one. `asleep` is true if the host is switched off on purpose.
     """
 
     name: str
@@ -46,6 +46,7 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
     was: str = ""
     missing: bool = False
     unreachable: bool = False
+    asleep: bool = False
     lost: bool = False
     stopping: list[str] = []
     job_names: dict[str, str] = {}
@@ -77,6 +78,7 @@ async def list_volumes(context: RequestContext, *, backups: VolumeBackups) -> li
         volume.key: msgspec.structs.replace(
             _basic_document(volume),
             unreachable=volume.node not in cached_nodes,
+            asleep=context.services.hosts.status(volume.node).is_asleep,
             lost=context.services.hosts.status(volume.node).is_removed,
         )
         for volume in entries
@@ -108,6 +110,7 @@ async def remove(context: RequestContext) -> VolumeDocument:
     dry_run = context.flag("dry_run")
     volume = require_volume(context, owner, name)
     node = volume.node
+    context.services.hosts.require_awake(node)
     taken_over = context.services.hosts.status(node).is_taken_over
     if lost and (
         taken_over or (node != context.services.node and context.services.homes.status(node).state != "alive")

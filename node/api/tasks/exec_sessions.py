@@ -9,7 +9,7 @@ can use it.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from functools import partial, update_wrapper
 from typing import Any
 
@@ -64,6 +64,8 @@ from scheduler.settings.user_bounds import check_freeze
 
 SUSPENSION_TIMEOUT_S = 4.0
 OFFSET_MAX = 1 << 62
+SOURCE_STALL_S = 30.0
+"""The time without output after which a transfer from a session fails."""
 HOME_EXTRA_TIMEOUT_S = 2.0
 """Extra time for the call to the home node, so that its own call to the executing node times out first and the error
 names the right node.
@@ -94,6 +96,19 @@ class ControlBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
     rows: int = 0
     columns: int = 0
     signal: str = ""
+
+
+class SourceBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The source of a session's input, which is either the output of another `session` or the archive `digest`."""
+
+    session: str = ""
+    digest: str = ""
+
+
+class StoredOutputDocument(msgspec.Struct, frozen=True):
+    """The archive that a session's command has written."""
+
+    digest: str
 
 
 class _Open(msgspec.Struct, frozen=True, array_like=True):
@@ -246,6 +261,50 @@ async def read(context: RequestContext) -> Response:
     return Response(output.stdout + output.stderr, media_type=BYTES)
 
 
+@route("POST /v1/sessions/{session}/feed")
+async def feed(context: RequestContext, body: SourceBody) -> InputTakenDocument:
+    """Send another session's output or one of your archives as the command's whole input, within the cluster."""
+    await _call_session(context, _WRITE, "write")  # Checks the target before the source is consumed.
+    if bool(body.session) == bool(body.digest):
+        raise InvalidValue("session", body.session, "Give either a session or a digest.")
+    if body.session:
+        chunks = _output(context, body.session)
+    else:
+        _, chunks = await context.services.files.open(context.principal.name, body.digest)
+    offset = 0
+    async for chunk in chunks:
+        offset = await _call_session(context, _WRITE, "write", data=chunk, offset=offset)
+    return InputTakenDocument(await _call_session(context, _WRITE, "write", offset=offset, ended=True))
+
+
+@route("POST /v1/sessions/{session}/store", status=201)
+async def store(context: RequestContext) -> StoredOutputDocument:
+    """Store the command's whole output, which must be a tar archive, like an upload."""
+    chunks = _output(context, context.path("session"))
+    await _call_session(context, _WRITE, "write", ended=True)
+    digest, _ = await context.services.files.add(context.principal.name, chunks)
+    return StoredOutputDocument(digest)
+
+
+async def _output(context: RequestContext, session: str) -> AsyncIterator[bytes]:
+    """Yield the stdout of a session. Raises CallerError if its command fails or stalls."""
+    offset = 0
+    error_bytes = 0
+    while True:
+        output = await _call_session(
+            context, _READ, "read", session, offset=offset, stderr=error_bytes, wait_s=SOURCE_STALL_S
+        )
+        offset += len(output.stdout)
+        error_bytes += len(output.stderr)
+        yield output.stdout
+        if output.exit_code == 0:
+            return
+        if output.exit_code is not None:
+            raise CallerError(f"The source's command failed with exit code {output.exit_code}.")
+        if not (output.stdout or output.stderr):
+            raise CallerError(f"The source's command wrote nothing for {SOURCE_STALL_S:g} s.")
+
+
 @route("POST /v1/sessions/{session}")
 async def control(context: RequestContext, body: ControlBody) -> DoneDocument:
     """Resize the session's terminal, or send a signal to its command."""
@@ -296,9 +355,9 @@ async def _set_frozen(context: RequestContext, frozen: bool, *, suspends: bool =
 
 
 async def _call_session(
-    context: RequestContext, method: Method[_Use, CallResponse], step: str, **fields: Any
+    context: RequestContext, method: Method[_Use, CallResponse], step: str, session: str = "", **fields: Any
 ) -> CallResponse:
-    token, _, node = context.path("session").partition("~")
+    token, _, node = (session or context.path("session")).partition("~")
     if len(token) != 32 or not node:
         raise NotFound("Session not found.")
     request = _Use(token, context.principal.name, step, **fields)

@@ -11,8 +11,8 @@ from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.base.notation.task_ranges import format_ranges
-from scheduler.failure_groups import FailureGroup, FailureGroups
 from scheduler.model.ranges import index_ranges
+from scheduler.queries.failure_groups import FailureGroup, FailureGroups
 
 EXAMPLES_MAX = 10
 NODES_MAX = 3

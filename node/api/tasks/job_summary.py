@@ -11,7 +11,7 @@ from node.api.framework.forward import get_from
 from node.api.framework.request import RequestContext
 from node.peers.rpc import call_all
 from scheduler.home.jobs import Job
-from scheduler.views import HeldTask
+from scheduler.queries.views import HeldTask
 
 NODES_MAX = 32
 FINISHED_MAX = 1000

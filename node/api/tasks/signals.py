@@ -21,13 +21,13 @@ from node.base.errors import CallerError, InvalidValue, PeerError
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.runtime.protocol import SignalTarget
 from node.peers.method import DECIMAL, Method, msgpack
-from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.job import JobSpec, State
 from scheduler.model.ranges import ranges_contain
 from scheduler.model.spec import life
 from scheduler.model.task import AllocationId
-from scheduler.views import TaskView
+from scheduler.queries.job_list import JobFilter, ShownTasks
+from scheduler.queries.views import TaskView
 
 SIGNALS = (*life.SIGNALS, "KILL", "STOP", "TSTP")
 

@@ -40,7 +40,7 @@ from node.base.errors import NotFound, PeerRefused, PeerUnreachable
 from node.containers.runtime.protocol import STREAMS
 from scheduler.model.spec.queueing import UNIX_MAX_S
 from scheduler.model.task import ATTEMPT_HISTORY_MAX, AllocationId, Result
-from scheduler.views import TaskView
+from scheduler.queries.views import TaskView
 
 PIECE_BYTES_DEFAULT = 1 << 20
 LINES_MAX = 1_000_000
@@ -268,9 +268,10 @@ class _TaskLog:
         except (PeerUnreachable, PeerRefused):  # refused: a different node now has that address
             if not attempt.finished or self._services.hosts.status(attempt.node).responds:
                 raise
-            self._record_gap(
-                attempt.result, f"node {attempt.node}, which stores the output, is unreachable or has left the cluster"
-            )
+            reason = f"node {attempt.node}, which stores the output, is unreachable or has left the cluster"
+            subject = f"node {attempt.node}, which stores the output,"
+            reason = self._services.hosts.records.power.describe_absence(attempt.node, subject) or reason
+            self._record_gap(attempt.result, reason)
             return LogPiece(b"", self._offset, ended=True)
         self._gaps += [msgspec.structs.replace(gap, attempt=attempt.number) for gap in piece.gaps]
         if piece.ended and attempt.result is not None and attempt.result.written is not None:

@@ -17,9 +17,9 @@ from node.api.framework.routes import route
 from node.base.config.addresses import split_address
 from node.base.errors import Conflict, InvalidValue, NotFound
 from node.base.security.tokens import check_user_name
-from node.gateway.ingress.caddy_config import AccountBinding, Certificate
-from node.gateway.ingress.caddy_process import PORTS
-from node.gateway.ingress.directory import (
+from node.features.ingress.caddy_config import AccountBinding, Certificate
+from node.features.ingress.caddy_process import PORTS
+from node.features.ingress.directory import (
     ACCOUNT_BINDINGS,
     ROOT_CERTIFICATE,
     UPLOADED,
@@ -30,7 +30,7 @@ from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.spec.ingress import HOST_NAME
 
 if TYPE_CHECKING:
-    from node.gateway.ingress.directory import IngressDirectory
+    from node.features.ingress.directory import IngressDirectory
 
 Pem = Annotated[str, msgspec.Meta(max_length=64 << 10)]
 Names = Annotated[tuple[str, ...], msgspec.Meta(max_length=100)]

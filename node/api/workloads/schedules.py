@@ -19,10 +19,12 @@ from node.api.jobs.admission import Work, admit
 from node.api.jobs.admission_context import SubmissionBody
 from node.api.schema.job_schema import JobBody, job_spec
 from node.api.workloads.service_routes import owner_and_name
+from node.base.errors import InvalidValue
 from scheduler.model.events import ControlSchedule, ScheduleStep
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import warning_fields
 from scheduler.model.schedule import Missed, Overlap, Schedule, ScheduleView
+from scheduler.model.service import service_key
 from scheduler.settings.change import repetition
 
 
@@ -41,7 +43,8 @@ class RunDocument(msgspec.Struct, frozen=True, kw_only=True):
 class ScheduleDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A schedule and its last ten runs.
 
-    `doing` is what a due run is waiting for. `source` holds the original crontab lines.
+    `doing` is what a due run is waiting for. `source` holds the original crontab lines. `from_service` is the service
+    whose image the runs use.
     """
 
     name: str
@@ -58,18 +61,23 @@ class ScheduleDocument(msgspec.Struct, frozen=True, kw_only=True):
     command: list[str]
     runs: list[RunDocument]
     source: str = ""
+    from_service: str | msgspec.UnsetType = msgspec.UNSET
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
     warning_codes: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class ScheduleBody(SubmissionBody, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """A job body with a schedule."""
+    """A job body with a schedule.
+
+    With `from_service`, the full name of a service, each run gets that service's current image, variables and secrets.
+    """
 
     every: str
     timezone: str = "UTC"
     overlap: Overlap = Overlap.SKIP
     missed: Missed = Missed.LAST
     source: str = ""
+    from_service: str = ""
 
 
 @route("GET /v1/schedules", OWNER)
@@ -103,6 +111,8 @@ async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
     owner, name = owner_and_name(context)
     requested = job_spec(body, prefix="", escaped=b"\\u" in await context.body())
     is_test = context.flag("test")
+    if body.from_service:
+        requested = _with_image_of_service(context, requested, service_key(owner, body.from_service))
 
     async def commit(specs: list[JobSpec]) -> ScheduleView:
         (spec,) = specs
@@ -120,6 +130,7 @@ async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
             overlap=body.overlap,
             missed=body.missed,
             source=body.source,
+            service=body.from_service,
         )
         return await context.services.jobs.set_schedule(
             schedule, new=context.flag("new"), test=is_test, by=context.principal.name
@@ -129,6 +140,16 @@ async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
         context, Work.SCHEDULE, requested, commit, owner=owner, dry_run=is_test, submitter=body.submitter
     )
     return replace(document(view), **warning_fields(warnings))
+
+
+def _with_image_of_service(context: RequestContext, spec: JobSpec, key: str) -> JobSpec:
+    """Return a job with the image and project of a service, so that it is admitted like its runs."""
+    context.services.jobs.machine.version.require(9, "--from-service")
+    if spec.image:
+        raise InvalidValue("image", spec.image, "Omit it, because the runs use the image of the service.")
+    service = context.services.services.show(key).service
+    source = service.spec_of(service.version) or service.versions[-1].spec
+    return replace(spec, image=source.image, project=source.project)
 
 
 @route("DELETE /v1/schedules/{name}", OF_USER)
@@ -184,7 +205,7 @@ def document(view: ScheduleView) -> ScheduleDocument:
         next_unix_s=view.next_unix_s or None,
         doing=view.doing,
         keeper=schedule.keeper,
-        image=schedule.spec.image,
+        image="" if schedule.service else schedule.spec.image,
         command=list(schedule.spec.words),
         runs=[
             RunDocument(
@@ -196,4 +217,5 @@ def document(view: ScheduleView) -> ScheduleDocument:
             for run in schedule.runs
         ],
         source=schedule.source,
+        from_service=schedule.service or msgspec.UNSET,
     )

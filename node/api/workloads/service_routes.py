@@ -16,7 +16,7 @@ import trio
 
 from fofoca.routes import API
 from node.api.framework.forward import at_controller, fan_out
-from node.api.framework.parameters import OF_USER, OWNER, WAIT, YES, Parameter
+from node.api.framework.parameters import OF_USER, OWNER, PINS, WAIT, YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.jobs.admission import Work, admit
@@ -27,6 +27,8 @@ from node.api.schema.partial_spec import changed_spec, fields_of
 from node.api.schema.render import to_document
 from node.api.schema.service_definition import definition
 from node.base.errors import InvalidValue
+from node.images.reference import join_stack
+from node.images.tag_lookup import TagLookup
 from scheduler.model.events import RemoveService, RollBackService, ScaleService
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobKind, JobSpec, State
@@ -157,7 +159,9 @@ async def list_versions(context: RequestContext) -> list[ServiceVersionDocument]
     versions = []
     for version in service.versions:
         outcome = "healthy" if version.well else "unproven"
-        if version.number == service.failed:
+        has_failed_trial = version.on_trial and not version.well
+        has_failed_update = version.number == service.version and bool(service.update_failure)
+        if version.number == service.failed or has_failed_trial or has_failed_update:
             outcome = "failed"
         version_document = ServiceVersionDocument(
             number=version.number,
@@ -170,7 +174,7 @@ async def list_versions(context: RequestContext) -> list[ServiceVersionDocument]
     return versions
 
 
-@route("PUT /v1/services/{name}", OF_USER, _PLAN, _SHARED, responses=(ResponseType(ServiceDocument),))
+@route("PUT /v1/services/{name}", OF_USER, _PLAN, _SHARED, PINS, responses=(ResponseType(ServiceDocument),))
 @route("PATCH /v1/services/{name}", OF_USER, _PLAN, _SHARED, _LIKE, responses=(ResponseType(ServiceDocument),))
 async def deploy(context: RequestContext, body: ServiceBody) -> Any:
     """Create or update a service. With `?plan=1`, only report what would happen.
@@ -188,6 +192,9 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
     else:
         key = _key_to_deploy(context, spec)
     owner, _, name = key.rpartition("/")
+    # `always` is also the default, which falls back to the last known image.
+    must_check_tag = (fields_of(content).get("deploy") or {}).get("pull") == "always"
+    lookup = TagLookup(context.pins())
 
     async def commit(specs: list[JobSpec]) -> ServiceView:
         caller = context.principal
@@ -205,6 +212,8 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
             operator=caller.operator,
             like=original_name,
             retained=_version_in_project(context, key),
+            must_check_tag=must_check_tag,
+            lookup=lookup,
         )
         return await _with_consent(
             context, key, specs[0], lambda shared: deploy_spec(by=caller.name, shared_volumes=shared)
@@ -221,6 +230,8 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
                 change = Change(requested, old)
             view, warnings = await admit(context, Work.SERVICE, change, commit, owner=owner)
         fields = {"warnings": msgspec.UNSET} | warning_fields([*view.warnings, *warnings])
+        if is_plan and lookup.resolved and services.machine.version.allows(9):
+            fields["pins"] = join_stack(list(dict.fromkeys(lookup.resolved)))
         return msgspec.structs.replace(document(context, view), would_fail=view.would_fail or msgspec.UNSET, **fields)
 
     # The controller may run the previous release, which would reject a newer feature as an unknown field.

@@ -22,17 +22,17 @@ from node.api.schema.documents import SiteDocument, SiteIncidentDocument, SiteSt
 from node.api.schema.render import to_document
 from node.base.errors import NotPermitted, UnknownSite
 from node.base.security.tokens import Role
-from node.gateway.proxy.catalogue import Catalogue
-from node.gateway.proxy.site_builder import build_site
-from node.gateway.proxy.site_request import Busy, SiteRequest, busy_s, check
-from node.gateway.sites.directory import SiteDirectory
+from node.features.gateway.proxy.catalogue import Catalogue
+from node.features.gateway.proxy.site_builder import build_site
+from node.features.gateway.proxy.site_request import Busy, SiteRequest, busy_s, check
+from node.features.gateway.sites.directory import SiteDirectory
 from scheduler.model.job import JobSpec
 from scheduler.model.site import SiteStatistics, SiteView
 from scheduler.model.spec_size import SERVICE_BYTES_MAX, check_total_size
 from scheduler.sites.hosts import REVERSE_PROXY, with_declared_hosts
 
 if TYPE_CHECKING:
-    from node.gateway.sites.directory import SiteDirectory
+    from node.features.gateway.sites.directory import SiteDirectory
 
 KEY_LENGTH_MAX = 64
 ASLEEP = Parameter("asleep", YES, "do not start the site until its first request")

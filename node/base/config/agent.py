@@ -21,6 +21,7 @@ from node.base.config.host import USERS_SOCKET, HostSection
 from node.base.config.ledger import LedgerSection
 from node.base.config.limits import LimitsSection
 from node.base.config.notify import NotifySection
+from node.base.config.power import PowerSection
 from node.base.config.resources import ResourcesSection
 from node.base.config.section import Section, known_entries
 from node.base.config.sections import (
@@ -64,6 +65,7 @@ class AgentConfig:
     security: SecuritySection = field(default_factory=SecuritySection)
     limits: LimitsSection = field(default_factory=LimitsSection)
     hooks: HooksSection = field(default_factory=HooksSection)
+    power: PowerSection = field(default_factory=PowerSection)
     door: GatewaySection = field(default_factory=GatewaySection)
     events: EventsSection = field(default_factory=EventsSection)
     log: LoggingSection = field(default_factory=LoggingSection)

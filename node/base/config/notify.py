@@ -20,6 +20,11 @@ class NotifySection(
         unset="all addresses except this host's own, loopback, link-local, reserved and cloud metadata addresses",
         trade_off="A service in these networks may trust a request because it comes from this host.",
     )
+    use_proxy: bool = setting(
+        False,
+        "Whether webhooks follow the agent's `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`, as registry pulls do.",
+        trade_off="This node must resolve the receiver's name, because the proxy is given the checked address.",
+    )
     sendmail: str | None = setting(
         None,
         "The program that sends mail. It is run as `sendmail -i -- ADDRESS`.",

@@ -460,6 +460,12 @@ class ImagesSection(Section, name="images", about="How this node stores and buil
         low=1 << 20,
         high=1 << 50,
     )
+    layer_cache_bytes_max: int = setting(
+        10 << 30,
+        "Maximum size of the layers that are cached for later pulls. They use only free space within `disk_bytes_max`.",
+        low=0,
+        high=1 << 50,
+    )
     share_files: bool = setting(
         True,
         "Whether a new image reuses the identical files of stored images, as hard links.",
@@ -506,16 +512,24 @@ class SchedulingSection(
         pattern=POLICY_PATTERN,
         expected=POLICY_CHOICES,
     )
+    submit_rule: str | None = setting(
+        None,
+        "Your own Python function that changes or refuses each submitted or updated job, as `MODULE:FUNCTION`.",
+        unset="no rule",
+        trade_off="A job's home node applies its own rule, so set the same one on all nodes.",
+        pattern=r"\w+(\.\w+)*:\w+",
+        expected="MODULE:FUNCTION, such as site:rule",
+    )
     policy_directory: str = setting(
         "/etc/fofoca/policies",
-        "Directory with the module of a `MODULE:FUNCTION` policy. The agent executes that module, so only root should "
-        "be able to change it.",
+        "Directory with the modules of `policy` and `submit_rule`. The agent executes them, so only root should "
+        "be able to change them.",
         **PATH,
     )
     queue_policy: str = setting(
         "easy",
         "Which jobs can be backfilled when the first pending job does not fit. `fcfs` allows none. `easy` allows jobs "
-        "that do not delay the best-ranked job that waits for each node. `conservative` also protects the first "
+        "that do not delay the first job that waits for each node. `conservative` also protects the first "
         "reservations_max jobs.",
         trade_off="The queue leader uses its own value, so set this and the next two settings to the same values on "
         "all nodes.",

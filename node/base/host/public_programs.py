@@ -13,13 +13,13 @@ import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
+from fofoca.local_process import PRIVATE_DIRECTORIES
 from node.base.errors import NodeError
 from node.base.host.slurm_commands import SLURM_COMMANDS
 
 PACKAGES = ("cluster", "fofoca", "node", "scheduler", "sim")
 DEPENDENCIES = ("click", "cryptography", "msgpack", "msgspec", "psutil", "pyyaml", "rich", "sortedcontainers")
 """The distributions that the user-facing programs need. The agent needs more."""
-PRIVATE_IN_JOBS = ("/tmp", "/run", "/dev/shm")  # noqa: S108
 DISK_RESERVE_BYTES = 1 << 30
 """The disk space that must remain free for jobs. The modules are not copied if less would remain."""
 PROGRAMS_DIRECTORY = "bin"
@@ -151,7 +151,7 @@ def is_usable_in_jobs(path: Path) -> bool:
 
 def _hidden_in_jobs(path: Path) -> bool:
     """Return whether a private directory hides this path from jobs that run on the host's file system."""
-    return any(path.resolve().is_relative_to(private) for private in PRIVATE_IN_JOBS)
+    return any(path.resolve().is_relative_to(private) for private in PRIVATE_DIRECTORIES)
 
 
 def _is_version(python: str) -> bool:

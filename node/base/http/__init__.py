@@ -1,5 +1,5 @@
 """Low-level HTTP/1.1 code that the API server, its client and the gateway share.
 
 `heads.py` parses message heads, `connections.py` accepts connections and shuts them down gracefully, `streams.py`
-provides buffered and pooled connections, and `trust.py` creates TLS client contexts.
+provides buffered and pooled connections, and `outbound.py` has the rules for requests to outside servers.
 """

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 
-PRIVATE_DIRECTORIES = ("/tmp", "/run", "/dev/shm")  # noqa: S108 (names only, never written to)
+from fofoca.local_process import PRIVATE_DIRECTORIES
 
 
 def private_directory_warnings(directory: str, files: Mapping[str, str]) -> Iterator[str]:

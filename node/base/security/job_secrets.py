@@ -7,7 +7,7 @@ from typing import TypeVar
 
 import msgspec
 
-from cluster.encryption import KeyRing
+from cluster.gossip.encryption import KeyRing
 from node.base.errors import InvalidValue, NodeError
 from node.base.security.secret_box import SecretBox
 from scheduler.model.job import JobSpec

@@ -17,7 +17,7 @@ from typing import Annotated
 
 import msgspec
 
-from cluster.encryption import KEY_BYTES, KEYS_MAX
+from cluster.gossip.encryption import KEY_BYTES, KEYS_MAX
 from node.base.errors import InvalidConfig
 from node.base.host.durable_file import closing_fd, write_durably
 from scheduler.text_encoding import decode_text

@@ -15,7 +15,7 @@ import os
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
-from cluster.encryption import KeyRing, derive_key
+from cluster.gossip.encryption import KeyRing, derive_key
 
 NONCE_BYTES = 12
 

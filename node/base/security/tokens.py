@@ -22,7 +22,7 @@ from enum import StrEnum
 
 import msgspec
 
-from cluster.encryption import derive_key
+from cluster.gossip.encryption import derive_key
 from node.base.errors import ExpiredToken, ForgedToken, InvalidValue, MalformedToken
 from node.base.plain_text import TOKEN_PREFIX
 from scheduler.model.spec.user import HostUser

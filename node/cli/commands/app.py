@@ -61,8 +61,8 @@ def _print_application(application: ApplicationDocument) -> None:
 @click.argument("file", type=click.Path(dir_okay=False))
 def check(file: str) -> None:
     """Validate a catalogue file before you install it on a node. This command does not connect to a node."""
-    from node.gateway.proxy.catalogue import read_catalogue
-    from node.gateway.proxy.site_builder import find_faults
+    from node.features.gateway.proxy.catalogue import read_catalogue
+    from node.features.gateway.proxy.site_builder import find_faults
 
     catalogue = read_catalogue(file)
     if faults := find_faults(catalogue):

@@ -55,13 +55,9 @@ def cluster(context: click.Context, as_json: bool) -> None:
 def show(as_json: bool) -> None:
     """Show how many host failures the cluster tolerates, what their effect would be, and the cluster version."""
     agents = connect.agents()
-    status = agents.get_cluster().json()
+    status = agents.get_cluster(copies=1, links=1).json()
     copies = single_copies.fetch(agents)
     version_status = status.get("version")
-    if version_status and version_status["active"] >= 8:  # Older agents reject the parameter `links`.
-        status = agents.get_cluster(copies=1, links=1).json()
-    elif "archived_jobs" in status:
-        status = agents.get_cluster(copies=1).json()
     if as_json:
         output.print_json(status if copies is None else {**status, "single_copies": copies})
     else:

@@ -22,8 +22,8 @@ from scheduler.core.clock import format_time
 from scheduler.model.formatting import abbreviate_list
 
 if TYPE_CHECKING:
-    from node.backup.archive import Archive, BackupSummary, ClusterBackup
     from node.base.config.agent import AgentConfig
+    from node.features.backup.archive import Archive, BackupSummary, ClusterBackup
 
 TIMEOUT_S = 900.0
 PASSPHRASE_LENGTH_MIN = 8
@@ -62,10 +62,10 @@ def backup(
     uploads, artifacts or task logs. This command works with and without high availability, and requires the admin
     role. With high availability, a majority of the etcd members must be reachable, even with --partial.
     """
-    from node.backup import archive
-    from node.backup.missing import needed_archives
-    from node.backup.summary import summarize
     from node.cli.commands.file_backup import save_files
+    from node.features.backup import archive
+    from node.features.backup.missing import needed_archives
+    from node.features.backup.summary import summarize
 
     if not os.path.isdir(file.parent):
         raise CommandError(f"Cannot write {file}: the directory {file.parent} does not exist. Create it first.")
@@ -124,9 +124,9 @@ def restore(
 
     Jobs submitted after the backup are lost, and tasks that finished after the backup run again.
     """
-    from node.backup.restore import require_readable, require_restorable
-    from node.backup.summary import summarize
     from node.base.config import agent
+    from node.features.backup.restore import require_readable, require_restorable
+    from node.features.backup.summary import summarize
     from node.peers.joining import host_setup
 
     writes_config = not keep_config and part == 1 and not check
@@ -178,7 +178,7 @@ def restore(
 
 def _save(file: Path, chunks: Iterable[bytes], passphrase: str) -> ClusterBackup:
     """Write a backup and return its contents. It replaces an older one only after it has been verified."""
-    from node.backup import archive
+    from node.features.backup import archive
 
     verified: list[ClusterBackup] = []
 
@@ -194,7 +194,7 @@ def _save(file: Path, chunks: Iterable[bytes], passphrase: str) -> ClusterBackup
 
 def _require_replaceable(file: Path) -> None:
     """Raise CommandError if the backup would replace other data, such as its own passphrase file."""
-    from node.backup.archive import MAGIC, STREAM_MAGIC
+    from node.features.backup.archive import MAGIC, STREAM_MAGIC
 
     if not os.path.exists(file):
         return
@@ -209,8 +209,8 @@ def _require_replaceable(file: Path) -> None:
 
 
 def _find_saved(files: Path | None, summary: BackupSummary) -> set[Archive]:
-    from node.backup.missing import needed_archives
     from node.cli.commands.file_backup import find_saved
+    from node.features.backup.missing import needed_archives
 
     if files is None:
         return set()
@@ -229,9 +229,9 @@ def _restore_data(
     from node.agent import removal
     from node.agent.data_directory import DataDirectory
     from node.agent.earlier_formats import backed_up_files
-    from node.backup import restore as restoring
-    from node.backup.archive import BackupError
     from node.cli.commands.file_backup import restore_files
+    from node.features.backup import restore as restoring
+    from node.features.backup.archive import BackupError
     from node.history import segment_file
     from node.ledger.factory import in_use
     from node.peers.joining import host_setup
@@ -269,7 +269,7 @@ def _start_cluster(contents: ClusterBackup, config: AgentConfig, path: Path, as_
 
 @contextmanager
 def _explain_failure(summary: str) -> Iterator[None]:
-    from node.backup.archive import BackupError
+    from node.features.backup.archive import BackupError
 
     try:
         yield
@@ -281,7 +281,7 @@ def _explain_failure(summary: str) -> Iterator[None]:
 
 def _read_backup(file: Path, passphrase_file: Path | None) -> tuple[ClusterBackup, Iterable[bytes]]:
     """Verify a backup. Return its contents, and the segments of its job archive, which are read on demand."""
-    from node.backup import archive
+    from node.features.backup import archive
 
     with file.open("rb") as opened:
         archive.require_backup(opened.peek(len(archive.MAGIC)))
@@ -311,7 +311,7 @@ def _report(
     *,
     has_images: bool = False,
 ) -> None:
-    from node.backup.missing import find_stranded
+    from node.features.backup.missing import find_stranded
 
     counts = summary.counts
     parts = summary.parts

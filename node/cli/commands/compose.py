@@ -13,7 +13,7 @@ import click
 
 from fofoca.documents import ProjectDocument, ServiceDocument
 from fofoca.routes import API
-from node.base.errors import ApiProblem, ClientError
+from node.base.errors import ApiProblem, ClientError, InvalidValue
 from node.base.plain_text import printable
 from node.cli import interactive as session
 from node.cli import output
@@ -114,6 +114,7 @@ class UpCommand(click.Command):
     help="Serve the published PORT (default 80) at https://HOST through the ingress, instead of publishing it.",
 )
 @build_option
+@click.option("--pull", type=click.Choice(["always", "missing", "never"]), help="Override each service's pull_policy.")
 @click.option("--force-recreate", is_flag=True, help="Replace the named services, or all, even if unchanged.")
 @no_deps_option
 @orphans_option
@@ -123,6 +124,7 @@ def up(
     services: tuple[str, ...],
     scale: tuple[str, ...],
     ingress: tuple[str, ...],
+    pull: str | None,
     plan: bool,
     remove_orphans: bool,
     **flags: bool,
@@ -138,6 +140,7 @@ def up(
             services=services,
             scale=scale,
             ingress=ingress,
+            pull=pull,
             plan=plan,
             remove_orphans=remove_orphans,
             flags=flags,
@@ -149,6 +152,7 @@ def _deploy(
     services: Sequence[str],
     scale: Sequence[str],
     ingress: Sequence[str],
+    pull: str | None,
     plan: bool,
     remove_orphans: bool,
     flags: dict[str, bool],
@@ -159,15 +163,17 @@ def _deploy(
     if flags["no_deps"]:
         selected = [service for service in selected if service in named]
     names = selected or file.enabled()
-    replicas = {name: file.replicas(name) for name in names}
-    replicas.update(_scale(project, names, assignment) for assignment in scale)
+    scaled = dict(_scale(project, names, assignment) for assignment in scale)
+    replicas = {name: _replicas(project, name, scaled.get(name)) for name in names}
     if flags["wait"]:
         flags["detach"] = False
     rolls_back = flags["rollback_on_failure"]
     if rolls_back and flags["detach"]:
         raise CommandError("--rollback-on-failure must wait for the services. Omit --detach, or add --wait.")
     words = [f"--{flag.replace('_', '-')}" for flag in ("detach", "copy_folders", "shared_volumes") if flags[flag]]
-    deployments = [project.deployment(name, [*words, f"--replicas={replicas[name]}"]) for name in names]
+    if pull:
+        words.append(f"--pull={pull}")
+    deployments = [_translate(project, name, [*words, f"--replicas={replicas[name]}"]) for name in names]
     for warning in move_ports_to_ingress({deployment.name: deployment.body for deployment in deployments}, ingress):
         _note(f"warning: {warning}")
     substitutes = project.build(names, always=flags["build"], plan=plan)
@@ -185,6 +191,33 @@ def _deploy(
     if plan:
         for name in removed:
             print(f"{name}:\n  remove")
+
+
+def _translate(project: Project, name: str, words: Sequence[str]) -> Deployment:
+    try:
+        return project.deployment(name, words)
+    except (InvalidValue, click.BadParameter) as error:
+        reason = error.format_message() if isinstance(error, click.BadParameter) else str(error)
+        raise CommandError(f"{', '.join(project.file.paths)}: services.{name}: {reason}") from None
+
+
+def _replicas(project: Project, name: str, scaled: int | None) -> int:
+    """Return the number of instances after `up`. `scaled` is the number in --scale. Warn if this undoes a scaling."""
+    in_file = project.file.replicas(name)
+    if scaled is not None:
+        return scaled
+    if project.file.declared_replicas(name) or project.file.is_global(name) or name not in project.deployed:
+        return in_file
+    status = project.deployed[name]
+    current = status["replicas"] or status.get("stopped_replicas", in_file)
+    if project.file.flag("keep_scale"):
+        return current
+    if current > in_file:
+        _note(
+            f"warning: {name} goes from {current} instances to 1, because the file sets no number. To keep the "
+            "current number, add `x-fofoca: {keep_scale: true}` at the top level of the file."
+        )
+    return in_file
 
 
 def _scale(project: Project, names: Sequence[str], text: str) -> tuple[str, int]:
@@ -385,7 +418,10 @@ def ps(services: tuple[str, ...]) -> list[ProjectMember]:
 @click.option("--tail", "-n", type=click.IntRange(0), metavar="N", help="Start with the last N lines of each instance.")
 @click.option("--since", metavar="WHEN", help="Show only output since this time: 10m, 16:30 or 2027-01-31T16:30.")
 @click.option("--timestamps", "-t", is_flag=True, help="Print a timestamp on each line.")
-def logs(services: tuple[str, ...], follow: bool, tail: int | None, since: str | None, timestamps: bool) -> None:
+@click.option("--previous", is_flag=True, help="Show only the output of each instance's attempt before the newest.")
+def logs(
+    services: tuple[str, ...], follow: bool, tail: int | None, since: str | None, timestamps: bool, previous: bool
+) -> None:
     """Print the output of services, sorted by time. Each line begins with the service and the instance's job ID.
 
     For a service that ran once, such as a migration, the output of its latest run is printed.
@@ -393,12 +429,14 @@ def logs(services: tuple[str, ...], follow: bool, tail: int | None, since: str |
     project = Project.selected()
     agents = connect.agents()
     outputs = log_command.output_names(follow, only_stdout=False, only_stderr=False)
-    options = log_command.LogOptions(agents, outputs, tail, log_command.since_option(since), attempt=0, follow=follow)
+    attempt: int | str = log_command.PREVIOUS if previous else 0
+    options = log_command.LogOptions(agents, outputs, tail, log_command.since_option(since), attempt, follow)
     tasks = log_command.ProjectTasks(services=[], job_streams=[])
     for name in project.select(services):
         if name in project.deployed:
             full_name = project.deployed[name]["name"]
             tasks.services.append(log_command.ServiceTasks(options, full_name, owner=None, prefix=f"{name} "))
+        if name in project.deployed or previous:
             continue
         query: dict[str, Any] = {
             "name": qualified_name(project.name, name),
@@ -492,7 +530,7 @@ def _session_command(project: Project, body: dict[str, Any], *, is_typed: bool) 
     if body.get("argv"):
         return list(body["argv"])
     arguments = list(body.get("arguments", ()))
-    if not is_typed or project.file.is_strict():
+    if not is_typed or project.file.flag("strict"):
         return session.image_command(connect.agents(), body["image"], arguments)
     with suppress(CommandError):  # The image is needed only for the warning.
         if session.image_command(connect.agents(), body["image"], arguments) != arguments:

@@ -14,12 +14,12 @@ from pathlib import Path
 import click
 
 from fofoca.routes import API
-from node.backup.archive import Archive
 from node.base.errors import ApiProblem
 from node.base.host.durable_file import sync_directory
 from node.cli import output
 from node.cli.progress import with_progress
 from node.command_support import connect
+from node.features.backup.archive import Archive
 from node.files.store import archive_path
 
 TIMEOUT_S = 3600.0

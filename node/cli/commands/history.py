@@ -85,8 +85,9 @@ def _parse_day(option: str, text: str | None, default: float) -> float:
 
 
 def _processors(nodes: list[NodeDocument]) -> int:
-    """Return the total number of whole allocatable cores on live nodes."""
-    return sum(node["allocatable"]["cpu_milli"] // 1000 for node in nodes if node["state"] == "alive")
+    """Return the total number of whole allocatable cores on live and sleeping nodes."""
+    usable = (node for node in nodes if node["state"] in ("alive", "asleep", "starting"))
+    return sum(node["allocatable"]["cpu_milli"] // 1000 for node in usable)
 
 
 class TaskExport:

@@ -272,6 +272,7 @@ def remove(names: tuple[str, ...]) -> None:
 def prune(unused_for: str, keep_last: int | None, dry_run: bool) -> PruneDocument:
     """Remove unused images from all nodes: images without a name, and copies that also exist on another node.
 
+    Layers that were cached from registries are removed too.
     With --keep-last, the older tags of each name are also removed, unless a task uses them.
     """
     unused_for_s = int(parse_duration(unused_for, "unused-for"))

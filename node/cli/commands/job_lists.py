@@ -67,7 +67,7 @@ SEARCH_STATES = frozenset({"waiting", "unschedulable"})
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def jobs(last: int | None, count_by: str | None, quiet: bool, wide: bool, as_json: bool, **options: Any) -> None:
-    """List your jobs. Operators see the jobs of all users. Home nodes whose jobs are missing are named on stderr.
+    """List your jobs. Operators see the jobs of all users. Nodes whose jobs are missing are named on stderr.
 
     On a terminal, running and pending jobs come first, followed by the 15 jobs that finished most recently.
     Only a terminal gets the NODES column. In a script, read `nodes` from --json.

@@ -11,8 +11,19 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from fofoca.documents import AskedDocument, ExplanationDocument, FailureDocument, JobDocument, TaskDocument
+from fofoca.documents import (
+    AskedDocument,
+    ExplanationDocument,
+    FailureDocument,
+    FailureGroupDocument,
+    FailuresDocument,
+    GangAmountDocument,
+    JobDocument,
+    NodeShareDocument,
+    TaskDocument,
+)
 from fofoca.ranks import task_label
+from fofoca.transport.agents import Agents
 from node.agent.notify.advice import advice, summarize_usage
 from node.base.errors import ApiProblem
 from node.base.notation.task_ranges import format_ranges
@@ -22,9 +33,7 @@ from node.cli.arguments import JOB_TASKS, READ_JOB_TASKS, JobTasks
 from node.cli.bulk import change_each, for_each, raise_if_failed
 from node.cli.compact_table import table_width, wide_option
 from node.cli.explanation import cause_lines, conclusion_lines, place_lines
-from node.cli.job_failures import FAILED_STATES, failure_group_lines, fetch_failures
 from node.cli.job_names import UNFINISHED
-from node.cli.job_size import describe_layouts, describe_size
 from node.cli.summaries import ROWS_MAX, job_summary
 from node.command_support import connect
 from node.command_support.exit_codes import TEMPORARY_FAILURE, CommandError
@@ -45,6 +54,8 @@ TEXT_SHOWN_MAX = 400
 TASKS_EXPLAINED_MAX = 20
 FORECAST_WAIT_S = 3.0
 OPTIONAL_COLUMNS = ("HEALTH", "PEAK", "ROW")
+
+FAILED_STATES = ("failed", "lost")
 
 
 @click.command(short_help="Show jobs and their tasks.")
@@ -342,3 +353,89 @@ def _reason(task: TaskDocument) -> str:
     if task.get("health_reason"):
         return f"{task['health']}: {task['health_reason']}"
     return str(task["reason"])
+
+
+def fetch_failures(agents: Agents, job: JobDocument) -> FailuresDocument | None:
+    """Return the grouped failures of an array, or None if it has none."""
+    if "array" not in job.get("asked", {}) or not any(map(job["counts"].get, FAILED_STATES)):
+        return None
+    return agents.get_job_failures(job["id"], indices=1).json()
+
+
+def failure_group_lines(job_id: int, failures: FailuresDocument) -> Iterator[str]:
+    yield "Failures by cause:"
+    for group in failures["groups"]:
+        tasks = "1 task" if group["count"] == 1 else f"{group['count']:,} tasks"
+        yield printable(f"  {tasks}{_describe_nodes(group)}: {group['reason']}{_describe_line(group)}")
+        first, *others = map(task_label, group["examples"])
+        if group["count"] > len(group["examples"]):
+            others.append("...")
+        also = f"  # also {', '.join(others)}" if others else ""
+        yield f"    fofoca logs {job_id}.{first}{also}"
+    if failures["ungrouped"]:
+        yield f"  {failures['ungrouped']:,} more with other causes"
+
+
+def _describe_nodes(group: FailureGroupDocument) -> str:
+    if group["node_count"] > len(group["nodes"]):
+        return f" on {group['node_count']:,} nodes"
+    return f" on {', '.join(group['nodes'])}" if group["nodes"] else ""
+
+
+def _describe_line(group: FailureGroupDocument) -> str:
+    if not group["last_line"]:
+        return ", with various messages" if group["lines_differ"] else ""
+    prefix = ", such as" if group["lines_differ"] else ""
+    return f"{prefix}: {group['last_line']}"
+
+
+def describe_size(request: AskedDocument) -> str:
+    gang = request.get("flexible")
+    if gang is None:
+        ceiling = _amounts({"memory_bytes": request.get("retry_memory_bytes", 0)})
+        growth = f", and up to {ceiling} if it runs out of memory" if ceiling else ""
+        return f"Each task requests {_amounts(request)}{growth}"
+    nodes = gang.get("nodes", 1)
+    node_range = _counted(nodes, "node")
+    if gang.get("nodes_max", 0) > nodes:
+        node_range = f"{nodes} to {gang['nodes_max']} nodes"
+    tasks = gang.get("tasks") or gang.get("gpus", 0) * gang.get("tasks_per_gpu", 0)
+    if tasks:
+        sentences = [f"It requests {_counted(tasks, 'task')} on {node_range}"]
+    else:
+        sentences = [f"It requests {node_range} with {_counted(gang.get('tasks_per_node', 1), 'task')} each"]
+    per_task = gang.get("per_task")
+    if task_amounts := _amounts(request if per_task is None else per_task):
+        sentences.append(f"Each task requests {task_amounts}")
+    if per_task is not None and _amounts(request) != task_amounts:
+        sentences.append(f"Each node provides at least {_amounts(request)}")
+    if gang.get("gpus"):
+        sentences.append(f"The total of GPUs is {gang['gpus']}")
+    return ". ".join(sentences)
+
+
+def describe_layouts(tasks: Sequence[TaskDocument], *, is_array: bool) -> Iterator[str]:
+    """Yield a line for each gang that has been placed, and for each task whose memory was raised."""
+    for task in tasks:
+        if memory_bytes := task.get("raised_memory_bytes"):
+            size = _amounts({"memory_bytes": memory_bytes})
+            yield f"Task {task['index']} ran out of memory, so its request was raised to {size}"
+        if task.get("layout") and task["state"] != "pending":
+            title = f"Layout of element {task['index']}" if is_array else "Layout"
+            shares = (
+                f"{_counted(share['tasks'], 'task')} on {share['node']} ({_amounts(share)})" for share in task["layout"]
+            )
+            yield f"{title}: {', '.join(shares)}"
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"1 {noun}" if count == 1 else f"{count} {noun}s"
+
+
+def _amounts(size: AskedDocument | GangAmountDocument | NodeShareDocument) -> str:
+    from scheduler.model.resources import format_amount  # slow import that job listings do not need
+
+    basic = {"cpu": size.get("cpu_milli", 0), "memory": size.get("memory_bytes", 0)}
+    amounts = [format_amount(name, amount) for name, amount in basic.items() if amount]
+    amounts += [f"{count} {name}" for name, count in size.get("extra", {}).items()]
+    return ", ".join(amounts)

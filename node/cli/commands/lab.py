@@ -83,6 +83,7 @@ def lab() -> None:
     "--online", is_flag=True,
     help="Give nodes and containers this machine's outside access and DNS, and allow images from Docker Hub.",
 )  # fmt: skip
+@click.option("--power", is_flag=True, help="Let the agents switch nodes off and on, as `fofoca node sleep` does.")
 def up(
     nodes: int,
     cpu: str,
@@ -93,9 +94,10 @@ def up(
     ha: bool | None,
     protected: bool,
     online: bool,
+    power: bool,
 ) -> None:
     """Start a lab and wait until all nodes can reach each other."""
-    from node.gateway.proxy.catalogue import read_catalogue
+    from node.features.gateway.proxy.catalogue import read_catalogue
     from node.lab import control
     from node.lab.configuration import NodeShape
     from node.lab.hosts import LabPlan, has_etcd
@@ -110,7 +112,7 @@ def up(
     if catalogue is not None:
         read_catalogue(catalogue)  # Reject an invalid file before any node starts.
         catalogue = str(Path(catalogue).resolve())
-    shape = NodeShape(parse_cpu(cpu, "cpu"), parse_size(memory, "memory"), overcommit, overcommit, catalogue)
+    shape = NodeShape(parse_cpu(cpu, "cpu"), parse_size(memory, "memory"), overcommit, overcommit, catalogue, power)
     with progress_line(SLOW_S) as progress:
         started_lab = control.up(LabPlan(nodes, runtime, shape, protected=protected, online=online), progress)
     count = "1 node is up" if nodes == 1 else f"{nodes} nodes are up"

@@ -6,15 +6,15 @@ import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
 import click
 from click.shell_completion import CompletionItem
 
-from fofoca.documents import JobDocument, ServiceDocument
+from fofoca.documents import JobDocument, PreviousAttemptDocument, ServiceDocument
 from fofoca.ranks import is_gang_array, task_label
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, InvalidValue
@@ -32,6 +32,8 @@ from node.command_support.waiting import is_retryable
 from scheduler.model.ranges import index_ranges, size
 
 EXPLAINED_MAX = 3
+PREVIOUS = "previous"
+CRASH_LINES = 10
 ENDED_MAX = 10
 """The number of most recently finished instances to show for a service that has no current instances."""
 
@@ -81,7 +83,7 @@ def logs(
 
     For a service, the lines of all instances are sorted by time and prefixed with the instance's job ID. --follow
     includes new instances. Lines are also sorted by time for sites (such as b:u:shop:1), and for jobs when you use
-    --tail, --since or --timestamps.
+    --tail, --since or --timestamps. If an instance was restarted, the reason and its last lines follow on stderr.
 
     If a task ran more than once, the command prints the newest attempt that wrote any output. --follow includes later
     attempts. If some output is no longer stored, the command reports it on stderr and exits with code 74.
@@ -96,7 +98,7 @@ def logs(
             source = READ_JOB_TASKS.convert(target, param=None, ctx=None)
         else:
             status = target
-    selected_attempt: int | str = "previous" if previous else attempt or 0
+    selected_attempt: int | str = PREVIOUS if previous else attempt or 0
     options = LogOptions(
         agents=agents,
         outputs=output_names(follow, only_stdout, only_stderr),
@@ -106,10 +108,9 @@ def logs(
         follow=follow,
     )
     if isinstance(source, str):
-        if task is not None or selected_attempt:
+        if task is not None or attempt is not None:
             raise click.UsageError(
-                "--task, --attempt and --previous apply only to jobs. "
-                "Run `fofoca service show` to find the job IDs of a service."
+                "--task and --attempt apply only to jobs. Run `fofoca service show` to find the job IDs of a service."
             )
         kind = SiteTasks if ":" in source else ServiceTasks
         print_timed(options, timestamps, kind(options, source, owner, status=status))
@@ -241,7 +242,10 @@ class ServiceTasks(Iterable[TimedStream]):
     def _new_streams(self, jobs: set[int]) -> Iterator[TimedStream]:
         for job in sorted(jobs - self._seen_jobs):
             self._seen_jobs.add(job)
-            yield from self.options.task_streams(job, 0, f"{self.prefix}{job}")
+            if self.options.attempt == PREVIOUS and _previous_attempt(self.options.agents, job) is None:
+                print(f"fofoca: Instance {job} of {self.name} has no previous attempt.", file=sys.stderr)
+            else:
+                yield from self.options.task_streams(job, 0, f"{self.prefix}{job}")
 
 
 @dataclass
@@ -342,8 +346,31 @@ def print_timed(options: LogOptions, timestamps: bool, tasks: Iterable[TimedStre
         streams = follow(streams, printer, lambda: None)
     else:
         print_existing(streams, printer)
+        if isinstance(tasks, ServiceTasks | ProjectTasks) and not options.attempt and options.since_unix_s is None:
+            _explain_restarts(options, streams)
     _exit_if_incomplete(streams)
     return not any(stream.offset for stream in streams)
+
+
+def _previous_attempt(agents: Agents, job_id: int) -> PreviousAttemptDocument | None:
+    task = agents.get_job(job_id).json()["tasks"][0]
+    return task["previous"][-1] if task["previous"] else None
+
+
+def _explain_restarts(options: LogOptions, streams: Sequence[TimedStream]) -> None:
+    """Print why instances were restarted, with the last lines of their previous attempts, on standard error."""
+    restarted = {stream.job_id: stream for stream in streams if stream.newest > 1}
+    for job_id, stream in islice(restarted.items(), EXPLAINED_MAX):
+        previous = _previous_attempt(options.agents, job_id)
+        if previous is None:
+            continue
+        number = previous["attempt"]
+        print(f"fofoca: {stream.label}: Attempt {number} failed: {printable(previous['reason'])}", file=sys.stderr)
+        if previous["result"] is not None and stream.attempt != number and options.tail != 0:
+            last_lines = replace(options, attempt=number, tail=CRASH_LINES).task_streams(job_id, 0, stream.label)
+            for earlier in last_lines:
+                earlier.descriptor = 2
+            print_existing(last_lines, Printer(timestamps=True))
 
 
 def _print_raw(options: LogOptions, job_id: int, tasks: list[int], labelled: bool) -> bool:
@@ -410,7 +437,7 @@ def _readable_tasks(options: LogOptions, job: JobDocument) -> tuple[list[int], i
     tasks = job["tasks"]
     # An earlier or later attempt can be on another node.
     other_attempts = len(tasks) == 1 or options.attempt or options.since_unix_s is not None
-    unreachable = set() if other_attempts else _unreachable_nodes(options.agents)
+    unreachable = {} if other_attempts else _unreachable_nodes(options.agents)
     skipped: dict[str, list[int]] = {}
     readable = []
     for task in tasks:
@@ -423,16 +450,20 @@ def _readable_tasks(options: LogOptions, job: JobDocument) -> tuple[list[int], i
         which = f"{noun} {format_ranges(tuple(index_ranges(sorted(indices))))}"
         if is_gang_array(job):
             which = f"{noun} {','.join(map(task_label, indices))}"
-        print(f"fofoca: Node {node} is unreachable, so the output of {which} is missing.", file=sys.stderr, flush=True)
+        is_asleep = unreachable[node] == "asleep"
+        message = f"Node {node} is {'asleep' if is_asleep else 'unreachable'}, so the output of {which} is missing."
+        advice = f" Wake it with `fofoca node wake {node} --wait`." if is_asleep else ""
+        print(f"fofoca: {message}{advice}", file=sys.stderr, flush=True)
     return readable, len(tasks) - len(readable)
 
 
-def _unreachable_nodes(agents: Agents) -> set[str]:
-    """Return the unreachable nodes. A host that has been renamed is not among them, because it still has its output."""
+def _unreachable_nodes(agents: Agents) -> dict[str, str]:
+    """Return the states of the unreachable nodes. A renamed host is not among them, because it still has its output."""
     with suppress(ApiProblem):  # the requests for the output then report any unreachable node
         nodes = agents.list_nodes().json()
         identities = {node["name"]: {node.get("number"), node.get("address")} - {None, ""} for node in nodes}
         reachable = {node["name"] for node in nodes if node["state"] in ("alive", "suspect")}
         in_use = {identity for name in reachable for identity in identities[name]}
-        return {name for name in identities if name not in reachable and identities[name].isdisjoint(in_use)}
-    return set()
+        absent = (node for node in nodes if node["name"] not in reachable)
+        return {node["name"]: node["state"] for node in absent if identities[node["name"]].isdisjoint(in_use)}
+    return {}

@@ -76,7 +76,8 @@ def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, wide: b
             return
         print_nodes(listed, width)
         if name:
-            print_tasks(agents, name, width)
+            if listed[0]["state"] not in ("asleep", "starting"):
+                print_tasks(agents, name, width)
         elif note := fault_tolerance_note(agents):
             click.echo(note, err=True)
 
@@ -160,6 +161,8 @@ def print_node(agents: Agents, node: NodeDocument, width: int) -> None:
     *_, notes = _node_row(node, omitted=_extra_counts(node))
     if notes:
         print(printable(f"notes: {notes}"))
+    if node["state"] in ("asleep", "starting"):
+        return
     if node["state"] != "alive":
         print_tasks(agents, name, width)
         return
@@ -379,7 +382,9 @@ def _node_row(node: NodeDocument, omitted: Collection[str] = ()) -> list[Any]:
     notes = []
     if node.get("leader"):
         notes.append("queue leader")
-    if node.get("draining"):
+    if power_note := _power_note(node):
+        notes.append(power_note)
+    elif node.get("draining"):
         notes.append("draining" if node.get("containers") else "drained")
     elif not node.get("accepting", True) and not node.get("trouble") and node["state"] not in ("failed", "left"):
         notes.append("cordoned")
@@ -411,6 +416,15 @@ def _node_row(node: NodeDocument, omitted: Collection[str] = ()) -> list[Any]:
         node.get("containers", 0),
         ", ".join(notes),
     ]
+
+
+def _power_note(node: NodeDocument) -> str:
+    power = node.get("power")
+    if power is None:
+        return ""
+    if power["state"] in ("draining", "drained", "stopping") and node["state"] == "alive":
+        return "about to reboot" if power["request"] == "reboot" else "about to sleep"
+    return power["error"]
 
 
 def _format_reservation(window: NodeReservationDocument) -> str:

@@ -15,8 +15,8 @@ from fofoca.transport.agents import Agents
 from node.cli import output
 from node.cli.commands.nodes import print_nodes
 from node.cli.compact_table import OMIT, UNLIMITED, print_compact, table_width, truncate, wide_option
-from node.cli.job_list import ACTIVE_STATES, REQUEST_COLUMNS, active_first, print_compact_jobs, request_cells
-from node.cli.job_search import SearchUnsupported, search
+from node.cli.job_list import ACTIVE_STATES, REQUEST_COLUMNS, print_compact_jobs, request_cells
+from node.cli.job_search import search
 from node.command_support import connect
 
 MS_PER_HOUR = 3_600_000
@@ -70,16 +70,7 @@ def _active_jobs(
     """Return the newest `count` unfinished jobs, and the number of all of them."""
     states = ",".join(ACTIVE_STATES)
     order = {"sort": "activity"} if running_first else {"reverse": 1}
-    try:
-        found = search(agents, state=states, count=count, waits_for=waits_for, cache=cache, **order)
-    except SearchUnsupported:
-        listed = agents.list_jobs(state=states)
-        jobs = [job for job in reversed(listed.json()) if job["state"] in ACTIVE_STATES]
-        if waits_for:
-            jobs = [job for job in jobs if job.get("waits_for") == waits_for]
-        if running_first:
-            jobs = active_first(jobs)
-        return _ActiveJobs(jobs[:count], len(jobs), listed.missing)
+    found = search(agents, state=states, count=count, waits_for=waits_for, cache=cache, **order)
     document = found.json()
     return _ActiveJobs(document["jobs"], document["total"]["jobs"], found.missing)
 

@@ -63,6 +63,8 @@ _print_runs = output.Table[RunDocument](
 
 def _print_schedule(status: ScheduleDocument) -> None:
     print(summary(status))
+    if "from_service" in status:
+        print(printable(f"runs with the image, variables and secrets of {status['from_service']}"))
     _print_runs(status["runs"])
 
 
@@ -136,12 +138,19 @@ def create(
             advice = "The next run tries again." if option == "retries" else "Use a shared directory or --volume."
             raise click.UsageError(f"--{option} cannot be combined with --every. {advice}")
     given_times = {name: value for name, value in times.items() if value}
-    body = job_body.build_submission(command, options) | given_times
+    service = given_times.pop("from-service", "")
+    if times["from-service"] is not None and not (service and command):
+        raise click.UsageError("--from-service needs the name of a service, and a command after --.")
+    if service:
+        body = job_body.body_of(command, options) | given_times
+        body["from_service"] = connect.agents().get_service(service).json()["name"]
+    else:
+        body = job_body.build_submission(command, options) | given_times
     body.setdefault("timezone", local_timezone())
     flags = {"new": not options["name"], "strict": options["strict"], "test": test}
     query = {name: 1 for name, enabled in flags.items() if enabled}
     name = body.get("name", "job")
-    if not options["image"]:
+    if not (options["image"] or service):
         body = job_body.with_submitter(body, Path(), options["export"])
     with job_body.errors_with_option_names(command, body):
         status = job_body.send(lambda sent: connect.agents().put_schedule(name, sent, **query).json(), body)

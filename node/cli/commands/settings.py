@@ -26,7 +26,8 @@ from scheduler.core.clock import format_time
 from scheduler.text_encoding import BadText, parse_json
 
 _NAME_LISTS = "users accounts nodes qos groups denied_accounts allowed_qos denied_qos partitions coordinators"
-LISTS = {**dict.fromkeys((*_NAME_LISTS.split(), "service_users", "preempts"), ","), "constraints": ";"}
+_NAME_LISTS += " service_users preempts excluded_nodes excluded_partitions"
+LISTS = {**dict.fromkeys(_NAME_LISTS.split(), ","), "constraints": ";"}
 """The separator for each field that holds a list."""
 DURATIONS = (
     "time_limit_max",
@@ -41,6 +42,10 @@ DURATIONS = (
     "service_stop_grace_max",
     "batch_lost_grace",
     "schedule_lost_grace",
+    "idle",
+    "boot_timeout",
+    "stop_timeout",
+    "retry",
 )
 RESOURCE_LISTS = (
     "resources_max",
@@ -51,6 +56,7 @@ RESOURCE_LISTS = (
     "run_minutes_max",
     "job_resources_min",
     "account_resources_max",
+    "spare",
 )
 """The fields that hold an amount for each resource."""
 FILE_BYTES_MAX = 16 << 20
@@ -81,7 +87,7 @@ def settings() -> None:
     """Manage cluster-wide settings.
 
     The kinds are partition, account, user, association, qos, licence, reservation, ranking, preemption, policy,
-    safety and volumes.
+    safety, power and volumes.
 
     \b
     fofoca settings set licence/matlab count=5
@@ -95,6 +101,7 @@ def settings() -> None:
     fofoca settings set preemption/default mode=freeze run_min=1m
     fofoca settings set policy/default require_association=true services=operators stop_grace_max=30s
     fofoca settings set safety/default refuse_risky=true
+    fofoca settings set power/default enabled=true idle=10m spare=cpu=16
     fofoca settings set volumes/ssd size_max=100G constraints=disk=ssd accounts=physics
     """
 

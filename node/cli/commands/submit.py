@@ -19,6 +19,12 @@ from node.command_support.repeated_commands import require_own_process
 @click.command(cls=job.JobCommand)
 @job.options
 @click.option("--file", "workflow", metavar="FILE", type=click.Path(), help="Submit the workflow in this TOML file.")
+@click.option(
+    "--rerun",
+    metavar="ID",
+    type=click.IntRange(min=1),
+    help="With --file, submit only the steps that did not succeed in the workflow of this job.",
+)
 @job.sync_option
 @job.pip_option
 @click.option("--wait", is_flag=True, help="Wait for the job to finish, and exit with code 1 unless it succeeded.")
@@ -34,10 +40,16 @@ from node.command_support.repeated_commands import require_own_process
     help="Action to take if a run is due while the previous run is still active.",
 )
 @click.option("--missed", type=click.Choice(["last", "none"]), help="Which missed runs to start after an outage.")
+@click.option(
+    "--from-service",
+    metavar="NAME",
+    help="Run a schedule with this service's current image, variables and secrets.",
+)
 @connect.connection_options
 def submit(
     command: tuple[str, ...],
     workflow: str | None,
+    rerun: int | None,
     pip: tuple[str, ...],
     as_json: bool,
     test_only: bool,
@@ -46,6 +58,7 @@ def submit(
     timezone: str | None,
     overlap: str | None,
     missed: str | None,
+    from_service: str | None,
     **given: Any,
 ) -> None:
     """Submit a job to any node and print its ID. Everything after `--` is the command.
@@ -68,9 +81,10 @@ def submit(
     """
     if wait or given.get("sync"):
         require_own_process()
-    times = {"every": every, "timezone": timezone, "overlap": overlap, "missed": missed}
+    times = {"every": every, "timezone": timezone, "overlap": overlap, "missed": missed, "from-service": from_service}
     if pip and (workflow is not None or every is not None):
-        raise click.UsageError("--pip cannot be combined with --file or --every. Use an image with the packages.")
+        raise click.UsageError("--pip cannot be combined with --file or --every. Use a step's `pip` key, or an image.")
+    _require_file(rerun, workflow)
     if wait and (test_only or every is not None):
         raise click.UsageError("--wait cannot be combined with --test-only or --every, which start no job.")
     if workflow is not None:
@@ -81,7 +95,7 @@ def submit(
             "--export": given["export"],
         }
         incompatible |= {f"--{name}": value for name, value in times.items()}
-        ids = _submit_workflow(workflow, given, incompatible, as_json)
+        ids = _submit_workflow(workflow, given, incompatible, as_json, rerun)
         finish(ids, os.path.dirname(workflow) or ".", wait=wait)
         return
     if every is not None:
@@ -106,6 +120,11 @@ def submit(
     finish([accepted["id"]], ".", wait=wait)
 
 
+def _require_file(rerun: int | None, workflow: str | None) -> None:
+    if rerun is not None and workflow is None:
+        raise click.UsageError("--rerun requires --file. To repeat a job unchanged, use `fofoca job rerun`.")
+
+
 def _create_schedule(
     command: tuple[str, ...], given: dict[str, Any], times: dict[str, str | None], *, test_only: bool, as_json: bool
 ) -> None:
@@ -118,13 +137,15 @@ def _create_schedule(
         print(summary(schedule_status, dry_run=test_only))
 
 
-def _submit_workflow(path: str, given: dict[str, Any], incompatible: dict[str, Any], as_json: bool) -> list[int]:
+def _submit_workflow(
+    path: str, given: dict[str, Any], incompatible: dict[str, Any], as_json: bool, rerun: int | None
+) -> list[int]:
     from node.cli.workflow_file import submit_workflow
 
     for name, value in incompatible.items():
         if value:
             raise click.UsageError(f"--file cannot be combined with {name}.")
-    accepted = submit_workflow(path, given)
+    accepted = submit_workflow(path, given, rerun)
     output.print_warnings(accepted)
     if as_json:
         output.print_json(accepted["jobs"])

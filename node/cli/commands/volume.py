@@ -41,6 +41,8 @@ volume.add_command(volume_backup.restore)
 
 
 def _note(listed: VolumeDocument) -> str:
+    if listed.get("asleep"):
+        return f"{listed['node']} is asleep; run `fofoca node wake {listed['node']}` to read the volume"
     backup_unix_s = listed.get("backup_unix_s")
     if backup_unix_s and volumes.is_unavailable(listed):
         age = output.age(backup_unix_s)

@@ -11,10 +11,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from node.cli.compose import service as translation
+from node.cli.compose import loading
 from node.cli.compose.builds import read_build
-from node.cli.compose.extension import is_strict
+from node.cli.compose.extension import project_flag
 from node.cli.compose.mounts import disposable_volumes
+from node.cli.compose.service import command_words
 from node.cli.compose.values import ComposeFieldError, ComposeFile, interpolate
 from node.cli.image_build import Build
 from node.cli.options import project
@@ -52,16 +53,16 @@ class Outline:
             raise CommandError(f"{misnamed}: The name of a Compose file must end in .yaml or .yml.")
         self.paths = list(paths)
         with self._errors():
-            self._loaded = translation.load_project(paths, in_project)
+            self._loaded = loading.load_project(paths, in_project)
         self.project = str(self._loaded.variables[project.VARIABLE])
-        self._keys = {translation.normalize_name(key): key for key in self._loaded.shared}
+        self._keys = {loading.normalize_name(key): key for key in self._loaded.shared}
         self._shared = {name: self._loaded.shared[key] for name, key in self._keys.items()}
-        self.services = translation.sort_by_dependencies(paths[0], self._shared)
+        self.services = loading.sort_by_dependencies(paths[0], self._shared)
         """The names of all services, in dependency order."""
 
     def require(self, typed: str) -> str:
         """Return the normalized name of a service that the user typed."""
-        name = translation.normalize_name(typed)
+        name = loading.normalize_name(typed)
         if name not in self._keys:
             raise CommandError(
                 f"{self.paths[0]}: Service {typed!r} not found.{did_you_mean(name, self.services)} The file defines "
@@ -71,7 +72,7 @@ class Outline:
 
     def enabled(self) -> list[str]:
         """Return the services that the active profiles select, in dependency order."""
-        enabled = translation.enabled_services(self.paths[0], self._shared, self._loaded.variables)
+        enabled = loading.enabled_services(self.paths[0], self._shared, self._loaded.variables)
         return [service for service in self.services if service in enabled]
 
     def with_dependencies(self, names: Iterable[str]) -> list[str]:
@@ -79,35 +80,46 @@ class Outline:
         selected = set(names)
         for name in reversed(self.services):
             if name in selected:
-                selected.update(translation.dependencies_of(self._shared[name]))
+                selected.update(loading.dependencies_of(self._shared[name]))
         return [service for service in self.services if service in selected]
 
     def dependencies(self, name: str) -> list[str]:
-        return translation.dependencies_of(self._shared[name])
+        return loading.dependencies_of(self._shared[name])
 
     def replicas(self, name: str) -> int:
         """Return the number of instances that the file requests for a service."""
-        deploy = self._field(name, "deploy")
-        replicas = deploy.get("replicas") if isinstance(deploy, dict) else None
-        given = replicas or self._field(name, "scale") or "1"
+        given = self.declared_replicas(name) or "1"
         if not str(given).isdecimal():
             raise CommandError(f"{self.paths[0]}: services.{name}: {given!r} is not a valid number of instances.")
         return int(given)
+
+    def declared_replicas(self, name: str) -> Any:
+        deploy = self._field(name, "deploy")
+        replicas = deploy.get("replicas") if isinstance(deploy, dict) else None
+        return replicas or self._field(name, "scale")
+
+    def is_global(self, name: str) -> bool:
+        deploy = self._field(name, "deploy")
+        return isinstance(deploy, dict) and deploy.get("mode") == "global"
+
+    def always_builds(self, name: str) -> bool:
+        return bool(self._field(name, "pull_policy") == "build")
 
     def entrypoint(self, name: str) -> list[str] | None:
         """Return the entrypoint that the file sets for a service, or None if the image's applies."""
         value = self._field(name, "entrypoint")
         with self._errors():
-            return None if value is None else translation.command_words(value)
+            return None if value is None else command_words(value)
 
-    def is_strict(self) -> bool:
+    def flag(self, key: str) -> bool:
+        """Return a setting of the top-level `x-fofoca`."""
         file = ComposeFile(Path(self.paths[0]).parent, self._loaded.document, {}, self._loaded.variables)
         with self._errors():
-            return is_strict(file)
+            return bool(project_flag(file, key))
 
     def built_image(self, name: str) -> str:
         """Return the name of the image that a service builds, or "" if it builds none."""
-        default = translation.default_image(self.project, self._keys[name])
+        default = loading.default_image(self.project, self._keys[name])
         if self._field(name, "build") is None:
             return ""
         return str(self._field(name, "image") or default)

@@ -6,26 +6,34 @@ service's behaviour, the field is rejected with an error.
 
 from __future__ import annotations
 
-import os
 import re
 import shlex
 import sys
-from collections import ChainMap
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from fofoca.job_syntax import normalize_signal
 from node.base.notation.quantities import parse_size
 from node.base.notation.signal_names import is_systemd_halt_signal
 from node.base.plain_text import printable
-from node.cli.compose.document import FILES_MAX, VARIABLES, read_documents
+from node.cli.compose.document import FILES_MAX
+from node.cli.compose.extension import EXTENSION, STRICT_HINT, is_strict, service_options
 from node.cli.compose.keys import check_field
+from node.cli.compose.loading import (
+    aliases_of,
+    default_image,
+    dependencies_of,
+    dependency_condition,
+    enabled_services,
+    load_project,
+    normalize_name,
+    read_variable_file,
+    sort_by_dependencies,
+)
 from node.cli.compose.mounts import configs, secrets, tmpfs, volumes
 from node.cli.compose.networks import networks
-from node.cli.compose.restart import restart_options
-from node.cli.compose.shared import one_of, shared_fields
+from node.cli.compose.shared import one_of
 from node.cli.compose.values import (
     COMPLETED,
     FALSE,
@@ -41,15 +49,13 @@ from node.cli.compose.values import (
     table_of,
 )
 from node.cli.options import project
-from node.cli.options.environment import read_lines, read_variables
+from node.cli.options.environment import read_lines
 from node.command_support.exit_codes import CommandError
 from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
+from scheduler.model.resources import format_amount
 from scheduler.model.spec.networking import PORTS_MAX
-from scheduler.text_encoding import BadText
+from scheduler.overcommit.relief import DEFAULT_LIMIT_BYTES
 
-DEFAULT_MEMORY_LIMIT = "2G"
-"""The memory limit of a service whose file sets none. Databases need more than the default request."""
-PROFILES = "COMPOSE_PROFILES"
 DIRECT_FIELDS = {
     **{option.compose: option.name for option in (*OPTIONS, *SERVICE_OPTIONS) if option.compose},
     "scale": "replicas",
@@ -60,7 +66,7 @@ IGNORED_FIELDS = frozenset((
     "annotations", "attach", "blkio_config", "cgroup_parent", "cpu_count", "cpu_percent", "cpu_period", "cpu_quota",
     "develop", "dns", "dns_opt", "dns_search", "domainname", "expose", "external_links", "ipc", "isolation",
     "label_file", "labels", "logging", "mem_swappiness", "memswap_limit", "oom_kill_disable", "oom_score_adj",
-    "platform", "pull_policy", "pull_refresh_after", "runtime", "security_opt", "storage_opt",
+    "platform", "pull_refresh_after", "runtime", "security_opt", "storage_opt",
     "userns_mode",
 ))  # fmt: skip
 """Unsupported fields that a service works without, and that are ignored with a warning."""
@@ -78,6 +84,8 @@ _CONSTRAINT = re.compile(r"node\.(?:labels\.([\w.-]+)|(hostname))\s*(==|!=)\s*(.
 
 _ALWAYS_MET = re.compile(r"node\.role\s*[=!]=\s*(manager|worker)|node\.platform\.os\s*(==\s*linux|!=\s*windows)")
 """Swarm's constraints that every node meets, because all nodes run Linux and have the same role."""
+_NO_AMOUNT = re.compile(r"0+(\.0*)?[kmg]?b?", re.IGNORECASE)
+"""Docker treats an amount of 0 as no limit or reservation."""
 _TEMPLATE = re.compile(r"\{\{\s*\.(Service|Node|Task)\.[\w.]+\s*\}\}")
 
 
@@ -90,30 +98,6 @@ class ComposeService(NamedTuple):
     awaited: str
     """The strictest `depends_on` condition that another service has on this one, or ""."""
     depends_on: Sequence[str] = ()
-
-
-class LoadedProject(NamedTuple):
-    """The merged content of a project's Compose files."""
-
-    document: Table
-    declared: Table
-    """The services as written, without interpolation."""
-    shared: Table
-    """The interpolated fields of each service that also concern other services."""
-    variables: dict[str, str | None]
-    """The variables for interpolation, which include the project's name."""
-
-
-def load_project(paths: Sequence[str], in_project: str) -> LoadedProject:
-    """Read Compose files without translating their services. Raises OSError, BadText or CommandError."""
-    path, *overrides = paths
-    document, declared = read_documents(path, overrides)
-    variables = _variables(document.get(VARIABLES) or [f"{Path(path).parent}/.env"])
-    if profiles := project.selected(project.PROFILES):
-        variables[PROFILES] = ",".join(profiles)
-    variables[project.VARIABLE] = in_project or _project(path, document.get("name"), variables)
-    shared = {key: shared_fields(path, key, service, variables) for key, service in declared.items()}
-    return LoadedProject(document, declared, shared, variables)
 
 
 def read_compose(
@@ -152,141 +136,12 @@ def read_compose(
     if isinstance(fields, dict):
         file.declared.update(fields)
     options = _options(path, name_in_file, fields, file)
-    options["alias"] = _aliases(services, name_in_file)
-    conditions = {_dependency_condition(definition, name_in_file) for definition in services.values()}
+    options["alias"] = sorted({*aliases_of(services, name_in_file), *map(str, options.get("alias", ()))})
+    conditions = {dependency_condition(definition, name_in_file) for definition in services.values()}
     awaited = next((condition for condition in (COMPLETED, HEALTHY, STARTED) if condition in conditions), "")
     if name in ("", *services, *original_names):
         return ComposeService(chosen, options, project_name, awaited, dependencies_of(service))
     return ComposeService(name, options, in_project, awaited)
-
-
-def _aliases(services: Table, name: str) -> list[str]:
-    """Return a service's other names, from its own fields, its network aliases, and the links of other services."""
-    declared = services[name] if isinstance(services[name], dict) else {}
-    networks = declared.get("networks")
-    aliases = [declared.get("container_name"), str(declared.get("hostname") or "").partition(".")[0]]
-    if isinstance(networks, dict):
-        for network in networks.values():
-            if isinstance(network, dict):
-                aliases += list_of(network.get("aliases") or [])
-    links = (link for service in services.values() for link in _links(service))
-    aliases += [alias for service, alias in links if service == name]
-    return sorted({normalize_name(alias) for alias in aliases if alias} - {normalize_name(name)})
-
-
-def _links(service: Any) -> list[tuple[str, str]]:
-    """Return (service, alias) for each of a service's links. The alias is "" if none is given."""
-    declared = service.get("links") if isinstance(service, dict) else None
-    return [(name, alias) for name, _, alias in (str(link).partition(":") for link in list_of(declared or []))]
-
-
-def _dependency_condition(service: Any, name: str) -> str:
-    declared = (service.get("depends_on") if isinstance(service, dict) else None) or ()
-    dependency = declared.get(name) if isinstance(declared, dict) else None
-    if isinstance(dependency, dict):
-        return str(dependency.get("condition") or STARTED)
-    if name not in (*declared, *(other for other, _ in _links(service))):
-        return ""
-    return STARTED
-
-
-def _variables(paths: list[str]) -> dict[str, str | None]:
-    """Return the process environment merged with the variable files.
-
-    The environment takes precedence, followed by earlier files. The files of --env-file replace the first one.
-    """
-    variables: dict[str, str | None] = dict(os.environ)
-    from_environment = [path for path in os.environ.get("COMPOSE_ENV_FILES", "").split(",") if path]
-    env_files = project.selected(project.ENV_FILES) or from_environment
-    for path in env_files:
-        variables = {**variables, **_read_variables(Path(path), variables), **os.environ}
-    if env_files:
-        paths = paths[1:]
-    for path in paths:
-        if Path(path).is_file():
-            variables = _read_variables(Path(path), variables) | variables
-    return variables
-
-
-def _read_variables(path: Path, known: Mapping[str, str | None]) -> dict[str, str | None]:
-    """Read a variable file as Compose does. Values can refer to variables in `known` or on earlier lines."""
-    outer = dict(known)
-
-    def fill(value: str, above: Mapping[str, str | None]) -> str:
-        try:
-            variables = ChainMap[str, Any](outer, cast(Table, above))
-            return str(interpolate(value.replace("\\$", "$$"), variables, blank=True))
-        except ComposeFieldError as error:
-            raise BadText(f"cannot be interpolated: {error}") from None
-
-    return read_variables(str(path), fill)
-
-
-def enabled_services(path: str, services: Table, variables: Mapping[str, str | None]) -> Table:
-    """Return the services that have no profile or a profile listed in COMPOSE_PROFILES."""
-    active_profiles = set((variables.get(PROFILES) or "").split(","))
-    profiles = {
-        name: list_of(service.get("profiles") or []) for name, service in services.items() if isinstance(service, dict)
-    }
-    disabled = [
-        name
-        for name, service_profiles in profiles.items()
-        if service_profiles and not active_profiles & {"*", *service_profiles}
-    ]
-    if disabled:
-        print(
-            f"fofoca: {path}: Skipping services that need --profile or {PROFILES}: {', '.join(disabled)}",
-            file=sys.stderr,
-        )
-    if len(disabled) == len(services):
-        raise CommandError(
-            f"{path}: No service is enabled, because all services have profiles. "
-            f"Select them with --profile or {PROFILES}."
-        )
-    enabled = {name: service for name, service in services.items() if name not in disabled}
-    _check_dependencies(path, enabled, disabled)
-    return enabled
-
-
-def _check_dependencies(path: str, services: Table, disabled: list[str]) -> None:
-    """Raise CommandError if a service requires another service that will not start, as Compose does."""
-    for name, service in services.items():
-        declared = (isinstance(service, dict) and service.get("depends_on")) or ()
-        for needed in declared:
-            dependency = (declared[needed] if isinstance(declared, dict) else None) or {}
-            if normalize_name(needed) not in services and str(dependency.get("required")).lower() not in FALSE:
-                if normalize_name(needed) in disabled:
-                    reason = f"has a profile that is not in {PROFILES}"
-                else:
-                    reason = "is not defined"
-                raise CommandError(f"{path}: services.{name}.depends_on: Service {needed} {reason}.")
-
-
-def _project(path: str, declared_name: Any, variables: Table) -> str:
-    try:
-        return project.project_of_file(path, str(interpolate(declared_name, variables) or ""), variables)
-    except ComposeFieldError as error:
-        raise CommandError(f"{path}: name: {error}") from None
-
-
-def normalize_name(name: Any) -> str:
-    """Convert a Compose service name to a valid Fofoca name."""
-    return str(name).replace("_", "-").lower()
-
-
-def dependencies_of(service: Table) -> list[str]:
-    """Return the names of the services that must start before a service."""
-    needed = (*(service.get("depends_on") or ()), *(other for other, _ in _links(service)))
-    return [normalize_name(dependency) for dependency in needed]
-
-
-def sort_by_dependencies(path: str, services: Table) -> list[str]:
-    """Return the service names in dependency order."""
-    dependencies = {name: dependencies_of(service) for name, service in services.items()}
-    try:
-        return [name for name in TopologicalSorter(dependencies).static_order() if name in services]
-    except CycleError:
-        raise CommandError(f"{path}: The services have a circular dependency.") from None
 
 
 def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
@@ -303,15 +158,16 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
             field = None if is_unknown_extension else interpolate(entry, file.variables)
             check_field(field_name, field, file)
             _check_templates(field_name, field, file)
-            for option, value in _field(field_name, field, file).items():
-                options[option] = [*options.get(option, ()), *value] if isinstance(value, list) else value
+            _merge(options, _field(field_name, field, file))
+        field_name = EXTENSION
+        _merge(options, service_options(interpolate(service.get(EXTENSION) or {}, file.variables)))
         if normalize_signal(str(options.get("stop-signal"))) == "KILL":
             options |= {"stop-signal": None, "stop-grace": "0s"}
         field_name = "networks"
-        options |= networks(file)
+        options = networks(file) | options
         field_name = "restart"
-        runs_once = any(_dependency_condition(other, name) == COMPLETED for other in file.services.values())
-        options |= restart_options(file, is_global=bool(options.get("global")), runs_once=runs_once)
+        runs_once = any(dependency_condition(other, name) == COMPLETED for other in file.services.values())
+        options = restart_options(file, is_global=bool(options.get("global")), runs_once=runs_once) | options
         field_name = "image"
         options[field_name] = options.get(field_name) or _built_image(service, file)
         field_name = "entrypoint"
@@ -338,17 +194,19 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
     return _combine_options({key: value for key, value in options.items() if value is not None})
 
 
+def _merge(options: Table, added: Table) -> None:
+    """Add options to those of earlier fields. A list extends the earlier list, and any other value replaces."""
+    for option, value in added.items():
+        earlier = options.get(option)
+        options[option] = [*earlier, *value] if isinstance(value, list) and isinstance(earlier, list) else value
+
+
 def _check_templates(name: str, value: Any, file: ComposeFile) -> None:
     """Report Swarm's placeholders, such as {{.Task.Slot}}, which Compose and Fofoca do not expand."""
     if name in ("environment", "hostname", "volumes") and (match := _TEMPLATE.search(str(value))):
         if name != "environment":
             raise ComposeFieldError(f"Swarm's template {match[0]} is not supported. Use a fixed value.")
         file.warnings.append(f"Swarm's template {match[0]} in `environment` is passed on as text.")
-
-
-def default_image(project_name: str, service: str) -> str:
-    """Return the name that Compose gives to the image of a service without `image`."""
-    return f"{project_name}-{service}".lower()
 
 
 def _built_image(service: Table, file: ComposeFile) -> str:
@@ -389,12 +247,15 @@ def _field(name: str, value: Any, file: ComposeFile) -> Table:
 
 def _combine_options(options: Table) -> Table:
     """Combine options that several Compose fields affect, and apply the resource defaults."""
+    for amount in ("cpu", "limit-cpu", "memory", "limit-memory"):
+        if _NO_AMOUNT.fullmatch(str(options.get(amount))):
+            del options[amount]
     for amount in ("cpu", "memory"):  # a limit without a reservation also sets the request
         options.setdefault(amount, options.get(f"limit-{amount}"))
     if options["memory"] is None or (
-        "limit-memory" not in options and parse_size(options["memory"]) < parse_size(DEFAULT_MEMORY_LIMIT)
+        "limit-memory" not in options and parse_size(options["memory"]) < DEFAULT_LIMIT_BYTES
     ):
-        options["limit-memory"] = DEFAULT_MEMORY_LIMIT
+        options["limit-memory"] = format_amount("memory", DEFAULT_LIMIT_BYTES)
     if options["cpu"] is None:
         options |= {"cpu": "100m", "cpu-weight": options.get("cpu-weight", "100")}
     # omit the limit so that it follows later changes of the request
@@ -443,7 +304,7 @@ def _env_file(value: Any, file: ComposeFile) -> Table:
         if parse_bool(entry.get("required", "true")) or path.exists():
             known = {**variables, **file.variables, **file.environment}
             one_of(entry.get("format") or "raw", ("raw",))
-            variables |= read_lines(f"{path}") if entry.get("format") == "raw" else _read_variables(path, known)
+            variables |= read_lines(f"{path}") if entry.get("format") == "raw" else read_variable_file(path, known)
     return {"env-file": [_variable(name, text, file=file) for name, text in variables.items()]}
 
 
@@ -483,13 +344,12 @@ def _published(entry: Any) -> Iterator[str]:
         yield f"{outside}{int(first) + offset}{(protocol or '').replace('/tcp', '')}{scope}"
 
 
-def _ingress(value: Any, _: ComposeFile) -> Table:
-    if unknown := sorted(table_of(value).keys() - {"ingress"}):
-        raise ComposeFieldError(f"{unknown[0]} is not supported. The supported key is ingress.")
-    rules = value.get("ingress") or []
-    if not isinstance(rules, list):
-        rules = [rules]
-    return {"ingress": [str(rule) for rule in rules] or None}
+def _pull_policy(value: Any, file: ComposeFile) -> Table:
+    if re.fullmatch(r"refresh|daily|weekly|every_\w+", value):
+        file.warnings.append(f"pull_policy {value} requests the image's tag with every deployment.")
+        return {}
+    one_of(value, ("always", "missing", "if_not_present", "never", "build"))
+    return {"pull": {"missing": "missing", "if_not_present": "missing", "never": "never"}.get(value)}
 
 
 def _healthcheck(value: Any, _: ComposeFile) -> Table:
@@ -575,7 +435,7 @@ def _resources(declared: Table) -> Table:
     amounts = {
         "limit-cpu": limits.get("cpus"),
         "limit-memory": limits.get("memory"),
-        "pids": limits.get("pids"),
+        "pids": limits.get("pids") if int(limits.get("pids") or 0) > 0 else None,
         "cpu": reservations.get("cpus"),
         "memory": reservations.get("memory"),
         **_gpus(devices),
@@ -629,7 +489,8 @@ FIELDS: Mapping[str, Callable[[Any, ComposeFile], Table]] = {
     "environment": _environment,
     "env_file": _env_file,
     "ports": _ports,
-    "x-fofoca": _ingress,
+    EXTENSION: lambda _value, _: {},  # translated last, because it overrides the other fields
+    "pull_policy": _pull_policy,
     "volumes": volumes,
     "tmpfs": tmpfs,
     "healthcheck": _healthcheck,
@@ -651,3 +512,23 @@ FIELDS: Mapping[str, Callable[[Any, ComposeFile], Table]] = {
     "links": lambda _value, _: {},  # link aliases apply to the whole project
     "container_name": lambda _value, _: {},
 }
+
+
+def restart_options(file: ComposeFile, *, is_global: bool, runs_once: bool) -> Table:
+    """Return the options for `deploy.restart_policy`, or else for `restart`. Raises ComposeFieldError."""
+    service = file.services[file.service]
+    policy = service.get("deploy", {}).get("restart_policy", {}).get("condition") or service.get("restart")
+    if policy in ("always", "unless-stopped", "any"):
+        return {}
+    if is_global:  # The controller would replace an instance that stayed stopped.
+        if policy:
+            file.ignored.append("the restart policy of a global service")
+        return {}
+    if policy == "on-failure":
+        if ":" in str(interpolate(file.declared.get("restart"), file.variables, blank=True)):
+            file.ignored.append("the number of attempts in restart")
+    elif is_strict(file):
+        return {"may-complete": True, "no-restart": True}
+    elif policy and not runs_once:
+        file.warnings.append(f"an instance that fails is restarted despite its restart policy. {STRICT_HINT}")
+    return {"may-complete": True}

@@ -147,7 +147,7 @@ class JobCommand(click.Command):
     allow_interspersed_args = False
     accepts_image_argument = True
     only_in_full_help: tuple[str, ...] = (
-        "env_file", "each_line", "timezone", "overlap", "missed", "pip", "node_api", "ca_file",
+        "env_file", "each_line", "timezone", "overlap", "missed", "from_service", "rerun", "pip", "node_api", "ca_file",
     )  # fmt: skip
     """The common and command-specific options that the short help omits."""
     also_in_short_help: tuple[str, ...] = ("each_row", "upload", "artifact", "retries", "chdir")

@@ -7,6 +7,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from operator import itemgetter
 from typing import TYPE_CHECKING
 
 import click
@@ -14,7 +15,9 @@ import click
 from node.cli.output import bar, duration, print_json, print_table
 from node.cli.progress import progress_line
 from node.cli.sim.agents_policy import note_split_jobs, note_unused_nodes, print_validation, record_dropped_jobs
+from node.cli.sim.changes import Changes, Study, change_options
 from node.cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
+from node.cli.sim.period import period_options, select_period
 from node.cli.sim.plan import PROGRESS_S
 from node.cli.sim.progress import check_writable, open_result
 from node.cli.sim.scenario_files import ANY_SIZE
@@ -22,9 +25,9 @@ from node.command_support import connect, exit_codes
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
-    from node.cli.sim.description import Description
     from sim.planning.compare import ClusterComparison
     from sim.planning.scenario import Scenario
+    from sim.traces.batch_trace import BatchTrace
 
 REFRESH_S = 0.5
 
@@ -33,9 +36,10 @@ REFRESH_S = 0.5
 @click.argument("history", metavar="TRACE")
 @click.argument("before", metavar="BEFORE")
 @click.argument("after", required=False, metavar="[AFTER]")
-@click.option("--set", "changes", multiple=True, nargs=2, metavar="KIND/NAME FIELD=VALUE",
-    help="Change a setting of AFTER, as `fofoca settings set` does. The name `scheduler` selects the keys of a cluster "
-         "file's table [scheduler]. Can be repeated.")  # fmt: skip
+@change_options()
+@click.option("--node-type", "type_texts", multiple=True, metavar="NAME:cpu=64,memory=256G",
+    help="Define a node type for --add, with the keys of `fofoca sim plan`.")  # fmt: skip
+@period_options
 @click.option("--runs", type=click.IntRange(2, 100), default=5, show_default=True,
     help="Number of replays on each side, with slightly different arrival times.")  # fmt: skip
 @click.option("--engine", type=click.Choice(["auto", "queue", "agents"]), default="auto", show_default=True,
@@ -49,7 +53,10 @@ def compare(
     history: str,
     before: str,
     after: str | None,
-    changes: Sequence[tuple[str, str]],
+    changes: Changes,
+    type_texts: Sequence[str],
+    since: str | None,
+    until: str | None,
     runs: int,
     engine: str,
     mapping: str | None,
@@ -57,40 +64,49 @@ def compare(
     as_json: bool,
     report: str | None,
 ) -> None:
-    """Replay the jobs of TRACE on two clusters, and compare the waits of users, accounts and partitions.
+    """Replay the jobs of TRACE before and after a change, and show which users and jobs gain or lose.
 
     A side is a slurm.conf, a cluster file, a snapshot, or `live` for the running cluster, which is only read. After
     commas, add a settings file, or the associations and QOS from `sacctmgr --parsable2 show`. AFTER uses the files of
-    BEFORE that it does not replace.
+    BEFORE that it does not replace. BEFORE is the cluster that ran the jobs, and the options change only AFTER.
 
     \b
     fofoca sim compare DUMP today.conf proposed.conf --report change.html
     fofoca sim compare DUMP nodes.toml,today.json proposed.json
     fofoca sim compare DUMP live --set user/ana cpu_max=64
+    fofoca sim compare DUMP slurm.conf --growth 30% --add 4xc1 --since 90d
     """
     from node.cli.sim.compare_gaps import unsimulated_changes
     from node.cli.sim.compare_sides import load_sides
     from sim.planning.compare import compare_clusters
     from sim.planning.compare_report import comparison_document, comparison_report
+    from sim.purchase.offers import parse_offer
+    from sim.traces.batch import SlurmRules, read_batch
 
     if after is None and not changes:
-        raise CommandError("There is nothing to compare. Add a second cluster, or change a setting with --set.")
+        raise CommandError("There is nothing to compare. Add a second cluster, or a change such as --set or --add.")
+    if type_texts and "add" not in changes:
+        raise CommandError("--node-type has no effect without --add. Add nodes of this type with --add COUNTxTYPE.")
     check_writable("--report", report)
-    sides = load_sides(before, after, changes, report)
-    descriptions = [side.description for side in sides]
-    first, second = _scenarios(history, descriptions, engine, mapping, strict)
-    findings = [first.source.bad, *(side.description.findings for side in sides)]
-    cores = [description.nodes.processors for description in descriptions]
+    sides = load_sides(before, after, changes, report, [parse_offer(text, needs_price=False) for text in type_texts])
+    descriptions = [sides.study.recorded, sides.study.proposed]
+    rules = SlurmRules(sides.study.recorded.slurm.cluster_name)
+    source = select_period(read_batch(history, ANY_SIZE, strict=strict, mapping=mapping, slurm=rules), since, until)
+    first, second = _scenarios(source, sides.study, engine)
+    findings = [source.bad, *(description.findings for description in descriptions)]
+    cores = [side.physical_cores(scenario) for side, scenario in zip(descriptions, (first, second), strict=True)]
     try:
         with _progress(2 * runs, len(first.source.workload)) as progress:
             comparison = compare_clusters(first, second, runs, progress=progress, physical_cores=cores)
     except KeyboardInterrupt:
         raise CommandError("The comparison was interrupted. Fewer --runs are faster.", exit_codes.INTERRUPTED) from None
-    comparison = comparison._replace(not_simulated=unsimulated_changes(descriptions, first, second))
+    comparison = comparison._replace(
+        change=sides.change, not_simulated=unsimulated_changes(descriptions, first, second)
+    )
     record_dropped_jobs(comparison.rejected_by_both, first.source.bad)
     print_findings(*findings, rows="jobs")
     print_validation(comparison.validation)
-    names = {"before": sides[0].name, "after": sides[1].name}
+    names = {"before": sides.before, "after": sides.after}
     if report is not None:
         with open_result(report) as out:
             out.write(comparison_report(comparison, **names, notes=format_findings(*findings, rows="jobs")))
@@ -100,31 +116,34 @@ def compare(
         _print(comparison, **names)
 
 
-def _scenarios(
-    history: str, descriptions: Sequence[Description], engine: str, mapping: str | None, strict: bool
-) -> list[Scenario]:
+def _scenarios(source: BatchTrace, study: Study, engine: str) -> list[Scenario]:
     """Return the history on each cluster, and record the assumptions."""
     from node.cli.sim.compare_sides import with_recorded_accounts
     from sim.planning.compare import on_common_engine
     from sim.replay.engines import AGENT_SIMULATION, FOFOCA_QUEUE
-    from sim.traces.batch import MEMORY_IGNORED, SlurmRules, read_batch
+    from sim.traces.batch import MEMORY_IGNORED
 
-    rules = SlurmRules(descriptions[0].slurm.cluster_name)
-    source = read_batch(history, ANY_SIZE, strict=strict, mapping=mapping, slurm=rules)
     source.bad.check_share()
     source.bad.assume("the nodes are empty before the first job, and no user has any past fair-share usage")
+    descriptions = with_recorded_accounts([study.recorded, study.proposed], source)
     scenarios = []
-    for description in with_recorded_accounts(descriptions, source):
+    for description in descriptions:
         scenario = description.scenario(source)
         if source.knows_memory and not description.slurm.counts_memory:
             description.findings.assume(MEMORY_IGNORED)
             scenario = scenario._replace(source=source.without_memory())
-        note_split_jobs(scenario.source, description.batch_nodes().types)
+        scenarios.append(scenario)
+    scenarios[1] = study.changed(scenarios[1])
+    past, future = (scenario._replace(settings=sorted(scenario.settings, key=itemgetter(0))) for scenario in scenarios)
+    if past == future:
+        study.proposed.findings.assume("the simulated nodes and settings are the same as before")
+    for description, scenario in zip(descriptions, scenarios, strict=True):
+        assert scenario.cluster is not None
+        note_split_jobs(scenarios[0].source, scenario.cluster.types)
         note_unused_nodes(scenario, description.findings)
         waiting = sum(not replica.node for replica in scenario.services)
         if waiting:
             description.findings.assume(f"{waiting} service replicas are waiting for a node, and use no resources")
-        scenarios.append(scenario)
     scenarios = on_common_engine(scenarios, {"queue": FOFOCA_QUEUE, "agents": AGENT_SIMULATION}.get(engine))
     for description, scenario in zip(descriptions, scenarios, strict=True):
         scenario.note_omissions(description.findings)
@@ -157,9 +176,9 @@ def _progress(replays: int, jobs: int) -> Iterator[Callable[[int, int], None]]:
 
 
 def _print(comparison: ClusterComparison, before: str, after: str) -> None:
-    from sim.planning.compare_report import affected_jobs, headline, method, summary_tables
+    from sim.planning.compare_report import affected_jobs, headline, method, question, summary_tables
 
-    print(f"Before: {before}\nAfter:  {after}\n\n{headline(comparison)}")
+    print(f"Before: {before}\nAfter:  {after}\n\n{question(comparison)} {headline(comparison)}")
     for line in affected_jobs(comparison):
         print(line)
     for table in summary_tables(comparison):

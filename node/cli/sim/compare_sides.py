@@ -1,4 +1,4 @@
-"""Read the two sides of `fofoca sim compare`, and apply the changes of --set."""
+"""Read the two sides of `fofoca sim compare`."""
 
 from __future__ import annotations
 
@@ -6,42 +6,43 @@ import copy
 import re
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
-from node.api.cluster.settings import document
-from node.cli.commands.settings import parse_fields
-from node.cli.sim.agents_policy import to_settings
-from node.cli.sim.compare_builtin import with_builtin_scheduler, without_builtin_scheduler
+from node.cli.sim.changes import Changes, Study, begin_study, describe_changes
+from node.cli.sim.compare_builtin import with_builtin_scheduler
+from node.cli.sim.compare_gaps import describe_differences
 from node.cli.sim.description import Description
 from node.cli.sim.loader import TABLES_IGNORED, load_description
 from node.cli.sim.progress import is_same_file
 from node.command_support.exit_codes import CommandError
 from scheduler.model.errors import InvalidSpec
-from scheduler.model.settings import KINDS, Account, AnySetting, Association, Partition, SettingEntry, check_setting
+from scheduler.model.settings import Account, AnySetting, Association, Partition, check_setting
 from scheduler.placement.fit import first_unmet
-from scheduler.settings.associations import check_references
 from scheduler.settings.job_policy import NODE
-from scheduler.settings.store import ClusterSettings
-from sim.planning.cluster import parse_scheduler_table
 from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX
+from sim.purchase.offers import Offer
 from sim.replay.nodes import labels_of
 from sim.text_files import read_text
 from sim.traces.batch import NO_RULES
 from sim.traces.batch_trace import BatchTrace
 
 LIVE = "live"
-SCHEDULER = "scheduler"
 HEADER_LINES_MAX = 10
 """The header of a table can follow a title."""
 _FILE_KINDS = {"cluster": "the nodes", "settings": "settings", "assoc": "associations", "qos": "QOS"}
 
 
-class Side(NamedTuple):
-    name: str
-    description: Description
+class Sides(NamedTuple):
+    study: Study
+    before: str
+    after: str
+    change: str
+    """The difference between the sides, in words."""
 
 
-def load_sides(before: str, after: str | None, changes: Sequence[tuple[str, str]], report: str | None) -> list[Side]:
+def load_sides(
+    before: str, after: str | None, changes: Changes, report: str | None, offers: Sequence[Offer] = ()
+) -> Sides:
     """Read both sides. Raises CommandError if one is invalid, or if `report` would overwrite one of their files."""
     before_files = _files_of(before)
     if "cluster" not in before_files:
@@ -63,15 +64,14 @@ def load_sides(before: str, after: str | None, changes: Sequence[tuple[str, str]
         second = second._replace(not_simulated=(*second.not_simulated, gap))
     first.findings.path = "before"
     second.findings.path = "after"
-    second = _with_changes(second, changes)
-    first, second = with_builtin_scheduler([first, second])
-    has_same_rules = (first.config, first.slurm) == (second.config, second.slurm)
-    if has_same_rules and dict(first.settings) == dict(second.settings) and first.batch_nodes() == second.batch_nodes():
-        second.findings.assume("the simulated nodes and settings are the same as before")
+    phrases = describe_changes(changes)
+    change = ", ".join([*describe_differences(first, second), *phrases]) or "the same nodes and settings"
+    study = begin_study(first, changes, second, offers)
+    first, second = with_builtin_scheduler([first, study.proposed])
     after_name = ",".join(after_files.values())
-    if changes:
-        after_name += " with " + ", ".join(f"{name} {field}" for name, field in changes)
-    return [Side(before, first), Side(after_name, second)]
+    if phrases:
+        after_name += f" with {', '.join(phrases)}"
+    return Sides(study._replace(recorded=first, proposed=second), before, after_name, change)
 
 
 def _files_of(side: str) -> dict[str, str]:
@@ -163,47 +163,3 @@ def with_recorded_accounts(descriptions: Sequence[Description], source: BatchTra
         settings = recorded | dict(description.settings)
         completed.append(description._replace(settings=list(settings.items())))
     return completed
-
-
-def _with_changes(description: Description, changes: Sequence[tuple[str, str]]) -> Description:
-    texts_by_name: dict[str, list[str]] = {}
-    for name, text in changes:
-        texts_by_name.setdefault(name, []).append(text)
-    for name, texts in texts_by_name.items():
-        fields = parse_fields(name, texts)
-        try:
-            if name == SCHEDULER:
-                description = _with_configuration(description, fields)
-            else:
-                description = _with_setting(description, name, fields)
-        except (InvalidSpec, ValueError) as error:
-            raise CommandError(f"--set {name}: {error}") from None
-    return description
-
-
-def _with_configuration(description: Description, fields: dict[str, Any]) -> Description:
-    if fields.get("policy"):
-        description = description.with_placement(str(fields.pop("policy")))
-    table = parse_scheduler_table(fields)
-    if table.queue_policy:
-        description = without_builtin_scheduler(description)
-    description = description._replace(config=table.applied_to(description.config))
-    return description.with_ratios(table.overcommit_cpu, table.overcommit_memory)
-
-
-def _with_setting(description: Description, name: str, fields: dict[str, Any]) -> Description:
-    kind, _, short_name = name.partition("/")
-    if kind not in KINDS or not short_name:
-        raise ValueError(f"Use {SCHEDULER} or KIND/NAME. The kinds are {', '.join(KINDS)}.")
-    settings = dict(description.settings)
-    if name in settings:
-        fields = document(name, settings[name]) | fields
-    else:
-        description.findings.assume(f"--set creates {name}, which did not exist")
-    entry = {field: value for field, value in fields.items() if value is not None}
-    ((_, setting),) = to_settings([entry | {"kind": kind, "name": short_name}], "--set")
-    current = ClusterSettings(len(settings))
-    current.merge([SettingEntry(other, 1, 1, value) for other, value in settings.items()], 0.0)
-    check_references(current, name, setting)
-    settings[name] = setting
-    return description._replace(settings=list(settings.items()), edited=(*description.edited, name))

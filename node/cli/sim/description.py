@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from node.cli.sim.agents_policy import Settings, applicable_settings
 from node.slurm.site_import.slurm_conf import SlurmSite
 from scheduler.model.config import SchedulerConfig
-from sim.planning.cluster import Cluster
+from sim.planning.cluster import AUTO, Cluster, with_ratios
 from sim.planning.live_snapshot import Live
 from sim.planning.scenario import Scenario
 from sim.planning.what_if import Changes
@@ -40,17 +40,15 @@ class Description(NamedTuple):
     edited: tuple[str, ...] = ()
     """The names of the settings that the command line has changed."""
 
-    def with_ratios(self, cpu: float | None, memory: float | None) -> Description:
-        """Return the description with these overcommit ratios on all nodes. None leaves a ratio unchanged."""
-        config = self.config
-        changes = self.ratio_changes
-        if cpu is not None:
-            config = replace(config, cpu_ratio_permille=round(cpu * 1000))
-            changes = replace(changes, cpu_ratio=cpu)
-        if memory is not None:
-            config = replace(config, memory_ratio_permille=round(memory * 1000))
-            changes = replace(changes, memory_ratio=memory)
-        return self._replace(config=config, ratio_changes=changes)
+    def with_ratios(self, cpu: float | str | None, memory: float | str | None) -> Description:
+        """Return the description with these overcommit ratios, or AUTO, on all nodes. None changes nothing."""
+        ratios = {"cpu": cpu, "memory": memory}
+        fixed: dict[str, Any] = {
+            f"{name}_ratio": 1.0 if ratio == AUTO else ratio for name, ratio in ratios.items() if ratio is not None
+        }
+        return self._replace(
+            config=with_ratios(self.config, ratios), ratio_changes=replace(self.ratio_changes, **fixed)
+        )
 
     def with_placement(self, policy: str) -> Description:
         """Return the description with a placement policy from the command line, which may load code."""
@@ -62,20 +60,34 @@ class Description(NamedTuple):
         if self.live is not None:
             nodes, _ = batch_capacity(self.live, self.findings, self.ratio_changes, has_jobs=has_jobs)
             return nodes
-        nodes = Cluster(tuple(node_type.overcommitted(self.config) for node_type in self.nodes.types))
-        if nodes != self.nodes:
-            self.findings.assume("overcommit makes the nodes larger by its ratios, and does not slow jobs down")
-        return nodes
+        return Cluster(tuple(node_type.overcommitted(self.config) for node_type in self.nodes.types))
+
+    def _batch_config(self) -> SchedulerConfig:
+        """Return the configuration without the ratios that do not hold for all nodes of a snapshot."""
+        config = self.config
+        reports = [node.report for node in self.live.nodes if node.report] if self.live else []
+        for name in ("cpu", "memory"):
+            field = f"{name}_ratio_permille"
+            differs = any(getattr(report, field) != getattr(config, field) for report in reports)
+            if differs and getattr(self.ratio_changes, f"{name}_ratio") is None:
+                self.findings.assume("learned or unequal overcommit ratios make nodes larger, and slow no job down")
+                config = with_ratios(config, {name: 1.0})
+        return config
+
+    def physical_cores(self, scenario: Scenario) -> int:
+        """Return the cores of a scenario on this cluster, without overcommit and with those that services hold."""
+        added = scenario.processors - self.batch_nodes().processors
+        return self.nodes.processors + added * 1000 // scenario.config.cpu_ratio_permille
 
     def scenario(self, source: BatchTrace) -> Scenario:
         """Return the scenario of a trace on this cluster, and record the assumptions with those of the trace."""
         has_jobs = bool(len(source.workload))
-        settings = applicable_settings(source, self.settings, source.bad, on_nodes=True) if has_jobs else ()
+        settings = applicable_settings(source, self.settings, source.bad, on_nodes=True) if has_jobs else self.settings
         return Scenario(
             source=source,
             cluster=self.batch_nodes(has_jobs=has_jobs),
             settings=settings,
             queue_policy=self.config.queue_policy,
-            config=self.config,
+            config=self._batch_config() if has_jobs else self.config,
             services=service_replicas(self.live) if self.live else (),
         )

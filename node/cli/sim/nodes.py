@@ -116,9 +116,10 @@ def _write_csv(csv: str, runs: dict[str, list[PlacementOutcome]]) -> None:
 def _write_report(path: str, runs: dict[str, list[PlacementOutcome]], *findings: Findings) -> None:
     from sim.results.report import placement_report
 
-    first_runs = [outcomes[0] for outcomes in runs.values()]
+    # As in the terminal, an interrupted run counts only if it is the first of its policy.
+    shown = [run for outcomes in runs.values() for run in outcomes if run.complete or run is outcomes[0]]
     with open_result(path) as out:
-        out.write(placement_report(first_runs, title="Placement", notes=format_findings(*findings)))
+        out.write(placement_report(shown, title="Placement", notes=format_findings(*findings)))
 
 
 def _run_overcommit(

@@ -9,22 +9,21 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from node.base.notation.host_lists import expand_hosts
 from node.cli.output import bar, print_json
 from node.cli.progress import progress_line
 from node.cli.sim.agents_policy import (
     print_validation,
     settings_option,
 )
+from node.cli.sim.changes import Changes, change_options, describe_changes, parse_growth, parse_nodes, parse_share
 from node.cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
-from node.cli.sim.overcommit import parse_ratios
+from node.cli.sim.period import period_options
 from node.cli.sim.progress import check_writable, open_result
 from node.cli.sim.scenario_files import Inputs, read_inputs
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
-    from sim.planning.scenario import Scenario
     from sim.purchase.request import PurchaseRequest
     from sim.purchase.result import PurchasePlan
     from sim.text_files import Findings
@@ -53,7 +52,7 @@ TEXT_WIDTH = 110
               help="Growth in the number of jobs, such as 30% or physics=80%. Can be repeated.")  # fmt: skip
 @click.option("--service-growth", metavar="PERCENT|recorded",
               help="Growth in the resources of services. `recorded` continues the live cluster's trend.")  # fmt: skip
-@click.option("--retire", "retire_texts", multiple=True, metavar="NODES",
+@click.option("--remove", "--retire", "retire_texts", multiple=True, metavar="NODES",
               help="Nodes that leave the cluster, such as c[1-4], or a node type. Can be repeated.")  # fmt: skip
 @click.option("--confidence", default="90%", show_default=True, metavar="PERCENT",
               help="Share of simulated periods that must meet the targets. With 0, only the history as a whole "
@@ -68,8 +67,8 @@ TEXT_WIDTH = 110
 )
 @click.option("--down", type=click.IntRange(0, 1000), default=0, metavar="N",
               help="Keep all service replicas running while N nodes are down.")  # fmt: skip
-@click.option("--overcommit", metavar="RATIO|CPU:MEMORY",
-              help="Overcommit ratio of the existing and the new nodes.  [default: the cluster's]")  # fmt: skip
+@change_options(without=["remove", "growth", "failures"])
+@period_options
 @click.option("--model", type=click.Choice(["auto", "plain", "capacity", "calibrated"]), default="auto",
               show_default=True, help="Model of waiting. `auto` starts from the recorded waits.")  # fmt: skip
 @click.option("--replays", type=click.IntRange(1, 100_000), metavar="N",
@@ -102,7 +101,7 @@ def plan(
     confidence: str,
     seed: int,
     down: int,
-    overcommit: str | None,
+    changes: Changes,
     **files: Any,
 ) -> None:
     """Find the cheapest nodes to add so that waits meet the targets, or the best use of a budget.
@@ -126,12 +125,12 @@ def plan(
     check_writable("--report", report)
     offers = list(map(parse_offer, type_texts))
     targets = list(map(parse_wait_target, target_texts))
-    retire = [name for text in retire_texts for name in expand_hosts(text, "--retire")]
+    retire = parse_nodes(retire_texts)
     request = PurchaseRequest(
         offers=offers,
         targets=targets,
         budget=budget,
-        growth=_growth(growth_texts),
+        growth=parse_growth(growth_texts),
         months=months,
         years=years,
         spare=spare,
@@ -142,28 +141,38 @@ def plan(
         retire=retire,
         seed=seed,
         down=down,
+        changes=describe_changes(changes),
     )
     rate = None if failures is None else parse_rate(failures)
-    is_offline = bool(files["cluster"] and (down or overcommit))  # A snapshot alone can answer these options.
+    is_offline = bool(files["cluster"] and (down or changes))  # A snapshot alone can answer these options.
     needs_trend = service_growth == RECORDED or (service_growth is None and not is_offline)
     needs_history = bool(target_texts) or budget is not None or needs_trend
-    inputs = read_inputs(**files, needs_history=needs_history, ratios=_ratios(overcommit))
-    scenario, name, findings, _ = inputs
+    inputs = read_inputs(**files, needs_history=needs_history, changes=changes, offers=offers)
+    scenario, name, findings, *_ = inputs
     if not target_texts and budget is None and len(scenario.source.workload):
         raise no_goal
     request = _with_service_growth(request, service_growth, inputs)
     findings.append(_check_offers(request))
     print_findings(*findings, rows="jobs")
-    result = _plan_with_progress(scenario, request, rate)
+    result = _plan_with_progress(inputs, request, rate)
+    result = result._replace(caveats=[*inputs.caveats, *result.caveats])
     _write_results(result, name, findings, report, as_json)
-    if not result.is_feasible:
-        remedy = "Raise --budget" if budget is not None else "Change the settings, offer other node types"
-        raise CommandError(f"No purchase was found that meets the targets. {remedy}, or relax a target.")
+    _require_feasible(result)
     if as_json:
         _print_cautions(result)
 
 
-def _plan_with_progress(scenario: Scenario, request: PurchaseRequest, rate: tuple[float, float] | None) -> PurchasePlan:
+def _require_feasible(result: PurchasePlan) -> None:
+    if result.lost.is_material:
+        raise CommandError(f"{' '.join(result.lost.sentences())} Plan again with a milder change, or without it.")
+    if not result.is_feasible:
+        remedy = (
+            "Raise --budget" if result.request.budget is not None else "Change the settings, offer other node types"
+        )
+        raise CommandError(f"No purchase was found that meets the targets. {remedy}, or relax a target.")
+
+
+def _plan_with_progress(inputs: Inputs, request: PurchaseRequest, rate: tuple[float, float] | None) -> PurchasePlan:
     from sim.purchase.planner import plan_purchase
     from sim.replay.jobs import rare_garbage_collection
 
@@ -173,16 +182,9 @@ def _plan_with_progress(scenario: Scenario, request: PurchaseRequest, rate: tupl
         def show_step(text: str) -> None:
             show(f"{bar(shares[-1], BAR_WIDTH)} {shares[-1]:3.0%} {text}")
 
-        return plan_purchase(scenario, request, rate, show_step, on_share=shares.append)
-
-
-def _ratios(text: str | None) -> tuple[float | None, float | None]:
-    if text is None:
-        return None, None
-    ratios, *further_ratios = parse_ratios(text)
-    if further_ratios or isinstance(ratios.cpu, str) or isinstance(ratios.memory, str):
-        raise CommandError(f"--overcommit: {text!r} is not valid for a plan. Use one fixed ratio, such as 2 or 4:1.5.")
-    return ratios.cpu, ratios.memory
+        return plan_purchase(
+            inputs.scenario, request, rate, show_step, on_share=shares.append, proposed=inputs.proposed
+        )
 
 
 def _check_offers(request: PurchaseRequest) -> Findings:
@@ -210,7 +212,14 @@ def _write_results(
             out.write(purchase_report(result, name, format_findings(*findings, rows="jobs")))
     if as_json:
         metadata = findings_document(*findings)
-        print_json({**result.document(), **metadata, "assumed": [*result.assumptions, *metadata["assumed"]]})
+        print_json(
+            {
+                **result.document(),
+                **metadata,
+                "caveats": result.caveats,
+                "assumed": [*result.assumptions, *metadata["assumed"]],
+            }
+        )
     else:
         _print_plan(result)
 
@@ -221,7 +230,9 @@ def _print_cautions(result: PurchasePlan) -> None:
 
     _, first_section = summary(result)[0]
     for number, line in enumerate(first_section.splitlines()):
-        if line.startswith("Caution: ") or (number == 0 and not result.meets_targets):
+        if line.startswith("Caution: ") or (
+            number == 0 and (result.caveats or result.basis.pinned_services or not result.meets_targets)
+        ):
             print(f"warning: {line.removeprefix('Caution: ')}", file=sys.stderr)
 
 
@@ -246,28 +257,10 @@ def _indent(text: str) -> str:
     return "\n".join(textwrap.indent(textwrap.fill(line, TEXT_WIDTH), "  ") for line in text.splitlines())
 
 
-def _growth(texts: Sequence[str]) -> dict[str, float]:
-    growth: dict[str, float] = {}
-    for text in texts:
-        account, _, percent = text.rpartition("=")
-        if account in growth:
-            raise CommandError(f"--growth is given twice for {account or 'all accounts'}. Remove one of the values.")
-        growth[account] = _share("--growth", percent, "30% or physics=80%")
-    return growth
-
-
-def _share(option: str, percent: str, examples: str) -> float:
-    digits = percent[:-1].removeprefix("+").removeprefix("-")
-    if not (percent.endswith("%") and digits.replace(".", "", 1).isdecimal()):
-        raise CommandError(f"{option}: {percent!r} is not valid. Use a percentage, such as {examples}.")
-    share = float(digits) / 100
-    return -share if percent.startswith("-") else share
-
-
 def _confidence(text: str) -> float:
     """Parse a percentage, or a fraction as `sim size` takes it."""
     is_fraction = text.replace(".", "", 1).isdecimal() and float(text) <= 1
-    return float(text) if is_fraction else _share("--confidence", text, "90%")
+    return float(text) if is_fraction else parse_share("--confidence", text, "90%")
 
 
 def _with_service_growth(request: PurchaseRequest, text: str | None, inputs: Inputs) -> PurchaseRequest:
@@ -291,7 +284,7 @@ def _with_service_growth(request: PurchaseRequest, text: str | None, inputs: Inp
         if not text and inputs.live_history is not None:
             text = RECORDED
     if text != RECORDED:
-        return request._replace(service_growth=_share("--service-growth", text or "0%", f"30%, or {RECORDED}"))
+        return request._replace(service_growth=parse_share("--service-growth", text or "0%", f"30%, or {RECORDED}"))
     if inputs.live_history is None:
         raise CommandError(
             "--service-growth recorded needs the live cluster's history. Omit TRACE, or use a percentage."

@@ -23,17 +23,20 @@ from node.cli.sim.agents_policy import (
     record_dropped_jobs,
     settings_option,
 )
+from node.cli.sim.changes import Study, begin_study
 from node.cli.sim.inputs import filter_option, findings_document, format_findings, print_findings, strict_option
-from node.cli.sim.overcommit import parse_ratios, read_scenario_failures
+from node.cli.sim.overcommit import read_scenario_failures
+from node.cli.sim.period import period_options, select_period
 from node.cli.sim.progress import check_writable, open_result, watching
 from node.command_support import exit_codes as failures
 from node.command_support.exit_codes import CommandError
 from scheduler.model.job_id import NODE_NUMBER_MAX
 
 if TYPE_CHECKING:
-    from node.cli.sim.description import Description
     from sim.planning.scenario import Scenario
     from sim.replay.jobs import Schedule
+    from sim.results.lost_work import LostWork
+    from sim.results.validation import Validation
     from sim.text_files import Findings
     from sim.traces.batch_trace import BatchTrace
 
@@ -50,10 +53,14 @@ BATCH_OPTIONS = (
     "faster",
     "settings",
     "placement",
+    "since",
+    "until",
 )
 HOMES_OPTIONS = ("gossip", "loss", "faster")
 NODE_OPTIONS = ("arrivals", "seed", "seeds", "overcommit", "usage", "failures", "days")
 GOSSIP_S_MAX = 3600.0
+Placements = Sequence[dict[int, tuple[str, ...]]]
+"""For each policy, the nodes of each job."""
 SHARED_OPTIONS = ("seed", "failures", "overcommit")
 
 
@@ -79,6 +86,7 @@ def _one_placement(_context: click.Context, _parameter: click.Parameter, policie
               help="With TRACE and --cluster: the agents' placement policy.  [default: the cluster's]")  # fmt: skip
 @click.option("--clairvoyant", is_flag=True, help="Plan with the true run times instead of the users' estimates.")
 @filter_option
+@period_options
 @settings_option
 @click.option("--homes", type=click.IntRange(1, NODE_NUMBER_MAX), metavar="N",
               help="Simulate complete agents instead of a central planner, and submit jobs to N home nodes in "
@@ -123,7 +131,7 @@ def _one_placement(_context: click.Context, _parameter: click.Parameter, policie
 @click.option("--json", "as_json", is_flag=True, help="Print the results as one JSON document.")
 @click.option("--schedule", metavar="OUT.swf", help="Write every job with its wait, as SWF.")
 @click.option("--csv", metavar="OUT.csv",
-    help="Write every job with its start, end, wait and slowdown as CSV. "
+    help="Write every job with its user, times and nodes as CSV. "
          "With --pods, write every task of the first seed with its node.")  # fmt: skip
 @click.option("--report", metavar="OUT.html", help="Write a self-contained HTML report with tables and plots.")
 @click.pass_context
@@ -211,11 +219,12 @@ def _batch(
     settings: str | None = None,
     overcommit: str | None = None,
     placement: str | None = None,
+    since: str | None = None,
+    until: str | None = None,
     **files: str | None,
 ) -> bool:
     from sim.planning.scenario import Scenario
     from sim.replay.jobs import AGENTS, check_policy
-    from sim.results.validation import validate
     from sim.results.waits import warn_about_long_tail
     from sim.text_files import Findings
     from sim.traces.batch import read_batch
@@ -230,15 +239,17 @@ def _batch(
         check_writable(f"--{name}", path)
     if homes is not None and settings is not None and cluster is None:
         raise CommandError("--settings with --homes requires --cluster.")
-    description = _describe(cluster, processors, settings, overcommit, placement)
+    study = _study(cluster, processors, settings, overcommit, placement)
+    description = study and study.proposed
     read_trace = partial(read_batch, trace, strong=strong == "strong", strict=strict, mapping=mapping)
     queue_findings = Findings(settings or trace) if description is None else description.findings
     if description is None:
         rules = read_settings(settings)
-        source = read_trace(processors or 0)
+        source = select_period(read_trace(processors or 0), since, until)
         scenario = Scenario(source, settings=applicable_settings(source, rules, queue_findings, on_nodes=False))
     else:
         source = read_trace(description.batch_nodes().processors, slurm=description.slurm)
+        source = select_period(source, since, until)
         scenario = description.scenario(source)
     print_findings(source.bad, rows="jobs")
     outages, failure_findings = read_scenario_failures(scenario, failures, seed)
@@ -248,24 +259,43 @@ def _batch(
         scenario = _through_agents(scenario, queue_findings, gossip, homes=homes, loss=loss, seed=seed, faster=faster)
     default_policy = scenario.default_policy() if settings is None and placement is None else AGENTS
     scenarios = scenario.with_policies(policies or [default_policy])
-    schedules = _play_all(scenarios, queue_findings)
+    placements: Placements = [{} for _ in scenarios]
+    schedules = _play_all(scenarios, queue_findings, placements if files["csv"] else None)
     warn_about_long_tail(schedules[0], queue_findings)
     print_findings(queue_findings, rows="jobs")
-    print_validation(validate(schedules[0]))
+    validation, lost = _validate(schedules[0], scenarios[0], study if overcommit else None)
+    print_validation(validation)
     findings = [source.bad, *failure_findings, queue_findings]
-    _write_files(schedules, source, findings, files)
-    _print(schedules, scenarios, findings, as_json, strong)
+    _write_files(schedules, source, findings, files, validation, placements)
+    _print(schedules, scenarios, findings, as_json, strong, validation, lost)
     return schedules[-1].complete
 
 
-def _play_all(scenarios: Sequence[Scenario], findings: Findings) -> list[Schedule]:
+def _validate(schedule: Schedule, scenario: Scenario, study: Study | None) -> tuple[Validation, LostWork]:
+    """Validate a replay, and find the work that it loses.
+
+    With a study of overcommit, the recorded cluster needs a replay of its own.
+    """
+    from sim.results.lost_work import newly_lost
+    from sim.results.validation import validate
+
+    source = scenario.source
+    past = schedule
+    if study and schedule.complete:
+        recorded = study.past(source)
+        past = scenario._replace(cluster=recorded.cluster, config=recorded.config).replay()
+    return validate(past, source.left_out), newly_lost(source.workload, past, schedule)
+
+
+def _play_all(scenarios: Sequence[Scenario], findings: Findings, placements: Placements | None) -> list[Schedule]:
     """Replay each scenario until one is interrupted, and record the omitted features and the dropped jobs."""
     schedules: list[Schedule] = []
     dropped: Counter[str] = Counter()
-    for scenario in scenarios:
+    for index, scenario in enumerate(scenarios):
+        on_start = placements[index].__setitem__ if placements and scenario.cluster else None
         scenario.note_omissions(findings)
         with watching(scenario.policy_name, len(scenario.source.workload)) as watch:
-            schedules.append(scenario.replay(watch))
+            schedules.append(scenario.replay(watch, on_start))
         dropped |= Counter(schedules[-1].dropped.values())
         if not schedules[-1].complete:
             break
@@ -273,10 +303,10 @@ def _play_all(scenarios: Sequence[Scenario], findings: Findings) -> list[Schedul
     return schedules
 
 
-def _describe(
+def _study(
     cluster: str | None, processors: int | None, settings: str | None, overcommit: str | None, placement: str | None
-) -> Description | None:
-    """Return the cluster that the options describe, or None for a pool of processors."""
+) -> Study | None:
+    """Return the study that the options describe, or None for a pool of processors."""
     if processors is not None and processors < 1:
         raise CommandError(f"--processors: {processors} is not valid. The value must be at least 1.")
     if cluster is None and placement is not None:
@@ -287,18 +317,10 @@ def _describe(
         raise CommandError("--processors cannot be combined with --cluster, which determines the number of processors.")
     from node.cli.sim.loader import load_description
 
-    description = load_description(cluster, settings=settings)
-    if placement is not None:
-        description = description.with_placement(placement)
-    if overcommit is None:
-        return description
-    ratios, *further_ratios = parse_ratios(overcommit)
-    if further_ratios or isinstance(ratios.cpu, str) or isinstance(ratios.memory, str):
-        raise CommandError(
-            f"--overcommit: {overcommit!r} is not valid with TRACE. Use one fixed ratio, such as 1.5 or 2:1. "
-            "To compare two ratios, use `fofoca sim compare`."
-        )
-    return description.with_ratios(ratios.cpu, ratios.memory)
+    changes = {
+        name: value for name, value in (("overcommit", overcommit), ("placement", placement)) if value is not None
+    }
+    return begin_study(load_description(cluster, settings=settings), changes)
 
 
 def _gossip_s(text: str) -> float:
@@ -327,38 +349,47 @@ def _through_agents(scenario: Scenario, findings: Findings, gossip: str, **optio
 
 
 def _write_files(
-    schedules: list[Schedule], source: BatchTrace, findings: Sequence[Findings], files: dict[str, str | None]
+    schedules: list[Schedule],
+    source: BatchTrace,
+    findings: Sequence[Findings],
+    files: dict[str, str | None],
+    validation: Validation,
+    placements: Placements,
 ) -> None:
     from sim.results.measures import write_csv
     from sim.traces.swf import write_swf
 
-    for schedule in schedules:
+    for schedule, nodes in zip(schedules, placements, strict=False):
         label = schedule.policy if len(schedules) > 1 else ""
         if files["schedule"]:
             with open_result(files["schedule"], label) as out:
                 write_swf(out, schedule.workload, schedule.processors, schedule.starts_s)
         if files["csv"]:
             with open_result(files["csv"], label) as out:
-                write_csv(out, schedule)
+                write_csv(out, schedule, nodes)
     if files["report"]:
         from sim.results.report import batch_report
-        from sim.results.validation import validate
         from sim.results.waits import waits_columns, waits_table
 
         with open_result(files["report"]) as out:
             columns = waits_columns(schedules)
             note_lines = format_findings(*findings, rows="jobs")
-            note_lines = [*validate(schedules[0]).lines(), *note_lines]
+            note_lines = [*validation.lines(), *note_lines]
             waits = [waits_table(columns, columns[schedules[0].policy])]
             out.write(batch_report(schedules, source.workload.name, note_lines, waits, source.begin_unix_s))
 
 
 def _print(
-    schedules: list[Schedule], scenarios: Sequence[Scenario], findings: Sequence[Findings], as_json: bool, strong: str
+    schedules: list[Schedule],
+    scenarios: Sequence[Scenario],
+    findings: Sequence[Findings],
+    as_json: bool,
+    strong: str,
+    validation: Validation,
+    lost: LostWork,
 ) -> None:
     from sim.replay.engines import format_features
     from sim.results.measures import Summary, summarise
-    from sim.results.validation import validate
 
     summaries = [summarise(schedule) for schedule in schedules]
     engines = [scenario.engine.name for scenario in scenarios[: len(schedules)]]
@@ -367,12 +398,15 @@ def _print(
             "trace": scenarios[0].source.workload.name,
             "filter": strong,
             "complete": schedules[-1].complete,
-            "validation": validate(schedules[0]).document(),
+            "validation": validation.document(),
+            **({"lost_work": lost._asdict()} if lost.jobs else {}),
             **findings_document(*findings),
         }
         runs = [{**summary._asdict(), "engine": engine} for summary, engine in zip(summaries, engines, strict=True)]
         print_json({**runs[0], **metadata} if len(runs) == 1 else {**metadata, "runs": runs})
         return
+    if lost.jobs:
+        print(" ".join(lost.sentences()), end="\n\n")
     rows = [[name, *(_cell(name, getattr(summary, name)) for summary in summaries)] for name in Summary._fields[1:]]
     print_table(["", *(summary.policy for summary in summaries)], [*rows, ["engine", *engines]])
     honoured = {feature for scenario in scenarios for feature in scenario.rule_features & scenario.engine.honours}

@@ -12,7 +12,9 @@ from node.cli.sim.agents_policy import (
     note_split_jobs,
     record_rejected_jobs,
 )
+from node.cli.sim.changes import Changes, Study, begin_study
 from node.cli.sim.inputs import print_findings
+from node.cli.sim.period import select_period
 from node.cli.sim.progress import open_result
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
@@ -21,6 +23,7 @@ if TYPE_CHECKING:
     from scheduler.home.history import EndedTask
     from sim.planning.live_snapshot import Live
     from sim.planning.scenario import Scenario
+    from sim.purchase.offers import Offer
     from sim.text_files import Findings
     from sim.traces.batch_trace import BatchTrace
 
@@ -35,6 +38,9 @@ class Inputs(NamedTuple):
     findings: list[Findings]
     live_history: tuple[Live, Sequence[EndedTask]] | None
     """The snapshot and the finished tasks, if the history is that of the live cluster."""
+    proposed: Scenario | None
+    """The cluster after the changes, if there are any."""
+    caveats: Sequence[str] = ()
 
 
 def read_scenario(
@@ -52,7 +58,7 @@ def read_scenario(
 
     Like the command, this function prints the skipped rows and its assumptions to standard error.
     """
-    scenario, _, findings, _ = read_inputs(
+    scenario, _, findings, *_ = read_inputs(
         trace, slurm_conf, assoc, cluster=cluster, settings=settings, mapping=mapping, strict=strict, qos=qos
     )
     print_findings(*findings, rows="jobs")
@@ -70,15 +76,13 @@ def read_inputs(
     qos: str | None,
     *,
     needs_history: bool = True,
-    ratios: tuple[float | None, float | None] = (None, None),
+    changes: Changes | None = None,
+    offers: Sequence[Offer] = (),
+    since: str | None = None,
+    until: str | None = None,
 ) -> Inputs:
-    """Read the inputs. Without a trace and without `needs_history`, a snapshot file stands for its services alone.
-
-    `ratios` replaces the cluster's overcommit ratios for CPU and memory.
-    """
+    """Read the inputs. Without a trace and without `needs_history`, a snapshot file stands for its services alone."""
     from node.cli.sim.loader import load_description
-    from sim.purchase.live import with_excess_waiting
-    from sim.replay.jobs import AGENTS
     from sim.traces.batch import read_batch
 
     _check_options(trace, slurm_conf, assoc, qos, cluster, mapping)
@@ -104,21 +108,44 @@ def read_inputs(
         source = read_batch(trace, ANY_SIZE, False, strict, mapping, slurm=description.slurm)
     else:
         source = _history(finished or (), live, strict)
-    description = description.with_ratios(*ratios)
-    scenario = description.scenario(source)
-    if live is not None and any(ratios):
-        scenario = with_excess_waiting(scenario, live, description.ratio_changes)
+    study = begin_study(description, changes or {}, offers=offers)
     live_history = (live, finished) if live and finished is not None else None
+    return _inputs(study, select_period(source, since, until), live_history)
+
+
+def _inputs(study: Study, source: BatchTrace, live_history: tuple[Live, Sequence[EndedTask]] | None) -> Inputs:
+    from sim.purchase.live import with_excess_waiting
+    from sim.replay.jobs import AGENTS
+
+    description = study.recorded
+    live = description.live
+    findings = description.findings
+    scenario = study.past(source)
+    proposed = None
+    if study.changes:
+        study.require_fixed_ratios()
+        proposed = study.proposed.scenario(source)
+        if live is not None and study.proposed.ratio_changes != description.ratio_changes:
+            proposed = with_excess_waiting(proposed, live, study.proposed.ratio_changes)
+        proposed = study.changed(proposed)
     if not len(source.workload):
         if not scenario.services:
             raise CommandError("The cluster has no finished batch jobs and no services. Specify a TRACE to plan with.")
-        return Inputs(scenario, "the cluster's services", [findings], live_history)
-    if max(source.workload.needs) <= scenario.processors and not scenario.settings:
-        scenario = scenario._replace(policy=scenario.default_policy())
-    if scenario.policy == AGENTS:
+        return Inputs(scenario, "the cluster's services", [findings], live_history, proposed)
+    sides = [scenario, proposed or scenario]
+    fits_a_pool = all(max(source.workload.needs) <= side.processors and not side.settings for side in sides)
+    if fits_a_pool and all(side.default_policy() != AGENTS for side in sides):
+        policy = scenario.default_policy()
+        scenario = scenario._replace(policy=policy)
+        proposed = proposed and proposed._replace(policy=policy)
+    else:
         note_queue_assumptions(scenario)
+        if proposed is not None:
+            proposed.note_omissions(source.bad)
     name = description.slurm.cluster_name or source.workload.name
-    return Inputs(scenario, name, [findings, source.bad], live_history)
+    return Inputs(
+        scenario, name, [findings, source.bad], live_history, proposed, study.caveats(scenario, proposed or scenario)
+    )
 
 
 def note_queue_assumptions(scenario: Scenario) -> None:

@@ -13,13 +13,14 @@ import click
 
 from node.cli.output import print_json, print_table
 from node.cli.sim.agents_policy import print_validation, record_rejected_jobs
+from node.cli.sim.changes import Changes, Study, begin_study, change_options, describe_changes
 from node.cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
+from node.cli.sim.period import period_options, select_period
 from node.cli.sim.progress import check_writable, open_result, progress_counter, watching
 from node.command_support import exit_codes as failures
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
-    from node.cli.sim.description import Description
     from node.slurm.site_import.slurm_conf import SlurmSite
     from sim.planning.cluster import Cluster
     from sim.planning.site import Alternative
@@ -40,6 +41,8 @@ if TYPE_CHECKING:
               help="Directory for cluster.toml and settings.json, which `fofoca sim run` and `fofoca settings load` "
                    "can "
                    "read.")  # fmt: skip
+@change_options()
+@period_options
 @strict_option
 @click.option("--json", "as_json", is_flag=True, help="Print the wait times as JSON.")
 @click.option("--report", metavar="OUT.html", help="Write an HTML report with tables and plots.")
@@ -52,13 +55,16 @@ def site(
     strict: bool,
     as_json: bool,
     report: str | None,
+    changes: Changes,
+    since: str | None,
+    until: str | None,
 ) -> None:
     """Convert a slurm.conf to a cluster file and settings, and list the directives that were not imported.
 
     With --sacct, also replay the site's jobs with the agents' queue: once unchanged, and once for each of several
     changes. The changes are an extra node, a third of the nodes down on a Tuesday, a per-user limit, preemption and
-    deeper backfilling. The simulated mean waits are shown next to the actual waits from the dump.
-    docs/reference/trace-formats.md has the sacct command that creates the dump.
+    deeper backfilling, unless options such as --set describe another change. The simulated mean waits are shown next
+    to the actual waits from the dump. docs/reference/trace-formats.md has the sacct command.
 
     \b
     fofoca sim site /etc/slurm/slurm.conf --sacct DUMP --report weeks.html
@@ -66,16 +72,23 @@ def site(
     from node.cli.sim.loader import describe_site
     from node.cli.sim.slurm_site import import_site
     from sim.text_files import Findings
+    from sim.traces.batch import read_batch
 
     if report is not None and dump is None:
         raise CommandError("--report can only be used with --sacct.")
+    if dump is None and (changes or since or until):
+        raise CommandError("Changes and periods apply to a replay, and not to the import. Add --sacct DUMP.")
     check_writable("--report", report)
     slurm_site = import_site(conf, assoc, qos)
     for setting in slurm_site.not_taken:
         print(f"not imported: {setting}", file=sys.stderr)
     description = describe_site(slurm_site, Findings(conf))
+    study = begin_study(description, changes)
     _write(Path(output), description.nodes, description.slurm, slurm_site.settings)
-    if dump is not None and not _replay(slurm_site, description, dump, strict, as_json=as_json, report=report):
+    if dump is None:
+        return
+    source = read_batch(dump, description.nodes.processors, strict=strict, slurm=description.slurm)
+    if not _replay(slurm_site, study, select_period(source, since, until), as_json=as_json, report=report):
         raise CommandError("The replay was interrupted, so the results are partial.", failures.INTERRUPTED)
 
 
@@ -109,17 +122,20 @@ def _write_new(path: Path, text: str) -> Path:
     return target
 
 
-def _replay(slurm_site: SlurmSite, description: Description, dump: str, strict: bool, **out: Any) -> bool:
+def _replay(slurm_site: SlurmSite, study: Study, source: BatchTrace, **out: Any) -> bool:
     """Replay the jobs unchanged and in each scenario. Return False if the replay was interrupted."""
-    from sim.planning.site import build_alternatives, replay_site
+    from sim.planning.site import Alternative, build_alternatives, replay_site
     from sim.results.validation import validate
     from sim.results.waits import waits_columns, warn_about_long_tail
-    from sim.traces.batch import read_batch
 
-    source = read_batch(dump, description.nodes.processors, strict=strict, slurm=description.slurm)
     if slurm_site.counts_memory and not source.knows_memory:
         source.bad.assume("the dump has no AllocTRES column, so memory and GPUs are ignored")
-    baseline, *variants = build_alternatives(source, description.nodes, description.settings)
+    baseline, *variants = build_alternatives(source, study.recorded.nodes, study.recorded.settings)
+    if study.changes:
+        question = f"What would change with {', '.join(describe_changes(study.changes))}?"
+        future = study.future(source)
+        future.note_omissions(source.bad)
+        variants = [Alternative("changed", question, future, study.caveats(baseline.scenario, future))]
     baseline.scenario.note_omissions(source.bad)
     record_rejected_jobs(baseline.scenario.queue(), source, source.bad)
     source.bad.assume("the nodes are empty before the first job, and no user has any past fair-share usage")
@@ -127,7 +143,7 @@ def _replay(slurm_site: SlurmSite, description: Description, dump: str, strict: 
         baseline_schedule = replay_site(baseline, watch)
     warn_about_long_tail(baseline_schedule, source.bad)
     print_findings(source.bad, rows="jobs")
-    print_validation(validate(baseline_schedule))
+    print_validation(validate(baseline_schedule, source.left_out))
     played = {baseline.name: baseline_schedule}
     if baseline_schedule.complete:
         played |= _what_ifs(variants)
@@ -172,10 +188,10 @@ def _print_results(
     if report is not None:
         with open_result(report) as out:
             out.write(site_report(slurm_site.name, source, changes, schedules, columns, note_lines))
-    answers = answers_of(changes, columns)
+    answers = answers_of(changes, schedules, columns)
     if as_json:
         waits = {name: {key: waits._asdict() for key, waits in groups.items()} for name, groups in columns.items()}
-        metadata = {"validation": validate(schedules[0]).document(), **findings_document(source.bad)}
+        metadata = {"validation": validate(schedules[0], source.left_out).document(), **findings_document(source.bad)}
         print_json({"waits": waits, "answers": dict(answers), "not_taken": slurm_site.not_taken, **metadata})
         return
     print_table(["mean wait", "jobs", *columns], rows_of(columns, columns[BASELINE]))

@@ -22,7 +22,9 @@ from node.cli.sim.agents_policy import (
     validate_recorded_cluster,
     without_nodes,
 )
+from node.cli.sim.changes import Changes, Study, begin_study, change_options, read_node_type
 from node.cli.sim.inputs import filter_option, findings_document, print_findings, strict_option
+from node.cli.sim.period import period_options, select_period
 from node.command_support import exit_codes
 from node.command_support.exit_codes import CommandError
 
@@ -33,6 +35,7 @@ if TYPE_CHECKING:
     from sim.planning.targets import Target
     from sim.planning.trials import BatchInputs
     from sim.replay.agents_queue import AgentsQueue
+    from sim.results.lost_work import LostWork
     from sim.text_files import Findings
     from sim.traces.batch_trace import BatchTrace
 
@@ -60,8 +63,8 @@ PROCESSOR = "processor"
     "GPUs.  "
     "[default: fofoca with --node-type if TRACE has memory or GPUs, otherwise easy; best-fit for --pods]",
 )
-@click.option("--placement", metavar="NAME",
-              help="Placement policy for TRACE with --node-type, such as spread or MODULE:FUNCTION.")  # fmt: skip
+@change_options(without=["add", "remove", "failures"])
+@period_options
 @settings_option
 @click.option("--pods", metavar="PODS.csv", help="Tasks with arrival and departure times, instead of a batch trace.")
 @click.option(
@@ -84,7 +87,9 @@ def size(
     target_texts: Sequence[str],
     type_texts: Sequence[str],
     policy: str | None,
-    placement: str | None,
+    changes: Changes,
+    since: str | None,
+    until: str | None,
     pods: str | None,
     mapping: str | None,
     resamples: int,
@@ -104,38 +109,68 @@ def size(
     With several priced node types, the command searches for the cheapest mix. Ctrl-C stops the search and prints the
     sizes tried so far (exit code 130).
     """
-
-    from sim.errors import TargetsNotMet
-    from sim.planning.sizing import size as search
     from sim.planning.targets import parse_target
     from sim.planning.trials import BATCH_FIGURES, NODE_FIGURES
 
-    if (trace is None) == (pods is None):
-        raise CommandError("Specify exactly one of TRACE and --pods.")
-    if placement and (pods or not type_texts):
-        raise CommandError("--placement requires TRACE and --node-type. With --pods, use --policy.")
+    _check_options(trace, pods, changes, has_types=bool(type_texts), has_period=bool(since or until))
     figures = BATCH_FIGURES if trace is not None else NODE_FIGURES
     targets = [parse_target(text, figures) for text in target_texts]
     types, type_findings = _types(type_texts, pods is not None)
     inputs = range(resamples + 1)
     extra: dict[str, Any] = {}
-    rules = read_settings(settings)
+    caveats = []
+    lost = None
+    study = _study(read_settings(settings), changes, on_nodes=bool(type_texts))
+    config = study.proposed.config
+    enlarged = [node_type.overcommitted(config) for node_type in types]
     if trace is not None:
         from sim.traces.batch import read_batch
 
         # Ignore the cluster size in the trace, because the search determines the size.
         source = read_batch(trace, 1 << 30, strong == "strong", strict, mapping)
+        source = select_period(source, since, until)
         if not policy:
-            policy = "fofoca" if rules or placement else _default_policy(source, types, on_nodes=bool(type_texts))
-        scenario = _scenario(source, policy, placement, rules)
-        judge, start, unfit = _batch(scenario, types, inputs, on_nodes=bool(type_texts))
+            has_rules = study.proposed.settings or changes.keys() - {"growth"}
+            policy = "fofoca" if has_rules else _default_policy(source, types, on_nodes=bool(type_texts))
+        scenario = _scenario(source, policy, study)
+        judge, start, unfit = _batch(scenario, enlarged, inputs, on_nodes=bool(type_texts))
         findings = source.bad
         extra["validation"] = _validate(source, policy)
     else:
         assert pods is not None
         if strong == "strong":
             raise CommandError("--filter can only be used with TRACE.")
-        judge, start, unfit, findings = _nodes(pods, mapping, policy or "best-fit", rules, types, inputs, strict)
+        judge, start, unfit, findings = _nodes(
+            pods, mapping, policy or "best-fit", study.proposed.settings, enlarged, inputs, strict
+        )
+        if enlarged != types:
+            caveats = ["This assumes that the tasks together use no more than the physical nodes have."]
+    sizing = _search(judge, types, targets, confidence, start, unfit, as_json, resamples)
+    if trace is not None and changes:
+        lost, caveats = _costs(study, source, scenario, types, sizing.best.counts, on_nodes=bool(type_texts))
+        extra["lost_work"] = lost._asdict()
+    is_lossy = lost is not None and lost.is_material
+    if is_lossy and not as_json:
+        print(" ".join(caveats))
+    else:
+        _print(sizing, types, figures, targets, as_json, resamples, extra, caveats, findings, type_findings)
+    if is_lossy:
+        raise CommandError("No size is recommended, because the replay loses work. Try a milder change, or none.")
+
+
+def _search(
+    judge: Judge,
+    types: Sequence[NodeType],
+    targets: Sequence[Target],
+    confidence: float,
+    start: int,
+    unfit: Sequence[int],
+    as_json: bool,
+    resamples: int,
+) -> Sizing:
+    from sim.errors import TargetsNotMet
+    from sim.planning.sizing import size as search
+
     tried: list[Trial] = []
     try:
         with progress_line() as show:
@@ -145,7 +180,7 @@ def size(
                     show(f"trying {_format_fleet(types, fleet)}")  # A search can take minutes.
                 return judge(fleet)
 
-            sizing = search(evaluate, types, targets, confidence, start, tried.append, unfit=unfit)
+            return search(evaluate, types, targets, confidence, start, tried.append, unfit=unfit)
     except TargetsNotMet as error:
         _print_trials(tried, types, as_json, resamples)
         raise CommandError(str(error)) from None
@@ -154,21 +189,24 @@ def size(
         raise CommandError(
             "The search was interrupted. The sizes tried so far are listed above.", exit_codes.INTERRUPTED
         ) from None
-    _print(sizing, types, figures, targets, as_json, resamples, extra, findings, type_findings)
+
+
+def _check_options(trace: str | None, pods: str | None, changes: Changes, *, has_types: bool, has_period: bool) -> None:
+    if (trace is None) == (pods is None):
+        raise CommandError("Specify exactly one of TRACE and --pods.")
+    if "placement" in changes and (pods or not has_types):
+        raise CommandError("--placement requires TRACE and --node-type. With --pods, use --policy.")
+    if pods and (has_period or changes.keys() - {"overcommit"}):
+        raise CommandError("With --pods, the only possible change is --overcommit, and no period can be selected.")
 
 
 def _types(texts: Sequence[str], needed: bool) -> tuple[list[NodeType], Findings]:
-    from sim.planning.cluster import NodeType, parse_node_type, warn_about_node_sizes
+    from sim.planning.cluster import NodeType, warn_about_node_sizes
     from sim.text_files import Findings
 
     if not texts and needed:
         raise CommandError("--pods requires --node-type, such as --node-type big:cpu=64,memory=256G.")
-    parsed = []
-    for text in texts:
-        try:
-            parsed.append(parse_node_type(text))
-        except ValueError as error:
-            raise CommandError(f"--node-type {text!r}: {error}") from None
+    parsed = list(map(read_node_type, texts))
     # A type without a price would count as free and always win.
     unpriced = [node_type.name for node_type, text in zip(parsed, texts, strict=True) if "price=" not in text]
     if unpriced and any(node_type.price for node_type in parsed):
@@ -181,8 +219,8 @@ def _types(texts: Sequence[str], needed: bool) -> tuple[list[NodeType], Findings
     findings = Findings("--node-type")
     if any("count=" in text for text in texts):
         findings.assume("count is ignored, because the search determines the number of nodes")
-    warn_about_node_sizes(parsed, findings)
     print_findings(findings)
+    warn_about_node_sizes(parsed, findings)
     return parsed or [NodeType(PROCESSOR, cpu=1, memory="1M")], findings
 
 
@@ -212,17 +250,61 @@ def _default_policy(source: BatchTrace, types: Sequence[NodeType], *, on_nodes: 
     return default_policy(source, on_nodes=on_nodes)
 
 
-def _scenario(source: BatchTrace, policy: str, placement: str | None, settings: Settings) -> Scenario:
+def _study(settings: Settings, changes: Changes, *, on_nodes: bool) -> Study:
+    """Return the study of a cluster that has no nodes yet."""
+    from node.cli.sim.description import Description
+    from sim.planning.cluster import Cluster
+    from sim.text_files import Findings
+
+    study = begin_study(Description(Cluster(()), Findings("--set"), settings), changes)
+    if not on_nodes and study.proposed.ratio_changes != study.recorded.ratio_changes:
+        raise CommandError("Overcommit applies to nodes. Add --node-type, such as big:cpu=64,memory=256G.")
+    study.require_fixed_ratios()
+    print_findings(study.proposed.findings)
+    return study
+
+
+def _scenario(source: BatchTrace, policy: str, study: Study) -> Scenario:
     from sim.planning.scenario import Scenario
     from sim.replay.jobs import AGENTS, check_policy
-    from sim.replay.policies import placement_config
 
     check_policy(policy)
-    if not placement:
-        return Scenario(source, settings=settings, policy=policy)
-    if policy != AGENTS:
-        raise CommandError(f"--placement requires the policy {AGENTS}. Remove --policy {policy}.")
-    return Scenario(source, settings=settings, config=placement_config(placement))
+    config = study.proposed.config
+    if policy != AGENTS and ("placement" in study.changes or config != study.recorded.config):
+        raise CommandError(f"A change to the scheduler requires the policy {AGENTS}. Remove --policy {policy}.")
+    settings = study.proposed.settings
+    return study.changed(Scenario(source, None, settings, policy, queue_policy=config.queue_policy, config=config))
+
+
+def _costs(
+    study: Study,
+    source: BatchTrace,
+    future: Scenario,
+    types: Sequence[NodeType],
+    fleet: Sequence[int],
+    *,
+    on_nodes: bool,
+) -> tuple[LostWork, list[str]]:
+    """Return the work that the changes lose, and the caveats of a comparison with the same nodes without them."""
+    from sim.planning.cluster import Cluster
+    from sim.planning.compare import overcommit_caveats
+    from sim.results.lost_work import NO_LOSS, newly_lost
+
+    nodes = Cluster(tuple(node_type.with_count(count) for node_type, count in zip(types, fleet, strict=True)))
+    past = future._replace(cluster=nodes, settings=study.recorded.settings, config=study.recorded.config)
+    gaps = study.caveats(past, future)
+    if study.changes.keys() == {"growth"}:
+        return NO_LOSS, gaps
+    past, future = (side._replace(settings=without_nodes(side.settings, source.bad)) for side in (past, future))
+    future = future.with_size(study.proposed._replace(nodes=nodes).batch_nodes() if on_nodes else nodes.processors)
+    replay = future.replay()
+    # The result has no room for the rejected jobs, so it would hide their loss if the past ran on the same nodes.
+    counts = _ample_counts(source, max(source.workload.needs), [kind.cpu_milli // 1000 for kind in types])
+    ample = Cluster(tuple(node_type.with_count(count) for node_type, count in zip(types, counts, strict=True)))
+    unlimited = past.with_workload(source.workload).with_size(ample if on_nodes else ample.processors)
+    lost = newly_lost(future.source.workload, unlimited.replay(), replay)
+    costs = overcommit_caveats(future, past.replay(), replay) if future.overcommits else []
+    return lost, [*lost.sentences(), *gaps, *costs]
 
 
 def _batch(
@@ -388,6 +470,7 @@ def _print(
     as_json: bool,
     resamples: int,
     extra: Mapping[str, Any],
+    caveats: Sequence[str],
     *files: Findings,
 ) -> None:
     if as_json:
@@ -400,13 +483,16 @@ def _print(
                 "figures": dict(sizing.best.figures),
                 "trials": _trials(sizing.trials),
                 "missed": _trials(sizing.missed),
+                "caveats": caveats,
                 **extra,
                 **findings_document(*files),
             }
         )
         return
     priced = any(node_type.price for node_type in types)
-    _print_trials(sizing.trials, types, as_json, resamples)
+    answers_first = sys.stdout.isatty()  # Scripts rely on the released order.
+    if not answers_first:
+        _print_trials(sizing.trials, types, as_json, resamples)
     price = f", {sizing.price:.12g} in total" if priced else ""
     fleet = _format_fleet(types, sizing.best.counts)
     share = f"{sizing.best.share:.0%}"
@@ -414,7 +500,8 @@ def _print(
     if unfinished:
         total = unfinished + round(sizing.best.figures["jobs"])
         print(f"\nThis result excludes {unfinished} of the {total} jobs, because the settings do not let them run.")
-    print(f"\n{fleet}{price}: enough. It meets the targets for {share} of the inputs. Results on the trace:")
+    caveat = "".join(f" {sentence}" for sentence in caveats)
+    print(f"\n{fleet}{price}: enough. It meets the targets for {share} of the inputs.{caveat} Results on the trace:")
     output.print_table(
         [output.heading("METRIC", "FIGURE"), "VALUE"],
         [[name, _format_metric(sizing.best.figures[name])] for name in figures],
@@ -425,6 +512,9 @@ def _print(
             f"\nA larger size misses the targets: {_format_fleet(types, trial.counts)} meets them for "
             f"{trial.share:.0%} of the inputs. On the trace: {values}"
         )
+    if answers_first:
+        print()
+        _print_trials(sizing.trials, types, as_json, resamples)
 
 
 def _format_metric(value: float) -> str:

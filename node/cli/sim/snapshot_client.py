@@ -25,7 +25,8 @@ def fetch_snapshot() -> Live:
     from sim.planning.live_snapshot import Live, decode_page, merge_pages
 
     agents = connect.agents()
-    states = {str(node["name"]): str(node["state"]) for node in agents.list_nodes().json()}
+    nodes = agents.list_nodes().json()
+    states = {str(node["name"]): str(node["state"]) for node in nodes}
     taken_unix_s = time.time()
     snapshots = []
     missing = []
@@ -46,6 +47,13 @@ def fetch_snapshot() -> Live:
             missing.append(name)
         if after is None:
             snapshots.append(merge_pages(pages))
+    asleep = {report.node: (report, leader) for leader in snapshots for report in leader.asleep}
+    for name in sorted(asleep.keys() & missing):  # Planners must count these hosts, because work would wake them.
+        report, leader = asleep[name]
+        snapshots.append(NodeSnapshot(name, leader.unix_s, report=report, rules=leader.rules, settings=leader.settings))
+        states[name] = "alive"
+    taken_over = {node["name"] for node in nodes if node.get("stand_in")}
+    missing = [name for name in missing if name not in asleep or name in taken_over]
     if ignored:
         print(
             f"fofoca: warning: The snapshot omits these options and settings of a newer release: "

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-import re
+import dataclasses
 import sys
+from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -12,9 +13,21 @@ from node.base.errors import InvalidValue
 from node.base.notation.quantities import parse_duration
 from node.cli import output
 from node.cli.sim import snapshot_client
-from node.cli.sim.inputs import findings_document, print_findings
+from node.cli.sim.changes import (
+    KINDS,
+    Changes,
+    Study,
+    begin_study,
+    change_options,
+    describe_changes,
+    parse_addition,
+    parse_nodes,
+    read_node_type,
+)
+from node.cli.sim.inputs import findings_document
+from node.cli.sim.period import period_options
 from node.cli.sim.progress import watching
-from node.cli.sim.what_if_history import print_history, read_history, replay_history
+from node.cli.sim.what_if_history import NODE_CHANGES, print_history, read_history, replay_history
 from node.command_support import connect
 from node.command_support.exit_codes import INTERRUPTED, CommandError
 
@@ -23,8 +36,9 @@ if TYPE_CHECKING:
     from sim.planning.cluster import NodeType
     from sim.planning.live_snapshot import Live
     from sim.planning.what_if import Addition, CommittedLoad, Comparison, Future, Wait
+    from sim.planning.what_if import Changes as ForecastChanges
+    from sim.purchase.comparison import HistoryComparison
 
-_ADD = re.compile(r"([1-9][0-9]{0,5})x([A-Za-z0-9][A-Za-z0-9._-]{0,62})")
 JOB_FILE_BYTES_MAX = 64 << 20
 SHOWN_MAX = 50
 SOON_S = 10.0
@@ -35,35 +49,30 @@ SOON_S = 10.0
 @click.option("--drain", "drains", multiple=True, metavar="NODE[:TIME]",
               help="Drain a node. Services move immediately. Batch tasks are stopped after TIME, or else run to "
                    "completion.")  # fmt: skip
-@click.option(
-    "--remove", "removed", multiple=True, metavar="NODE", help="Remove a node together with its running tasks."
-)
-@click.option("--add", "added", multiple=True, metavar="COUNTxTYPE",
-              help="Add nodes, such as 4xbig for a type from --node-type or --cluster, or 4xn3 for copies of "
-                   "node n3.")  # fmt: skip
+@change_options()
 @click.option(
     "--node-type", "types", multiple=True, metavar="NAME:cpu=64,memory=256G", help="Define a node type for --add."
 )
 @click.option("--cluster", metavar="CLUSTER.toml", help="Cluster file that defines node types for --add.")
-@click.option("--ratio", "ratios", multiple=True, metavar="cpu=1.5|memory=2", help="Set an overcommit ratio.")
-@click.option("--placement", default="", metavar="NAME|MODULE:FUNCTION", help="Set the placement policy.")
+@click.option("--ratio", "ratios", multiple=True, metavar="cpu=1.5|memory=2", hidden=True, help="See --overcommit.")
 @click.option("--job", "job_files", multiple=True, metavar="FILE",
     help="Also submit the jobs in FILE: one job or a list, in the JSON format of POST /v1/jobs.")  # fmt: skip
 @click.option("--owner", default="what-if", show_default=True, metavar="USER", help="Owner of the jobs in --job.")
 @click.option("--horizon", default="7d", show_default=True, metavar="TIME", help="Maximum time to simulate.")
 @click.option("--history", metavar="TRACE",
               help="Also replay past jobs with and without the changes, and validate the replay.")  # fmt: skip
+@period_options
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def what_if(
     file: str | None,
     drains: tuple[str, ...],
-    removed: tuple[str, ...],
-    added: tuple[str, ...],
+    changes: Changes,
+    since: str | None,
+    until: str | None,
     types: tuple[str, ...],
     cluster: str | None,
     ratios: tuple[str, ...],
-    placement: str,
     job_files: tuple[str, ...],
     owner: str,
     horizon: str,
@@ -78,41 +87,40 @@ def what_if(
     \b
     fofoca sim what-if --drain n3
     fofoca sim what-if --remove n2 --add 4xbig --node-type big:cpu=64,memory=256G --job JOBS.json
-    fofoca sim snapshot -o live.json; fofoca sim what-if --snapshot live.json --ratio memory=2
+    fofoca sim snapshot -o live.json; fofoca sim what-if --snapshot live.json --overcommit 1:2
     """
+    from node.cli.sim.loader import describe_live
     from sim.planning import what_if as planning
     from sim.planning.live_snapshot import read_live
+    from sim.text_files import Findings
 
-    if types and not added:
-        raise CommandError("--node-type has no effect without --add. Add nodes of this type with --add COUNTxTYPE.")
-    node_types = {node_type.name: node_type for node_type in map(_node_type, types)}
+    _check_options(changes, types, history, since, until)
+    if job_files and "submit-rule" in changes:
+        raise CommandError("--submit-rule applies only to past jobs, not to those of --job. Remove one of the options.")
+    node_types = {node_type.name: node_type for node_type in map(read_node_type, types)}
     snapshot = read_live(file) if file else snapshot_client.fetch_snapshot()
-    by_resource = _ratios(ratios)
-    drain_after_s = {}
-    for drain in drains:
-        name, _, after = drain.partition(":")
-        drain_after_s[name] = parse_duration(after, "--drain") if after else None
-    changes = planning.Changes(
-        drain=drain_after_s,
-        remove=tuple(dict.fromkeys(removed)),
-        add=tuple(_addition(text, snapshot, cluster, node_types) for text in added),
-        cpu_ratio=by_resource.get("cpu"),
-        memory_ratio=by_resource.get("memory"),
+    study = begin_study(describe_live(snapshot, Findings(file or "live cluster")), changes)
+    study.require_fixed_ratios()
+    planned = _forecast_changes(study, drains, _ratios(ratios))
+    planned = dataclasses.replace(
+        planned,
+        add=tuple(_addition(text, snapshot, cluster, node_types) for text in changes.get("add", ())),
         jobs=tuple(spec for path in job_files for spec in _jobs(path)),
         owner=owner,
-        placement=placement,
     )
     horizon_s = parse_duration(horizon, "--horizon")
-    baseline = None if history is None else read_history(history, snapshot)
+    baseline = None if history is None else read_history(history, snapshot, since, until)
     with watching("what if", round(horizon_s)) as watch:
-        comparison = planning.what_if(snapshot, changes, horizon_s, lambda now_s, _end_s: watch(round(now_s), now_s))
-    assumed = list(planning.list_assumptions(snapshot, changes))
+        comparison = planning.what_if(snapshot, planned, horizon_s, lambda now_s, _end_s: watch(round(now_s), now_s))
+    assumed = list(planning.list_assumptions(snapshot, planned))
+    created = planned.settings.keys() - dict(study.recorded.settings).keys()
+    assumed += [f"--set creates {name}, which did not exist" for name in sorted(created)]
     for text in assumed:
         hint = "; set --owner to change this" if text.startswith("the new jobs") else ""
         print(f"assumed: {text}{hint}", file=sys.stderr)
     complete = comparison.now.complete and comparison.then.complete
     if baseline and complete:
-        past = replay_history(baseline, snapshot, changes, comparison.then.moved)
+        past = replay_history(baseline, study, planned, comparison.then.moved)
     else:
         past = None
     if as_json:
@@ -123,6 +131,8 @@ def what_if(
         metadata = {"assumed": assumed, "horizon_s": horizon_s, "history": replayed}
         output.print_json({**document(snapshot, comparison), **metadata})
     else:
+        phrases = [*describe_changes(changes), *(f"the drain of {name}" for name in drains), *ratios, *job_files]
+        print(_headline(phrases, comparison.then, horizon_s, past))
         _print(snapshot, comparison, horizon_s)
         if past is not None:
             print_history(past)
@@ -131,6 +141,38 @@ def what_if(
 
 
 # --- Options
+
+
+def _check_options(
+    changes: Changes, types: Sequence[str], history: str | None, since: str | None, until: str | None
+) -> None:
+    past_options = [name for name in changes if KINDS[name].on_scenario and name not in NODE_CHANGES]
+    if history is None and (past_options or since or until):
+        option = next(iter(past_options), "since" if since else "until")
+        raise CommandError(f"--{option} applies only to past jobs. Add --history TRACE.")
+    if types and "add" not in changes:
+        raise CommandError("--node-type has no effect without --add. Add nodes of this type with --add COUNTxTYPE.")
+
+
+def _forecast_changes(study: Study, drains: Sequence[str], ratios: dict[str, float]) -> ForecastChanges:
+    """Convert the changes to existing nodes and to the rules."""
+    from sim.planning.what_if import Changes as ForecastChanges
+
+    drain_after_s = {}
+    for drain in drains:
+        name, _, after = drain.partition(":")
+        drain_after_s[name] = parse_duration(after, "--drain") if after else None
+    proposed = study.proposed
+    config = {field.name: getattr(proposed.config, field.name) for field in dataclasses.fields(proposed.config)}
+    return ForecastChanges(
+        drain=drain_after_s,
+        remove=parse_nodes(study.changes.get("remove", ())),
+        cpu_ratio=ratios.get("cpu", proposed.ratio_changes.cpu_ratio),
+        memory_ratio=ratios.get("memory", proposed.ratio_changes.memory_ratio),
+        placement=study.changes.get("placement", ""),
+        settings={name: value for name, value in proposed.settings if name in proposed.edited},
+        config={name: value for name, value in config.items() if value != getattr(study.recorded.config, name)},
+    )
 
 
 def _ratios(texts: tuple[str, ...]) -> dict[str, float]:
@@ -153,21 +195,13 @@ def _addition(text: str, snapshot: Live, cluster: str | None, named: dict[str, N
     from node.cli.sim.loader import load_nodes
     from sim.planning.what_if import Addition
 
-    match = _ADD.fullmatch(text)
-    if match is None:
-        raise CommandError(f"--add: {text!r} is not valid. Use COUNTxTYPE, such as 4xbig.")
     node_types: dict[str, NodeType] = {node_type.name: node_type for node_type in map(_type_of_node, snapshot.nodes)}
     if cluster:
         described, _ = load_nodes(cluster)
         node_types |= {node_type.name: node_type for node_type in described.types}
     node_types |= named
-    count, type_name = match.groups()
-    if type_name not in node_types:
-        hint = f"Use one of {', '.join(sorted(node_types)[:20])}, or define" if node_types else "Define"
-        raise CommandError(
-            f"--add: Unknown node type {type_name!r}. {hint} it with --node-type {type_name}:cpu=64,memory=256G."
-        )
-    return Addition(int(count), node_types[type_name])
+    count, type_name = parse_addition(text, node_types)
+    return Addition(count, node_types[type_name])
 
 
 def _type_of_node(node: Any) -> NodeType:
@@ -176,20 +210,6 @@ def _type_of_node(node: Any) -> NodeType:
     allocatable = node.report.allocatable
     labels = dict(node.report.labels)
     return NodeType(node.node, f"{allocatable.cpu_milli}m", allocatable.memory_bytes, labels=labels)
-
-
-def _node_type(text: str) -> NodeType:
-    from sim.planning.cluster import parse_node_type, warn_about_node_sizes
-    from sim.text_files import Findings
-
-    findings = Findings("--node-type")
-    try:
-        parsed = parse_node_type(text)
-    except ValueError as error:
-        raise CommandError(f"--node-type {text!r}: {error}") from None
-    warn_about_node_sizes([parsed], findings)
-    print_findings(findings)
-    return parsed
 
 
 def _jobs(path: str) -> list[JobSpec]:
@@ -232,6 +252,23 @@ def _future(future: Future) -> dict[str, Any]:
         "until_s": future.until_s,
         "complete": future.complete,
     }
+
+
+def _headline(phrases: Sequence[str], future: Future, horizon_s: float, past: HistoryComparison | None) -> str:
+    waits = [*future.waits, *future.new_jobs]
+    counts = {
+        "running tasks that are not rescheduled": sum(not move.now for move in future.moved),
+        "waiting tasks that do not start": sum(wait.waiting - wait.started for wait in waits),
+        "refused jobs": len(future.refused),
+    }
+    problems = ", ".join(f"{label}: {count}" for label, count in counts.items() if count)
+    is_final = future.complete and future.until_s < horizon_s
+    denial = "No" if is_final else f"Not within {output.duration(future.until_s)}"
+    answer = f"{denial} ({problems})." if problems else "Yes."
+    sentences = [answer, *(past.warnings if past else ())]
+    if past and past.lost.is_material:
+        sentences = [*past.warnings, f"Will the current tasks fit? {answer}"]
+    return f"Will all tasks fit with {', '.join(phrases) or 'no change'}? {' '.join(sentences)}"
 
 
 def _print(snapshot: Live, comparison: Comparison, horizon_s: float) -> None:

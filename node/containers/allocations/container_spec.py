@@ -78,6 +78,8 @@ class OfferedResources(msgspec.Struct, frozen=True):
     cpu_milli: int
     memory_bytes: int
     memory_once: bool = True
+    guarantees: bool = True
+    """Whether the node accepts guaranteed tasks."""
 
 
 def container_spec(
@@ -212,7 +214,9 @@ def base_limits(spec: JobSpec, settings: RuntimeSettings, offered: OfferedResour
         "cpu_milli": spec.request.cpu_milli,
         "cpu_limit_milli": max(cpu_limit_milli, cpu_limit_milli_min(spec.limits.cpu_period_us)),
         "pids_max": min(spec.pids_max, _pids_max(spec, settings)),
-        "oom_score": task_kernel_score(spec, offered.memory_bytes, overcommits=not offered.memory_once),
+        "oom_score": task_kernel_score(
+            spec, offered.memory_bytes, overcommits=not offered.memory_once, guarantees=offered.guarantees
+        ),
     }
 
 
@@ -266,6 +270,8 @@ def _environment(
         "FOFOCA_NODE": node,
         **_gang_environment(allocation),
     }
+    if allocation.spec.time_limit_s:
+        task_variables["FOFOCA_TIME_LIMIT_S"] = f"{allocation.spec.time_limit_s:.15g}"
     defaults = {"PATH": DEFAULT_PATH}
     if user is not None:
         defaults["HOSTNAME"] = hostname_of(allocation)

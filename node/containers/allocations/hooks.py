@@ -5,19 +5,14 @@ The programs run on the host with the agent's privileges, so they never receive 
 
 from __future__ import annotations
 
-import os
-import signal
-import subprocess
-import tempfile
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 
 import trio
 
 from node.base import logs
 from node.base.config.hooks import HooksSection
 from node.base.errors import NodeError
-from node.base.processes import start_process
+from node.base.operator_programs import run_operator_program
 from node.containers.allocations.slurm_variables import file_values
 from node.containers.runtime.spec import DEFAULT_PATH
 from scheduler.model.gang_members import runs_script
@@ -27,7 +22,6 @@ from scheduler.model.task import Allocation, Result
 
 log = logs.get("allocations")
 
-OUTPUT_TAIL_BYTES = 2_000
 DEVICE_VARIABLES = ("FOFOCA_GPU", "SLURM_JOB_GPUS")
 """The variables with the host's numbers of a task's GPUs."""
 
@@ -108,45 +102,10 @@ class NodeHooks:
         """Run a hook. If it fails, drain the node and return the reason. Otherwise return ""."""
         if program is None:
             return ""
-        try:
-            failure = await _run_program(program, {**self._variables, **variables}, self._settings.timeout_s)
-        except OSError as error:
-            failure = f"cannot run {program}: {error.strerror}"
+        failure = await run_operator_program([program], {**self._variables, **variables}, self._settings.timeout_s)
         if not failure:
             return ""
         reason = f"{name} failed: {failure}"
         log.warning("a hook failed", program=program, job=variables.get("FOFOCA_JOB_ID", ""), why=reason)
         self._drain(reason)
         return reason
-
-
-async def _run_program(program: str, variables: Mapping[str, str], timeout_s: float) -> str:
-    """Run a program, and describe its failure or return "". Raises OSError if it cannot be started."""
-    # A pipe would stay open for as long as any background process of the program runs.
-    with tempfile.TemporaryFile() as output:
-        process = await start_process(
-            [program],
-            stdin=subprocess.DEVNULL,
-            stdout=output,
-            stderr=output,
-            env=variables,
-            cwd="/",
-            start_new_session=True,
-        )
-        try:
-            with trio.move_on_after(timeout_s):
-                await process.wait()
-        finally:
-            code = process.returncode
-            if code is None:
-                # Do not wait for the exit. A program that is stuck on a dead file server cannot be killed.
-                with suppress(ProcessLookupError):
-                    os.killpg(process.pid, signal.SIGKILL)
-        if code is None:
-            return f"no result after {timeout_s:g} s"
-        if not code:
-            return ""
-        output.seek(max(0, os.fstat(output.fileno()).st_size - OUTPUT_TAIL_BYTES))
-        last_line = output.read().decode(errors="replace").strip().rpartition("\n")[2]
-    status = f"exit code {code}" if code > 0 else f"signal {-code}"
-    return f"{last_line} ({status})" if last_line else status

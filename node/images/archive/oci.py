@@ -8,6 +8,7 @@ configuration's `diff_ids` during unpacking.
 
 from __future__ import annotations
 
+import json
 import posixpath
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -32,6 +33,8 @@ INDEX_DEPTH_MAX = 3
 
 _NAMED_BY_DIGEST = re.compile(r"(?:blobs/sha256/|sha256:)?([0-9a-f]{64})(\.json)?")
 _INDEX_TYPES = (".index.v1+json", ".manifest.list.v2+json")
+_IMAGE_TYPES = (*_INDEX_TYPES, ".image.manifest.v1+json", ".distribution.manifest.v2+json")
+_OPTIONAL_SCALARS = ("mediaType", "architecture", "os", "variant", "Interval", "Timeout", "StartPeriod", "Retries")
 _CONFIGURATION_TYPES = ("image.config.v1+json", "container.image.v1+json")
 _NAMES = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
 
@@ -48,6 +51,11 @@ class Descriptor(msgspec.Struct, frozen=True, rename="camel"):
     media_type: str = ""
     platform: Platform | None = None
     annotations: dict[str, str] | None = None
+
+    @property
+    def is_image(self) -> bool:
+        """Whether this can be a manifest or an index. The specification requires ignoring other entries of an index."""
+        return not self.media_type or self.media_type.endswith(_IMAGE_TYPES)
 
     @property
     def image_name(self) -> str:
@@ -161,6 +169,7 @@ def select_manifest(manifests: Sequence[Descriptor]) -> Descriptor:
 
     A manifest without a platform is used only if no other one matches. Raises ArchiveError if none matches.
     """
+    manifests = [descriptor for descriptor in manifests if descriptor.is_image]
     ranked = []
     for descriptor in manifests:
         rank = platforms.rank(descriptor.platform or Platform())
@@ -253,7 +262,7 @@ def _flatten_index(archive: ArchiveFiles, index: _Index) -> list[tuple[Descripto
         level = next_level
     if level:
         raise ArchiveError(f"The image's indexes are nested more than {INDEX_DEPTH_MAX} levels deep.")
-    return manifests
+    return [(top, descriptor) for top, descriptor in manifests if descriptor.is_image] or manifests
 
 
 def _is_index(archive: ArchiveFiles, descriptor: Descriptor) -> bool:
@@ -430,8 +439,16 @@ def _variables(lines: Iterable[str]) -> list[tuple[str, str]]:
     return list(variables.items())
 
 
+def _without_nulls(fields: dict[str, object]) -> dict[str, object]:
+    """Omit the null fields whose types do not allow None. The specification treats null as absent."""
+    return {name: value for name, value in fields.items() if value is not None or name not in _OPTIONAL_SCALARS}
+
+
 def _decode(file: ArchiveFile, kind: type[T]) -> T:
     try:
-        return msgspec.json.decode(file.text(), type=kind)
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
+        try:
+            return msgspec.json.decode(file.text(), type=kind)
+        except msgspec.ValidationError:
+            return msgspec.convert(json.loads(file.text(), object_hook=_without_nulls), type=kind)
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
         raise ArchiveError(f"Cannot parse the image metadata in {file.name}: {str(error)[:200]}.") from None

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import base64
 import re
-import time
 from collections.abc import Iterable, Mapping
-from datetime import UTC
 
 import msgspec
 
@@ -47,29 +45,3 @@ def best_challenge(headers: Iterable[str]) -> Challenge | None:
 def basic(user: str, password: str) -> str:
     encoded = base64.b64encode(f"{user}:{password}".encode()).decode()
     return f"Basic {encoded}"
-
-
-def retry_after_s(value: str, date: str = "") -> float | None:
-    """Parse a Retry-After header, which is a number or a date, into seconds. Return None if it is neither.
-
-    `date` is the response's Date header. It is the reference time, because the registry's clock may differ from the
-    local one.
-    """
-    if value.isdigit() and value.isascii():
-        return float(value[:9])
-    until_s = _unix_s(value)
-    now_s = _unix_s(date)
-    if until_s is None:
-        return None
-    return max(0.0, until_s - (time.time() if now_s is None else now_s))
-
-
-def _unix_s(date: str) -> float | None:
-    """Parse an HTTP date, or return None. All three formats are in UTC, although one omits the time zone."""
-    try:
-        from email.utils import parsedate_to_datetime  # slow to import and rarely needed
-
-        timestamp = parsedate_to_datetime(date)
-        return timestamp.replace(tzinfo=timestamp.tzinfo or UTC).timestamp()
-    except (ValueError, OverflowError):
-        return None

@@ -8,9 +8,11 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import AsyncIterator, Iterator, Mapping
-from contextlib import asynccontextmanager
-from typing import TYPE_CHECKING
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import aclosing, asynccontextmanager
+from functools import partial
+from math import inf
+from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
 import trio
@@ -18,14 +20,15 @@ import trio
 from fofoca.transport.trust import client_tls_context
 from node.base import lab_hints, logs
 from node.base.errors import first_message
+from node.base.http import outbound
 from node.base.lazy_module import lazy_module
 from node.base.plain_text import printable
+from node.images.errors import FetchInterrupted, RegistryBusy
 from node.images.reference import HUB, Origin, is_digest
 from node.images.registry.allowed import AllowedRegistries, Registry
-from node.images.registry.challenge import Challenge, basic, best_challenge, retry_after_s
+from node.images.registry.challenge import Challenge, basic, best_challenge
 from node.images.registry.credential_helpers import Credentials, from_helper
 from node.images.registry.errors import RegistryRefused, RegistryUnavailable
-from node.images.registry.proxies import proxy_for
 
 if TYPE_CHECKING:
     import httpx
@@ -39,18 +42,21 @@ MANIFEST_TYPES = (
 )
 MANIFEST_BYTES_MAX = 4 << 20
 ERROR_BYTES_MAX = 16 << 10
-STEPS_MAX = 16
-"""The maximum number of round trips for one request, including authentication, redirects and retries."""
+TOKEN_BYTES_MAX = 1 << 20
+REDIRECTS_MAX = 10
 PAUSE_S = 1.0
+PAUSE_S_MAX = 60.0
 TOKEN_LIFE_S = 60.0
 TOKEN_LIFE_S_MAX = 3600.0
 TOKEN_EXPIRY_MARGIN_S = 5.0
-TIMEOUT_S = 10.0
-READ_TIMEOUT_S = 60.0
-TOO_MANY_REQUESTS = 429
-RETRYABLE_STATUSES = (408, 429, 500, 502, 503, 504)
+LOOKUP_TIMEOUT_S = 5.0
+"""How long a host has to respond if a user waits, or if another endpoint can serve the request."""
+UNREACHABLE_CACHE_S = 15.0
+"""How long such requests skip a host after it was unreachable."""
+HEAD_UNSUPPORTED_STATUSES = (400, 405, 501)
 
 log = logs.get("registries")
+T = TypeVar("T")
 
 
 class _RegistryEndpoint(msgspec.Struct, frozen=True):
@@ -59,6 +65,8 @@ class _RegistryEndpoint(msgspec.Struct, frozen=True):
     registry: Registry
     address: str
     repository: str
+    timeout_s: float = inf
+    """The time for each response to begin, if it is shorter than the usual timeouts."""
 
     def url(self, path: str) -> httpx.URL:
         scheme = "http" if self.registry.plain_http else "https"
@@ -77,6 +85,8 @@ class RegistryClient:
         """The connection pools, by registry host and proxy."""
         self._tokens: dict[tuple[Registry, str], tuple[str, float]] = {}
         """The Authorization headers and their expiry times. A changed registry entry has none."""
+        self._unreachable: dict[str, tuple[str, float]] = {}
+        """The error and its time for each host whose latest request had no response."""
 
     async def close(self) -> None:
         for _, client in self._clients.values():
@@ -89,28 +99,30 @@ class RegistryClient:
     async def check(self, registry: Registry) -> None:
         """Verify that a registry accepts the credentials. Raises RegistryRefused or RegistryUnavailable."""
         endpoint = _RegistryEndpoint(registry, _address(registry), repository="")
-        response = await self._request(endpoint, "GET", path="", headers={}, retry_for_s=10.0)
+        response = await retry_while_busy(partial(self._request, endpoint, "GET", path="", headers={}), 10.0)
         await response.aclose()
 
-    async def digest(self, origin: Origin, tag: str, retry_for_s: float) -> str:
-        async with self._open(origin, f"manifests/{tag}", {"accept": MANIFEST_TYPES}, "HEAD", retry_for_s) as response:
+    async def digest(self, origin: Origin, tag: str) -> str:
+        """Resolve a tag, with short timeouts."""
+        headers = {"accept": MANIFEST_TYPES}
+        async with self._open(origin, f"manifests/{tag}", headers, "HEAD", LOOKUP_TIMEOUT_S) as response:
             reported_digest = str(response.headers.get("docker-content-digest", ""))
             if is_digest(reported_digest):
                 return reported_digest
-        return "sha256:" + hashlib.sha256(await self.manifest(origin, tag, retry_for_s)).hexdigest()
+        return "sha256:" + hashlib.sha256(await self.manifest(origin, tag)).hexdigest()
 
-    async def manifest(self, origin: Origin, reference: str, retry_for_s: float) -> bytes:
+    async def manifest(self, origin: Origin, reference: str) -> bytes:
         """Return a manifest by tag or digest, unverified."""
         headers = {"accept": MANIFEST_TYPES}
-        async with self._open(origin, f"manifests/{reference}", headers, "GET", retry_for_s) as response:
+        async with self._open(origin, f"manifests/{reference}", headers, "GET") as response:
             return await _read(response, MANIFEST_BYTES_MAX)
 
-    async def blob(self, origin: Origin, digest: str, offset: int, retry_for_s: float) -> AsyncIterator[bytes]:
+    async def blob(self, origin: Origin, digest: str, offset: int) -> AsyncIterator[bytes]:
         """Yield a blob from `offset` onward, unverified."""
         headers = {"accept-encoding": "identity"}
         if offset:
             headers["range"] = f"bytes={offset}-"
-        async with self._open(origin, f"blobs/{digest}", headers, "GET", retry_for_s) as response:
+        async with self._open(origin, f"blobs/{digest}", headers, "GET") as response:
             # A registry that ignores the range sends the whole blob.
             bytes_to_skip = 0 if response.status_code == httpx.codes.PARTIAL_CONTENT else offset
             try:
@@ -127,25 +139,40 @@ class RegistryClient:
 
     @asynccontextmanager
     async def _open(
-        self, origin: Origin, path: str, headers: Mapping[str, str], method: str, retry_for_s: float
+        self, origin: Origin, path: str, headers: Mapping[str, str], method: str, timeout_s: float = inf
     ) -> AsyncIterator[httpx.Response]:
         """Send a request to each mirror in turn, and then to the registry. Only the registry's error is raised."""
-        *mirrors, registry_endpoint = self._endpoints(origin)
-        response = None
-        for endpoint in mirrors:
-            try:
-                response = await self._request(endpoint, method, path, headers, retry_for_s=PAUSE_S)
-                break
-            except (RegistryRefused, RegistryUnavailable) as error:
-                log.info("request to a mirror failed", mirror=endpoint.address, what=path, why=str(error))
-        response = response or await self._request(registry_endpoint, method, path, headers, retry_for_s)
+        *mirrors, registry = self._endpoints(origin, timeout_s)
+
+        async def from_mirrors(endpoints: Iterable[_RegistryEndpoint]) -> httpx.Response | None:
+            for endpoint in endpoints:
+                try:
+                    return await self._request(endpoint, method, path, headers)
+                except (RegistryRefused, FetchInterrupted) as error:
+                    log.info("request to a mirror failed", mirror=endpoint.address, what=path, why=str(error))
+            return None
+
+        response = await from_mirrors(self._with_mirror_timeout(mirror, path) for mirror in mirrors)
+        try:
+            response = response or await self._request(registry, method, path, headers)
+        except RegistryUnavailable:
+            # A slow mirror is the only source in a network that cannot reach the registry.
+            if registry.address in self._unreachable:
+                response = await from_mirrors(mirror for mirror in mirrors if mirror.address in self._unreachable)
+            if response is None:
+                raise
         try:
             yield response
         finally:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
                 await response.aclose()
 
-    def _endpoints(self, origin: Origin) -> Iterator[_RegistryEndpoint]:
+    def _with_mirror_timeout(self, mirror: _RegistryEndpoint, path: str) -> _RegistryEndpoint:
+        if path.startswith("blobs/") and mirror.address not in self._unreachable:
+            return mirror  # A caching mirror may download the whole layer before it responds.
+        return msgspec.structs.replace(mirror, timeout_s=LOOKUP_TIMEOUT_S)
+
+    def _endpoints(self, origin: Origin, timeout_s: float) -> Iterator[_RegistryEndpoint]:
         registry = self._allowed.find(origin.host)
         if registry is None:
             raise RegistryRefused(
@@ -153,83 +180,100 @@ class RegistryClient:
             )
         for mirror in registry.mirrors:
             host, slash, path = mirror.partition("/")
-            yield _RegistryEndpoint(self._allowed.find(host) or Registry(host), host, path + slash + origin.repository)
-        yield _RegistryEndpoint(registry, _address(registry), origin.repository)
+            repository = path + slash + origin.repository
+            yield _RegistryEndpoint(self._allowed.find(host) or Registry(host), host, repository, timeout_s)
+        yield _RegistryEndpoint(registry, _address(registry), origin.repository, timeout_s)
 
     async def _request(
-        self, endpoint: _RegistryEndpoint, method: str, path: str, headers: Mapping[str, str], retry_for_s: float
+        self, endpoint: _RegistryEndpoint, method: str, path: str, headers: Mapping[str, str]
     ) -> httpx.Response:
-        """Send a request with authentication, redirects and retries. Return the response with its body unread."""
+        """Send a request with authentication and redirects. Return the response with its body unread."""
         url = endpoint.url(path)
-        until_s = trio.current_time() + retry_for_s
-        authorization = self._token(endpoint)
-        has_authenticated = False
-        pauses = 0
-        for _ in range(STEPS_MAX):
-            is_same_host = url.netloc == endpoint.url("").netloc
-            if authorization and is_same_host:
-                request_headers = {**headers, "authorization": authorization}
+        response = await self._follow(endpoint, method, url, headers, self._token(endpoint))
+        if response.status_code == httpx.codes.UNAUTHORIZED and response.url.netloc == url.netloc:
+            async with aclosing(response):
+                authorization = await self._authorize(endpoint, response)
+            response = await self._follow(endpoint, method, url, headers, authorization)
+        if response.is_success:
+            return response
+        async with aclosing(response):
+            if method != "HEAD" or response.status_code not in HEAD_UNSUPPORTED_STATUSES:
+                raise await self._refusal(endpoint, path, response)
+        return await self._request(endpoint, "GET", path, headers)
+
+    async def _follow(
+        self,
+        endpoint: _RegistryEndpoint,
+        method: str,
+        url: httpx.URL,
+        headers: Mapping[str, str],
+        authorization: str,
+        form: dict[str, str] | None = None,
+    ) -> httpx.Response:
+        """Follow redirects. Only the first host receives `authorization` and `form`. Can raise RegistryBusy."""
+        first_host = url.netloc
+        credentials = {"authorization": authorization} if authorization else {}
+        for _ in range(REDIRECTS_MAX):
+            if url.netloc == first_host:
+                response = await self._send(endpoint, method, url, {**headers, **credentials}, form)
             else:
-                request_headers = dict(headers)
-            response = await self._send(endpoint.registry, method, url, request_headers)
-            if response.is_success:
+                response = await self._send(endpoint, method, url, headers, None)
+            delay_s = outbound.requested_delay_s(response)
+            if delay_s is None and not response.has_redirect_location:
                 return response
-            try:
-                if response.status_code == httpx.codes.UNAUTHORIZED and is_same_host and not has_authenticated:
-                    authorization = await self._authorize(endpoint, response)
-                    has_authenticated = True
-                elif response.has_redirect_location:
-                    url = _redirect_target(endpoint, url, response)
-                elif response.status_code in RETRYABLE_STATUSES:
-                    await _pause(endpoint, response, pauses, until_s)
-                    # Start again, because the token or the signed URL of a redirect may have expired meanwhile.
-                    url = endpoint.url(path)
-                    has_authenticated = False
-                    pauses += 1
-                else:
-                    raise await self._refusal(endpoint, path, response)
-            finally:
-                await response.aclose()
-        raise RegistryUnavailable(f"Registry {endpoint.address} sent no final response after {STEPS_MAX} requests.")
+            await response.aclose()
+            if delay_s is not None:
+                reason = f"status {response.status_code} ({httpx.codes.get_reason_phrase(response.status_code)})"
+                when = f"in {delay_s:.0f} s" if delay_s else "later"
+                raise RegistryBusy(f"Registry {endpoint.address} is unavailable: {reason}. Try again {when}.", delay_s)
+            url = url.join(response.headers["location"])
+            _require_allowed(endpoint, url)
+        raise RegistryUnavailable(f"Registry {endpoint.address} redirects more than {REDIRECTS_MAX} times.")
 
     async def _send(
         self,
-        registry: Registry,
+        endpoint: _RegistryEndpoint,
         method: str,
         url: httpx.URL,
-        headers: dict[str, str],
-        form: dict[str, str] | None = None,
+        headers: Mapping[str, str],
+        form: dict[str, str] | None,
     ) -> httpx.Response:
-        client = await self._client(registry, proxy_for(url.scheme, url.host, url.port, os.environ))
+        """Send one request. If the endpoint has a timeout, fail at once for a host that was just unreachable."""
+        failure, failed_s = self._unreachable.get(endpoint.address, ("", -inf))
+        if endpoint.timeout_s < inf and trio.current_time() < failed_s + UNREACHABLE_CACHE_S:
+            raise RegistryUnavailable(failure)
+        client = await self._client(endpoint.registry, outbound.proxy_for(url.scheme, url.host, url.port, os.environ))
+        host = endpoint.registry.host
+        failure = f"Registry {host} did not respond within {endpoint.timeout_s:g} s{self.node_suffix}."
         try:
-            return await client.send(client.build_request(method, url, headers=headers, data=form), stream=True)
+            with trio.move_on_after(endpoint.timeout_s):
+                response = await client.send(client.build_request(method, url, headers=headers, data=form), stream=True)
+                self._unreachable.pop(endpoint.address, None)
+                return response
         except httpx.HTTPError as error:
             reason = first_message(error)
-            host = registry.host
             if "CERTIFICATE_VERIFY_FAILED" in reason:
                 hint = f"To trust a private CA, run `fofoca registry allow {host} --registry-ca FILE`."
                 raise RegistryRefused(f"Cannot verify the certificate of registry {host}: {reason}. {hint}") from error
             if "SSL" in reason:
                 reason += f". If the registry uses plain HTTP, run `fofoca registry allow {host} --plain-http`"
             hint = "" if "SSL" in reason else lab_hints.connection_hint(url.host)
-            raise RegistryUnavailable(f"Cannot reach registry {host}{self.node_suffix}: {reason}.{hint}") from error
+            failure = f"Cannot reach registry {host}{self.node_suffix}: {reason}.{hint}"
+        if endpoint.timeout_s < inf or url.netloc == endpoint.url("").netloc:  # Lookups do not need a layer's host.
+            self._unreachable[endpoint.address] = failure, trio.current_time()
+        raise RegistryUnavailable(failure)
 
     async def _client(self, registry: Registry, proxy: str) -> httpx.AsyncClient:
         cached_registry, cached_client = self._clients.get((registry.host, proxy), (None, None))
         if cached_client is not None and cached_registry == registry:
             return cached_client
         context = client_tls_context()
-        timeout = httpx.Timeout(TIMEOUT_S, read=READ_TIMEOUT_S)
         if registry.authorities:
             context.load_verify_locations(cadata=registry.certificates)
         try:
-            client = httpx.AsyncClient(verify=context, timeout=timeout, proxy=proxy or None, trust_env=False)
-        except (ValueError, ImportError, httpx.InvalidURL):
-            # The error is omitted, because the URL can have a password.
-            raise RegistryRefused(
-                f"Cannot reach registry {registry.host}{self.node_suffix}: the proxy in the agent's environment is not "
-                "valid. Set HTTPS_PROXY and HTTP_PROXY to a URL such as http://proxy:3128."
-            ) from None
+            client = outbound.open_client(context, proxy)
+        except outbound.InvalidProxy as error:
+            raise RegistryRefused(f"Cannot reach registry {registry.host}{self.node_suffix}: {error}.") from None
         self._clients[registry.host, proxy] = registry, client
         if cached_client is not None:
             await cached_client.aclose()
@@ -300,36 +344,28 @@ class RegistryClient:
         if credentials is not None and credentials.is_identity_token:
             form = {key: " ".join(values) for key, values in parameters.items()}
             form |= {"grant_type": "refresh_token", "refresh_token": credentials.secret, "client_id": "fofoca"}
-            response = await self._send(endpoint.registry, "POST", realm, {}, form)
+            response = await self._follow(endpoint, "POST", realm, {}, "", form)
         else:
-            if credentials:
-                headers = {"authorization": basic(credentials.username, credentials.secret)}
-            else:
-                headers = {}
-            response = await self._send(endpoint.registry, "GET", realm.copy_merge_params(parameters), headers)
+            authorization = basic(credentials.username, credentials.secret) if credentials else ""
+            response = await self._follow(endpoint, "GET", realm.copy_merge_params(parameters), {}, authorization)
         try:
-            if response.status_code in RETRYABLE_STATUSES:
-                raise RegistryUnavailable(
-                    f"Registry {endpoint.address} is temporarily unable to issue a token (status "
-                    f"{response.status_code})."
-                )
             if not response.is_success:
                 raise await self._refusal(endpoint, endpoint.repository, response)
-            token = msgspec.json.decode(await _read(response, ERROR_BYTES_MAX), type=_Token)
+            token = msgspec.json.decode(await _read(response, TOKEN_BYTES_MAX), type=_Token)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             raise RegistryRefused(
                 f"Registry {endpoint.address}: {realm.host} did not return a valid token: {error}."
             ) from None
         finally:
             await response.aclose()
-        life_s = max(0.0, min(token.expires_in, TOKEN_LIFE_S_MAX) - TOKEN_EXPIRY_MARGIN_S)
-        return f"Bearer {token.token or token.access_token}", life_s
+        life_s = max(0.0, min(token.expires_in or TOKEN_LIFE_S, TOKEN_LIFE_S_MAX) - TOKEN_EXPIRY_MARGIN_S)
+        return f"Bearer {token.token or token.access_token or ''}", life_s
 
 
 class _Token(msgspec.Struct):
-    token: str = ""
-    access_token: str = ""
-    expires_in: float = TOKEN_LIFE_S
+    token: str | None = None
+    access_token: str | None = None
+    expires_in: float | None = None
 
 
 class _RegistryErrorDetail(msgspec.Struct):
@@ -345,10 +381,24 @@ def _address(registry: Registry) -> str:
     return HUB_ADDRESS if registry.host == HUB else registry.host
 
 
-def _redirect_target(endpoint: _RegistryEndpoint, url: httpx.URL, response: httpx.Response) -> httpx.URL:
-    target = url.join(response.headers["location"])
-    _require_allowed(endpoint, target)
-    return target
+async def retry_while_busy(
+    operation: Callable[[], Awaitable[T]], wait_s_max: float, progress: Callable[[], object] = lambda: None
+) -> T:
+    """Repeat an operation with backoff. Raises RegistryBusy if it would wait `wait_s_max` without `progress`."""
+    waited_s = 0.0
+    while True:
+        previous_progress = progress()
+        try:
+            return await operation()
+        except RegistryBusy as error:
+            if progress() != previous_progress:
+                waited_s = 0.0
+            delay_s = max(min(PAUSE_S + waited_s, PAUSE_S_MAX), error.delay_s)
+            waited_s += delay_s
+            if waited_s > wait_s_max:
+                raise
+            log.info("waiting before retrying a registry request", why=str(error), delay_s=delay_s)
+            await trio.sleep(delay_s)
 
 
 def _require_allowed(endpoint: _RegistryEndpoint, target: httpx.URL) -> None:
@@ -368,22 +418,6 @@ def _require_allowed(endpoint: _RegistryEndpoint, target: httpx.URL) -> None:
         f"Registry {endpoint.registry.host} redirects to {where}, which is not allowed. "
         f"An operator can run `fofoca registry allow {endpoint.registry.host} --beside {address[:200]}`."
     )
-
-
-async def _pause(endpoint: _RegistryEndpoint, response: httpx.Response, step: int, until_s: float) -> None:
-    """Wait for Retry-After, or back off exponentially. Raises RegistryUnavailable if the wait would pass `until_s`."""
-    requested_s = retry_after_s(response.headers.get("retry-after", ""), response.headers.get("date", ""))
-    pause_s = PAUSE_S * 2**step if requested_s is None else requested_s
-    if response.status_code == TOO_MANY_REQUESTS:
-        reason = "too many requests"
-    else:
-        reason = f"status {response.status_code}"
-    if trio.current_time() + pause_s > until_s:
-        raise RegistryUnavailable(
-            f"Registry {endpoint.address} is unavailable: {reason}. Try again in {pause_s:.0f} s."
-        )
-    log.info("waiting before retrying a registry request", registry=endpoint.address, why=reason, pause_s=pause_s)
-    await trio.sleep(pause_s)
 
 
 async def _build_refusal(

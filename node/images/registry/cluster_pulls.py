@@ -8,9 +8,8 @@ the image's name is replicated once it is stored.
 
 from __future__ import annotations
 
-import tempfile
 from collections.abc import Awaitable, Callable, Sequence
-from pathlib import Path
+from functools import partial
 
 import msgspec
 import trio
@@ -20,7 +19,7 @@ from node.base.errors import Busy, PeerError
 from node.images.archive import platforms
 from node.images.errors import FetchInterrupted, ImageError
 from node.images.reference import Origin, origin_of, parse_image_name, split_pin
-from node.images.registry.client import RegistryClient
+from node.images.registry.client import LOOKUP_TIMEOUT_S, UNREACHABLE_CACHE_S, RegistryClient, retry_while_busy
 from node.images.registry.download import ImageDownload
 from node.images.registry.errors import RegistryRefused, RegistryUnavailable
 from node.images.store import Image, ImageStore
@@ -33,11 +32,13 @@ CALL_TIMEOUT_S = 20.0
 PULLERS_MAX = 3
 PULLS_AT_ONCE_MAX = 3
 CONFIG_BYTES_MAX = 4 << 20
-RESOLVE_TIMEOUT_S = 5.0
+WAIT_S_MAX = 900.0
+"""How long a pull waits without progress for a registry that is throttling or temporarily unavailable."""
+RESOLVE_TIMEOUT_S = 25.0
+"""The time for a whole tag lookup, including mirrors and credential helpers."""
+VOLUMES_TIMEOUT_S = 2 * LOOKUP_TIMEOUT_S
 RESOLVED_TTL_S = 5.0
 """How long a resolved tag is cached, as jobs are often submitted many at a time."""
-UNREACHABLE_CACHE_S = 15.0
-"""How long tag lookups skip a registry after it was unreachable."""
 
 log = logs.get("registries")
 
@@ -94,7 +95,7 @@ class ClusterPulls:
         self._publish_name = publish_name
         self._pulls: dict[str, _Pull] = {}
         self._resolved: dict[str, tuple[str, float]] = {}
-        self._unreachable: dict[str, tuple[str, float]] = {}
+        self._failures: dict[Origin, tuple[str, float]] = {}
         self._progress: dict[str, str] = {}
         self._limiter = trio.CapacityLimiter(PULLS_AT_ONCE_MAX)
         self._send, self._receive = trio.open_memory_channel[tuple[str, _Pull]](1_000)
@@ -112,11 +113,11 @@ class ClusterPulls:
     def is_allowed(self, name: str) -> bool:
         return self._client.is_allowed(origin_of(name))
 
-    async def pin(self, name: str, tag: str) -> str:
-        """Resolve a tag at its registry and return NAME:TAG@DIGEST. Raises RegistryRefused or RegistryUnavailable."""
+    async def pin(self, name: str, tag: str, *, fresh: bool = False) -> str:
+        """Return a tag's NAME:TAG@DIGEST. `fresh` skips the cache. Raises RegistryRefused or RegistryUnavailable."""
         key = f"{name}:{tag}"
         digest, until_s = self._resolved.get(key, ("", 0.0))
-        if until_s < trio.current_time():
+        if fresh or until_s < trio.current_time():
             digest = await self._resolve(origin_of(name), tag)
             now = trio.current_time()
             self._resolved = {cached_key: value for cached_key, value in self._resolved.items() if value[1] >= now}
@@ -124,29 +125,27 @@ class ClusterPulls:
         return f"{key}@{digest}"
 
     async def _resolve(self, origin: Origin, tag: str) -> str:
-        """Resolve a tag with a short timeout.
-
-        A failure is cached for `UNREACHABLE_CACHE_S`, so that an unreachable registry does not delay submissions.
-        """
-        failure, until_s = self._unreachable.get(origin.host, ("", 0.0))
+        """Resolve a tag. A failure is cached for its repository, so that it does not delay each submission."""
+        failure, until_s = self._failures.get(origin, ("", 0.0))
         if until_s > trio.current_time():
             raise RegistryUnavailable(failure)
         failure = f"Registry {origin.host} did not respond within {RESOLVE_TIMEOUT_S:g} s{self._client.node_suffix}."
         try:
             with trio.move_on_after(RESOLVE_TIMEOUT_S):
-                return await self._client.digest(origin, tag, RESOLVE_TIMEOUT_S)
+                return await retry_while_busy(partial(self._client.digest, origin, tag), LOOKUP_TIMEOUT_S)
         except FetchInterrupted as error:
             failure = str(error)
-        self._unreachable[origin.host] = failure, trio.current_time() + UNREACHABLE_CACHE_S
+        now_s = trio.current_time()
+        self._failures = {key: (text, end_s) for key, (text, end_s) in self._failures.items() if end_s > now_s}
+        self._failures[origin] = failure, now_s + UNREACHABLE_CACHE_S
         raise RegistryUnavailable(failure)
 
     async def volumes(self, reference: str) -> tuple[str, ...]:
         """Return the `VOLUME` paths of NAME[:TAG]@DIGEST without pulling its layers. Raises ImageError or OSError."""
-        name, _, digest = reference.partition("@")
-        with trio.move_on_after(RESOLVE_TIMEOUT_S), tempfile.TemporaryDirectory() as directory:
-            origin = origin_of(parse_image_name(name).name)
-            return await ImageDownload(self._client, origin, digest, Path(directory), CONFIG_BYTES_MAX).volumes()
-        raise RegistryUnavailable(f"The registry did not respond within {RESOLVE_TIMEOUT_S:g} s.")
+        download = self._download(reference, CONFIG_BYTES_MAX)
+        with trio.move_on_after(VOLUMES_TIMEOUT_S), self._store.blobs.protect(download.digests):
+            return await retry_while_busy(download.volumes, LOOKUP_TIMEOUT_S)
+        raise RegistryUnavailable(f"The registry did not respond within {VOLUMES_TIMEOUT_S:g} s.")
 
     def progress(self, reference: str) -> str:
         return self._progress.get(reference, "")
@@ -196,7 +195,7 @@ class ClusterPulls:
             return PullState(local_image.digest, local_image.size_bytes, local_image.stop_signal)
         pull = self._pulls.get(key)
         if pull is None:
-            pull = self._pulls[key] = _Pull(self._download(reference, key))
+            pull = self._pulls[key] = _Pull(self._download(reference, self._store.pull_bytes_max))
             await self._send.send((reference, pull))
         with trio.move_on_after(POLL_S):
             await pull.finished.wait()
@@ -205,16 +204,18 @@ class ClusterPulls:
         percent_text = f": {min(99, 100 * received_bytes // total_bytes)} %" if total_bytes else ""
         return PullState(progress=f"pulling image {split_pin(reference)[0]}{percent_text}")
 
-    def _download(self, reference: str, key: str) -> ImageDownload:
+    def _download(self, reference: str, bytes_max: int) -> ImageDownload:
         name, digest = split_pin(reference)
         origin = origin_of(parse_image_name(name).name)
-        return ImageDownload(self._client, origin, digest, self._store.pull_directory(key), self._store.pull_bytes_max)
+        return ImageDownload(self._client, origin, digest, self._store.blobs, bytes_max)
 
     async def _run_pull(self, reference: str, pull: _Pull) -> None:
         key = pull_key(reference)
         try:
-            async with self._limiter:
-                pull.state = await self._pull(reference, key, pull)
+            with self._store.blobs.protect(pull.download.digests):
+                attempt = partial(self._pull, reference, key, pull)
+                pull.state = await retry_while_busy(attempt, WAIT_S_MAX, lambda: pull.download.progress)
+            await self._store.trim_blobs()
         except ImageError as error:
             refused = isinstance(error, RegistryRefused) or not isinstance(error, FetchInterrupted)
             pull.state = PullState(failure=str(error), refused=refused)
@@ -227,9 +228,11 @@ class ClusterPulls:
             pull.finished.set()
 
     async def _pull(self, reference: str, key: str, pull: _Pull) -> PullState:
-        log.info("pulling image", image=reference)
-        config, layers = await pull.download.run(self._store.free_space)
-        image = await self._store.import_pulled(key, config, layers)
+        """Make one attempt. Between attempts, a pull holds no slot and no layer, because other pulls need them."""
+        async with self._limiter:
+            log.info("pulling image", image=reference)
+            config, layers = await pull.download.run(self._store.free_space)
+            image = await self._store.import_pulled(key, config, layers)
         name, registry_digest = split_pin(reference)
         has_tag = ":" in name.rpartition("/")[2]
         if has_tag:

@@ -1,7 +1,6 @@
 """Download an image's manifest, configuration and layers from a registry, and verify their digests.
 
-The blobs are saved under their digests in one directory per image, so an interrupted download can be resumed even after
-a restart.
+The blobs are saved in the node's cache, so images share them, and an interrupted download resumes after a restart.
 """
 
 from __future__ import annotations
@@ -17,25 +16,25 @@ import trio
 from node.images.archive import oci
 from node.images.archive.image_archive import ArchiveFile
 from node.images.archive.oci import Descriptor, ManifestOrIndex
+from node.images.blob_cache import BlobCache
 from node.images.downloads import download_resuming
-from node.images.errors import ArchiveError, ImageError
+from node.images.errors import ArchiveError, ImageError, RegistryBusy
 from node.images.reference import Origin, parse_digest
 from node.images.registry.client import RegistryClient
 
 CONCURRENT_BLOBS_MAX = 3
-RETRY_FOR_S = 900.0
-"""How long a request may wait for a registry that is throttling or temporarily unavailable."""
-_CHUNK_BYTES = 1 << 20
+_Fetch = Callable[[Path], Awaitable[None]]
 
 
 class ImageDownload:
-    """The download of one image. Call `run` once, and read `progress` while it runs."""
+    """The download of one image. The caller protects `digests` in the cache until it has used the files."""
 
-    def __init__(self, client: RegistryClient, origin: Origin, digest: str, directory: Path, bytes_max: int) -> None:
+    def __init__(self, client: RegistryClient, origin: Origin, digest: str, cache: BlobCache, bytes_max: int) -> None:
         self._client = client
         self._origin = origin
         self._digest = digest
-        self._directory = directory
+        self._cache = cache
+        self.digests: set[str] = set()
         self._bytes_max = bytes_max
         self._parts: dict[str, Descriptor] = {}
 
@@ -43,7 +42,7 @@ class ImageDownload:
     def progress(self) -> tuple[int, int]:
         """The bytes downloaded and the total bytes (0 if not yet known)."""
         received_bytes = sum(
-            _size_bytes(self._directory / f"{_hex(digest)}{suffix}")
+            _size_bytes(self._cache.path(digest).with_suffix(suffix))
             for digest in self._parts
             for suffix in ("", ".part")
         )
@@ -55,12 +54,12 @@ class ImageDownload:
         `reserve` is called to free the required number of bytes. Raises RegistryRefused, FetchInterrupted, or
         ArchiveError if the content is not an image or fails verification.
         """
-        await trio.to_thread.run_sync(partial(self._directory.mkdir, mode=0o700, parents=True, exist_ok=True))
         manifest = await self._manifest()
         if manifest.config is None:
             raise ArchiveError(f"{self._digest} is a registry artifact, not a runnable image.")
         layers = manifest.layers or []
-        self._parts = {part.digest: part for part in (manifest.config, *layers)}
+        self._parts = {parse_digest(part.digest): part for part in (manifest.config, *layers)}
+        self.digests.update(self._parts)
         total_bytes = sum(part.size for part in self._parts.values())
         if not 0 <= total_bytes <= self._bytes_max or len(self._parts) > oci.LAYERS_MAX + 1:
             raise ArchiveError(
@@ -87,19 +86,11 @@ class ImageDownload:
         return manifest
 
     async def _manifest_file(self, digest: str) -> ArchiveFile:
-        path = self._directory / _hex(digest)
-        if not path.exists():
-            content = await self._client.manifest(self._origin, digest, RETRY_FOR_S)
-            actual_digest = "sha256:" + hashlib.sha256(content).hexdigest()
-            if actual_digest != digest:
-                raise ArchiveError(
-                    f"Registry {self._origin.host} returned a manifest with the digest {actual_digest}, but {digest} "
-                    "was expected."
-                )
-            part = path.with_suffix(".part")
-            await trio.to_thread.run_sync(part.write_bytes, content)
-            part.rename(path)
-        return _archive_file(path, digest)
+        async def fetch(target: Path) -> None:
+            content = await self._client.manifest(self._origin, digest)
+            await trio.to_thread.run_sync(target.write_bytes, content)
+
+        return await self._cached("manifest", digest, fetch)
 
     async def _download_blobs(self) -> dict[str, ArchiveFile]:
         """Download the missing blobs concurrently. If several fail, the first error is raised."""
@@ -110,10 +101,12 @@ class ImageDownload:
         async def fetch(part: Descriptor) -> None:
             async with limiter:
                 try:
-                    files[part.digest] = await self._blob(part)
+                    if not errors:
+                        files[part.digest] = await self._blob(part)
                 except (ImageError, OSError) as error:
                     errors.append(error)
-                    nursery.cancel_scope.cancel()
+                    if not isinstance(error, RegistryBusy):  # The requests that a busy registry accepted continue.
+                        nursery.cancel_scope.cancel()
 
         async with trio.open_nursery() as nursery:
             for part in self._parts.values():
@@ -123,29 +116,40 @@ class ImageDownload:
         return files
 
     async def _blob(self, part: Descriptor) -> ArchiveFile:
-        path = self._directory / _hex(part.digest)
-        partial_path = path.with_suffix(".part")
-        if not path.exists():
-            if _size_bytes(partial_path) < part.size or not part.size:
-                stream = partial(self._client.blob, self._origin, part.digest, retry_for_s=RETRY_FOR_S)
-                await download_resuming(partial_path, stream, part.size)
-            actual_digest = await trio.to_thread.run_sync(_digest_of, partial_path)
-            if actual_digest != part.digest:
-                await trio.to_thread.run_sync(partial(partial_path.unlink, missing_ok=True))
-                raise ArchiveError(
-                    f"Registry {self._origin.host} returned a layer with the digest {actual_digest}, but {part.digest} "
-                    "was expected."
-                )
-            partial_path.rename(path)
-        return _archive_file(path, part.digest)
+        async def fetch(target: Path) -> None:
+            if _size_bytes(target) < part.size or not part.size:
+                stream = partial(self._client.blob, self._origin, part.digest)
+                await download_resuming(target, stream, part.size)
 
+        return await self._cached("layer", part.digest, fetch)
 
-def _archive_file(path: Path, digest: str) -> ArchiveFile:
-    return ArchiveFile(digest, path, digest, _size_bytes(path))
+    async def _cached(self, kind: str, digest: str, fetch: _Fetch) -> ArchiveFile:
+        """Return a verified blob from the cache. `fetch` completes the file if it is missing or damaged."""
+        self.digests.add(digest)
+        path = self._cache.path(digest)
+        async with self._cache.locks.acquire(digest):
+            # The files are not synced, so a power failure can damage one.
+            if await trio.to_thread.run_sync(_digest_of, path) != digest:
+                await trio.Path(path.parent).mkdir(mode=0o700, parents=True, exist_ok=True)
+                partial_path = path.with_suffix(".part")
+                await self._fetch_verified(kind, digest, fetch, partial_path)
+                partial_path.rename(path)
+            os.utime(path)
+            return ArchiveFile(digest, path, digest, _size_bytes(path))
 
-
-def _hex(digest: str) -> str:
-    return parse_digest(digest).removeprefix("sha256:")
+    async def _fetch_verified(self, kind: str, digest: str, fetch: _Fetch, target: Path) -> None:
+        is_resumed = await trio.Path(target).exists()
+        await fetch(target)
+        actual_digest = await trio.to_thread.run_sync(_digest_of, target)
+        if actual_digest == digest:
+            return
+        await trio.Path(target).unlink(missing_ok=True)
+        if not is_resumed:
+            raise ArchiveError(
+                f"Registry {self._origin.host} returned a {kind} with the digest {actual_digest}, but {digest} was "
+                "expected."
+            )
+        await self._fetch_verified(kind, digest, fetch, target)  # Another registry may have sent the first part.
 
 
 def _size_bytes(path: Path) -> int:
@@ -156,8 +160,8 @@ def _size_bytes(path: Path) -> int:
 
 
 def _digest_of(path: Path) -> str:
-    digest = hashlib.sha256()
+    """Return a file's digest, or "" if it does not exist."""
+    if not path.exists():
+        return ""
     with path.open("rb") as file:
-        while chunk := file.read(_CHUNK_BYTES):
-            digest.update(chunk)
-    return "sha256:" + digest.hexdigest()
+        return "sha256:" + hashlib.file_digest(file, "sha256").hexdigest()

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 
 import msgspec
 
@@ -89,9 +89,13 @@ class HaStatusTable:
     """The current high availability status of every node, read from gossip.
 
     `removed` is a live view of the removed hosts. They are omitted, unless their ledger still has work.
+    `asleep` is one of the hosts that are switched off on purpose.
     """
 
-    def __init__(self, gossip: GossipService, removed: Mapping[str, Host] | None = None) -> None:
+    def __init__(
+        self, gossip: GossipService, removed: Mapping[str, Host] | None = None, asleep: Collection[str] = ()
+    ) -> None:
+        self._asleep = asleep
         self._gossip = gossip
         self._removed = {} if removed is None else removed
 
@@ -131,7 +135,7 @@ class HaStatusTable:
     def unreachable(self) -> list[str]:
         """Return the known nodes that `alive` does not include."""
         with_work = (name for name, host in self._removed.items() if host.has_work)
-        return sorted({*self.all(), *with_work} - self.alive())
+        return sorted({*self.all(), *with_work, *self._asleep} - self.alive())
 
     def hosts(self) -> dict[str, HostView]:
         """Return every known host, including failed ones."""
@@ -181,7 +185,7 @@ class HaStatusTable:
         unprotected = [name for name, status in published.items() if status.record not in replicated_stores]
         target_stores = (location.etcd, EXTERNAL_ETCD)
         moving = [name for name, status in published.items() if name in alive and status.record not in target_stores]
-        if members and not unprotected and None not in statuses.values():
+        if members and not unprotected and statuses.keys() <= {*published, *self._asleep}:
             tolerance = failure_tolerance(len(members), sum(member.well for member in members))
         else:
             tolerance = 0
@@ -195,7 +199,7 @@ class HaStatusTable:
             unprotected=tuple(sorted(unprotected)),
             moving=tuple(sorted(moving)),
             own_etcd=tuple(sorted(own_etcd)),
-            away=tuple(sorted(expected - alive - self._removed.keys())),
+            away=tuple(sorted(expected - alive - {*self._removed, *self._asleep})),
             joining=tuple(eligible[: max(0, MEMBERS - len(members))]),
             ineligible={name: reason for name, reason in reasons.items() if reason},
         )

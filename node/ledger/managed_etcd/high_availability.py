@@ -48,6 +48,7 @@ RESTARTS_APART_S = 5.0
 FAILURE_DETECTION_S = 25.0
 """How long a recovery waits for gossip to notice that the hosts of unresponsive members have failed."""
 DISKLESS = "has no permanent disk (see node.diskless in the configuration)"
+SLEEPY = "is about to sleep"
 
 log = logs.get("protection")
 
@@ -63,7 +64,12 @@ class HighAvailability:
         emit: EventSink,
         removed: Mapping[str, Host] | None = None,
         unfit_for_storage: Callable[[], Collection[str]] = tuple,
+        asleep: Collection[str] = (),
+        is_leaving: Callable[[str], bool] = lambda _name: False,
+        rebooting: Callable[[], Collection[str]] = tuple,
     ) -> None:
+        self._is_leaving = is_leaving
+        self._rebooting = rebooting
         self._unfit_for_storage = unfit_for_storage
         self._me = peers.name
         self._local = local
@@ -71,7 +77,7 @@ class HighAvailability:
         self._peers = peers
         self._gossip = gossip
         self.place = local.place
-        self.statuses = HaStatusTable(gossip, removed)
+        self.statuses = HaStatusTable(gossip, removed, asleep)
         self._emit = emit
         self._manager = MembershipManager(
             local.place, self.statuses, self._start_member_on, emit, local.replace_after_s
@@ -133,7 +139,7 @@ class HighAvailability:
         is_diskless = DISKLESS_KEY in self._gossip.state_of(self._me)
         if is_diskless and self._me in self._unfit_for_storage():
             return DISKLESS
-        return ""
+        return SLEEPY if self._is_leaving(self._me) else ""
 
     async def _follow_location(self) -> None:
         """Adopt the newest ledger location that any node gossips, until cancelled."""
@@ -167,7 +173,7 @@ class HighAvailability:
         if leader is None:
             return False
         async with self.place.reused_client(self._process.client_url) as etcd:
-            return await self._manager.reconcile(etcd, leader)
+            return await self._manager.reconcile(etcd, leader, self._rebooting())
 
     async def _publish_status(self, stored_in: str | None) -> None:
         """Publish this node's status if it has changed, and record an event if the member has become broken."""
@@ -292,7 +298,7 @@ class HighAvailability:
             if unreachable:
                 raise Conflict(
                     "Cannot move the ledgers back to their hosts, because these nodes are unreachable: "
-                    f"{', '.join(unreachable)}. Wait for them, or remove them with `fofoca node rm` and let "
+                    f"{', '.join(unreachable)}. Start or wake them, or remove them with `fofoca node rm` and let "
                     "their jobs finish."
                 )
             await self.place.adopt(self.place.now.successor("", dict(self.place.now.members), unix_s=time.time()))

@@ -1,13 +1,14 @@
 """Parses queries and builds responses for the containers' DNS resolver (RFC 1035, RFC 2782), with dnspython.
 
-A response that does not fit into its transport has no records and the TC flag, so the client retries over TCP.
+A response that does not fit into its transport has the TC flag, so the client retries over TCP. It also has the
+records that fit, for clients without TCP.
 
 dnspython is imported on first use. It would slow down the start of every agent, and many never receive a query.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
 from importlib import import_module
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
 
 A = 1
 AAAA = 28
+PTR = 12
 SRV = 33
 ANY = 255
 NO_ERROR = 0
@@ -33,6 +35,10 @@ NOT_IMPLEMENTED = 4
 REFUSED = 5
 TTL_S = 5
 DATAGRAM_BYTES_MAX = 512
+EDNS_BYTES_MAX = 1232
+"""The largest datagram for clients with EDNS (RFC 6891). It is not fragmented at IPv6's smallest MTU."""
+OPT_RECORD_BYTES = 11
+BAD_VERSION = 16
 HEADER_BYTES = 12
 RECORD_BYTES_MIN = 16
 """The size of an A record with a compressed name."""
@@ -59,7 +65,7 @@ class SrvTarget(msgspec.Struct, frozen=True):
 
 def load_library() -> None:
     """Import now the modules that are otherwise imported on first use."""
-    for name in ("dns.message", "dns.renderer", "dns.rdtypes.IN.SRV"):
+    for name in ("dns.message", "dns.renderer", "dns.reversename", "dns.rdtypes.ANY.OPT", "dns.rdtypes.IN.SRV"):
         import_module(name)
 
 
@@ -75,11 +81,34 @@ def parse(message: bytes) -> Question | None:
         query = from_wire(message, question_only=True)
     except exception.DNSException:
         return None
+    if message[6:HEADER_BYTES] == b"\0\0\0\0\0\1":  # The only record is an additional one, usually for EDNS.
+        with suppress(exception.DNSException):  # Other records, such as signatures, are for the upstream server.
+            query = from_wire(message)
     (question,) = query.question
     if query.flags & flags.QR or question.rdclass != rdataclass.IN:
         return None
     name = b".".join(question.name.labels[:-1]).decode("ascii", "replace").lower()
     return Question(name, question.rdtype, query)
+
+
+def reverse_address(question: Question) -> str:
+    """Return the address whose name a PTR query requests, or "" for any other query."""
+    from dns import exception, reversename
+
+    if question.kind != PTR:
+        return ""
+    try:
+        return reversename.to_address(question.query.question[0].name)
+    except (exception.DNSException, ValueError):
+        return ""
+
+
+def build_ptr_response(question: Question, host: str) -> bytes:
+    from dns import name, rdata, rdataclass, rdatatype, rrset
+
+    record = rdata.GenericRdata(rdataclass.IN, rdatatype.PTR, name.from_text(host).to_wire() or b"")
+    answer = rrset.from_rdata(question.query.question[0].name, TTL_S, record)
+    return _render(question, NO_ERROR, DATAGRAM_BYTES_MAX, [answer])
 
 
 def is_server_failure(response: bytes) -> bool:
@@ -99,8 +128,7 @@ def build_response(
 ) -> bytes:
     """Build a response with the addresses of the requested record type, in the given order."""
     wanted = [address for address in addresses if question.kind in (ANY, AAAA if ":" in address else A)]
-    if len(wanted) * RECORD_BYTES_MIN > bytes_max:  # Avoids building thousands of records that cannot be sent.
-        return _render(question, code, bytes_max, truncated=True)
+    del wanted[max(bytes_max, EDNS_BYTES_MAX) // RECORD_BYTES_MIN :]  # The rest still overflows the response.
     return _render(question, code, bytes_max, _address_sets(question.query.question[0].name, wanted, ttl_s))
 
 
@@ -143,29 +171,34 @@ def _address_record(address: str) -> Rdata:
 
 
 def _render(
-    question: Question,
-    code: int,
-    bytes_max: int,
-    answers: Iterable[RRset] = (),
-    additional: Iterable[RRset] = (),
-    *,
-    truncated: bool = False,
+    question: Question, code: int, bytes_max: int, answers: Sequence[RRset] = (), additional: Sequence[RRset] = ()
 ) -> bytes:
-    from dns import exception, flags, opcode, renderer
+    from dns import exception, flags, opcode, renderer, rrset
 
     query = question.query
-    requested = question.query.question[0]
+    requested = query.question[0]
+    has_edns = query.edns >= 0
+    if query.edns > 0:
+        code, answers, additional = BAD_VERSION, (), ()
+    if has_edns:
+        bytes_max = max(bytes_max, min(query.payload, EDNS_BYTES_MAX)) - OPT_RECORD_BYTES
     query_flags = query.flags & flags.RD | opcode.to_flags(query.opcode())
-    header = flags.QR | flags.AA | flags.RA | query_flags | (flags.TC if truncated else 0)
-    response = renderer.Renderer(query.id, int(header) | code, bytes_max)
+    header = flags.QR | flags.AA | flags.RA | query_flags
+    response = renderer.Renderer(query.id, int(header) | code & 0xF, bytes_max)
     response.add_question(requested.name, requested.rdtype, requested.rdclass)
-    try:
-        for rrset in answers:
-            response.add_rrset(renderer.ANSWER, rrset, want_shuffle=False)
-    except exception.TooBig:
-        return _render(question, code, bytes_max, truncated=True)
+    for records in answers:
+        try:
+            response.add_rrset(renderer.ANSWER, records, want_shuffle=False)
+        except exception.TooBig:
+            response.flags |= flags.TC
+            with suppress(exception.TooBig):
+                for record in records:
+                    response.add_rrset(renderer.ANSWER, rrset.from_rdata(records.name, records.ttl, record))
     with suppress(exception.TooBig):  # Additional records are optional.
-        for rrset in additional:
-            response.add_rrset(renderer.ADDITIONAL, rrset, want_shuffle=False)
+        for records in additional:
+            response.add_rrset(renderer.ADDITIONAL, records, want_shuffle=False)
+    if has_edns:
+        response.max_size += OPT_RECORD_BYTES
+        response.add_edns(0, code >> 4 << 24, EDNS_BYTES_MAX)  # The record has the upper bits of the response code.
     response.write_header()
     return bytes(response.get_wire())

@@ -137,6 +137,11 @@ def parse_tasks(name: str) -> ServiceQuery | None:
     return ServiceQuery(match[1].replace("_", "-"), owner=None) if match else None
 
 
+def by_address(tasks: Iterable[TaskAddresses]) -> dict[str, TaskAddresses]:
+    """Index tasks for reverse lookups. If several have the same address, the last one wins."""
+    return {address: task for task in tasks for address in task.addresses}
+
+
 def find(query: NameQuery, owner: str, tasks: Iterable[TaskAddresses]) -> list[str]:
     """Return the addresses of the owner's tasks that match the query, ordered by index and without duplicates."""
     matches = [

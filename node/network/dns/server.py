@@ -26,6 +26,7 @@ from node.network.dns.fair_slots import FairSlots
 from node.network.dns.forwarder import PORT, Forwarder, receive_message, send_message
 from node.network.dns.messages import Question
 from node.network.dns.names import (
+    DOMAIN,
     NameQuery,
     Requester,
     ServiceQuery,
@@ -167,7 +168,7 @@ class Resolver(DnsServer):
 
     `requester_at` returns the local container with a given address. `tasks_of` yields running tasks, including at least
     those that match a query. `previous` has the previous agent's services, which apply until `services` is ready.
-    `refresh` updates the tasks for a query.
+    `refresh` updates the tasks for a query. `task_at` returns the task on any node that has an address.
     """
 
     def __init__(
@@ -178,7 +179,9 @@ class Resolver(DnsServer):
         services: ServiceNames,
         previous: ServiceNames | None = None,
         refresh: Callable[[NameQuery, Requester], Awaitable[None]] | None = None,
+        task_at: Callable[[str], TaskAddresses | None] = lambda _address: None,
     ) -> None:
+        self._task_at = task_at
         self._refresh = refresh
         self._previous = previous
         self._services = services
@@ -206,6 +209,7 @@ class Resolver(DnsServer):
                 if is_cluster_name(question.name):
                     return await self._resolve_local(question, requester, bytes_max)
                 response = self._resolve_instances(question, requester, bytes_max)
+                response = response or self._resolve_address(question, requester)
                 return response or await self._forward(question, message, bytes_max)
             return None  # preempted by another query
         finally:
@@ -229,6 +233,16 @@ class Resolver(DnsServer):
             return None
         addresses = services.instance_addresses(query, requester.owner)
         return messages.build_response(question, messages.NO_ERROR, addresses, bytes_max)
+
+    def _resolve_address(self, question: Question, requester: Requester) -> bytes | None:
+        """Answer a PTR query for a task's address. Otherwise return None."""
+        address = messages.reverse_address(question)
+        task = self._task_at(address) if address else None
+        if task is None:
+            return None
+        if task.owner != requester.owner:
+            return messages.build_response(question, messages.NO_NAME)
+        return messages.build_ptr_response(question, f"job{task.job}-{task.index}.{DOMAIN}")
 
     def _services_for(self, query: ServiceQuery | None, requester: Requester) -> ServiceNames:
         previous = self._previous

@@ -16,6 +16,7 @@ import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from itertools import chain
 from pathlib import Path
 
 import trio
@@ -25,6 +26,7 @@ from node.base.aligned_sleep import aligned_sleep
 from node.base.processes import start_process
 from node.network.bridges import INTERFACES
 from node.network.dns import messages
+from node.network.dns.names import by_address
 from node.network.dns.server import HostNameservers, Resolver
 from node.network.dns.snapshot import FILE_NAME, read_snapshot
 
@@ -134,7 +136,9 @@ async def _serve(arguments: Sequence[str]) -> None:
     messages.load_library()  # A package upgrade may be about to replace the files.
     snapshot = read_snapshot(Path())
     upstream = HostNameservers(bound.getsockname()[0] for bound in sockets)
-    resolver = Resolver(snapshot.requesters.get, snapshot.tasks_of, upstream, snapshot.service_names())
+    tasks = by_address(chain(*snapshot.remote_tasks.values(), *snapshot.local_tasks.values()))
+    services = snapshot.service_names()
+    resolver = Resolver(snapshot.requesters.get, snapshot.tasks_of, upstream, services, task_at=tasks.get)
     agent = None
     async with resolver.serving(sockets):
         if UNTIL_HEARTBEAT in arguments:

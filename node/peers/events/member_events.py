@@ -6,7 +6,7 @@ A node that reaches only a minority may itself be isolated, so its events do not
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from cluster import Member, MemberChanged, StateChanged, Status
 from scheduler.model.errors import BadMessage
@@ -33,9 +33,13 @@ Such a member goes down when its failover agent stops, because the host of that 
 
 
 class MemberEvents:
-    """Emits events for the membership changes that the node `observer` sees. `emit` receives them."""
+    """Emits events for the membership changes that the node `observer` sees. `emit` receives them.
 
-    def __init__(self, observer: str, emit: Callable[[Sequence[Notice]], None]) -> None:
+    `asleep` is a live view of the hosts that are switched off on purpose. They cause no events, and do not count.
+    """
+
+    def __init__(self, observer: str, emit: Callable[[Sequence[Notice]], None], asleep: Collection[str] = ()) -> None:
+        self._asleep = asleep
         self._observer = observer
         self._responding: set[str] = {observer}
         self._silent: set[str] = set()
@@ -54,7 +58,9 @@ class MemberEvents:
         member = change.member
         former = self._absent.get(change.member.name)
         self._track_reachability(change)
-        if change.new is None:
+        if member.name in self._asleep:
+            self._silent.discard(member.name)
+        elif change.new is None:
             self._lost_in_minority.discard(member.name)
             self._unconfirmed.pop(member.name, None)
         elif member.state in _ABSENCE_EVENTS:

@@ -15,11 +15,11 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 
+from fofoca.local_process import current_umask
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError, NodeError
 from node.command_support.exec_session import ExecSession
 from node.command_support.exit_codes import raise_signalled
-from node.command_support.umask import current_umask
 from node.command_support.waiting import is_retryable
 from node.slurm.agent_client import with_retries
 from node.slurm.commands.session_guard import guarded

@@ -11,10 +11,11 @@ from node.slurm.associations import AccountTree
 from node.slurm.cluster_name import GENERIC_NAME, cluster_name
 from node.slurm.commands.sacctmgr_changes import change
 from node.slurm.commands.sacctmgr_files import dump, load
-from node.slurm.commands.sacctmgr_history import event_rows, transaction_rows
 from node.slurm.limit_words import UNSUPPORTED, WORDS, format_word, tres_name
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.output.columns import Column, by_widths, normalize_name, record_table
+from node.slurm.output.job_columns import format_timestamp
+from node.slurm.output.node_outages import outages
 
 OPTIONS = table_of(
     flags="quiet/Q immediate/i noheader/n parsable/p parsable2/P associations/s readonly/r oneliner/o verbose/v help/h "
@@ -212,3 +213,25 @@ def _associations(tree: AccountTree, named_by: str, flags: set[str]) -> Iterator
         if "onlydefaults" not in flags or row["defaultaccount"] == account:
             depth = len(path) + 1 if user else len(path)
             yield row | {"name": row[named_by], "indent": " " * depth}
+
+
+def event_rows(agent: AgentClient) -> Iterator[dict[str, str]]:
+    """Yield one row for each period in which a node was unavailable."""
+    for outage in outages(agent.events("node")):
+        yield {
+            "cluster": cluster_name(),
+            "nodename": outage.node,
+            "timestart": format_timestamp(outage.start_unix_s),
+            "timeend": format_timestamp(outage.end_unix_s, "Unknown"),
+            "state": outage.state,
+            "reason": outage.reason,
+            "user": outage.user,
+        }
+
+
+def transaction_rows(agent: AgentClient) -> Iterator[dict[str, str]]:
+    for event in agent.events("setting"):
+        name, _, info = event["text"].partition(" ")
+        action = "Remove" if event["kind"] == "setting.removed" else "Modify"
+        when = format_timestamp(event["unix_s"])
+        yield {"time": when, "action": action, "actor": event.get("by", ""), "where": name, "info": info}

@@ -15,7 +15,7 @@ from node.base.notation.task_ranges import format_ranges
 from node.base.terminal.streams import print_file
 from node.command_support.repeated_commands import require_own_process
 from node.slurm.agent_client import AgentClient, ClusterUnreachable
-from node.slurm.commands import scontrol_reservations, scontrol_steps
+from node.slurm.commands import scontrol_power, scontrol_reservations, scontrol_steps
 from node.slurm.commands.scontrol_prompt import REQUEUE_SIGNALS, run_prompt
 from node.slurm.commands.scontrol_show import show
 from node.slurm.commands.scontrol_top import top
@@ -61,6 +61,7 @@ ALTERNATIVES = {
 MORE_HELP = """
 
 Valid <COMMAND> values are:
+  cancel_reboot <NODELIST>               Cancel the pending reboots of nodes.
   completing                             Print nothing, because jobs are never COMPLETING.
   create reservation <SPECIFICATIONS>    Reserve nodes.
   delete ReservationName=<NAME>          Delete a reservation.
@@ -69,6 +70,7 @@ Valid <COMMAND> values are:
   listpids [<JOB>[.<STEP>]]              List the processes of jobs on this node.
   pidinfo <PID>                          Print a process's job and its remaining time.
   ping                                   Print the name of the queue leader.
+  reboot [reason=<TEXT>] <NODELIST>      Drain and reboot nodes, or ALL.
   reconfigure                            Do nothing, because settings take effect immediately.
   requeue [incomplete] <JOB_LIST>        Run jobs again. With `incomplete`, skip the finished ones.
   requeuehold [incomplete] <JOB_LIST>    Requeue and hold jobs. State=SpecialExit marks them as SPECIAL_EXIT.
@@ -107,7 +109,8 @@ def main(arguments: Sequence[str]) -> int:
         "top": top,
         "listpids": scontrol_steps.list_pids,
         "pidinfo": scontrol_steps.pid_info,
-        "reboot": _reboot,
+        "reboot": scontrol_power.reboot,
+        "cancel_reboot": scontrol_power.cancel_reboot,
         "wait_job": _wait,
         "update": _update,
         "create": scontrol_reservations.create,
@@ -135,13 +138,6 @@ def _help(_words: Sequence[str]) -> int:
 def _print_version(_words: Sequence[str]) -> int:
     print("slurm 23.11.4")
     return 0
-
-
-def _reboot(_words: Sequence[str]) -> int:
-    raise OptionError(
-        "error: Fofoca does not reboot nodes. Run `fofoca node drain NODE`, reboot the host when its jobs have "
-        "finished, and then run `fofoca node uncordon NODE`."
-    )
 
 
 def _parse_jobs(words: Sequence[str]) -> dict[str, JobSelector] | None:
@@ -361,6 +357,12 @@ def _update_jobs(jobs: str, assignments: dict[str, str]) -> int:
     return max(codes)
 
 
+def _print_rule_changes(warnings: Sequence[str], codes: Sequence[str]) -> None:
+    for warning, code in zip(warnings, codes, strict=False):
+        if code == "changed-by-rule":
+            print(f"scontrol: {warning}", file=sys.stderr)
+
+
 def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
     listed = agent.jobs(tasks="live", ids=parse_current_job(job)[0], reruns=1)
     if not listed:
@@ -386,7 +388,7 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
         body = job_changes.change_body(fields, spec, nodes_max, start_unix_s, is_compatible=is_compatible)
         if fields.keys() & job_changes.NODE_CHOICES:
             body["constraints"] = job_changes.changed_constraints(fields, agent.get_job(listed[0]["id"]))
-        Site(agent.request).update_job(_selector(job), body)
+        updated = Site(agent.request).update_job(_selector(job), body)
     except ApiProblem as problem:
         detail = released_reasons.without_limit_tag(job_changes.in_typed_terms(problem, fields))
         sentence = job_changes.rejection_message(problem, listed[0]["state"])
@@ -394,6 +396,7 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
         detail = str(error)
         sentence = job_changes.invalid_value_message(error)
     else:
+        _print_rule_changes(updated.get("warnings", ()), updated.get("warning_codes", ()))
         resized = listed[0]["state"] == "pending" and not job_changes.SIZE_FIELDS.isdisjoint(fields)
         if resized and (reason := agent.explain_job(listed[0]["id"]).get("unschedulable")):
             print(f"scontrol: warning: Job {job} cannot start: {reason}.", file=sys.stderr)
@@ -425,8 +428,11 @@ def _update_node(names: str, assignments: dict[str, str]) -> int:
         "undrain": "uncordon",
         "idle": "uncordon",
     }
+    if state in scontrol_power.POWER_STATES:
+        return scontrol_power.set_power_state(names, state, reason)
     if state not in actions:
-        raise OptionError(f"error: Invalid input: State={fields.get('State', '')}; use DRAIN, DOWN or RESUME")
+        choices = "DRAIN, DOWN, RESUME, POWER_DOWN or POWER_UP"
+        raise OptionError(f"error: Invalid input: State={fields.get('State', '')}; use {choices}")
     for name in expand_hosts(names):
         if state == "down":
             _set_down(name, reason)

@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 
+from fofoca.local_process import current_umask
 from fofoca.transport.agents import Agents
-from node.command_support.umask import current_umask
 from node.slurm.commands.job_containers import STEPS_FILE, JobContainers
 from node.slurm.commands.mpi import LAUNCHER_VARIABLE, detect_mpi, launcher, wrap_in_launcher
 from node.slurm.commands.output_files import truncate_output_files

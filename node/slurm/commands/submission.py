@@ -26,7 +26,7 @@ from node.slurm.syntax import parse_memory
 BEYOND_LIMIT = "warning: {}. The job will stay pending until you reduce the request or an operator raises the limit."
 PRINTED_WARNINGS = (
     "nobody-told", "image-ignored", "qos-ignored", "beyond-limit", "whole-budget", "operators-only",
-    "private-directory", "partition-ignored", "beyond-memory", "lab-script",
+    "private-directory", "partition-ignored", "beyond-memory", "lab-script", "changed-by-rule",
 )  # fmt: skip
 
 
@@ -122,15 +122,7 @@ def with_site_defaults(site: Site, options: Mapping[str, str], *, sets_memory: b
     if sets_memory:
         options = with_default_memory(site, options)
     has_total = options.get("ntasks", "1") != "1" or "gpus" in options
-    if not has_total or FLEXIBLE_OPTION in options:
-        return options
-    # The commands can be newer than the running agent, which would reject a flexible gang.
-    if site.get_cluster_version()["supported"] >= 8:
-        return {**options, FLEXIBLE_OPTION: ""}
-    from node.slurm.commands.even_spread import with_enough_nodes  # imported lazily: needed only during an upgrade
-
-    partitions = [_partition_of(site, {"partition": name}) for name in options.get("partition", "").split(",")]
-    return with_enough_nodes(options, site.list_nodes(), partitions)
+    return {**options, FLEXIBLE_OPTION: ""} if has_total else options
 
 
 def submit(site: Site, body: Mapping[str, Any], failed: str) -> int:

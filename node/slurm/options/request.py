@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from fofoca.documents import GangDocument
+from fofoca.local_process import PRIVATE_DIRECTORIES, is_in_private_directory
 from fofoca.transport.json_body import escape_invalid_bytes
 from node.base.errors import InvalidValue
 from node.base.notation import job_components
@@ -23,10 +24,8 @@ from node.base.notation.job_syntax import (
     parse_dependencies,
     parse_warning,
 )
-from node.base.notation.output_paths import PRIVATE_DIRECTORIES
 from node.slurm.options import ulimits
 from node.slurm.options.components import combine_components, listed_components, with_shared_time
-from node.slurm.options.deadline import deadline_fields
 from node.slurm.options.flexible import FLEXIBLE_OPTION, flexible_sizes, listed_nodes, with_implied_counts
 from node.slurm.options.grammar import array_expression, feature_expression, mail_events
 from node.slurm.options.option_warnings import NETWORKS
@@ -59,6 +58,9 @@ KILL_WAIT_S = 30
 """Slurm's KillWait: the time that a job has to save its results after the stop signal."""
 _EXPORTED = re.compile(r"""(?:[^,'"]|'[^']*'|"[^"]*"|['"])+""")
 """Matches one --export item. A comma inside quotes is not a separator."""
+
+TIME_MIN_DEFAULT_S = 60.0
+"""As in Slurm, a job without --time can start until a minute before its deadline."""
 
 
 class Submission(NamedTuple):
@@ -166,7 +168,7 @@ def _environment(options: Mapping[str, str], submission: Submission) -> dict[str
     """Return the exported variables. Unless all are exported, they are added on top of the login environment."""
     export = options.get("export", "ALL")
     exported = environment(export, submission.environment)
-    if exported.get("TMPDIR", "").startswith(tuple(f"{private}/" for private in PRIVATE_DIRECTORIES)):
+    if is_in_private_directory(exported.get("TMPDIR", "")):
         exported["TMPDIR"] = PRIVATE_DIRECTORIES[0]  # as slurmd does if the directory is missing
     if submission.niceness:
         exported["SLURM_PRIO_PROCESS"] = str(submission.niceness)
@@ -327,3 +329,19 @@ def _queueing(options: Mapping[str, str]) -> dict[str, Any]:
     if options.get("kill-on-invalid-dep", "").lower() in ("yes", "y"):
         queueing["unmet"] = "cancel"
     return queueing | deadline_fields(options)
+
+
+def deadline_fields(options: Mapping[str, str]) -> dict[str, float]:
+    """Return the `queueing` fields for --deadline and --time-min, which the home node enforces. Raises InvalidValue."""
+    if "deadline" not in options:
+        return {}
+    from node.base.notation.timestamps import parse_timestamp  # imported lazily: rarely needed
+
+    fields = {"deadline_unix_s": parse_timestamp(options["deadline"], "deadline", time.time())}
+    limit_s = parse_time(options.get("time", "0"))
+    time_min_s = parse_time(options.get("time-min", "0"), "time-min")
+    if limit_s and time_min_s and time_min_s > limit_s:
+        raise InvalidValue("time-min", options["time-min"], "Use at most the value of --time.")
+    if time_min_s or not limit_s:
+        fields["time_min_s"] = time_min_s or TIME_MIN_DEFAULT_S
+    return fields

@@ -14,10 +14,10 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
+from fofoca.local_process import current_umask
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import expand_hosts, format_repeated_counts, hosts_in_order, parse_repeated_counts
 from node.base.notation.task_ranges import format_ranges, parse_job
-from node.command_support.umask import current_umask
 from node.slurm.options.distribution import Distribution, arbitrary_hosts, parse_distribution
 from node.slurm.options.option_parser import OptionError, OptionSupport, OptionTable, ParsedOptions, check_support
 from node.slurm.options.option_warnings import compatibility_warnings, value_warnings

@@ -206,7 +206,7 @@ def unschedulable_rejection(
     detail = shortages[0].partition(": ")[2]
     if sentence := _unknown_resource_message(body, nodes):
         return SubmissionRejected(sentence, "" if sentence == NO_GRES else failed, detail)
-    if all(node["state"] == "alive" and node["accepting"] for node in nodes):
+    if all(node["state"] in ("alive", "asleep", "starting") and node["accepting"] for node in nodes):
         return SubmissionRejected(IMPOSSIBLE, failed, detail)
     return None
 

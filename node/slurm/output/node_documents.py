@@ -17,6 +17,7 @@ from node.slurm.output.nodes import (
     extras,
     features,
     megabytes,
+    power_flags,
     reason,
     reservation_flags,
     state_of,
@@ -77,7 +78,7 @@ def node_document(node: NodeDocument, partitions: Iterable[Partition]) -> dict[s
 def _states(node: NodeDocument) -> list[str]:
     """Return a node's base state followed by its state flags."""
     state = state_of(node)
-    states = [*_STATES.get(state, [state.upper()]), *reservation_flags(node)]
+    states = [*_STATES.get(state, [state.upper()]), *reservation_flags(node), *power_flags(node)]
     if node["state"] in ("failed", "suspect"):
         states.append("NOT_RESPONDING")
     return states

@@ -21,7 +21,15 @@ RESERVED_STATE = "reserved_state"
 
 COMPACT = {
     "idle": "idle", "mixed": "mix", "allocated": "alloc", "draining": "drng", "drained": "drain", "down": "down",
-    "unknown": "unk", "reserved": "resv", "maint": "maint",
+    "unknown": "unk", "reserved": "resv", "maint": "maint", "reboot": "boot",
+}  # fmt: skip
+POWER_FLAGS = {
+    "draining": "POWER_DOWN", "drained": "POWER_DOWN", "stopping": "POWERING_DOWN", "asleep": "POWERED_DOWN",
+    "starting": "POWERING_UP", "failed": "POWERED_DOWN",
+}  # fmt: skip
+POWER_SUFFIXES = {
+    "POWER_DOWN": "!", "POWERING_DOWN": "%", "POWERED_DOWN": "~", "POWERING_UP": "#", "REBOOT_REQUESTED": "@",
+    "REBOOT_ISSUED": "^",
 }  # fmt: skip
 
 
@@ -52,6 +60,8 @@ def in_state(node: PartialNodeDocument, word: str) -> bool:
         return state in ("draining", "drained")
     if wanted == "no_respond":
         return node["state"] in ("failed", "suspect")
+    if any(wanted.upper() in (flag, flag.removesuffix("_REQUESTED")) for flag in power_flags(node)):
+        return True
     return wanted in (state, _reserved_state(node)) or (wanted == "allocated" and state == "mixed")
 
 
@@ -188,7 +198,8 @@ def state_of(node: PartialNodeDocument) -> str:
     if node["state"] in ("down", "failed", "left") or is_set_down(node.get("closed_for", "")):
         return "down"
     committed_milli = node["committed"]["cpu_milli"]
-    if not node["accepting"]:
+    is_closed_for_power = "power" in node and node["power"]["state"] != "awake" and node["state"] == "alive"
+    if not node["accepting"] and not (is_closed_for_power and not node.get("closed_for")):
         return "draining" if committed_milli or node["containers"] else "drained"
     if not committed_milli:
         return "idle"
@@ -197,9 +208,27 @@ def state_of(node: PartialNodeDocument) -> str:
     return "mixed"
 
 
+def power_flags(node: PartialNodeDocument) -> list[str]:
+    """Return the flag of `POWER_SUFFIXES` that applies to a node, if any."""
+    power = node.get("power")
+    if power is None:
+        return []
+    state = power["state"]
+    if power["request"] == "reboot" and state != "failed":
+        return ["REBOOT_REQUESTED" if state in ("awake", "draining", "drained") else "REBOOT_ISSUED"]
+    return [POWER_FLAGS[state]] if state in POWER_FLAGS else []
+
+
+def _suffix(node: PartialNodeDocument) -> str:
+    for flag in power_flags(node):
+        return POWER_SUFFIXES[flag]
+    return "*" if node["state"] in ("failed", "suspect") else ""
+
+
 def shown_state(node: PartialNodeDocument) -> str:
-    """Return a node's state, with a trailing * if the node is not responding."""
-    return state_of(node) + ("*" if node["state"] in ("failed", "suspect") else "")
+    """Return a node's state, with its power flag, or with a trailing * if the node is not responding."""
+    flags = power_flags(node)
+    return "+".join([state_of(node), *flags]) if flags else state_of(node) + _suffix(node)
 
 
 def _sinfo_state(node: PartialNodeDocument, names: Mapping[str, str]) -> str:
@@ -207,7 +236,10 @@ def _sinfo_state(node: PartialNodeDocument, names: Mapping[str, str]) -> str:
     state = state_of(node)
     if state == "idle":
         state = _reserved_state(node) or state
-    return names.get(state, state) + ("*" if node["state"] in ("failed", "suspect") else "")
+    suffix = _suffix(node)
+    if suffix in ("@", "^") and state == "idle":
+        return names.get("reboot", "reboot") + suffix.strip("@")
+    return names.get(state, state) + suffix
 
 
 def sinfo_rank(node: PartialNodeDocument) -> int:
@@ -367,6 +399,8 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
 def reason(node: PartialNodeDocument) -> str:
     """Return why a node is closed, degraded or failed. A reason from an operator or the node takes precedence."""
     text: str = node.get("closed_for") or node.get("trouble") or ""
+    if not text and "power" in node:
+        text = node["power"]["error"]
     return without_down_tag(text) or ("Not responding" if node.get("state") == "failed" else "")
 
 

@@ -13,6 +13,7 @@ from typing import Any
 from node.slurm.associations import ROOT
 from node.slurm.options import ulimits
 from node.slurm.options.request import KILL_WAIT_S
+from node.slurm.site_import import power_import
 from node.slurm.site_import.account_dump import Settings
 from node.slurm.site_import.association_import import close_qos
 from node.slurm.site_import.conf_defaults import UNLIMITED, has_effect
@@ -36,6 +37,7 @@ _IMPORTED_LIVE = {
     "partitionname": {*_LISTS, *_MEMORY, "qos", "maxnodes", "minnodes", "rootonly", "gracetime"},
     "": {
         *_MEMORY,
+        *power_import.KEYS,
         "accountingstorageenforce",
         "killwait",
         "slurmdtimeout",
@@ -60,7 +62,6 @@ _HAZARDS = {
     "mpidefault": "srun detects the MPI library. If that fails, pass --mpi",
     "def(mem|cpu)pergpu": "jobs must pass --mem-per-gpu or --cpus-per-gpu",
     "oversubscribe|shared": "jobs never share cores, and need --exclusive to get whole nodes",
-    "resumeprogram": "nodes that are powered off are not started",
     "requeueexit.*": "such jobs fail, unless they call `scontrol requeue`",
     "dependencyparameters": "a job whose dependency fails stays pending without --kill-on-invalid-dep=yes",
     "killonbadexit": "pass --kill-on-bad-exit to srun",
@@ -72,6 +73,7 @@ _ADVICE = {
     "taskplugin.*": "set limits.dedicated_cores in each node's agent.toml",
     "topology.*": "set node.topology_file in each node's agent.toml",
     "mail.*": "set [notify] in each node's agent.toml",
+    "rebootprogram": "a reboot runs power.off_program and then power.on_program",
     "privatedata": "users always see only their own jobs",
 }
 
@@ -125,6 +127,7 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
         yield Hazard("AccountingStorageEnforce without limits (the limits of accounts and QOS always apply)")
     yield from (f"AccountingStorageEnforce={flag}" for flag in sorted(enforced & {"wckeys", "nojobs", "nosteps"}))
     yield from _add_node_failure_rules(site, settings)
+    yield from power_import.add_power_rules(site, settings)
 
 
 def _seconds(pairs: Mapping[str, str], key: str, default_s: int) -> int:

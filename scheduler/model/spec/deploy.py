@@ -22,6 +22,14 @@ class FailureAction(enum.StrEnum):
     CONTINUE = "continue"
 
 
+class Pull(enum.StrEnum):
+    """When a deployment requests an image's tag from its registry."""
+
+    ALWAYS = "always"
+    MISSING = "missing"
+    NEVER = "never"
+
+
 class Deploy(Part, frozen=True):
     """The options that only a service has."""
 
@@ -44,6 +52,7 @@ class Deploy(Part, frozen=True):
     monitor_s: float | None = None
     """How long a new version must run without a failure until it is proved, or None for the default."""
     failure_action: FailureAction | None = None
+    pull: Pull = Pull.ALWAYS
 
     @property
     def awaits_proof(self) -> bool:

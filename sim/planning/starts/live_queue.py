@@ -116,6 +116,9 @@ class LiveQueue(AgentsQueue):
         self._charges.seed(state.charges)
         self._waitlist.shares.on_changed_charges(HOME, state.charges)
 
+    def set_awake(self, report: Report, *, is_awake: bool) -> None:
+        self._view.set_membership(report.node, Membership.ALIVE if is_awake else Membership.LEFT, report.number)
+
     def _create_orders(self, shared: Shared) -> InstantOrders:
         self._live_orders = _LiveOrders(shared)
         return self._live_orders

@@ -120,6 +120,10 @@ class Replay:
             for job_id, job in backlog.jobs.items()
             if job.is_replayed or job.running
         }
+        for report in backlog.state.reports:
+            if ready_s := backlog.state.ready_s.get(report.node):
+                self._queue.set_awake(report, is_awake=False)
+                self._at(ready_s, partial(self._queue.set_awake, report, is_awake=True))
         for progress in self._jobs.values():
             self._add(progress)
         self._open_pools = {name for name, pool in self._pools.items() if pool.targets}

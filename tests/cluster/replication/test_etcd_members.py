@@ -180,3 +180,14 @@ def test_members_move_to_new_racks_when_available() -> None:
     world.settle(10)
     assert "z1" in world.names
     assert len(world.names) == 3
+
+
+def test_replacement_for_a_member_that_has_returned_displaces_no_other_member():
+    learner = EtcdMember("n4", "n4", is_learner=True, caught_up=True)
+    members = [*(EtcdMember(name, name) for name in ("n2", "n3", "n6")), learner]
+    assert next_step([CandidateHost(member.host) for member in members], members, STEP_S) == Remove(learner)
+
+
+def test_host_that_awaits_its_reboot_is_added_last():
+    hosts = [*map(CandidateHost, ("n1", "n2", "n4")), CandidateHost("n3", awaits_reboot=True)]
+    assert next_step(hosts, [EtcdMember(name, name) for name in ("n1", "n2")], STEP_S) == Add("n4")

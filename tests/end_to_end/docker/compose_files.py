@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from node.base.notation.quantities import parse_duration, parse_size
+from node.base.notation.quantities import parse_duration
 from node.base.notation.signal_names import signal_name
-from node.cli.compose.service import DEFAULT_MEMORY_LIMIT
+from scheduler.overcommit.relief import DEFAULT_LIMIT_BYTES
 from tests.references import read_parts, write_reference
 
 HERE = Path(__file__).with_name("reference")
@@ -109,7 +109,7 @@ def of_request(body: Mapping[str, Any]) -> Table:
                   for port in parts["networking"].get("publish", ())],
         "volumes": [f"{volume['name']}:{volume['target']}{':ro' * volume.get('read_only', False)}"
                     for volume in parts["files"].get("volumes", ())],
-        "memory": 0 if memory_limit == parse_size(DEFAULT_MEMORY_LIMIT) else memory_limit or body.get("memory_bytes"),
+        "memory": 0 if memory_limit == DEFAULT_LIMIT_BYTES else memory_limit or body.get("memory_bytes"),
         "cpu": parts["limit"].get("cpu_milli"),
         "shm": parts["files"].get("shm_bytes"),
         "pids": body.get("pids_max"),

@@ -8,10 +8,14 @@ from __future__ import annotations
 
 import email
 import json
+import os
+import ssl
 from collections.abc import AsyncIterator
 from email.policy import default
 from ipaddress import ip_network
 from pathlib import Path
+from types import SimpleNamespace
+from urllib.parse import urlsplit
 
 import pytest
 import trio
@@ -21,9 +25,8 @@ from fofoca.job_syntax import MAIL_TYPE_EVENTS
 from node.agent.notify import notifier as notifier_module
 from node.agent.notify import web
 from node.agent.notify.addresses import AddressPolicy
-from node.agent.notify.delivery_limits import DeliveryLimiter
 from node.agent.notify.mail import message
-from node.agent.notify.notifier import Notifier
+from node.agent.notify.notifier import DeliveryLimiter, Notifier
 from node.agent.notify.texts import document
 from node.agent.notify.web import DeliveryError
 from node.base.config.notify import NotifySection
@@ -35,7 +38,8 @@ from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.resources import Resources
 from scheduler.model.spec.notify import Notify, Occasion
 from scheduler.model.task import Result
-from scheduler.views import JobSummary, TaskView
+from scheduler.queries.views import JobSummary, TaskView
+from tests.end_to_end.https_lab import self_signed
 from tests.waiting import fail_on_hang, until
 
 JOB = 1001
@@ -51,6 +55,8 @@ class Server:
         self.statuses = [200]
         self.requests: list[tuple[str, dict[str, object]]] = []
         self.received = trio.Event()
+        self.headers = ""
+        self.hosts: list[str] = []
 
     async def serve(self, stream: trio.SocketStream) -> None:
         read = b""
@@ -61,10 +67,13 @@ class Server:
         while len(content) < int(fields["content-length"]):
             content += await stream.receive_some()
         self.requests.append((fields["idempotency-key"], json.loads(content)))
+        self.hosts.append(fields["host"])
         self.received.set()
         status = self.statuses.pop(0) if len(self.statuses) > 1 else self.statuses[0]
         location_header = f"Location: {self.url}\r\n" if status == 302 else ""
-        await stream.send_all(f"HTTP/1.1 {status} X\r\n{location_header}Content-Length: 0\r\n\r\n".encode())
+        await stream.send_all(
+            f"HTTP/1.1 {status} X\r\n{location_header}{self.headers}Content-Length: 0\r\n\r\n".encode()
+        )
         await stream.aclose()
 
 
@@ -166,6 +175,104 @@ async def test_hostname_is_resolved_once_and_checked_by_resolved_address(server:
     assert (refused.value.retryable, server.requests, resolver.lookups) == (False, [], 1)
     await web.call(url, b"{}", "x", AddressPolicy([ip_network("127.0.0.0/8")]))
     assert (len(server.requests), resolver.lookups) == (1, 2)
+
+
+def resolve_to(monkeypatch: pytest.MonkeyPatch, *addresses: str) -> None:
+    """Resolve hooks.test to loopback addresses."""
+    real = trio.socket.getaddrinfo
+
+    async def getaddrinfo(host, port, **options):  # type: ignore[no-untyped-def]
+        hosts = addresses if host == "hooks.test" else [host]
+        return [entry for address in hosts for entry in await real(address, port, **options)]
+
+    monkeypatch.setattr(trio.socket, "getaddrinfo", getaddrinfo)
+
+
+async def test_webhook_tries_the_next_address_unless_one_is_blocked(server: Server, monkeypatch: pytest.MonkeyPatch):
+    url = server.url.replace("127.0.0.1", "hooks.test")
+    resolve_to(monkeypatch, "127.0.0.2", "127.0.0.1")
+    with trio.socket.socket() as refusing:
+        await refusing.bind(("127.0.0.2", urlsplit(url).port))
+        with pytest.raises(DeliveryError, match="an address of this host"):
+            await web.call(url, b"{}", "x", AddressPolicy([ip_network("127.0.0.2/32")]))
+        await web.call(url, b"{}", "x", AddressPolicy([ip_network("127.0.0.0/8")]))
+    assert server.hosts == [urlsplit(url).netloc]
+
+
+@pytest.mark.parametrize("use_proxy", [False, True])
+async def test_https_webhook_verifies_the_name_and_gives_a_proxy_only_the_checked_address(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery, use_proxy: bool
+):
+    pem = self_signed(tmp_path / "hooks.pem", "DNS:hooks.test", "P-256")
+    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    context.load_cert_chain(pem)
+    monkeypatch.setattr(web, "_load_tls_context", lambda: ssl.create_default_context(cafile=pem))
+    server = Server(0)
+    tunnels = []
+
+    async def serve(stream: trio.SocketStream) -> None:
+        if use_proxy:
+            tunnels.append((await stream.receive_some()).split()[:2])
+            await stream.send_all(b"HTTP/1.1 200 OK\r\n\r\n")
+        await server.serve(trio.SSLStream(stream, context, server_side=True, https_compatible=True))
+
+    listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    nursery.start_soon(trio.serve_listeners, serve, listeners)
+    port = listeners[0].socket.getsockname()[1]
+    for name in [variable for variable in os.environ if variable.lower().endswith("_proxy")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("HTTPS_PROXY", f"127.0.0.1:{port}")
+    resolve_to(monkeypatch, "127.0.0.1")
+    url = f"https://hooks.test:{port}/"
+    with pytest.raises(DeliveryError, match="an address of this host"):
+        await web.call(url, b"{}", "x", AddressPolicy(), use_proxy=use_proxy)
+    await web.call(url, b"{}", "x", AddressPolicy([ip_network("127.0.0.0/8")]), use_proxy=use_proxy)
+    assert server.hosts == [f"hooks.test:{port}"]
+    assert tunnels == [[b"CONNECT", f"127.0.0.1:{port}".encode()]] * use_proxy
+
+
+async def test_webhook_is_not_retried_before_retry_after(
+    server: Server, tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+):
+    server.statuses = [429, 200]
+    server.headers = "Retry-After: 30\r\n"
+    delays_s = []
+
+    async def sleep(delay_s: float) -> None:
+        delays_s.append(delay_s)
+
+    monkeypatch.setattr(notifier_module, "trio", SimpleNamespace(**{**vars(trio), "sleep": sleep}))
+    sender = notifier(tmp_path, Home(Notify(url=server.url)))
+    nursery.start_soon(sender.run)
+    sender.handle_notices([ended()])
+    await until(lambda: len(server.requests) == 2)
+    assert 30.0 < delays_s[0] < 32.0, "the delay has jitter, so that retries do not reach a receiver together"
+
+
+async def test_retry_after_and_the_number_of_tries_survive_a_restart(
+    server: Server, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+):
+    server.statuses = [429]
+    server.headers = "Retry-After: 300\r\n"
+    delays_s = []
+
+    async def sleep(delay_s: float) -> None:
+        delays_s.append(delay_s)
+        if len(delays_s) == 1:
+            nursery.cancel_scope.cancel()
+        await trio.lowlevel.checkpoint()
+
+    monkeypatch.setattr(notifier_module, "trio", SimpleNamespace(**{**vars(trio), "sleep": sleep}))
+    sender = notifier(tmp_path, Home(Notify(url=server.url)))
+    sender.handle_notices([ended()])
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(sender.run)
+    async with trio.open_nursery() as restarted:
+        restarted.start_soon(notifier(tmp_path, Home(Notify(url=server.url))).run)
+        await wait_until_delivered(tmp_path)
+        restarted.cancel_scope.cancel()
+    assert len(server.requests) == 4
+    assert 200 < delays_s[1] < 302
 
 
 async def test_webhook_redirect_is_not_followed(server: Server):

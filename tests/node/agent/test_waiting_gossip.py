@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 import trio
 
-from cluster.config import GossipConfig
-from cluster.membership import Address
+from cluster.gossip.config import GossipConfig
+from cluster.gossip.membership import Address
 from node.agent.data_directory import DataDirectory
 from node.agent.host_id import ensure_host_id, refuse_copy_of_running_host
 from node.agent.waiting_gossip import WaitingGossip

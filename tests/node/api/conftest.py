@@ -21,13 +21,12 @@ from starlette.types import ASGIApp
 from cluster import KeyRing
 from cluster.volume_backups import BackupState
 from node.api.app import build
+from node.api.cluster.power import PowerFacts
 from node.api.framework.auth import Authenticator
 from node.api.framework.http_server import Load
 from node.api.framework.login_codes import LoginCodes
 from node.api.framework.providers import Providers
 from node.api.framework.services import AdmissionRules, RequestLimits, Services
-from node.backup.collector import BackupCollector
-from node.backup.volumes.runner import VolumeBackups
 from node.base.errors import AgentUnreachable, NotFound, UnknownImage
 from node.base.security.tokens import Tokens
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
@@ -39,13 +38,15 @@ from node.driver.host_removal import HostRemoval
 from node.driver.host_views import Homes, Hosts
 from node.driver.hourly_usage import HourlyUsage
 from node.driver.load_history import LoadHistory
-from node.driver.start_forecasts import StartForecasts, compute_in_child
 from node.driver.task_history import TaskHistory
 from node.driver.timings import Measures, MeasureSource
 from node.driver.trends import Trend
-from node.gateway.ingress.directory import IngressDirectory
-from node.gateway.proxy.catalogue import Catalogue
-from node.gateway.sites.directory import SiteDirectory
+from node.features.backup.collector import BackupCollector
+from node.features.backup.volumes.runner import VolumeBackups
+from node.features.gateway.proxy.catalogue import Catalogue
+from node.features.gateway.sites.directory import SiteDirectory
+from node.features.ingress.directory import IngressDirectory
+from node.features.start_forecasts import StartForecasts, compute_in_child
 from node.images.build import BuildRequest
 from node.images.errors import ImageError
 from node.images.eviction import UnusedImage
@@ -67,13 +68,10 @@ from node.store.token_registry import TokenRegistry
 from node.version.monitor import VersionMonitor
 from node.volumes.transfers import VolumeTransfers
 from scheduler.core.clock import WallClock
-from scheduler.forecast import Forecast
 from scheduler.home.explain import Explanation
 from scheduler.home.jobs import Job
 from scheduler.home.updates import UpdateStatus
 from scheduler.home.usage import JobUsage, UsageRow, UsageTotals
-from scheduler.job_list import EVERY_JOB, JobFilter
-from scheduler.job_rows import Encode, Row
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
@@ -98,11 +96,14 @@ from scheduler.model.task import Allocation, AllocationId, TaskRecord
 from scheduler.model.validate import validate
 from scheduler.placement.diagnosis import ExhaustedDimension
 from scheduler.placement.node import Membership
+from scheduler.queries.forecast import Forecast
+from scheduler.queries.job_list import EVERY_JOB, JobFilter
+from scheduler.queries.job_rows import Encode, Row
+from scheduler.queries.views import HeldTask, JobSummary, JobView, NodeStatus, QueueLength, TaskView, WaitingView
 from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.store import ClusterSettings
 from scheduler.settings.user_bounds import check_new_work
 from scheduler.snapshot import JobCopy, NodeSnapshot
-from scheduler.views import HeldTask, JobSummary, JobView, NodeStatus, QueueLength, TaskView, WaitingView
 
 KEY = bytes(range(32))
 NOW = 1_700_000_000.0
@@ -149,7 +150,7 @@ class FakeJobs:
         self.labels: tuple[tuple[str, str], ...] = ()
         self.held: list[HeldTask] = []
 
-    async def submit(self, owner: str, spec: JobSpec, key: str = "") -> int:
+    async def submit(self, owner: str, spec: JobSpec, key: str = "", pins: str = "") -> int:
         await trio.lowlevel.checkpoint()
         if key and (owner, key) in self.keys:
             return self.keys[owner, key]
@@ -165,7 +166,7 @@ class FakeJobs:
         self.tasks[job_id] = [TaskView(index, State.PENDING, "", 0, None, "new") for index in spec.indices()]
         return job_id
 
-    async def submit_all(self, owner: str, specs: Sequence[JobSpec], key: str = "", needs=()) -> list[int]:
+    async def submit_all(self, owner: str, specs: Sequence[JobSpec], key: str = "", steps=()) -> list[int]:
         for position, spec in enumerate(specs):
             if spec.image == "nothing":
                 raise UnknownImage(spec.image).for_field(f"[{position}].image")
@@ -260,7 +261,7 @@ class FakeJobs:
     def jobs_from(self, job_filter: JobFilter, from_id: int) -> dict[int, Job]:
         records = (JobRecord(job, owner, spec, NOW) for job, (owner, spec) in self.specs.items() if job >= from_id)
         jobs = (Job(record, 0.0, {0: TaskRecord(State.SUCCEEDED, 1, self.name)}) for record in records)
-        return {job.id: job for job in jobs if job_filter.matches(job)}
+        return {job.id: job for job in job_filter.select_common(jobs)}
 
     def snapshot(self, now: float, after: int, count: int) -> NodeSnapshot:
         ids = sorted(job for job in self.specs if job > after)
@@ -517,7 +518,7 @@ def _idle_components() -> dict[type, Any]:
     """Return the components that most tests do not use."""
     catalogue = SimpleNamespace(policies={}, count_damaged=int, latest=lambda _: None, state=lambda _: BackupState.NONE)
     return {
-        **dict.fromkeys([BackupCollector, HighAvailability, Invitations, Rebalancer, VersionMonitor]),
+        **dict.fromkeys([BackupCollector, HighAvailability, Invitations, PowerFacts, Rebalancer, VersionMonitor]),
         **dict.fromkeys([ExecSessions, HourlyUsage, SharedRegistries, StoredSecrets, VolumeTransfers], object()),
         Catalogue: Catalogue(),
         LoadHistory: FakeLoad(),

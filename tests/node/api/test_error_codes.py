@@ -12,7 +12,7 @@ from fofoca.transport.agents import Agents, ApiResponse, parse_address, problem_
 from node.api.framework import problems
 from node.base.errors import Conflict, ExpiredToken, OutcomeUnknown, PeerRefused, PeerUnreachable, is_outcome_unknown
 from node.cli import error_handling
-from node.gateway.sites.calls import error_from_response, error_response
+from node.features.gateway.sites.calls import error_from_response, error_response
 from node.images.errors import ImageError
 from node.peers import rpc
 from node.slurm.commands import program

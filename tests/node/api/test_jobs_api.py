@@ -11,12 +11,12 @@ from msgspec.structs import replace
 from node.api.framework.job_list_cache import JobListCache
 from node.api.framework.parameters import Parameter, with_unix_times
 from node.api.jobs import admission
-from scheduler.job_list import JobFilter
 from scheduler.model.job import JobSpec, State
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition
 from scheduler.model.spec.user import GROUPS_MAX, HostUser
-from scheduler.views import HeldTask, JobSummary, TaskView
+from scheduler.queries.job_list import JobFilter
+from scheduler.queries.views import HeldTask, JobSummary, TaskView
 from tests.node.api.samples import JOB, problem
 
 

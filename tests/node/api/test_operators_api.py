@@ -6,7 +6,7 @@ import pytest
 
 from scheduler.home.usage import UsageRow, UsageTotals
 from scheduler.model.settings import Licence
-from scheduler.views import WaitingView
+from scheduler.queries.views import WaitingView
 
 JOB = {"argv": ["true"]}
 

@@ -22,8 +22,8 @@ from node.base.errors import NotPermitted, OutcomeUnknown
 from node.base.security.tokens import Principal, Role
 from node.driver.cluster_objects import ClusterObjects
 from node.driver.service_control import ServiceControl
-from node.gateway.ingress.directory import IngressDirectory
-from node.gateway.sites.directory import SiteDirectory
+from node.features.gateway.sites.directory import SiteDirectory
+from node.features.ingress.directory import IngressDirectory
 from node.operations.containers import SetRunning
 from node.operations.program import Plan
 from node.operations.services import Scale
@@ -78,6 +78,7 @@ OTHER_FIELDS = {
     # Defaults and exceptions forbid nothing.
     "rebalance_moves_per_hour",
     "rerun_new_ids",
+    "reserve_usage",
     "slurm_compatible",
     "schedule_lost_grace_s",
     *("batch_lost_grace_s", "builder_image", "isolate_projects", "python_image", "python_index", "service_users"),

@@ -28,6 +28,7 @@ SHARED_READERS = {
     "cache": r"RollingCalls\(|ClusterSearch\(|fan_out\(|collect_from_all\(",
     "fields": r"read_fields\(|for_caller\(",
     "strict": r"admit\(",
+    "pins": r"context\.pins\(\)",
     "home": r"at=at_requested_home",
 }
 

@@ -10,7 +10,7 @@ from scheduler.model.job import JobSpec, State
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.script import Script
-from scheduler.views import TaskView
+from scheduler.queries.views import TaskView
 
 TASKS = [TaskView(index, State.RUNNING, "n1", 1, None, "") for index in (0, 1)]
 COMMAND = JobSpec("job", ("true",), Resources(1, 1))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from node.containers.runtime.protocol import Usage
 from node.driver.task_history import TaskHistory
 from scheduler.model.job import State
-from scheduler.views import HeldTask
+from scheduler.queries.views import HeldTask
 
 
 async def test_usage_comes_from_the_executing_node_and_is_private(cluster):

@@ -20,3 +20,9 @@ from node.base import lab_hints
 def test_only_a_sealed_lab_is_blamed_and_only_for_outside_names(network, output, needs_outside, monkeypatch):
     monkeypatch.setenv(lab_hints.NETWORK_VARIABLE, network)
     assert ("--online" in lab_hints.output_hint(output)) == (needs_outside and network == lab_hints.SEALED)
+
+
+def test_address_of_a_lab_node_needs_no_outside_access(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(lab_hints.NETWORK_VARIABLE, lab_hints.SEALED)
+    assert not lab_hints.connection_hint("10.78.0.1")
+    assert "--online" in lab_hints.connection_hint("registry.example")

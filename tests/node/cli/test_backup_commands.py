@@ -7,9 +7,9 @@ import json
 import msgspec
 import pytest
 
-from node.backup import archive
 from node.cli.commands import volume
 from node.command_support.exit_codes import CommandError
+from node.features.backup import archive
 from node.volumes.quotas import QuotaEntry, VolumeQuota
 from node.volumes.registry import UserVolume
 

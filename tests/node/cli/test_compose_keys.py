@@ -31,6 +31,7 @@ NO_EFFECT = {
     "services.*.gpus.[].capabilities": "a task gets whole GPUs",
 }
 VALUES: dict[str, Any] = {
+    "pull_policy": "missing",
     "name": "other", "path": "other.yaml", "mode": "global", "condition": "service_healthy", "required": "false",
     "restart": "always", "restart_policy.condition": "none", "constraints": ["node.hostname == a"], "format": "raw",
     "env_file.[].path": "variables", "environment": ["A=b"], "capabilities": ["gpu"],

@@ -64,7 +64,7 @@ def test_non_utf_8_argument_is_rejected(
 def test_group_without_subcommand_shows_help(fofoca: Callable[..., Any], group: str) -> None:
     result = fofoca(group)
     assert (result.code, result.err) == (0, "")
-    assert "Commands:" in result.out
+    assert result.out == fofoca(group, "--help").out
 
 
 @pytest.mark.parametrize(

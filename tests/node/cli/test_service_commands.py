@@ -35,7 +35,7 @@ def test_automatic_rollback_exits_1_with_reason(fofoca: Callable[..., Any], agen
     result = fofoca("service", "deploy", "web", "--image", "shop")
     assert (result.code, result.err) == (
         1,
-        "fofoca: Deployment of version 2 of web failed: exit code 3. Version 1 is still running.\n",
+        "fofoca: Deployment of version 2 of web failed: exit code 3. It was rolled back to version 1.\n",
     )
 
 

@@ -381,3 +381,12 @@ def test_size_uses_the_placement_policy(fofoca: Fofoca) -> None:
     Path("dump").write_text(Path("dump").read_text().replace("mem=64M", "node=1"))
     assert document(fofoca, f"{SIZE} --placement best-fit")["nodes"] == {"n": 2}
     assert document(fofoca, f"{SIZE} --placement spread")["nodes"] == {"n": 3}
+
+
+def test_sleeping_hosts_show_the_saved_time_beside_the_added_wait(fofoca: Fofoca) -> None:
+    Path("cluster.toml").write_text('[[node]]\nname = "n"\ncount = 5\ncpu = 2\nmemory = "8G"\n')
+    write_jobs(("ana", 0, 1, 1), ("ana", 36_000, 1, 10))
+    figures = document(fofoca, "compare dump cluster.toml --runs 2 --sleep-after 10m --boot-time 4m")["figures"]
+    assert figures["mean_wait_s"]["after"] == pytest.approx(120)
+    assert figures["host_hours_saved"]["after"] == pytest.approx(19.6, abs=0.3)
+    assert "Add --sleep-after" in fofoca("sim", "compare", "dump", "cluster.toml", "--boot-time", "4m").err

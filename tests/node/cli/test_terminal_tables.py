@@ -31,6 +31,10 @@ def node(name: str, state: str) -> dict[str, Any]:
             "labels": {"rack": LONG}}  # fmt: skip
 
 
+def matches(*jobs: dict[str, Any], total: int = 0) -> dict[str, Any]:
+    return {"complete": True, "total": {"jobs": total or len(jobs)}, "jobs": jobs}
+
+
 @pytest.fixture(autouse=True)
 def cluster(agent: Any) -> None:
     waiting = {"job": 2, "name": "train", "position": 1, "owner": LONG, "account": LONG, "priority": 0, "wanted": 1,
@@ -40,6 +44,7 @@ def cluster(agent: Any) -> None:
                "publish": ["80:80/tcp"], "failed_version": 2, "failed_reason": LONG, "instances": [],
                "doing": ""}  # fmt: skip
     agent.prepare("GET", "/v1/jobs", [job(1, "running"), job(2, "pending"), *(job(n, "failed") for n in range(3, 43))])
+    agent.prepare("GET", "/v1/search", matches(job(1, "running"), job(2, "pending")))
     agent.prepare("GET", "/v1/queue", {"leader": "n1", "waiting": 2, "jobs": [waiting, stuck]})
     agent.prepare("GET", "/v1/nodes", [node("n1", "alive"), node("n2", "failed")])
     agent.prepare("GET", "/v1/services", [service])
@@ -80,8 +85,8 @@ def test_queue_shows_names_and_reasons(fofoca, terminal):
 
 
 def test_queue_names_waiting_jobs_that_are_not_queued(fofoca, agent, terminal):
-    reasons = {2: "hold", 5: "dependency", 6: "resources", **dict.fromkeys(range(7, 12), "hold")}
-    agent.prepare("GET", "/v1/jobs", [{**job(n, "pending"), "waits_for": code} for n, code in reasons.items()])
+    held = matches(*(job(number, "pending") for number in (11, 10, 9, 8)), total=6)
+    agent.prepare("GET", "/v1/search", held, matches(job(5, "pending")), matches())
     assert fofoca("queue").err.splitlines() == [
         "Not in the queue (held): 11, 10, 9, 8 and others",
         "Not in the queue (dependency): 5",

@@ -113,7 +113,8 @@ def fresh(tmp_path: Path) -> Iterator[Commands]:
         "trap '' INT HUP; A=$(printf %100000s); export A B=$A C=$A; env --block-signal=USR1",
         "ulimit -Ss 4000;",
         "nice -n 1",
-        "LC_ALL=C.UTF-8 TZ=XYZ-3",
+        "LC_ALL=C.UTF-8",
+        "TZ=XYZ-3",
     ],
 )
 def test_worker_has_the_state_of_its_caller(shared: Commands, prefix: str) -> None:

@@ -19,7 +19,7 @@ DIGEST = "sha256:" + "d" * 64
 class Images:
     """A fake image exchange with a single image, whose stop signal is QUIT."""
 
-    async def digest_of(self, reference: str, owner: str = "") -> str:
+    async def digest_of(self, reference: str, owner: str = "", *, may_pull: bool = True, lookup: object = None) -> str:
         await trio.lowlevel.checkpoint()
         if reference != "busybox":
             raise UnknownImage(reference)

@@ -6,7 +6,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from cluster.encryption import KeyRing
+from cluster.gossip.encryption import KeyRing
 from node.base.security.job_secrets import JobSecrets, SecretUnreadable
 from node.driver.dependency_service import DependencyService
 from node.peers.dependents import Dependents

@@ -9,9 +9,9 @@ import trio
 from node.driver import home_activity
 from node.driver.home_activity import HomeActivity
 from scheduler import Scheduler, SchedulerConfig
-from scheduler.job_list import JobFilter
 from scheduler.model.events import CancelJob, SubmitJob
 from scheduler.model.job import State
+from scheduler.queries.job_list import JobFilter
 from tests.node.store.nodes import lone_store
 from tests.scheduler.cluster import SPEC
 

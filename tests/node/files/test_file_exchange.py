@@ -130,3 +130,27 @@ async def test_download_retries_the_only_reachable_copy(tmp_path, nursery, monke
 
     monkeypatch.setattr(peers, "call", fail_once)
     assert [chunk async for chunk in stream] == [b"data"]
+
+
+async def test_quota_evicts_the_oldest_expendable_archives_that_no_workload_needs(
+    tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def archives_of(_dependents: object, _owner: str) -> set[str]:
+        return {needed}
+
+    monkeypatch.setattr("node.peers.dependents.Dependents.archives_of", archives_of)
+    nodes = cluster(tmp_path, Wire(), nursery)
+    node = nodes["n1"]
+    node.store.quota_bytes = 45_000
+    digests = [(await node.add("ana", chunks_of(os.urandom(10_000))))[0] for _ in range(4)]
+    ordinary, needed, older, newer = digests
+    for age_s, digest in enumerate(reversed(digests)):
+        node.store.shorten("ana", digest, time.time() + 3000 - age_s)
+    await nodes["n2"].locate("ana", [needed, older, newer], "expend")
+    assert FileStore(tmp_path / "n1", 45_000, 3600).expendable("ana") == [needed, older, newer]
+    await node.add("ana", chunks_of(os.urandom(10_000)))
+    assert set(await node.locate("ana", digests)) == {ordinary, needed, newer}
+    await node.add("ana", chunks_of(os.urandom(10_000)))
+    with pytest.raises(TooLarge):
+        await node.add("ana", chunks_of(os.urandom(10_000)))
+    assert set(await node.locate("ana", digests)) == {ordinary, needed}

@@ -531,9 +531,16 @@ async def test_exhausted_fetch_fails_all_waiters_and_later_fetch_resumes(
     remote.breaks_at = [2000] * downloads.ATTEMPTS_MAX
     failures = []
 
+    async def open_when_all_wait(offset: int) -> AsyncIterator[bytes]:
+        # A caller that still checks the free space in a thread would start a second fetch.
+        await trio.testing.wait_all_threads_completed()
+        await trio.testing.wait_all_tasks_blocked()
+        async for chunk in remote.open(offset):
+            yield chunk
+
     async def wait() -> None:
         with pytest.raises(FetchInterrupted, match="interrupted 5 times"):
-            await store.fetch(digest, remote.open)
+            await store.fetch(digest, open_when_all_wait)
         failures.append(1)
 
     async with trio.open_nursery() as nursery:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import os
+import socket
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
@@ -15,7 +16,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 import trio
 
-from cluster.encryption import KeyRing
+from cluster.gossip.encryption import KeyRing
 from node.base.errors import DiskFull, InvalidValue, NotFound, UnknownImage
 from node.base.security.secret_box import SecretBox
 from node.images import downloads
@@ -33,6 +34,7 @@ from node.store.store import Store
 from tests.node.api.certificates import write_certificate
 from tests.node.images.docker_registry import (
     HASHED,
+    MANIFEST,
     PASSWORD,
     PROGRAM,
     USER,
@@ -133,7 +135,6 @@ async def test_one_node_pulls_and_others_fetch_from_it(tmp_path: Path, registry:
             assert (stored.config.health.command, stored.config.health.interval_s) == (("look",), 30.0)
             (listed,) = node.images.list()
             assert f"{listed.name}:{listed.tag}" == name
-            assert list((node.images.store._directory / "pulls").glob("*")) == []
         # The image has a name, but it can be pulled again, so it may be evicted when space is needed.
         nodes["n1"].images.store.release(stored.digest, "job")
         nodes["n1"].images.store.release(stored.digest, "job")
@@ -377,6 +378,104 @@ async def test_mirror_is_tried_first_with_fallback_to_registry(tmp_path: Path, r
     finally:
         proxy.stop()
         mirror.stop()
+
+
+async def test_silent_mirror_is_skipped(
+    tmp_path: Path, registry: DockerRegistry, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(registry_client, "LOOKUP_TIMEOUT_S", 1.5)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        mirror = f"127.0.0.1:{silent.getsockname()[1]}"
+        async with cluster(tmp_path, "n1") as nodes:
+            await nodes["n1"].registries.allow(Registry(registry.host, plain_http=True, mirrors=(mirror,)), None)
+            assert ((await nodes["n1"].pull(f"{registry.host}/team/app:1.2")) / "srv/version").read_text() == "1"
+        silent.setblocking(False)
+        silent.accept()[0].close()
+        with pytest.raises(BlockingIOError):
+            silent.accept()
+
+
+async def test_throttled_repository_does_not_block_others(tmp_path: Path, registry: DockerRegistry) -> None:
+    """The waiting pulls would fill all slots, and they need the same base layer as the healthy one."""
+    for tag in "123":
+        registry.push("team/busy", tag, configuration(LAYERS, Cmd=[tag]), LAYERS)
+
+    def throttle(path: str, headers: dict[str, str]) -> Response | None:
+        is_throttled = "/busy/blobs/" in path or path.endswith("/busy/manifests/4")
+        return (429, {"retry-after": "600"}, b"") if is_throttled else None
+
+    proxy = RegistryProxy(registry, throttle)
+    try:
+        async with cluster(tmp_path, "n1") as nodes, trio.open_nursery() as nursery:
+            node = nodes["n1"]
+            await node.registries.allow(Registry(proxy.host, plain_http=True), None)
+            with pytest.raises(RegistryUnavailable, match="Try again in 600 s"):
+                await node.images.digest_of(f"{proxy.host}/team/busy:4")
+            for tag in "123":
+                pinned = registry.request("HEAD", f"/v2/team/busy/manifests/{tag}", accept=MANIFEST)[1]
+                nursery.start_soon(node.pull, f"{proxy.host}/team/busy@{pinned['docker-content-digest']}")
+            await until(lambda: sum("/busy/blobs/" in request for request in proxy.requests) >= 3)
+            with trio.fail_after(HANG_S):
+                assert ((await node.pull(f"{proxy.host}/team/app:1.2")) / "srv/version").read_text() == "1"
+            nursery.cancel_scope.cancel()
+    finally:
+        proxy.stop()
+
+
+async def test_layer_is_downloaded_once_until_it_is_damaged_or_pruned(tmp_path: Path, registry: DockerRegistry) -> None:
+    for tag in "12345":
+        registry.push("team/releases", tag, configuration(NEXT, Cmd=[tag]), NEXT)
+    base = digest(LAYERS[0])
+    proxy = RegistryProxy(registry, lambda path, headers: None)
+
+    async def download_count(*tags: str) -> int:
+        async with cluster(tmp_path, "n1") as nodes, trio.open_nursery() as nursery:
+            await nodes["n1"].registries.allow(Registry(proxy.host, plain_http=True), None)
+            for tag in tags:
+                nursery.start_soon(nodes["n1"].pull, f"{proxy.host}/team/releases:{tag}")
+        return sum(map(is_first_layer, proxy.requests))
+
+    try:
+        assert await download_count("1", "2") == 1
+        assert await download_count("3") == 1
+        async with cluster(tmp_path, "n1") as nodes:
+            nodes["n1"].images.store.blobs.path(base).write_bytes(b"damaged")
+            nodes["n1"].images.store.blobs.path(base).with_suffix(".part").write_bytes(b"from another registry")
+        assert await download_count("4") == 3, "one request resumes the wrong part, and one starts again"
+        async with cluster(tmp_path, "n1") as nodes:
+            images = nodes["n1"].images
+            assert await images.prune(3600, dry_run=False) == []
+            for dry_run in (True, False):
+                assert base in [removed.digest for removed in await images.prune(0, dry_run)]
+            assert list(images.store.blobs.path(base).parent.iterdir()) == []
+        assert await download_count("5") == 4
+    finally:
+        proxy.stop()
+
+
+@pytest.mark.parametrize("limit", ["cache", "store"])
+async def test_layer_cache_stays_within_its_limits(tmp_path: Path, registry: DockerRegistry, limit: str) -> None:
+    async with cluster(tmp_path, "n1") as nodes:
+        store = nodes["n1"].images.store
+        if limit == "cache":
+            store.blob_bytes_max = 1_000_000
+        else:
+            store.space._bytes_max = 4_000_000
+        await nodes["n1"].registries.allow(Registry(registry.host, plain_http=True), None)
+        await nodes["n1"].pull(f"{registry.host}/team/app:1.2")
+        await until(lambda: not store.blobs.path(digest(LAYERS[0])).exists())
+        assert len(store.images()) == 1
+
+
+async def test_unknown_media_types_and_nulls_are_ignored(tmp_path: Path, registry: DockerRegistry) -> None:
+    config = configuration(LAYERS, Healthcheck={"Test": ["CMD", "look"], "Retries": None})
+    image = registry.push("team/odd", "", config.replace(b"{", b'{"variant": null, ', 1), LAYERS)
+    unknown = {**registry.push("team/odd", "", configuration(NEXT), NEXT), "mediaType": "application/vnd.example+json"}
+    manifests = [{**unknown, "platform": PLATFORM}, {**image, "platform": {**PLATFORM, "variant": None}}]
+    registry.push_manifest("team/odd", "1", {"manifests": manifests})
+    async with cluster(tmp_path, "n1") as nodes:
+        await nodes["n1"].registries.allow(Registry(registry.host, plain_http=True), None)
+        assert ((await nodes["n1"].pull(f"{registry.host}/team/odd:1")) / "srv/version").read_text() == "1"
 
 
 @pytest.mark.parametrize("what", ["manifest", "layer"])

@@ -5,24 +5,28 @@ from __future__ import annotations
 import json
 import os
 import threading
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from itertools import pairwise
 from urllib.parse import parse_qs
 
 import pytest
+import trio
 
+from node.base.http.outbound import proxy_for
+from node.images.errors import RegistryBusy
 from node.images.reference import origin_of
 from node.images.registry.allowed import Registry
 from node.images.registry.challenge import basic
-from node.images.registry.client import RegistryClient
+from node.images.registry.client import RegistryClient, retry_while_busy
 from node.images.registry.errors import RegistryRefused, RegistryUnavailable
-from node.images.registry.proxies import proxy_for
 
 MANIFEST = (200, {}, b"manifest")
 
 
 @pytest.fixture(autouse=True)
 def without_proxies(monkeypatch):
+    monkeypatch.setattr("node.images.registry.client.PAUSE_S", 0.01)
     for name in [variable for variable in os.environ if variable.lower().endswith("_proxy")]:
         monkeypatch.delenv(name)
 
@@ -42,6 +46,9 @@ def server(respond):
             self.wfile.write(content)
 
         do_POST = do_GET  # noqa: N815
+
+        def do_HEAD(self):
+            self.send_error(405)
 
         def log_message(self, *_): ...
 
@@ -70,7 +77,7 @@ class Client(RegistryClient):
         return registry.sealed.decode()
 
     async def pull(self, host):
-        return await self.manifest(origin_of(f"{host}/app"), "1", 10.0)
+        return await retry_while_busy(lambda: self.manifest(origin_of(f"{host}/app"), "1"), 10.0)
 
 
 def write_helper(path, script):
@@ -136,6 +143,67 @@ async def test_token_that_expires_while_the_registry_throttles_is_renewed():
     with server(respond) as host:
         async with aclosing(Client()) as client:
             assert await client.pull(host) == b"manifest"
+
+
+async def test_token_service_may_throttle_and_redirect_and_send_a_large_token_with_nulls():
+    token = "t" * 20_000
+    responses = [
+        (429, {"retry-after": "0"}, b""),
+        (307, {"location": "/token2"}, b""),
+        (200, {}, json.dumps({"token": token, "access_token": None, "expires_in": None}).encode()),
+    ]
+
+    def respond(path, authorization, _body):
+        if path.startswith("/token"):
+            return responses.pop(0)
+        challenge = {"www-authenticate": f'Bearer realm="http://{host}/token"'}
+        return MANIFEST if authorization == f"Bearer {token}" else (401, challenge, b"")
+
+    with server(respond) as host:
+        async with aclosing(Client()) as client:
+            assert await client.pull(host) == b"manifest"
+
+
+async def test_redirect_of_a_token_service_needs_permission_and_drops_the_password():
+    logins = []
+
+    def issue(_path, authorization, _body):
+        logins.append(authorization)
+        return 200, {}, b'{"token": "t"}'
+
+    def respond(path, authorization, _body):
+        if path.startswith("/token"):
+            return 307, {"location": f"http://{issuer}/"}, b""
+        challenge = {"www-authenticate": f'Bearer realm="http://{host}/token"'}
+        return MANIFEST if authorization == "Bearer t" else (401, challenge, b"")
+
+    with server(respond) as host, server(issue) as issuer:
+        async with aclosing(Client()) as client:
+            with pytest.raises(RegistryRefused, match=f"--beside {issuer}"):
+                await client.check(Registry(host, plain_http=True, user="ana", sealed=b"secret"))
+            await client.check(Registry(host, plain_http=True, user="ana", sealed=b"secret", beside=(issuer,)))
+    assert logins == [""]
+
+
+@pytest.mark.parametrize(("makes_progress", "attempt_count"), [(True, 50), (False, 4)])
+async def test_busy_registry_is_retried_as_long_as_the_pull_progresses(autojump_clock, makes_progress, attempt_count):
+    attempts = []
+
+    async def attempt():
+        attempts.append(trio.current_time())
+        if len(attempts) < 50:
+            raise RegistryBusy("busy", delay_s=30.0)
+
+    with suppress(RegistryBusy):
+        await retry_while_busy(attempt, 160.0, lambda: makes_progress and len(attempts))
+    assert len(attempts) == attempt_count
+    assert min(later - earlier for earlier, later in pairwise(attempts)) >= 30.0
+
+
+async def test_tag_is_resolved_by_a_registry_without_head_requests():
+    with server(lambda *_: (200, {"docker-content-digest": f"sha256:{'a' * 64}"}, b"")) as host:
+        async with aclosing(Client()) as client:
+            assert await client.digest(origin_of(f"{host}/app"), "1") == f"sha256:{'a' * 64}"
 
 
 async def test_helper_runs_again_when_its_password_has_expired(tmp_path, monkeypatch):

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from node.images.registry.challenge import best_challenge, retry_after_s
+from node.base.http.outbound import retry_after_s
+from node.images.registry.challenge import best_challenge
 
 TOKENS = {"realm": "https://auth.example/token?a=1", "service": "r", "scope": "repository:x:pull"}
 BEARER = ",".join(f'{name}="{value}"' for name, value in TOKENS.items())

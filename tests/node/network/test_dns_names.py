@@ -5,7 +5,10 @@ from __future__ import annotations
 import socket
 import struct
 
+import dns.flags
 import dns.message
+import dns.rcode
+import dns.reversename
 import pytest
 import trio
 from hypothesis import given
@@ -24,7 +27,7 @@ from node.network.dns.messages import (
     build_srv_response,
     parse,
 )
-from node.network.dns.names import NameQuery, Requester, ServiceQuery, find, parse_service
+from node.network.dns.names import NameQuery, Requester, ServiceQuery, by_address, find, parse_service
 from node.network.dns.names import parse as parse_name
 from node.network.dns.server import Resolver, upstream_of
 from node.network.dns.service_names import ServiceNames
@@ -149,6 +152,48 @@ def test_oversized_response_is_truncated_and_flagged() -> None:
     assert len(short) <= 512
     assert HEADER.unpack_from(short)[1] & 0x0200
     assert HEADER.unpack_from(build_response(question, NO_ERROR, [f"10.0.1.{n}" for n in range(200)], 65_535))[3] == 200
+
+
+@pytest.mark.parametrize(
+    ("payload", "count", "received", "bytes_max"),
+    [(None, 30, 30, 512), (None, 31, 30, 512), (100, 31, 29, 512), (4096, 74, 74, 1232), (4096, 500, 74, 1232)],
+)
+def test_datagram_has_as_many_records_as_the_client_accepts(payload, count, received, bytes_max) -> None:
+    question = parse(dns.message.make_query("job-7.fofoca", A, payload=payload).to_wire())
+    wire = build_response(question, NO_ERROR, [f"10.0.{n // 256}.{n % 256}" for n in range(count)])
+    response = dns.message.from_wire(wire)
+    assert len(wire) <= bytes_max
+    assert len(response.answer[0]) == received
+    assert bool(response.flags & dns.flags.TC) == (received < count)
+    assert response.edns == (0 if payload else -1)
+
+
+def test_unknown_edns_version_is_reported() -> None:
+    question = parse(dns.message.make_query("job-7.fofoca", A, use_edns=1).to_wire())
+    response = dns.message.from_wire(build_response(question, NO_ERROR, ["10.0.0.1"]))
+    assert (response.rcode(), response.answer) == (dns.rcode.BADVERS, [])
+
+
+@pytest.mark.parametrize(
+    ("address", "code", "names"),
+    [
+        ("10.0.0.2", NO_ERROR, ["job7-2.fofoca."]),
+        ("fd00::2", NO_ERROR, ["job7-2.fofoca."]),
+        ("10.0.0.9", NO_NAME, []),
+        ("10.0.0.77", dns.rcode.REFUSED, []),  # It is forwarded, but there is no upstream server.
+    ],
+)
+async def test_reverse_lookup_finds_only_the_owners_tasks(address, code, names) -> None:
+    resolver = Resolver(REQUESTERS.get, lambda _: [], list, NO_SERVICES, task_at=by_address([*ANN, BOB]).get)
+    message = dns.message.make_query(dns.reversename.from_address(address), "PTR").to_wire()
+    response = dns.message.from_wire(await resolver.resolve(message, "10.0.0.1", 512))
+    assert (response.rcode(), [str(records[0]) for records in response.answer]) == (code, names)
+
+
+@pytest.mark.parametrize("name", ["in-addr.arpa", "1.10.in-addr.arpa", "x.y.z.999.in-addr.arpa", "g.ip6.arpa", "a.b"])
+async def test_reverse_lookup_without_an_address_is_forwarded(name) -> None:
+    resolver = Resolver(REQUESTERS.get, lambda _: [], list, NO_SERVICES, task_at=by_address(ANN).get)
+    assert dns.message.from_wire(await resolver.resolve(query(name, 12), "10.0.0.1", 512)).rcode() == dns.rcode.REFUSED
 
 
 def test_upstream_servers_come_from_host_and_exclude_this_resolver() -> None:

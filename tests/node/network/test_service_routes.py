@@ -222,7 +222,7 @@ async def test_starting_agent_delays_dns_response_until_services_are_known(autoj
 
 async def test_srv_response_includes_addresses_as_far_as_they_fit():
     resolver = Resolver({"10.0.0.1": Requester("Ana", 7)}.get, lambda _: [], [], names())
-    for bytes_max, counts in ((512, (1, 2, 0, 3)), (160, (1, 2, 0, 1)), (100, (1, 0, 0, 0))):
+    for bytes_max, counts in ((512, (1, 2, 0, 3)), (160, (1, 2, 0, 1)), (100, (1, 1, 0, 0))):
         response = await resolver.resolve(query("_http._tcp.web", SRV), "10.0.0.1", bytes_max)
         assert response is not None
         assert len(response) <= bytes_max

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from cluster.encryption import KeyRing
+from cluster.gossip.encryption import KeyRing
 from cluster.operations import CANCELLED
 from node.base.errors import Conflict
 from node.base.security.secret_box import SecretBox

@@ -11,9 +11,8 @@ import pytest
 import trio
 
 from node.peers.events import log as event_log
-from node.peers.events.condense import condense
 from node.peers.events.event import EventFilter, EventQuery
-from node.peers.events.log import EventLog, EventsUnreadable
+from node.peers.events.log import EventLog, EventsUnreadable, condense
 from scheduler.model.notice import Notice, NoticeKind
 
 

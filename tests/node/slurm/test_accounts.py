@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from node.slurm.agent_client import AgentClient
-from node.slurm.associations import associations
+from node.slurm.associations import AccountTree
 from node.slurm.commands import sacctmgr, scontrol, sreport, sshare
 from node.slurm.options.option_parser import OptionError
 
@@ -33,7 +33,7 @@ def told(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, Any]]:
     responses = {"/v1/settings": SETTINGS, "/v1/shares": SHARES, "/v1/jobs": [job]}
     monkeypatch.setattr(AgentClient, "get", lambda self, path, **query: responses[path])
     monkeypatch.setattr(
-        AgentClient, "request", lambda self, method, path, body=None: requests.append((method, path, body))
+        AgentClient, "request", lambda self, method, path, body=None: requests.append((method, path, body)) or {}
     )
     monkeypatch.setattr(sshare, "current_user", lambda: "eva")
     return requests
@@ -42,7 +42,7 @@ def told(monkeypatch: pytest.MonkeyPatch) -> list[tuple[str, str, Any]]:
 def test_users_belong_to_accounts_that_list_them_and_to_their_default() -> None:
     of_open = [("open", ""), ("open", "ana")]
     of_physics = ["", "ana", "ben"]
-    assert associations(SETTINGS) == [*of_open, *(("physics-department", user) for user in of_physics)]
+    assert AccountTree(SETTINGS).pairs == [*of_open, *(("physics-department", user) for user in of_physics)]
 
 
 def test_sacctmgr_and_sshare_list_users_accounts(capsys: pytest.CaptureFixture[str]) -> None:

@@ -16,7 +16,7 @@ from node.store.kinds import Kind, Reference
 from node.store.maintenance import backed_up_records, reencrypt_durably, referenced
 from node.store.stored_secrets import StoredSecrets
 from node.store.tables import Table
-from scheduler.dependencies import DataKind
+from scheduler.queries.dependencies import DataKind
 from tests.node.store.nodes import lone_store
 
 OLD_KEY = b"o" * 32

@@ -11,7 +11,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.spec.health import Health
 from scheduler.model.spec.life import Life
 from scheduler.model.task import AllocationId
-from scheduler.views import TaskView
+from scheduler.queries.views import TaskView
 from tests.scheduler.cluster import SPEC, Cluster
 
 CHECK = Health(command=("true",))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from cluster.config import STATE_BYTES_MAX
+from cluster.gossip.config import STATE_BYTES_MAX
 from scheduler.executor.report_size import OVERFLOW_BYTES_MAX, split_labels
 from scheduler.model.actions import Publish
 from scheduler.model.events import GossipReceived, MemberUp, ResourcesMeasured, SetAccepting, Timer

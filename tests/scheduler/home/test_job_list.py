@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from scheduler import job_list
-from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.events import CancelJob
 from scheduler.model.job import ArrayRange, State
 from scheduler.model.resources import Resources
 from scheduler.model.spec.queueing import Queueing
+from scheduler.queries import job_list
+from scheduler.queries.job_list import JobFilter, ShownTasks
 from tests.scheduler.cluster import Cluster, replace_spec
 from tests.scheduler.home.submissions import submit
 

@@ -12,11 +12,11 @@ from hypothesis import strategies as st
 from node.base.notation.task_ranges import id_of_element
 from scheduler.core.records import JOBS, META
 from scheduler.home.job_ids import last_sequence
-from scheduler.job_list import JobFilter
 from scheduler.model.events import BeginTimeline, SubmitJob
 from scheduler.model.job import ArrayRange
 from scheduler.model.job_id import NODE_NUMBER_MAX, SHORT_NUMBER_MAX, element_id, home_number, make_job_id, split_job_id
 from scheduler.model.timeline import LONG_IDS, SHORT_IDS, ZERO_UNIX_S, first_sequence
+from scheduler.queries.job_list import JobFilter
 from tests.scheduler.executor.harness import Node, spec
 
 SHORT = st.integers(1, SHORT_NUMBER_MAX)

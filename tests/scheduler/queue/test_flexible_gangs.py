@@ -14,8 +14,7 @@ from scheduler.model.settings import Partition, Policy, User
 from scheduler.model.spec.gang import Gang, GangAmount
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import Result, TaskRecord
-from scheduler.model.used_options import require_version
-from scheduler.views import job_view
+from scheduler.queries.views import job_view
 from tests.scheduler.cluster import SPEC, Cluster
 from tests.scheduler.queue.tiered_cluster import set_setting, tiered_cluster
 
@@ -154,14 +153,6 @@ def test_optional_range_needs_slurm_compatible_unless_one_node_is_too_small() ->
     assert "slurm_compatible" in agent.explain(cluster.submit("n1", confined)).summary
     set_setting(cluster, "policy/default", Policy(slurm_compatible=True))
     assert agent.with_settled_layout("user", flexible(4, range_is_optional=True)) == flexible(4)
-
-
-def test_layout_is_fixed_while_agents_of_the_previous_release_can_be_members() -> None:
-    agent = Cluster().agent("n1")
-    agent.version._number = 7
-    fixed = agent.with_settled_layout("user", flexible(6))
-    assert (fixed.gang, fixed.request.cpu_milli) == (Gang(nodes=2), 750)
-    require_version(fixed, agent.version)
 
 
 def test_element_has_the_state_and_exit_code_of_its_failed_member() -> None:

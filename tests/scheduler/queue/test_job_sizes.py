@@ -16,7 +16,6 @@ from node.slurm.jobs import JobRow
 from node.slurm.output.job_columns import allocated
 from scheduler.core.effects import Effects
 from scheduler.home.history import ended_tasks
-from scheduler.job_list import JobFilter, ShownTasks
 from scheduler.model.errors import InvalidSpec, JobBusy, OperationNotAllowed
 from scheduler.model.events import CancelJob, UpdateJob
 from scheduler.model.job import ArrayRange, Constraint, JobSpec, Operator
@@ -29,6 +28,7 @@ from scheduler.model.validate import validate
 from scheduler.placement.components import assign_nodes
 from scheduler.placement.node import Node
 from scheduler.placement.requirements import ACCOUNTING, LIMITS, TIME, requirements
+from scheduler.queries.job_list import JobFilter, ShownTasks
 from sim.faults.world import World
 from tests.scheduler.cluster import MIB, plan
 from tests.scheduler.queue.rule_cluster import SHAPES, TASK, RuleCluster, queued

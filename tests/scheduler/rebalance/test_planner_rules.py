@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler.model.job import Constraint, Operator
-from scheduler.model.rebalance import Demand, Inventory, Resident
+from scheduler.model.rebalance import STAYS_AWAKE, Demand, Inventory, Resident
 from scheduler.model.resources import NOTHING, WHOLE, Resources
 from scheduler.placement.affinity import RUNNING_TAGS, tag
 from scheduler.rebalance.automatic import HOUR_S, MEMORY_S, History, plan_automatically
@@ -101,3 +101,31 @@ def test_moved_instance_is_not_also_listed_as_unable_to_move():
     small = Resident(2, UNIT, UNIT, "ana/db")
     plan = plan_packing([host("n1", web(1)), host("n2", small), host("n3", Resident(3, SIZE))])
     assert not {move.instance for move in plan.moves} & {instance.instance for instance in plan.unmoved}
+
+
+def test_packing_empties_the_hosts_that_placement_uses_last():
+    hosts = [host("n1", keep_rank=STAYS_AWAKE), host("n2", web(1), keep_rank=2), host("n3", web(2), keep_rank=3)]
+    assert plan_packing(hosts).empty_hosts == ("n2", "n3")
+    crowded = [host("n2", web(1), keep_rank=2), host("n3", web(2), web(3), keep_rank=3)]
+    assert plan_packing(crowded).empty_hosts == ("n3",)
+
+
+def test_automatic_packing_replaces_spreading_to_empty_hosts():
+    hosts = [host("n1", web(1), web(2), keep_rank=1), host("n2", keep_rank=2)]
+    assert plan_automatically(hosts, [], History(), 5).moves
+    assert not plan_automatically(hosts, [], History(), 5, packs=True).moves
+    hosts = [host("n1", web(1), keep_rank=1), host("n2", web(2), keep_rank=2)]
+    assert not plan_automatically(hosts, [], History(), 5).moves
+    assert plan_automatically(hosts, [], History(), 5, packs=True).empty_hosts == ("n2",)
+
+
+def test_automatic_packing_empties_only_hosts_that_may_then_sleep():
+    hosts = [host(f"n{job}", web(job), keep_rank=job) for job in (1, 2, 3)]
+
+    def sources(**conditions):
+        return {move.source for move in plan_automatically(hosts, [], History(), 5, packs=True, **conditions).moves}
+
+    assert sources() == {"n2", "n3"}
+    assert sources(needed={"n3"}) == {"n1", "n2"}
+    assert sources(spare={"memory": 5}) == {"n3"}
+    assert sources(spare={"cpu": 0.006}) == set()

@@ -74,8 +74,8 @@ def test_report_starts_with_scenarios_and_ends_with_assumptions(tmp_path: Path) 
     data = json.loads(page.read_text().split('id="data">')[1].split("</script>")[0])
     answers, waits, *_ = data["parts"]
     assert [question for question, _ in answers["pairs"]] == [
-        "How far can these answers be trusted?",
         "What if there were one more node like n1?",
+        "How far can these answers be trusted?",
         "What if there were one more node like gpu1?",
         "What if a third of the nodes were down on Monday, 2 November?",
         "What if the first 20 jobs in the queue had reservations, instead of only the first?",

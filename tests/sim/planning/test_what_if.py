@@ -255,7 +255,7 @@ def test_history_is_validated_and_replayed_with_the_changes(
     assert (history["validation"]["verdict"], history["validation"]["replayed_mean_wait_s"]) == ("good", 300)
     then = history["models"]["plain"]["then"]
     assert (then["mean_wait_s"], then["not_started"]) == (mean_wait_s, not_started)
-    assert bool(history["warnings"]) == bool(not_started)
+    assert any("cannot run" in warning for warning in history["warnings"]) == bool(not_started)
 
 
 def test_history_with_unexplained_waits_gives_each_model_and_a_warning(tmp_path: Path) -> None:

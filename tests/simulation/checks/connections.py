@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator
 
 from tests.simulation.checks.registry import Evidence, Verdict, check, check_of, verdict
-from tests.simulation.purposeful.connections import LAST_PORT
+from tests.simulation.purposeful.connections import LAST_PORT, PROVED_COMMAND
 from tests.simulation.reachability import Path
 
 SERVICE_CHANGES = r"(POST|PATCH|DELETE) /v1/(services|projects).*|(PUT|POST) /v1/(projects|users).*"
@@ -28,6 +28,9 @@ def _is_intended(evidence: Evidence, path: Path, unix_s: float) -> bool:
         if not path.server.is_healthy or path.server.freezes or path.server.stopped_unix_s <= unix_s:
             return True
         requests += evidence.history.unrefused(SERVICE_CHANGES)
+        if evidence.plan.config.get("network.mode") == "nat":  # An update can move the only instance off the node.
+            updates = evidence.history.unrefused("PUT /v1/services/{name}")
+            requests += [update for update in updates if update.sent_unix_s > path.server.started_unix_s]
     return any(request.sent_unix_s <= unix_s for request in requests)
 
 
@@ -65,3 +68,28 @@ def instance_that_cannot_move_keeps_running(evidence: Evidence) -> Iterator[Verd
     run = next(run for run in evidence.runs if run.allocation.spec.name == "db")
     holds = run.stopped_unix_s >= evidence.history.plan_end_unix_s
     yield verdict(holds, run.stopped_unix_s, f"{run} was stopped")
+
+
+@check_of("traffic")
+def routine_operations_interrupt_no_port(evidence: Evidence) -> Iterator[Verdict]:
+    ports = evidence.cluster.reachability.ports
+    end_unix_s = evidence.history.plan_end_unix_s
+    failure = next((failure for failure in ports.failures if failure.unix_s < end_unix_s), None)
+    yield verdict(failure is None, failure.unix_s if failure else 0.0, failure)
+    yield verdict(len(ports.working) == 2 * len(evidence.machines), end_unix_s, f"only {ports.working} ever worked")
+    yield verdict(any(run.freezes for run in evidence.runs), end_unix_s, "no backup paused an instance")
+
+
+@check_of("traffic")
+def rollback_returns_to_the_last_proved_version(evidence: Evidence) -> Iterator[Verdict]:
+    last = [run for run in evidence.runs if run.allocation.spec.name == "worker"]
+    last.sort(key=lambda run: run.started_unix_s)
+    is_restored = len(last) > 1 and " ".join(last[-1].spec.argv) == PROVED_COMMAND
+    yield verdict(is_restored, last[-1].started_unix_s, f"the worker ends with {last[-1].spec.argv}")
+
+
+@check_of("yielding")
+def batch_tasks_yield_to_a_service_without_a_request(evidence: Evidence) -> Iterator[Verdict]:
+    end_unix_s = evidence.history.plan_end_unix_s
+    stopped = [run for run in evidence.runs if run.stopped_unix_s < end_unix_s]
+    yield verdict(len(stopped) == 1 and not stopped[0].allocation.spec.service, end_unix_s, f"{stopped} were stopped")

@@ -1,11 +1,11 @@
 """The API filters, sorts and counts the jobs of all home nodes and of the archive."""
 
+import random
+
 import pytest
 
-from node.api.framework.routes import CALLS
-from node.api.jobs.cluster_search import SEARCH
-from node.api.jobs.places import AHEAD, ORDER, PLACES
 from node.cli import names
+from node.history import facets
 from tests.simulation.cluster import IMAGE, HostSpec
 from tests.simulation.commands.api_requests import HELD, SMALL, request, submit
 from tests.simulation.commands.shell import with_shell
@@ -38,12 +38,8 @@ def fill_queue(shell):
     return of_ben, of_ana
 
 
-@pytest.mark.parametrize("has_old_peers", [False, pytest.param(True, marks=pytest.mark.slow)])
 @with_shell
-def test_search_filters_sorts_and_counts_all_homes(shell, monkeypatch, has_old_peers):
-    if has_old_peers:
-        for method in (SEARCH, ORDER, PLACES, AHEAD):
-            monkeypatch.delitem(CALLS, method)
+def test_search_filters_sorts_and_counts_all_homes(shell):
     api = start_site(shell, ha=True)
     held, oversized = submit(shell, HELD, large("short", cpu_milli=900_000))
     of_ben, of_ana = fill_queue(shell)
@@ -152,7 +148,7 @@ def test_node_filter_includes_earlier_attempts(shell):
 
 @with_shell
 def test_job_in_both_the_ledger_and_the_archive_counts_once(shell, monkeypatch):
-    monkeypatch.setattr("scheduler.job_index.SHARED_S_PER_JOB", 3600)
+    monkeypatch.setattr("scheduler.queries.job_index.SHARED_S_PER_JOB", 3600)
     shell.start_cluster([HOST])
     jobs = submit(shell, QUICK)
     shell.advance(3)
@@ -213,3 +209,72 @@ def test_jobs_without_the_sorted_time_come_last(shell):
     shell.advance(3)
     for sort in ("started", "ended"):
         assert found(api, sort=sort) == found(api, sort=sort, reverse=1) == [started, held]
+
+
+@with_shell
+def test_job_in_two_segments_of_the_archive_counts_once(shell, monkeypatch):
+    shell.start_cluster([HOST])
+    jobs = submit(shell, QUICK)
+    shell.call(run_jobs, shell.cluster, "n1")
+    evaluate = facets._evaluate
+    # During a merge, the new segment has the jobs of the segments that it replaces.
+    monkeypatch.setattr(facets, "_evaluate", lambda search, chunks, skipped: evaluate(search, chunks * 2, skipped))
+    result = shell.api().search_jobs(owner="ana").json()
+    assert [job["id"] for job in result["jobs"]] == jobs
+    assert result["total"]["jobs"] == 1
+
+
+def random_criteria(rng, jobs):
+    """Return a few of the criteria that the list and the search share. The times are the jobs' own, to test bounds."""
+    times = [job[field] for job in jobs for field in ("submitted_unix_s", "ended_unix_s") if job[field]]
+    criteria = {
+        "owner": rng.choice(["ana", "ben", "bob"]),
+        "name": rng.choice(["mesh", "solve", "absent"]),
+        "ids": ",".join(str(job["id"]) for job in rng.sample(jobs, 12)),
+        "state": ",".join(rng.sample(["pending", "running", "succeeded", "cancelled"], 2)),
+        "since": rng.choice(times),
+        "until": rng.choice(times),
+        "active_since": rng.choice(times),
+    }
+    return dict(rng.sample(sorted(criteria.items()), rng.randint(1, 3)))
+
+
+def meets(job, name, value):
+    if name == "ids":
+        return str(job["id"]) in value.split(",")
+    if name == "state":
+        return job["state"] in value.split(",")
+    if name == "since":
+        return job["submitted_unix_s"] >= value
+    if name == "until":
+        return job["submitted_unix_s"] <= value
+    if name == "active_since":
+        return job["state"] in ("pending", "running") or job["ended_unix_s"] >= value
+    return job[name] == value
+
+
+@with_shell
+def test_list_and_search_select_the_same_jobs_from_every_source(shell):
+    rng = random.Random(1)
+    shell.start_cluster([HOST] * 3, ha=True)
+    api = shell.at("n2").api()
+    for node in ("n1", "n2", "n3") * 6:
+        spec = {**rng.choice([QUICK, QUICK, SMALL, HELD]), "name": rng.choice(["mesh", "solve"])}
+        user = rng.choice(["ana", "ben"])
+        (job,) = submit(shell, spec, node=node, user=user)
+        shell.advance(0.5)
+        if rng.random() < 0.2:
+            request(shell, "DELETE", f"jobs/{job}", user=user)
+    shell.call(run_jobs, shell.cluster, "n1")
+    assert segment_files(shell.cluster, "n1")
+    for has_failed_home in (False, True):
+        if has_failed_home:
+            shell.cluster.hosts["n3"].power_cut()
+        jobs = api.list_jobs().json()
+        assert len(jobs) == 30
+        assert {job["state"] for job in jobs} == {"pending", "running", "succeeded", "cancelled"}
+        for _ in range(3 if has_failed_home else 40):
+            criteria = random_criteria(rng, jobs)
+            expected = [job["id"] for job in jobs if all(meets(job, *criterion) for criterion in criteria.items())]
+            assert [job["id"] for job in api.list_jobs(**criteria).json()] == expected, criteria
+            assert found(api, **criteria) == expected, criteria

@@ -63,7 +63,7 @@ def test_row_that_an_operator_has_read_is_redacted_for_its_owner(shell, monkeypa
     (urgent,) = submit(shell, {**SMALL, "cpu_milli": 2000, "queueing": {"partition": "high"}}, user="ben")
     shell.advance(30)
     for part_tasks in (500, 1):
-        monkeypatch.setattr("scheduler.job_rows.PART_TASKS", part_tasks)
+        monkeypatch.setattr("scheduler.queries.job_rows.PART_TASKS", part_tasks)
         for path in ("jobs?tasks=all", "jobs?tasks=live&fields=listed"):
             of_operator = shell.api().get(f"/v1/{path}").json()
             (of_owner,) = request(shell, "GET", path)
@@ -102,7 +102,7 @@ def test_list_in_parts_has_the_same_content_and_etag(shell, monkeypatch):
 
     plain = [read("all", "gzip"), read("live", "identity")]
     assert len(plain[0][0][-1]["listed"]) == 5
-    monkeypatch.setattr("scheduler.job_rows.PART_TASKS", 2)
+    monkeypatch.setattr("scheduler.queries.job_rows.PART_TASKS", 2)
     monkeypatch.setattr("node.api.framework.http_caching.CHUNK_ITEMS", 2)
     assert [read("all", "gzip"), read("live", "identity")] == plain
     assert shell.call(shell.cluster.request, "n1", "GET", "/v1/jobs?fields=asked.env").status_code == 400

@@ -3,9 +3,10 @@
 from dataclasses import replace
 
 import pytest
+from msgspec import structs
 
 from node.containers.allocations.slurm_variables import file_values, slurm_variables
-from tests.simulation.cluster import HostSpec
+from tests.simulation.cluster import IMAGE, HostSpec
 from tests.simulation.commands.shell import with_shell
 
 SHAPE = ("SLURM_ARRAY_TASK_COUNT", "SLURM_ARRAY_TASK_MIN", "SLURM_ARRAY_TASK_MAX", "SLURM_ARRAY_TASK_STEP")
@@ -257,16 +258,6 @@ def test_option_and_policy_select_the_ids_of_a_rerun(shell):
     check_rerun(original=complete, keeps_output=False)
 
 
-@with_shell
-def test_rerun_appends_to_the_earlier_output_during_an_upgrade(shell, monkeypatch):
-    monkeypatch.setattr("scheduler.model.cluster_version.ActiveVersion.allows", lambda _, needed: needed <= 7)
-    ana, job, _ = array_with_cancelled_element(shell)
-    assert "appends to the earlier run's output" in ana.ok("job", "rerun", job, "--failed").err
-    spec = latest(shell).spec
-    assert spec.script.append
-    assert not spec.origin.keeps_output
-
-
 @pytest.mark.parametrize("later_jobs", [0, 12])
 @with_shell
 def test_dependency_on_a_rerun_counts_the_elements_that_succeeded_earlier(shell, later_jobs):
@@ -300,3 +291,26 @@ def test_rerun_reports_the_elements_that_aftercorr_cancelled(shell):
     shell.finish(int(rerun.out))
     shell.advance(30)
     assert ana.output("squeue -h -t R -o %i") == f"{repeated}_3"
+
+
+@with_shell
+def test_corrected_step_is_admitted_like_a_new_one(shell):
+    shell.start_cluster([HostSpec()])
+    path = shell.home / "flow.toml"
+    path.write_text(f'[jobs.fit]\nimage = "{IMAGE}"\ncommand = ["false"]\n')
+    failed = shell.ok("submit", "--file", "flow.toml", "--json").json["fit"]
+    shell.advance(10)
+    shell.finish(failed, 1)
+    shell.wait_for_task(failed, "failed")
+    path.write_text(path.read_text().replace(IMAGE, "missing"))
+    refusals = [shell("submit", "--file", "flow.toml", *words).err for words in ([], ["--rerun", failed])]
+    assert refusals[0] == refusals[1] != ""
+    path.write_text(path.read_text().replace("missing", IMAGE).replace("false", "true"))
+    specs = []
+    for words in (["--rerun", failed], []):
+        job = shell.ok("submit", "--file", "flow.toml", "--json", *words).json["fit"]
+        shell.advance(10)
+        (run,) = shell.running(job)
+        specs.append(structs.replace(run.allocation.spec, workflow=""))
+        shell.finish(job)
+    assert specs[0] == specs[1]

@@ -10,11 +10,11 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from node.backup.volumes.repositories import RemoteRepository, RepositoryHost
-from node.backup.volumes.restic import TOP, RepositoryDamaged
 from node.base.errors import Conflict
-from node.gateway.ingress import caddy_config
-from node.gateway.ingress.caddy_process import PORTS, CaddyProcess
+from node.features.backup.volumes.repositories import RemoteRepository, RepositoryHost
+from node.features.backup.volumes.restic import TOP, RepositoryDamaged
+from node.features.ingress import caddy_config
+from node.features.ingress.caddy_process import PORTS, CaddyProcess
 from node.volumes import directories, transfer
 from tests.conftest import shared_directory
 from tests.node.shell import Wire

@@ -7,6 +7,11 @@ from dataclasses import replace
 import pytest
 
 from node.containers.runtime.protocol import Exit
+from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.resources import Resources
+from scheduler.model.spec.limits import Limits
+from scheduler.model.spec.service import ServiceMember
+from scheduler.overcommit.relief import task_kernel_score
 from tests.simulation.cluster import IMAGE, HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.start_paths import START_PATHS
@@ -173,3 +178,73 @@ def test_task_that_lost_a_child_to_the_kernel_is_retried_despite_exit_code_0(she
     assert len(runs_of(shell, job)) > path.tasks
     assert "its node ran out of memory" in shell.ok("job", "explain", job).out
     assert "evicted from n1" in shell.ok("events", job).out
+
+
+# --- The whole order
+
+COMPOSE_DEFAULTS = ("--limit-memory", "2G")
+
+
+def run_named(shell: Shell, name: str):
+    (run,) = (run for run in shell.cluster.runs() if run.allocation.spec.name == name)
+    return run
+
+
+@pytest.mark.parametrize("ratio", [1.0, 2.0])
+@with_shell
+def test_batch_tasks_yield_to_a_service_without_a_request(shell: Shell, ratio: float) -> None:
+    shell.start_cluster([HostSpec(memory_bytes=1000 * MIB, config={"resources": {"overcommit_memory": ratio}})])
+    shell.ok("service", "deploy", "db", *SMALL, *COMPOSE_DEFAULTS, "--", "idle")
+    database = run_named(shell, "db")
+    job = shell.submit(*SMALL, "--memory", "300M", "--array", "1-2", "--", "hog", 600)
+    shell.advance(30)
+
+    database.used_bytes = 390 * MIB
+    shell.advance(60)
+
+    assert database.ended_unix_s is None
+    assert database.cap_bytes > database.used_bytes + 50 * MIB
+    assert [run.ended_unix_s is None for run in runs_of(shell, job)].count(True) == 1
+
+
+@pytest.mark.parametrize(
+    ("setting", "limit", "reserved_mib"), [("true", "2G", 608), ("true", "512M", 256), ("false", "2G", 256)]
+)
+@with_shell
+def test_policy_reserves_the_usage_of_a_service_within_its_limits(shell: Shell, setting, limit, reserved_mib) -> None:
+    shell.start_cluster([HostSpec(memory_bytes=1000 * MIB)])
+    shell.ok("settings", "set", "policy/default", f"reserve_usage={setting}")
+    shell.ok("service", "deploy", "db", *SMALL, *COMPOSE_DEFAULTS, "--", "idle")
+    database = run_named(shell, "db")
+    shell.ok("settings", "set", f"user/{database.allocation.owner}", f"resources_max=memory={limit}")
+
+    for used_mib, expected_mib in ((600, reserved_mib), (100, 256)):
+        database.used_bytes = used_mib * MIB
+        shell.advance(20)
+        assert shell.nodes()["n1"]["committed"]["memory_bytes"] == expected_mib * MIB
+
+
+@with_shell
+def test_kernel_kills_batch_tasks_before_a_service_that_fills_most_of_the_node(shell: Shell) -> None:
+    shell.start_cluster([HOST])
+    shell.ok("service", "deploy", "db", *SMALL, *COMPOSE_DEFAULTS, "--", "idle")
+    job = shell.submit(*SMALL, "--memory", "100M", "--", "idle")
+    shell.advance(2)
+    assert oom_badness(*runs_of(shell, job), MIB) > oom_badness(run_named(shell, "db"), 380 * MIB)
+
+
+@pytest.mark.parametrize("node_mib", [700, 1536, 64 << 10])
+def test_kernel_kills_batch_tasks_then_services_then_guaranteed_tasks(node_mib: int) -> None:
+    def rating(size_mib: int, request_mib: int, limit_mib: int = 0, **fields) -> float:
+        request, limit = (Resources(memory_bytes=amount * MIB) for amount in (request_mib, limit_mib))
+        spec = JobSpec(name="job", argv=("true",), request=request, limit=limit, **fields)
+        return size_mib + task_kernel_score(spec, node_mib * MIB, overcommits=True) * node_mib / 1000
+
+    service = {"kind": JobKind.SERVICE, "service": ServiceMember("db", 1, 1)}
+    sizes = [(1, 100), (100, 100), (1, 256, 2048), (min(2048, node_mib // 2), 256, 2048)]
+    services = [rating(*size, **service) for size in sizes]
+    guaranteed_mib = node_mib * 45 // 100
+    guaranteed = rating(guaranteed_mib, guaranteed_mib, limits=Limits(guaranteed=True), **service)
+
+    assert rating(1, 100) > max(services)
+    assert min(services) > guaranteed

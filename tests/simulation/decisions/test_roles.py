@@ -78,6 +78,7 @@ BODIES: dict[str, Any] = {
     "POST /v1/services/{name}/rollback": {},
     "POST /v1/sites/{key}/busy": {"for_s": 1},
     "POST /v1/sessions/{session}": {},
+    "POST /v1/sessions/{session}/feed": {},
 }
 """Valid bodies for the requests that parse their body before they check ownership.
 

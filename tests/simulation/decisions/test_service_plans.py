@@ -62,6 +62,16 @@ def test_pinned_service_gets_a_caution_instead_of_nodes(shell: Shell) -> None:
 
 
 @with_shell
+def test_service_in_a_partition_of_one_node_needs_another_node_there(shell: Shell) -> None:
+    shell.start_cluster([HostSpec(cpus=2)] * 2)
+    shell.ok("settings", "set", "partition/apps", "constraints=node=n2")
+    shell.ok("settings", "set", "partition/other", "constraints=node=n1")
+    deploy(shell, "web", "--partition", "apps")
+    assert nodes_to_buy(shell, "--down", 1) == 1
+    assert nodes_to_buy(shell, "--down", 1, "--node-type", "cheap:cpu=2,memory=2G,price=1,partitions=other") == 1
+
+
+@with_shell
 def test_global_service_uses_new_nodes_and_does_not_fail_over(shell: Shell) -> None:
     shell.start_cluster([HostSpec(cpus=2)] * 2)
     deploy(shell, "monitor", "--global", cpu="900m")

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import trio
 
-from scheduler import node_lanes
+from scheduler.queries import node_lanes
 from tests.simulation.cluster import IMAGE, Cluster, HostSpec, simulated
 
 

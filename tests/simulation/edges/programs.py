@@ -15,13 +15,13 @@ from typing import Any
 import msgspec
 import trio
 
-from node.backup.volumes.repositories import CONFIG
-from node.backup.volumes.restic import TOP, Restic, StorageRefused
 from node.base.errors import Conflict, NodeError, NotFound, PeerRefused
 from node.base.host.durable_file import read_text_or_empty, write_durably
 from node.containers.allocations.sessions.exec_process import ExecSession
 from node.containers.runtime import session_holder
-from node.gateway.ingress.caddy_process import SHARED_FILE, CaddyProcess
+from node.features.backup.volumes.repositories import CONFIG
+from node.features.backup.volumes.restic import TOP, Restic, StorageRefused
+from node.features.ingress.caddy_process import SHARED_FILE, CaddyProcess
 from tests.simulation.edges.process import current_host
 
 RUN_S = 0.2

@@ -128,6 +128,7 @@ PROCESS = {
 }
 STORAGE = {
     "os:fsync": lambda descriptor: current_host().disk.fsync(descriptor),
+    "os:sync": lambda: current_host().disk.sync_tree(current_host().disk.root),
     "os:statvfs": lambda _: current_host().disk.statvfs(),
     "os:pwrite": _pwrite,
     "os:posix_fallocate": _fallocate,
@@ -144,9 +145,9 @@ STORAGE = {
     "node.base.host.mounts.memory_storage:is_in_memory": returning(False),
     "node.base.host.mounts.mount_calls:mount": nothing,
     "node.base.host.mounts.mount_calls:detach": nothing,
-    "node.backup.volumes.restic:run_program": programs.run_program,
-    "node.backup.volumes.capture:_can_clone": returning(False),
-    "node.backup.volumes.view:open_view": programs.open_view,
+    "node.features.backup.volumes.restic:run_program": programs.run_program,
+    "node.features.backup.volumes.capture:_can_clone": returning(False),
+    "node.features.backup.volumes.view:open_view": programs.open_view,
     "node.volumes.directories:fingerprint": lambda path: current_host().disk.fingerprint(path),
     "node.volumes.directories:size_of": programs.size_of_files,
     "node.volumes.staging:delete": programs.delete,

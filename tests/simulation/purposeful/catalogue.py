@@ -44,6 +44,8 @@ FIXED_SEEDS = {
     failures.maintenance: 1,
     connections.connections: 1,
     connections.backends: 2,
+    connections.traffic: 2,
+    connections.yielding: 1,
     controllers.rollouts: 2,
     controllers.schedules: 2,
 }

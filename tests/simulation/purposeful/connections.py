@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from tests.simulation.purposeful.script import Script
 from tests.simulation.workload.faults import FROZEN_AGENT, LOST_QUORUM, POWER_CUT
 
 LAST_PORT = 8099
+PROVED_COMMAND = "serve proved"
 
 
 def connections(script: Script) -> None:
@@ -64,3 +67,48 @@ def backends(script: Script) -> None:
         script.sleep(15)
     deploy("ana", "last", LAST_PORT)
     script.sleep(5)
+
+
+def traffic(script: Script) -> None:
+    """Run every routine operation on services with published ports, and deploy releases that crash."""
+    script.config["network.mode"] = script.variant("routed", "nat")
+    script.ha = script.variant(False, False, True)
+    *servers, silent = script.shuffled(script.nodes)
+
+    def deploy(name: str, command: str, wait_s: float, **fields: Any) -> None:
+        body = script.job(command, constraints=[f"node!={silent}"], **fields)
+        script.send("PUT /v1/services/{name}", name, user="ana", node=script.choose(*servers), body=body)
+        script.sleep(wait_s)
+
+    def deploy_web(command: str, check: str = "true", start_s: float = 1) -> None:
+        health = {"command": [check], "interval_s": 1, "start_period_s": start_s, "unhealthy": "report"}
+        deploy("web", command, 20, replicas=2, life={"health": health}, networking=_publishing(8088))
+
+    volume = {"name": "own", "folder": "data", "target": "/data"}
+    deploy("db", "serve", 0, files={"volumes": [volume]}, networking=_publishing(8054))
+    deploy("worker", PROVED_COMMAND, 0)
+    deploy_web("serve 1", check="false")
+    script.send("PATCH /v1/volumes/{name}/backups", "data", user="ana", body={"every_s": 30})
+    deploy_web("unhealthy 2", start_s=600)
+    deploy_web("serve 3")
+    for run_s in (8, 9, 10):
+        deploy("worker", f"sleep {run_s}", 15)
+    deploy("worker", "sleep 20", 40, deploy={"monitor_s": 30})
+    script.fault(script.variant("agent stop", "agent crash"), silent, 70)
+    script.sleep(25)
+    deploy_web("serve 4")
+    script.sleep(50)
+
+
+def _publishing(host_port: int) -> dict[str, Any]:
+    return {"publish": [{"host_port": host_port, "port": 80}]}
+
+
+def yielding(script: Script) -> None:
+    """Let a service without a memory request outgrow its default on a node that batch tasks have filled."""
+    script.config["resources.overcommit_memory"] = script.variant(1.0, 2.0)
+    script.submit("hog 900", on=script.medium, array="1-3", memory_bytes=2300 << 20)
+    script.sleep(25)
+    body = script.job("hog", on=script.medium, limit={"memory_bytes": 2 << 30})
+    script.send("PUT /v1/services/{name}", "db", user="ana", body=body)
+    script.sleep(40)

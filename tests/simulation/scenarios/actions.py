@@ -13,9 +13,9 @@ from pathlib import Path
 
 from node.agent.data_directory import DataDirectory
 from node.agent.earlier_formats import backed_up_files
-from node.backup import archive
-from node.backup import restore as restoring
 from node.containers.runtime.protocol import Exit
+from node.features.backup import archive
+from node.features.backup import restore as restoring
 from node.ledger import replacement
 from tests.end_to_end.command_line import CommandResult
 from tests.simulation.cluster import IMAGE, HostSpec, image_archive

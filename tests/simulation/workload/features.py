@@ -67,6 +67,7 @@ EXCLUDED_ROUTES = {
     "POST /v1/cluster/recovery": "gives up acknowledged changes",
     "DELETE /v1/nodes/{name}": "is part of the fault `host replacement`",
     "POST /v1/console-link": "needs a local account instead of a token",
+    **dict.fromkeys((f"POST /v1/power/{verb}" for verb in ("sleep", "wake", "reboot")), "needs the power programs"),
     "POST /v1/keys": "is part of the fault `key rotation`",
 }
 EXCLUDED_OPTIONS = ("notify", "rows", "sizing")

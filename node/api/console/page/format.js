@@ -50,6 +50,11 @@ export const WAIT_LABELS = {
   throttle: 'the array throttle', turn: 'earlier tasks',
 };
 
+const NOTABLE_AGE_S = 300;
+
+/** Return "calculated 12m ago" for an old forecast of start times, and "" for a recent one. */
+export const forecastAge = (ageS) => (ageS >= NOTABLE_AGE_S ? `calculated ${duration(Math.round(ageS / 60) * 60)} ago` : '');
+
 export const counted = (value) => Math.round(value).toLocaleString('en');
 
 export const plural = (count, one, many = `${one}s`) => `${count.toLocaleString('en')} ${count === 1 ? one : many}`;

@@ -4,8 +4,8 @@ import { bar } from './components.js';
 import { h } from './dom.js';
 import { bytes, cores } from './format.js';
 
-export const CONDITIONS = { lost: 'unreachable', unfit: 'unhealthy', cordoned: 'cordoned', full: 'full', well: 'healthy' };
-export const MARKS = { lost: '✕', unfit: '!', cordoned: '⊘' };
+export const CONDITIONS = { lost: 'unreachable', unfit: 'unhealthy', asleep: 'asleep', cordoned: 'cordoned', full: 'full', well: 'healthy' };
+export const MARKS = { lost: '✕', unfit: '!', asleep: '☾', cordoned: '⊘' };
 const FULL = 0.95;
 const TILE_CHARACTERS = 4; // the length of a name that fits on a small tile
 // A test compares this list with scheduler/placement/requirements.py.
@@ -19,8 +19,17 @@ export const isBuiltInLabel = (name) => BUILT_IN_LABELS.includes(name) || name.s
 /** Return whether the node's figures come from its last report before it became unreachable. */
 export const isStale = (node) => node.state !== 'alive';
 
+export const isAsleep = (node) => ['asleep', 'starting'].includes(node.state);
+
+/** Return how long hosts have slept in total, in hours. */
+export function sleptHours(nodes) {
+  const current = ({ state, since_unix_s }) => (state === 'asleep' ? Math.max(0, Date.now() / 1000 - since_unix_s) : 0);
+  return nodes.reduce((sum, { power }) => sum + (power ? power.earlier_sleep_s + current(power) : 0), 0) / 3600;
+}
+
 /** Return the node's most important condition, as a key of CONDITIONS. */
 export function condition(node) {
+  if (isAsleep(node)) return 'asleep';
   if (node.state !== 'alive') return 'lost';
   if (node.trouble) return 'unfit';
   if (node.draining || !node.accepting) return 'cordoned';
@@ -28,6 +37,7 @@ export function condition(node) {
 }
 
 export function statusText(node) {
+  if (isAsleep(node)) return node.state;
   if (node.stand_in) return `${node.state}, its jobs failed over to ${node.stand_in}`;
   if (node.draining) return `${node.state}, draining`;
   if (node.trouble) return `${node.state}, unhealthy`;

@@ -3,7 +3,7 @@
 import { h } from './dom.js';
 import { bytes, cores, percent, plural } from './format.js';
 import { badge, sorted, table, toNode } from './components.js';
-import { extraCount, extraNames, isStale } from './nodes.js';
+import { extraCount, extraNames, isAsleep, isStale } from './nodes.js';
 
 /** Each resource is [label, field in amounts, field in ratios, formatter]. */
 export const RESOURCES = [['CPU', 'cpu_milli', 'cpu', cores], ['memory', 'memory_bytes', 'memory', bytes]];
@@ -54,7 +54,7 @@ export function resourceTable(nodes, shown, sort, currentLink) {
   const lines = sorted(nodes.flatMap((node) => resourcesOf(node).map((resource) => [node, resource])), sort, BY).slice(0, lineCount);
   return table(plural(nodes.length, 'node'), ['node', 'resource', ...columns], [
     ...resourcesOf(all).map((resource) => row(h('b', {}, 'all live nodes'), all, resource)),
-    ...lines.map(([node, resource]) => row([toNode(node.name), isStale(node) && [' ', badge('stale', 'lost')]], node, resource)),
+    ...lines.map(([node, resource]) => row([toNode(node.name), isStale(node) && [' ', isAsleep(node) ? badge(node.state) : badge('stale', 'lost')]], node, resource)),
   ], { by: BY, sort, currentLink });
 }
 

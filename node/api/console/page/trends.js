@@ -11,7 +11,9 @@ const SPANS = { hours: '3 hours', day: 'day', week: 'week' };
 const STEPS = { hours: 180, day: 96, week: 168 };
 
 // A graph consists of areas and an optional line, largest first. Each has a colour, a label and a value function.
-const amounts = (field, format, more) => ({
+const amounts = (field, ratio, format, more) => ({
+  field,
+  ratio,
   format,
   ...more,
   parts: [
@@ -21,8 +23,8 @@ const amounts = (field, format, more) => ({
   ],
 });
 const GRAPHS = {
-  CPU: amounts('cpu_milli', cores, { unit: 'cores' }),
-  Memory: amounts('memory_bytes', bytes, { base: 1024 }),
+  CPU: amounts('cpu_milli', 'cpu', cores, { unit: 'cores' }),
+  Memory: amounts('memory_bytes', 'memory', bytes, { base: 1024 }),
   Queue: { format: counted, unit: 'jobs', parts: [{ colour: 'filled', label: 'waiting', of: (step) => step.waiting }] },
   'Longest wait': { format: duration, base: 60, parts: [{ colour: 'filled', label: 'wait', of: (step) => step.oldest_wait_s }] },
   'Running tasks': { format: counted, parts: [{ colour: 'filled', label: 'running', of: (step) => step.containers }] },
@@ -48,13 +50,22 @@ export async function loadTrends(api, past, node, signal) {
   Object.assign(past, { span: span(), atMs: Date.now() });
 }
 
-/** Draw the named graphs. Return null until data has arrived. */
-export function trends(past, names) {
+/** Draw the named graphs for `nodes`. Return null until data has arrived. */
+export function trends(past, names, nodes) {
   if (past.error) return h('p', { class: 'note bad' }, `Cannot load the history: ${past.error}.`);
   if (!past.trend?.steps.length) return null;
   return h('section', { class: 'trends', 'aria-label': 'History' },
     h('div', { class: 'span' }, choice('Last', 'span', SPANS, span())),
-    h('div', { class: 'graphs' }, names.map((name) => graph(name, GRAPHS[name], past.trend))));
+    h('div', { class: 'graphs' }, names.map((name) => graph(name, withPhysicalLine(GRAPHS[name], nodes), past.trend))));
+}
+
+/** Add a line for the nodes' current size if they overcommit. A full node would otherwise look mostly empty. */
+function withPhysicalLine(definition, nodes) {
+  const { field, ratio, parts } = definition;
+  const alive = nodes.filter((node) => node.state === 'alive');
+  if (!field || !alive.some((node) => node.permitted?.[ratio] > 1)) return definition;
+  const size = alive.reduce((total, node) => total + node.allocatable[field], 0);
+  return { ...definition, parts: parts.toSpliced(-1, 0, { colour: 'line physical', label: 'physical', of: () => size }) };
 }
 
 function graph(name, { format, parts, summed, unit, base }, { steps, step_s: stepS }) {
@@ -70,7 +81,7 @@ function graph(name, { format, parts, summed, unit, base }, { steps, step_s: ste
   const legend = parts.toReversed().map((part) => legendEntry(part.colour, `${format(now(part))} ${part.label}`));
   const ticks = [`${duration(count * stepS)} ago`, `${duration(count * stepS / 2)} ago`, 'now'];
   return chart({ title, legend, description, width: count, most, format, ticks },
-    parts.map(({ colour, of }) => h('svg:path', { class: colour, d: path(placed, (step) => HEIGHT * (1 - of(step) / most), colour !== 'line') })),
+    parts.map(({ colour, of }) => h('svg:path', { class: colour, d: path(placed, (step) => HEIGHT * (1 - of(step) / most), !colour.startsWith('line')) })),
     placed.map((step) => h('svg:rect', { class: 'touch', x: step.x, width: 1, height: HEIGHT },
       h('svg:title', {}, `${ago(step, end, stepS)}: ${parts.toReversed().map((part) => `${format(part.of(step))} ${part.label}`).join(', ')}`))));
 }

@@ -9,6 +9,9 @@ v1 and v2 use different file names. Methods raise OSError if the container no lo
 
 from __future__ import annotations
 
+import ctypes
+import re
+import struct
 from contextlib import suppress
 from pathlib import Path
 
@@ -17,9 +20,10 @@ from node.base.host.cgroups.files import read, write
 from node.base.host.cgroups.groups import Cgroups
 from node.base.host.cgroups.layouts import Hierarchy
 from node.base.host.cgroups.limits import Limits
-from node.base.host.cgroups.page_out import page_out
 from node.base.host.cgroups.usage import read_memory, read_statistics
 from node.base.host.cgroups.values import child_groups
+from node.base.host.durable_file import closing_fd
+from node.base.host.pidfds import open_pidfd
 from node.base.host.swap import read_swap
 
 PAGE_BYTES = 4096
@@ -33,6 +37,14 @@ SHARED_BYTES_MIN = 1 << 20
 """Less memory than this is not worth the page cache that reclaiming a whole group drops."""
 RESIDENT_BYTES_MIN = 16 << 20
 """The room that `enforce_limit` leaves for the kernel memory that a kill does not free."""
+
+_PROCESS_MADVISE = 440
+_MADV_PAGEOUT = 21
+_CALL_BYTES_MAX = 1 << 30
+"""The kernel truncates a call to 2 GiB."""
+_MAPPING = re.compile(rb"^([0-9a-f]+)-([0-9a-f]+) .*?^Anonymous: +(\d+) kB", re.MULTILINE | re.DOTALL)
+
+_libc = ctypes.CDLL(None, use_errno=True)
 
 
 class MemoryPool:
@@ -175,3 +187,21 @@ def _page_aligned(size_bytes: int) -> str:
     pages_min = PAYLOAD_MARGIN_BYTES // PAGE_BYTES + 1  # A page must remain after `cap` subtracts the margin.
     pages = max(pages_min, size_bytes // PAGE_BYTES)
     return str(pages * PAGE_BYTES)
+
+
+def page_out(pid: int) -> None:
+    """Move a process's anonymous pages to swap. This call blocks. Raises OSError if the process has exited.
+
+    The kernel skips pages that several processes map, as after a fork. It refuses locked mappings, which is not an
+    error here. The caller measures what remains.
+
+    Reclaiming a whole cgroup also drops its page cache. An image's programs are charged to the first container that
+    reads them, so all other containers of that image would have to read them from the disk again.
+    """
+    with closing_fd(open_pidfd(pid)) as process:
+        for first, last, anonymous_kib in _MAPPING.findall(Path(f"/proc/{pid}/smaps").read_bytes()):
+            if int(anonymous_kib):
+                end = int(last, 16)
+                for start in range(int(first, 16), end, _CALL_BYTES_MAX):
+                    vector = struct.pack("PN", start, min(end - start, _CALL_BYTES_MAX))
+                    _libc.syscall(_PROCESS_MADVISE, process, vector, ctypes.c_size_t(1), _MADV_PAGEOUT, 0)

@@ -9,7 +9,7 @@ import os
 import shutil
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -26,7 +26,6 @@ from node.containers.runtime import launcher
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc import (
     host_user,
-    layer_usage,
     library_cache,
     login_mounts,
     mounts,
@@ -50,6 +49,12 @@ PLANS_MAX = 64
 
 WORLD_WRITABLE = ("/tmp", "/var/tmp")  # noqa: S108 (in the container)
 """The directories that every user of a container can write to."""
+
+LAYER_USED_MAX = 1 / 8
+"""The maximum used fraction of a layer with its own file system, so that the next task gets nearly all of it."""
+LEFTOVER_BYTES_MAX = 256 << 20
+LEFTOVER_FILES_MAX = 10_000
+"""Limits the leftovers on the host's file system, where they would otherwise accumulate while an array runs."""
 
 
 class ContainerFilesystems:
@@ -199,11 +204,11 @@ class ContainerFilesystems:
 
         This is checked before each task.
         """
-        return name not in self._sized_layers or not layer_usage.is_used_up(self._sized_layers[name])
+        return name not in self._sized_layers or not _is_used_up(self._sized_layers[name])
 
     def is_littered(self, name: str) -> bool:
         """Return whether tasks have left too many files in a container's layer on the host's disk. This call blocks."""
-        return name not in self._sized_layers and layer_usage.is_littered(self._root / name / "fs" / "delta")
+        return name not in self._sized_layers and _has_many_leftovers(self._root / name / "fs" / "delta")
 
     def _stage_host_directories(self, spec: ContainerSpec, paths: LxcPaths) -> LxcPaths:
         """Create the container's layer, and stage the host directories that it uses."""
@@ -419,3 +424,28 @@ def _writable_directories(spec: ContainerSpec, requested: HostFolders) -> tuple[
 def _host_tree(container: str) -> str:
     """Return the staging name for a container's host mounts, which are needed only at its start."""
     return f"{container}.host"
+
+
+def _is_used_up(layer: Path) -> bool:
+    """Return whether too much of a layer's own file system is used. Its size is the limit on what a task may write."""
+    stats = os.statvfs(layer)
+    free_block_fraction = stats.f_bfree / stats.f_blocks
+    free_inode_fraction = stats.f_ffree / stats.f_files
+    return min(free_block_fraction, free_inode_fraction) < 1 - LAYER_USED_MAX
+
+
+def _has_many_leftovers(layer: Path) -> bool:
+    """Return whether a layer on the host's file system has too many files or bytes.
+
+    This call blocks while it counts.
+    """
+    file_count = size_bytes = 0
+    # Walk by descriptor, because a process in the container may replace a directory with a symlink.
+    for _, directories, names, directory_fd in os.fwalk(layer):
+        file_count += len(directories) + len(names)
+        for name in names:
+            with suppress(FileNotFoundError):
+                size_bytes += os.stat(name, dir_fd=directory_fd, follow_symlinks=False).st_blocks * 512
+            if file_count > LEFTOVER_FILES_MAX or size_bytes > LEFTOVER_BYTES_MAX:
+                return True
+    return file_count > LEFTOVER_FILES_MAX

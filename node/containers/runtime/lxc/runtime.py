@@ -10,6 +10,7 @@ files.
 from __future__ import annotations
 
 import os
+import resource
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -20,7 +21,7 @@ from typing import get_args
 import trio
 
 from node.base.host import bundled_programs
-from node.base.host.cgroups import CgroupError, Cgroups
+from node.base.host.cgroups import DEVICES, CgroupError, Cgroups
 from node.base.host.cgroups.memory_pool import MemoryPool
 from node.base.host.errors import HostError
 from node.base.host.mounts import mount_calls
@@ -37,14 +38,13 @@ from node.containers.runtime.lxc.access import LxcAccess
 from node.containers.runtime.lxc.cgroup_joiner import CgroupJoiner
 from node.containers.runtime.lxc.filesystems import ContainerFilesystems
 from node.containers.runtime.lxc.freezer import CgroupFreezer
-from node.containers.runtime.lxc.host_facts import host_facts
 from node.containers.runtime.lxc.job_reuse import JobReuse
 from node.containers.runtime.lxc.launch import Launches
 from node.containers.runtime.lxc.limits import device_rules, group_limits, make_nodes
 from node.containers.runtime.lxc.meter import CgroupMeter
 from node.containers.runtime.lxc.output import LxcOutput
 from node.containers.runtime.lxc.parts import LxcParts
-from node.containers.runtime.lxc.paths import LXC_LOCKS
+from node.containers.runtime.lxc.paths import LXC_LOCKS, HostFacts
 from node.containers.runtime.lxc.shared_files import SharedFiles
 from node.containers.runtime.lxc.shared_network import SharedNetworks
 from node.containers.runtime.lxc.supplementary_groups import with_groups_launcher
@@ -62,6 +62,8 @@ from scheduler.placement.requirements import FREEZE
 STAYS_WARM_S = 0.015
 """A container that starts within this time of another does not need `prewarm_cgroup_move`."""
 FEATURES: frozenset[Feature] = frozenset(get_args(Feature))
+
+LXCFS = Path("/var/lib/lxcfs")
 
 
 class LxcRuntime(Runtime):
@@ -415,3 +417,15 @@ class LxcRuntime(Runtime):
         with suppress(OSError):
             os.removedirs(self._locks)
         self._files.remove()
+
+
+def host_facts(cgroups: Cgroups, apparmor_profile: str | None) -> HostFacts:
+    """Detect the features of this host that LXC configurations depend on."""
+    devices_v1 = cgroups.layout.hierarchy_for("devices") is not None
+    return HostFacts(
+        io_v2=cgroups.layout.hierarchy_for("io") is not None,
+        devices_v2=() if devices_v1 else DEVICES,
+        apparmor_profile=apparmor_profile,
+        open_files_max=resource.getrlimit(resource.RLIMIT_NOFILE)[1],
+        lxcfs=LXCFS,
+    )

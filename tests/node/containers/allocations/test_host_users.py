@@ -258,7 +258,7 @@ def test_only_ordinary_host_directories_can_be_writable(folder: str) -> None:
 
 
 def test_previous_module_copy_is_retained_after_update(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(public_programs, "PRIVATE_IN_JOBS", ("/",))  # Force the modules to be copied.
+    monkeypatch.setattr(public_programs, "PRIVATE_DIRECTORIES", ("/",))  # Force the modules to be copied.
     package_dir = tmp_path / "node"
     package_dir.mkdir()
     (package_dir / "tool.py").write_text("one")

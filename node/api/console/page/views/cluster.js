@@ -3,7 +3,7 @@
 import { param, change, currentLink, link } from '../url.js';
 import { h } from '../dom.js';
 import { percent, plural } from '../format.js';
-import { CONDITIONS, MARKS, committedText, commonPrefix, condition, extraNames, extraText, utilization, grouped, groupings, isStale, statusText, tileRows } from '../nodes.js';
+import { CONDITIONS, MARKS, committedText, commonPrefix, condition, extraNames, extraText, utilization, grouped, groupings, isAsleep, sleptHours, isStale, statusText, tileRows } from '../nodes.js';
 import { badge, choice, filterField, more, sorted, table, toNode } from '../components.js';
 import { resourceTable } from '../resources.js';
 import { loadTrends, trends } from '../trends.js';
@@ -43,7 +43,7 @@ export function cluster(context) {
   function tile(node, small, start) {
     const share = utilization(node, measure());
     const heat = Math.max(0, Math.min(HEAT_STEPS, Math.round(share * HEAT_STEPS)));
-    const description = `${node.name}: ${statusText(node)}, ${measures[measure()]} ${percent(share)}${isStale(node) ? ' (stale)' : ''}${node.leader ? ', queue leader' : ''}`;
+    const description = `${node.name}: ${statusText(node)}, ${measures[measure()]} ${percent(share)}${isStale(node) && !isAsleep(node) ? ' (stale)' : ''}${node.leader ? ', queue leader' : ''}`;
     const is = condition(node);
     return h('a', {
       href: link(`cluster/${encodeURIComponent(node.name)}`), class: `tile heat-${heat} is-${is}${small ? ' small' : ''}`,
@@ -65,7 +65,7 @@ export function cluster(context) {
 
   function rows(found, hasExtras) {
     return sorted(found, param('sort'), BY).map((node) => ({ key: node.name, cells: [
-      toNode(node.name), badge(`${statusText(node)}${isStale(node) ? ', figures are stale' : ''}`, condition(node)),
+      toNode(node.name), badge(`${statusText(node)}${isStale(node) && !isAsleep(node) ? ', figures are stale' : ''}`, condition(node)),
       ...['cpu', 'memory', 'cpuUsed', 'memoryUsed'].map((each) => percent(utilization(node, each))), ...(hasExtras ? [extraText(node)] : []), node.containers,
       h('span', { class: 'why' }, node.trouble || node.suspect),
     ] }));
@@ -103,7 +103,7 @@ export function cluster(context) {
         rows(found, extras.length > 0).slice(0, shown), { by: BY, sort: param('sort'), currentLink }),
       as === '' && map(found.slice(0, shown), by, small),
       more(Math.min(shown, found.length), found.length, 'node'),
-      trends(state.past, ['CPU', 'Memory', 'Queue', 'Longest wait', 'Finished tasks']),
+      trends(state.past, ['CPU', 'Memory', 'Queue', 'Longest wait', 'Finished tasks'], nodes),
     ];
   }
 
@@ -141,5 +141,6 @@ function summary(nodes) {
   const alive = nodes.filter((node) => node.state === 'alive');
   const leader = nodes.find((node) => node.leader);
   return `${plural(nodes.length, 'node')}, ${alive.length} alive. Queue leader: ${leader ? leader.name : 'none'}${leader?.stand_in ? `, running on ${leader.stand_in}` : ''}.`
-    + ` Committed: ${committedText(alive)}.`;
+    + ` Committed: ${committedText(alive)}.`
+    + (sleptHours(nodes) ? ` ${nodes.filter(isAsleep).length} asleep, ${sleptHours(nodes).toFixed(1)} host-hours saved.` : '');
 }

@@ -2,20 +2,24 @@
 
 import { param } from '../url.js';
 import { h } from '../dom.js';
-import { duration } from '../format.js';
+import { duration, forecastAge } from '../format.js';
 import { isFinal } from '../components.js';
 import { taskLabel } from '../ranks.js';
+
+// The position among all waiting jobs would contradict the job's place among those that compete for its nodes.
+const POSITION = /; position \d+ of \d+ in the queue of leader [^;]*/;
 
 export function explanationCard(job, why, forecast) {
   if (!why || (isFinal(job.state) && job.last_failure)) return null;
   const start = typeof why.start_in_s === 'number' ? ` By the time limits of other jobs, it is expected to start in about ${duration(why.start_in_s)}.` : '';
+  const summary = why.place ? why.summary.replace(POSITION, '') : why.summary;
   const placed = why.tasks.filter((task) => task.reason).slice(0, 20);
   return h('section', { class: `card${why.unschedulable ? ' critical' : ''}`, 'aria-label': 'Explanation' },
     why.pending_tasks > 0 && h('h2', {}, 'Why is this pending?'),
     why.unschedulable && h('p', {}, h('b', { class: 'bad' }, `Unschedulable: ${why.unschedulable}.`)),
     placeText(why) && h('p', {}, h('b', {}, placeText(why))),
     why.pending_tasks > 0 && expectedStart(forecast),
-    h('p', {}, why.summary.replace(/^./, (first) => first.toUpperCase()) + (why.summary.endsWith('.') ? '' : '.') + start),
+    h('p', {}, summary.replace(/^./, (first) => first.toUpperCase()) + (summary.endsWith('.') ? '' : '.') + start),
     why.pending_tasks > 0 && why.reasons.length > 1 && h('ul', {}, why.reasons.map((reason) => h('li', {}, reason.text))),
     why.pending_tasks > 0 && !why.unschedulable && !why.reasons.some((reason) => reason.kind === 'hold')
       && h('p', {}, h('a', { href: '#/scheduler' }, 'Show the jobs that occupy the nodes')),
@@ -35,5 +39,5 @@ function expectedStart(forecast) {
   if (!start) return forecast?.status === 'computing' && line('being calculated');
   if (start.start_in_s === null) return line(`unknown (${start.note})`);
   const end = start.latest_in_s === null ? 'or later' : `to ${duration(start.latest_in_s)}`;
-  return line([`in about ${duration(start.start_in_s)} (${duration(start.earliest_in_s)} ${end})`, start.note].filter(Boolean).join(', '));
+  return line([`in about ${duration(start.start_in_s)} (${duration(start.earliest_in_s)} ${end})`, start.note, forecastAge(forecast.age_s)].filter(Boolean).join(', '));
 }

@@ -4,7 +4,7 @@ import { perform } from '../actions.js';
 import { change, link } from '../url.js';
 import { h } from '../dom.js';
 import { bytes, cores, plural } from '../format.js';
-import { condition, isBuiltInLabel, isStale, statusText } from '../nodes.js';
+import { condition, isAsleep, isBuiltInLabel, isStale, statusText } from '../nodes.js';
 import { loadTasks, packing, packingLegend } from '../packing.js';
 import { badge, button, definitions, events, missing, table, time, toHours, toJob, whyLink } from '../components.js';
 import { taskLabel } from '../ranks.js';
@@ -108,7 +108,9 @@ export function node(context, name) {
         + ` ${found.draining ? 'draining' : found.accepting && found.state === 'alive' ? 'accepting tasks' : 'not accepting tasks'}${found.leader ? '; queue leader' : ''}`),
       found.trouble && h('p', { class: 'bad' }, found.trouble),
       found.suspect && h('p', { class: 'bad' }, found.suspect),
-      isStale(found) && h('p', { class: 'card critical' }, h('b', {}, 'Stale figures. '), 'This node is unreachable. ',
+      found.power?.error && h('p', { class: 'bad' }, found.power.error),
+      found.state === 'asleep' && h('p', { class: 'card' }, 'This host is switched off. Wake it with ', h('code', {}, `fofoca node wake ${name}`), '.'),
+      isStale(found) && !isAsleep(found) && h('p', { class: 'card critical' }, h('b', {}, 'Stale figures. '), 'This node is unreachable. ',
         found.stand_in ? 'Only its capacity is known.' : 'The amounts below are from its last report.'),
       assignments(),
       buttons(),
@@ -117,7 +119,7 @@ export function node(context, name) {
         held && !isStale(found) && [packing(found, held), packingLegend()],
         labels(false),
         h('details', {}, h('summary', {}, 'Built-in labels'), labels(true))),
-      trends(past, ['CPU', 'Memory', 'Running tasks', 'Finished tasks']),
+      trends(past, ['CPU', 'Memory', 'Running tasks', 'Finished tasks'], [found]),
       !isStale(found) && h('p', {}, toHours('Hourly usage of tasks and sites', { node: name })),
       h('h2', {}, 'Tasks on this node'),
       held ? tasks() : loading(),

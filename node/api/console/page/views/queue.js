@@ -2,7 +2,7 @@
 
 import { param, currentLink, link } from '../url.js';
 import { h } from '../dom.js';
-import { counted, duration, plural, WAIT_LABELS } from '../format.js';
+import { counted, duration, forecastAge, plural, WAIT_LABELS } from '../format.js';
 import { requested, badge, gaps, oneLine, table, taskCounts, time, toJob, imageAndCommand } from '../components.js';
 import { Filters, firstRow, loadPartitionNames, menuFilter, minuteBefore, pager, partitionFilter, queryOf, search, textFilter } from '../filters.js';
 
@@ -66,7 +66,8 @@ function expectedStart(job, forecast) {
   const rounded = (seconds) => duration(seconds < 60 ? Math.ceil(seconds) : Math.round(seconds / 60) * 60);
   if (typeof forecast?.start_in_s === 'number') {
     const latest = forecast.latest_in_s === null ? 'or later' : `to ${rounded(forecast.latest_in_s)}`;
-    return h('span', { title: forecast.note }, `in ${rounded(forecast.start_in_s)} `, h('small', { class: 'note' }, `(${rounded(forecast.earliest_in_s)} ${latest})`));
+    const range = [`${rounded(forecast.earliest_in_s)} ${latest}`, forecastAge(forecast.age_s)].filter(Boolean).join(', ');
+    return h('span', { title: forecast.note }, `in ${rounded(forecast.start_in_s)} `, h('small', { class: 'note' }, `(${range})`));
   }
   if (typeof job.start_in_s === 'number') return [`in ${rounded(job.start_in_s)} `, h('small', { class: 'note' }, '(by time limits)')];
   return oneLine(forecast?.note);
@@ -120,7 +121,7 @@ export function queue(context, requestedTab = 'waiting') {
     const path = `/v1/queue/starts?ids=${jobs.map((job) => job.id)}`;
     const { data } = await context.api.get(path, { signal }).catch(() => ({ data: { jobs: [] } }));
     if (signal.aborted) return;
-    forecasts = new Map(data.jobs.map((forecast) => [forecast.job, forecast]));
+    forecasts = new Map(data.jobs.map((forecast) => [forecast.job, { ...forecast, age_s: data.age_s }]));
     context.redraw();
   }
 

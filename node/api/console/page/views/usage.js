@@ -22,8 +22,10 @@ export function usage(context) {
   let shown = SHOWN_STEP;
 
   const hours = (ms) => (ms / 3_600_000).toFixed(2);
-  const counters = (row) => [
+  const gpuMs = (row) => row.extra_ms?.gpu ?? 0;
+  const counters = (row, withGpus) => [
     row.attempts, row.succeeded, duration(row.run_ms / 1000), hours(row.core_ms), hours(row.cpu_ms), (row.memory_mib_s / 1024 / 3600).toFixed(2), hours(row.charged_ms),
+    ...(withGpus ? [hours(gpuMs(row))] : []),
   ];
   const names = ['#attempts', '#succeeded', '#run time', '#core hours', '#CPU hours used', '#GiB hours', '#charged hours'];
 
@@ -54,7 +56,8 @@ export function usage(context) {
   }
 
   function total(found) {
-    return Object.fromEntries(COUNTERS.map((name) => [name, found.reduce((sum, row) => sum + row[name], 0)]));
+    const sum = (amount) => found.reduce((before, row) => before + amount(row), 0);
+    return { ...Object.fromEntries(COUNTERS.map((name) => [name, sum((row) => row[name])])), extra_ms: { gpu: sum(gpuMs) } };
   }
 
   return {
@@ -71,10 +74,14 @@ export function usage(context) {
       if (!loaded) return h('p', { class: 'note' }, 'Loading ...');
       const found = rows.filter((row) => `${row.day} ${row.account} ${row.user} ${row.job ?? ''} ${row.name}`.toLowerCase().includes(filter.toLowerCase()));
       const jobs = by === 'job';
+      const withGpus = rows.some(gpuMs);
       const head = (row) => (jobs ? [row.job, row.name, row.account, row.user] : [row.day, row.account, row.user]);
       const lead = jobs ? ['#job', 'name', 'account', 'user'] : ['day', 'account', 'user'];
-      const sums = { key: 'total', cells: [h('b', {}, 'total'), ...lead.slice(1).map(() => ''), ...counters(total(found))] };
-      const body = found.toReversed().slice(0, shown).map((row) => ({ key: head(row).join('\n'), cells: [...head(row).slice(0, -1), toHours(row.user, { user: row.user }), ...counters(row)] }));
+      const columns = [...lead, ...names, ...(withGpus ? ['#GPU hours'] : [])];
+      const sums = { key: 'total', cells: [h('b', {}, 'total'), ...lead.slice(1).map(() => ''), ...counters(total(found), withGpus)] };
+      const body = found.toReversed().slice(0, shown).map((row) => ({
+        key: head(row).join('\n'), cells: [...head(row).slice(0, -1), toHours(row.user, { user: row.user }), ...counters(row, withGpus)],
+      }));
       return [
         h('h1', {}, 'Usage'),
         h('section', { 'aria-label': 'Limits' }, h('h2', {}, 'Limits'), limits()),
@@ -87,7 +94,7 @@ export function usage(context) {
           !jobs && choice('Period', 'days', RANGES, days),
           filterField(filter, 'Filter')),
         !jobs && found.length > 0 && dailyChart(found),
-        found.length > 0 ? table(plural(found.length, 'row'), [...lead, ...names], isTruncated ? body : [sums, ...body]) : h('p', { class: 'note' }, 'No usage recorded.'),
+        found.length > 0 ? table(plural(found.length, 'row'), columns, isTruncated ? body : [sums, ...body]) : h('p', { class: 'note' }, 'No usage recorded.'),
         more(Math.min(shown, found.length), found.length, 'row'),
       ];
     },

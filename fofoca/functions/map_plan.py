@@ -1,0 +1,155 @@
+"""Divide the calls of a `map` into batches and jobs, so that no call holds or awaits the inputs of the others."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import replace
+from itertools import chain, repeat
+from typing import Any, NamedTuple
+
+from fofoca.functions import pickling
+from fofoca.functions.future import Future, is_passed_by_job
+from fofoca.functions.objects import Blob
+
+BATCHES_MAX = 10_000
+JOB_BYTES_MAX = 2 << 20
+"""The total size of the pickled batches that share a job."""
+HELD_ITERABLES = (list, tuple, range, repeat)
+"""The iterables whose items the client would hold in any case."""
+SAMPLE_INTERVAL_MAX = 32
+"""The interval at which small items are measured. Measuring each would double the cost of a map over many of them."""
+_ATOMS = frozenset({int, float, complex, bool, str, type(None)})
+
+Calls = Sequence[tuple[Any, ...]]
+
+
+class Section(NamedTuple):
+    """A pickled function or batch, with the futures and objects to which it refers. A batch includes its function's."""
+
+    data: bytes
+    needs: list[Future[Any]]
+    blobs: list[Blob]
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.data) + sum(blob.size_bytes for blob in self.blobs)
+
+    @property
+    def awaited(self) -> frozenset[Future[Any]]:
+        """The futures that can delay or fail the batch, or whose values are large."""
+        return frozenset(future for future in self.needs if not are_inline([future]))
+
+
+def are_inline(needs: list[Future[Any]]) -> bool:
+    """Return whether all dependencies have succeeded, and their values travel with the call."""
+    return all(
+        future.done() and not future.cancelled() and future.exception() is None and not is_passed_by_job(future)
+        for future in needs
+    )
+
+
+def storing_large(items: Iterable[Any], references: pickling.References) -> Iterator[Any]:
+    """Yield the items, but replace each that has large buffers with a snapshot, so that the client need not hold it.
+
+    Other large items remain, because a snapshot of each would repeat the objects that they share.
+    """
+    buffers: dict[int, object] = {}
+
+    def measure(content: memoryview, is_put: bool) -> Blob:
+        buffers[id(content.obj)] = content.obj
+        return Blob("", len(content), is_put)
+
+    check_at = 0
+    has_large_items = False
+    for position, item in enumerate(items):
+        if position < check_at:
+            yield item
+            continue
+        previous_buffers = dict(buffers)
+        buffers.clear()
+        needs = dict[Future[Any], int]()
+        pickling.dumps(item, needs, Future, pickling.References(measure))
+        # A buffer that the items share costs no further memory. The position of a future depends on its batch.
+        is_large = not needs and not buffers.keys() <= previous_buffers.keys()
+        has_large_items |= is_large and position > 0
+        check_at = 0 if has_large_items else position + min(position, SAMPLE_INTERVAL_MAX)
+        if is_large:
+            own = replace(references, blobs={})
+            data = pickling.small(pickling.dumps(item, references=own), own)
+            yield pickling.Snapshot(data, list(own.blobs))
+        else:
+            yield item
+
+
+def pickle_batches(
+    calls: Calls, size: int, bytes_max: int, function: Section, references: pickling.References
+) -> tuple[int, list[Section]]:
+    """Return the number of calls in a batch, which is at most `size`, and the pickled batches.
+
+    `bytes_max` limits the arguments that a batch has in addition to those of one call.
+    """
+    unstored: set[Blob] = set()
+
+    def measure(content: memoryview, is_put: bool) -> Blob:
+        unstored.add(blob := Blob("", len(content), is_put))
+        return blob
+
+    trial = replace(references, store=measure)
+    size_min = min(size, -(-len(calls) // BATCHES_MAX))
+    sample = calls[: min(size, pickling.OBJECTS_MAX)]  # Pickling more large arguments would copy them.
+    fitting = _fitting_calls(sample, _pickle(sample, function, trial), bytes_max, function, trial)
+    if fitting < len(sample):
+        size = max(size_min, fitting)
+    sections: list[Section] = []
+    while batch := calls[len(sections) * size : (len(sections) + 1) * size]:
+        sections.append(_pickle(batch, function, trial))
+        if size > size_min and (fitting := _fitting_calls(batch, sections[-1], bytes_max, function, trial)) < len(
+            batch
+        ):
+            size = max(size_min, fitting)
+            sections.clear()
+    for index, section in enumerate(sections):
+        if not unstored.isdisjoint(section.blobs):
+            sections[index] = _pickle(calls[index * size : (index + 1) * size], function, references)
+    return size, sections
+
+
+def _pickle(calls: Calls, function: Section, references: pickling.References) -> Section:
+    if _ATOMS.issuperset(map(type, chain.from_iterable(calls))):  # The standard pickler is several times faster.
+        return function._replace(data=pickle.dumps(calls, pickle.HIGHEST_PROTOCOL))
+    needs = {future: position for position, future in enumerate(function.needs)}
+    references = replace(references, blobs=dict.fromkeys(function.blobs))
+    data = pickling.dumps(calls, needs, Future, references)
+    return Section(data, list(needs), list(references.blobs))
+
+
+def _fitting_calls(
+    calls: Calls, section: Section, bytes_max: int, function: Section, trial: pickling.References
+) -> int:
+    """Estimate how many of these calls can share a batch."""
+    awaited = section.awaited
+    if awaited - function.awaited and any(awaited.difference(_pickle([c], function, trial).needs) for c in calls):
+        return 1
+    if section.size_bytes <= bytes_max and len(section.blobs) <= pickling.OBJECTS_MAX:
+        return len(calls)
+    first = _pickle(calls[:1], function, trial)
+    shared_bytes = max(first.size_bytes, *(blob.size_bytes for blob in section.blobs), 0)
+    extra_objects = len(section.blobs) - len(first.blobs)
+    excess = max(1, (section.size_bytes - shared_bytes) / bytes_max, extra_objects / pickling.OBJECTS_MAX)
+    return max(1, int(len(calls) / excess))
+
+
+def job_ranges(sections: Sequence[Section]) -> Iterator[range]:
+    """Yield the indices of the batches of each job. All tasks of a job get the same files and dependencies."""
+    first = total_bytes = 0
+    inputs = None
+    for index, section in enumerate(sections):
+        own_inputs = (frozenset(section.blobs), section.awaited)
+        total_bytes += len(section.data)
+        if index and (own_inputs != inputs or total_bytes > JOB_BYTES_MAX):
+            yield range(first, index)
+            first = index
+            total_bytes = len(section.data)
+        inputs = own_inputs
+    yield range(first, len(sections))

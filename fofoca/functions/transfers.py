@@ -1,0 +1,101 @@
+"""Move archives of results into and out of warm workers, through exec sessions beside the one that carries the calls.
+
+All functions block, and raise ClientError.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import NamedTuple
+
+from fofoca.api import Decoded, Request
+from fofoca.client import run_blocking
+from fofoca.documents import SourceBody
+from fofoca.errors import ClientError
+from fofoca.failover import Failover
+from fofoca.functions.worker import layout
+from fofoca.routes import API
+from fofoca.transport.agents import AgentAddress, ApiResponse
+
+RETRY_S = 10.0
+"""The time for which an unreachable worker is retried. Its results are then computed again."""
+LONG_POLL_S = 5.0
+TRANSFER_TIMEOUT_S = 3600.0
+
+
+class WorkerFiles(NamedTuple):
+    """The archives in the work directory of a warm worker."""
+
+    cluster: Failover
+    job_id: int
+
+    def read(self, name: str) -> Iterator[bytes]:
+        """Download an archive to this process."""
+        with self.reader(name) as session:
+            yield from self._output(session)
+
+    def write(self, name: str, chunks: Iterable[bytes]) -> None:
+        """Upload an archive from this process."""
+        with self._writer(name) as session:
+            offset = 0
+            for chunk in chunks:
+                self.cluster.agents().post_bytes(API.write_session_input(session, offset=offset), chunk)
+                offset += len(chunk)
+            self.cluster.agents().post_bytes(API.write_session_input(session, offset=offset, ended=1), b"")
+
+    def receive(self, name: str, source: SourceBody, via: AgentAddress | None) -> None:
+        """Make a node copy an archive to the worker. Agents before release 0.9 lack this route."""
+        with self._writer(name) as session:
+            request = API.feed_session(session, source)
+            agents = self.cluster.agents(via) if via else self.cluster.agents()
+            agents.request(request.method, request.target, request.body, read_timeout_s=TRANSFER_TIMEOUT_S)
+
+    def store(self, name: str) -> str:
+        """Copy an archive to the cluster's file store, and return its digest."""
+        with self.reader(name) as session:
+            request = API.store_session_output(session)._replace(timeout_s=TRANSFER_TIMEOUT_S)
+            return run_blocking(self.cluster, self.cluster.call(request, repeatable=False)).json()["digest"]
+
+    @contextmanager
+    def reader(self, name: str) -> Iterator[str]:
+        """Provide the ID of a session whose output is the archive."""
+        with self._session(f"exec cat {layout.OBJECTS}/{name}") as session:
+            yield session
+
+    @contextmanager
+    def _writer(self, name: str) -> Iterator[str]:
+        with self._session(f"mkdir -p {layout.OBJECTS} && exec cat > {layout.OBJECTS}/{name}") as session:
+            yield session
+            list(self._output(session))  # Waits until the file is complete.
+
+    @contextmanager
+    def _session(self, script: str) -> Iterator[str]:
+        argv = ["sh", "-c", f'cd "$FOFOCA_WORK_DIR" && {script}']
+        session = self._call(API.exec_job(self.job_id, {"argv": argv})).json()["session"]
+        try:
+            yield session
+        finally:
+            with suppress(ClientError):  # The session expires by itself.
+                self.cluster.agents().remove_session(session)
+
+    def _output(self, session: str) -> Iterator[bytes]:
+        offset = 0
+        errors = b""
+        while True:
+            request = API.get_session_output(session, stdout=offset, stderr=len(errors), wait_s=LONG_POLL_S)
+            response = self._call(request)
+            size_bytes = int(response.headers["x-stdout-bytes"])
+            offset += size_bytes
+            errors += response.body[size_bytes:]
+            yield response.body[:size_bytes]
+            exit_code = response.headers.get("x-exit-code")
+            if exit_code == "0":
+                return
+            if exit_code is not None:
+                reason = errors.decode(errors="replace").strip() or f"exit code {exit_code}"
+                raise ClientError(f"Cannot transfer a result in the worker {self.job_id}: {reason}.")
+
+    def _call(self, request: Request[Decoded]) -> ApiResponse[Decoded]:
+        return run_blocking(self.cluster, self.cluster.call(request, until=time.monotonic() + RETRY_S))

@@ -1,0 +1,67 @@
+"""Submit a workflow from Python, and build the package environments of its steps."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from fofoca.content_syntax import with_base
+from fofoca.documents import NamedJobsDocument
+from fofoca.environments import with_packages
+from fofoca.errors import InvalidArgument
+from fofoca.job_body import job_body
+from fofoca.operations import LocalPath, Operations, warn_caller
+from fofoca.routes import API
+from fofoca.steps import Blocking, Operation
+from fofoca.transport.agents import ApiResponse
+from fofoca.workflows import Step, WorkflowError, correction_body, parse_workflow, read_workflow, workflow_body
+
+
+def submit_workflow(
+    operations: Operations, workflow: LocalPath | Mapping[str, Any], rerun: int | None
+) -> Operation[dict[str, int]]:
+    """Submit a workflow, or with `rerun` its steps that did not succeed in the workflow of that job."""
+    if isinstance(workflow, Mapping):
+        steps = parse_workflow(workflow)
+        base = Path()
+    else:
+        steps = yield Blocking(partial(read_workflow, workflow))
+        base = Path(workflow).parent
+    bodies = {}
+    for name, step in steps.items():
+        try:
+            options = {key.replace("-", "_"): value for key, value in step.options.items()}
+            options |= {key: with_base(options[key], base) for key in options.keys() & {"secret", "config"}}
+            bodies[name] = job_body(step.command, options)
+        except InvalidArgument as error:
+            raise WorkflowError(f"jobs.{name}: {error}") from None
+    body = yield from operations.upload(workflow_body(steps, bodies), base)
+    body = yield from with_step_packages(operations, body, steps, base)
+
+    def send(sent: Any) -> Operation[ApiResponse[NamedJobsDocument]]:
+        if rerun is None:
+            return operations.cluster.submit(API.submit_workflow(sent))
+        return operations.cluster.call(API.rerun_job(rerun, correction_body(sent)))
+
+    submitted = yield from operations.submit_with(send, operations.described(body, base))
+    for text in submitted.get("warnings", ()):
+        warn_caller(text)
+    return dict(submitted["jobs"])
+
+
+def with_step_packages(
+    operations: Operations, body: Mapping[str, Any], steps: Mapping[str, Step], base: Path
+) -> Operation[dict[str, Any]]:
+    """Build the environments of the steps that have `pip`, and return the workflow's body with them."""
+    jobs = dict(body["jobs"])
+    for name, step in steps.items():
+        if not step.pip:
+            continue
+        try:
+            job = yield from with_packages(operations, jobs[name]["job"], step.pip, base)
+        except InvalidArgument as error:
+            raise WorkflowError(f"jobs.{name}: {error}") from None
+        jobs[name] = {**jobs[name], "job": job}
+    return {**body, "jobs": jobs}

@@ -1,0 +1,1 @@
+"""The I/O for sleeping hosts. `scheduler/power/` decides when a host sleeps and wakes."""

@@ -1,0 +1,25 @@
+"""The state that all connections of a gateway share."""
+
+from __future__ import annotations
+
+import msgspec
+
+from node.base.config.gateway import GatewaySection
+from node.features.gateway.proxy.connection_pool import BackendPool
+from node.features.gateway.proxy.limits import ConcurrencyLimits
+from node.features.gateway.proxy.metrics import GatewayMetrics
+from node.features.gateway.proxy.site_waker import SiteWaker
+from node.features.gateway.proxy.trusted_proxies import TrustedProxies
+from node.features.gateway.sites.directory import SiteDirectory
+
+
+class GatewayState(msgspec.Struct, frozen=True):
+    """The components of a gateway. `request_limits` limits the number of concurrent requests per site."""
+
+    config: GatewaySection
+    sites: SiteDirectory
+    waker: SiteWaker
+    trusted_proxies: TrustedProxies
+    backends: BackendPool
+    request_limits: ConcurrencyLimits
+    metrics: GatewayMetrics = msgspec.field(default_factory=GatewayMetrics)

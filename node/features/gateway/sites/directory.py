@@ -1,0 +1,387 @@
+"""The gateway's view of all sites in the cluster, from the local cache or else from the sites' controllers.
+
+This module decides which node to call, and with which timeout. A failed controller is not called. The next request
+finds or recreates its sites on another node.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from functools import partial
+
+import msgspec
+import trio
+
+from node.base import logs
+from node.base.errors import Busy, Conflict, NodeError, PeerError, PeerUnreachable, UnknownSite
+from node.base.keyed_locks import KeyedLocks
+from node.features.gateway.sites import calls
+from node.features.gateway.sites.cache import SiteCache, host_lock
+from node.features.gateway.sites.calls import EnsureRequest, SiteKeyRequest, SiteResponse, SiteUpdate, UseReport
+from node.features.gateway.sites.use_reports import UseReporter
+from node.peers.method import Method, Request, Response
+from node.peers.rpc import CallNodes, Peers, call_all
+from scheduler.model.site import WILDCARD, Site, SitePhase, SiteView
+from scheduler.model.spec.networking import Publish
+from scheduler.sites.hosts import sites_of_host_owner
+from scheduler.sites.rendezvous import controller_of
+
+FIND_TIMEOUT_S = 2.0
+CALL_TIMEOUT_S = 5.0
+POLL_S_MAX = 20.0
+RETRY_S = 0.1
+POLLS_PER_CONTROLLER_MAX = 128
+FINDING_MAX = 64
+HOPS_MAX = 4
+
+log = logs.get("sites")
+
+
+class SiteDirectory:
+    """Access to all sites of the cluster, for the gateway and the API. All errors are from node.base.errors.
+
+    `controllers` returns the nodes that can currently control sites, and `candidates` those that may get new ones.
+    `published` means that other nodes reach containers only through published ports.
+    """
+
+    def __init__(
+        self,
+        peers: Peers,
+        controllers: Callable[[], list[str]],
+        nursery: trio.Nursery,
+        *,
+        candidates: Callable[[], list[str]] | None = None,
+        published: bool = False,
+    ) -> None:
+        self._peers = peers
+        self._controllers = controllers
+        self._candidates = candidates or controllers
+        self._nursery = nursery
+        self._published = published
+        self._cache = SiteCache(controllers)
+        self.uses = UseReporter(controllers, self._call)
+        self._locks = KeyedLocks()
+        self._unreachable: set[str] = set()
+        """Nodes that might control sites but are currently unreachable."""
+        self._open_calls: dict[str, set[trio.CancelScope]] = defaultdict(set)
+        self._waiting: dict[str, trio.CapacityLimiter] = {}
+        self._finding = trio.CapacityLimiter(FINDING_MAX)
+        peers.register(calls.CHANGED, self._on_changed)
+
+    # --- Methods for the gateway
+
+    async def define(self, site: Site) -> SiteView:
+        """Create or update a site at its controller without starting it."""
+        site = self._reachable(site)
+        await self._require_free(site)
+        request = EnsureRequest(site, wait_s=0.0, wake=False)
+        return await self._until_settled(site.key, trio.current_time(), calls.WANT, lambda _: request)
+
+    async def ensure_awake(self, site: Site, wait_s: float) -> SiteView:
+        """Create or update a site, and wake it. The call is idempotent and works from any node.
+
+        Returns as soon as the site is awake, broken, unschedulable or failing. Otherwise returns its state after
+        `wait_s`.
+        """
+        site = self._reachable(site)
+        cached_view = self._cache.as_requested(site)
+        if cached_view is not None:
+            return cached_view
+        deadline_s = trio.current_time() + wait_s
+        await self._require_free(site)
+        async with self._locks.acquire(site.key, deadline_s):
+            cached_view = self._cache.as_requested(site)
+            if cached_view is not None:
+                return cached_view
+            view = await self._until_settled(site.key, deadline_s, calls.WANT, partial(EnsureRequest, site))
+            self._cache.store(view, site)
+            return view
+
+    async def wake(self, key: str, wait_s: float) -> SiteView:
+        deadline_s = trio.current_time() + wait_s
+        async with self._locks.acquire(key, deadline_s):
+            cached_view = self._cache.awake(key)
+            if cached_view is not None:
+                return cached_view
+            return await self._until_settled(key, deadline_s, calls.WAKE, partial(SiteKeyRequest, key))
+
+    async def find(self, host: str) -> tuple[SiteView, ...]:
+        """Return the sites that serve a host name. They all belong to one owner.
+
+        Raises PeerUnreachable if none is known and an unreachable node might control one.
+        """
+        views = self._cache.sites_of(host)
+        if views is None:
+            async with self._finding, self._locks.acquire(host_lock(host)):
+                views = self._cache.sites_of(host)
+                if views is None:
+                    views = await self._find(host)
+        if not views and self._unreachable:
+            raise PeerUnreachable(min(self._unreachable), f"it is unreachable and might control a site for {host}")
+        return sites_of_host_owner(host, views)
+
+    def cached_phase(self, key: str) -> SitePhase | None:
+        return self._cache.cached_phase(key)
+
+    async def report_unready(self, key: str, controller: str, reason: str) -> SiteView:
+        """Report to the controller that a site accepts no connections, and return the site's current state."""
+        self._cache.forget(key)
+        response = await self._call(controller, calls.UNREADY, SiteKeyRequest(key, reason=reason), CALL_TIMEOUT_S)
+        return self._unwrap(response)
+
+    # --- Methods for the API
+
+    async def list_sites(
+        self, owner: str, call_nodes: CallNodes[list[SiteView]] = call_all
+    ) -> tuple[list[SiteView], list[str]]:
+        """Return a user's sites sorted by key, and the nodes that did not respond.
+
+        An empty `owner` selects all users.
+        """
+        responses, unresponsive = await self._call_all(calls.LIST, owner, call_nodes=call_nodes)
+        views = {view.key: view for response in responses.values() for view in response}
+        return [views[key] for key in sorted(views)], unresponsive
+
+    async def show(self, key: str) -> SiteView:
+        """Return a site's current state from its controller. Raises UnknownSite."""
+        return await self._call_controller(key, calls.SHOW)
+
+    async def sleep(self, key: str) -> SiteView:
+        """Stop a site's container. Raises UnknownSite or Conflict."""
+        return await self._call_controller(key, calls.SLEEP)
+
+    async def restart(self, key: str) -> SiteView:
+        """Replace a site's container with a new one. Raises UnknownSite."""
+        return await self._call_controller(key, calls.RESTART)
+
+    async def drop(self, key: str) -> SiteView:
+        """Remove a site, and return its last state. Raises UnknownSite."""
+        view = await self._call_controller(key, calls.DROP)
+        self._cache.forget(key)
+        return view
+
+    async def busy(self, key: str, for_s: float) -> SiteView:
+        """Mark a site as active for `for_s` seconds. Raises UnknownSite."""
+        view = await self.show(key)
+        await self._call(view.keeper, calls.USED, [UseReport(key, open=0, busy_s=for_s)], CALL_TIMEOUT_S)
+        return view
+
+    # --- Membership changes
+
+    def on_node_returned(self, node: str) -> None:
+        self._unreachable.discard(node)
+
+    def on_node_failed(self, node: str) -> None:
+        """Handle a failed host. Its containers are gone, so its sites are removed from the cache."""
+        self._cache.forget_host(node)
+        self.on_node_unreachable(node)
+
+    def on_node_unreachable(self, node: str) -> None:
+        """Handle an unreachable agent by cancelling the calls to it.
+
+        Its containers keep running and serving requests.
+        """
+        self._unreachable.add(node)
+        self._cache.forget_controller(node)
+        for scope in self._open_calls.pop(node, ()):
+            scope.cancel()
+
+    # --- Calls to controllers
+
+    async def _until_settled(
+        self,
+        key: str,
+        deadline_s: float,
+        method: Method[Request, SiteResponse],
+        request_for: Callable[[float], Request],
+    ) -> SiteView:
+        """Call the site's controller, following redirects, until the site has settled or the deadline has passed."""
+        target = self._cache.controller_of(key)
+        hops = 0
+        located = False
+        while True:
+            wait_s = min(max(0.0, deadline_s - trio.current_time()), POLL_S_MAX)
+            request = request_for(wait_s)
+            try:
+                if target is None:
+                    target = await self._choose_controller(key, method)
+                    located = True
+                async with self._slot_at(target):
+                    response = await self._call(target, method, request, wait_s + CALL_TIMEOUT_S)
+            except (PeerError, Busy):
+                if deadline_s - trio.current_time() <= RETRY_S:
+                    raise
+                target = None
+                hops = 0
+                await trio.sleep(RETRY_S)
+                continue
+            if response.redirect and hops < HOPS_MAX:
+                target = response.redirect
+                hops += 1
+                continue
+            if response.refusal == calls.UNKNOWN and not located:
+                self._cache.forget(key)
+                target = None
+                continue
+            view = self._unwrap(response)
+            if view.settled or trio.current_time() >= deadline_s:
+                return view
+            target = view.keeper
+
+    async def _choose_controller(self, key: str, method: Method[Request, SiteResponse]) -> str:
+        if method.name == calls.WANT.name:
+            return controller_of(key, self._candidates())
+        return await self._locate(key)
+
+    async def _call_controller(self, key: str, method: Method[SiteKeyRequest, SiteResponse]) -> SiteView:
+        """Call a site's controller. If the cached controller is missing or outdated, locate it first."""
+        target = self._cache.controller_of(key)
+        request = SiteKeyRequest(key)
+        if target is not None:
+            try:
+                return self._unwrap(await self._call(target, method, request, CALL_TIMEOUT_S))
+            except (UnknownSite, PeerError):
+                self._cache.forget(key)
+        target = await self._locate(key)
+        return self._unwrap(await self._call(target, method, request, CALL_TIMEOUT_S))
+
+    async def _locate(self, key: str) -> str:
+        """Return the node that controls a site.
+
+        Raises UnknownSite, or PeerUnreachable if a node that might control it did not respond.
+        """
+        likely_controller = controller_of(key, self._candidates())
+        all_unresponsive: list[str] = []
+        for nodes in ([likely_controller], [node for node in self._controllers() if node != likely_controller]):
+            responses, unresponsive = await self._call_all(calls.SHOW, SiteKeyRequest(key), nodes)
+            all_unresponsive += unresponsive
+            for node, response in sorted(responses.items()):
+                if response.view is not None:
+                    return node
+        if all_unresponsive:
+            raise PeerUnreachable(all_unresponsive[0], f"it did not respond, and might control site {key}")
+        raise UnknownSite(f"Site {key} not found.")
+
+    async def _require_free(self, site: Site) -> None:
+        """Check that the site's declared host names are free.
+
+        Raises Conflict if another owner's site serves one of them, and PeerUnreachable if that cannot be determined.
+        """
+        refusals: list[NodeError] = []
+
+        async def check(host: str) -> None:
+            try:
+                if await self._owner_of(host) not in ("", site.owner):
+                    refusals.append(
+                        Conflict(
+                            f"The host name {host} belongs to another user's site. An operator can assign it to yours."
+                        )
+                    )
+            except PeerUnreachable as error:
+                refusals.append(error)
+
+        async with trio.open_nursery() as nursery:
+            for host, since in zip(site.hosts, site.since, strict=False):
+                if since > 0:
+                    nursery.start_soon(check, host)
+        if refusals:
+            raise refusals[0]
+
+    async def _owner_of(self, host: str) -> str:
+        for name in (host, WILDCARD + host.partition(".")[2]):
+            async with self._finding:
+                responses, unresponsive = await self._call_all(calls.FIND, name)
+            views = [view for response in responses.values() for view in response]
+            sites = sites_of_host_owner(name, views)
+            if sites:
+                return sites[0].owner
+            if unresponsive:
+                raise PeerUnreachable(unresponsive[0], f"it did not respond, and might control a site for {host}")
+        return ""
+
+    async def _find(self, host: str) -> tuple[SiteView, ...]:
+        responses, unresponsive = await self._call_all(calls.FIND, host)
+        views = [view for response in responses.values() for view in response]
+        return self._cache.store_host(host, views, complete=not unresponsive)
+
+    async def _call_all(
+        self,
+        method: Method[Request, Response],
+        request: Request,
+        nodes: list[str] | None = None,
+        call_nodes: CallNodes[Response] = call_all,
+    ) -> tuple[dict[str, Response], list[str]]:
+        """Call several controllers concurrently (all by default).
+
+        Returns the responses by node, and the nodes that did not respond.
+        """
+        if nodes is None:
+            nodes = self._controllers()
+
+        async def call_one(node: str) -> Response | None:
+            try:
+                return await self._call(node, method, request, FIND_TIMEOUT_S)
+            except NodeError as error:
+                log.debug("a site controller did not respond", keeper=node, why=str(error))
+                return None
+
+        results = await call_nodes(nodes, call_one)
+        responses = {node: response for node, response in results.items() if response is not None}
+        return responses, sorted(set(nodes) - set(responses))
+
+    async def _call(self, node: str, method: Method[Request, Response], request: Request, timeout_s: float) -> Response:
+        """Call a node. Raises PeerUnreachable on timeout, or as soon as gossip reports the node as unreachable."""
+        scope = trio.CancelScope()
+        scopes = self._open_calls[node]
+        scopes.add(scope)
+        try:
+            with scope:
+                return await self._peers.call(node, method, request, timeout_s)
+        finally:
+            scopes.discard(scope)
+        raise PeerUnreachable(node, "it became unreachable during the call")
+
+    def _unwrap(self, response: SiteResponse) -> SiteView:
+        if response.view is None:
+            raise calls.error_from_response(response)
+        return self._cache.store(response.view)
+
+    def _slot_at(self, controller: str) -> trio.CapacityLimiter:
+        """Return the limiter for long polls to one controller, which leaves capacity for other calls to it."""
+        return self._waiting.setdefault(controller, trio.CapacityLimiter(POLLS_PER_CONTROLLER_MAX))
+
+    # --- Updates from controllers
+
+    async def _on_changed(self, controller: str, updates: list[SiteUpdate]) -> None:
+        for update in updates:
+            self._apply(controller, update)
+
+    def _apply(self, controller: str, update: SiteUpdate) -> None:
+        """Cache a site's new state.
+
+        A site that freezes while this gateway has open connections to it is woken again.
+        """
+        if update.view is None:
+            self._cache.forget(update.key, controller)
+            return
+        if self._cache.cached_phase(update.key) is None and not self._cache.is_awaited(update.view, self._locks):
+            return
+        self._cache.store(update.view)
+        sleeps = update.view.phase in (SitePhase.FREEZING, SitePhase.FROZEN)
+        if sleeps and self.uses.is_open(update.key, controller):
+            self._nursery.start_soon(self._wake_again, update.key)
+
+    async def _wake_again(self, key: str) -> None:
+        try:
+            await self.wake(key, CALL_TIMEOUT_S)
+        except NodeError as error:
+            log.warning("cannot wake a site that froze while in use", site=key, why=str(error))
+
+    def _reachable(self, site: Site) -> Site:
+        """Return the site with its port published, if other nodes cannot reach containers by their own addresses."""
+        networking = site.spec.networking
+        if not self._published or any(port.port == site.port for port in networking.publish):
+            return site
+        networking = msgspec.structs.replace(networking, publish=(*networking.publish, Publish(site.port)))
+        return msgspec.structs.replace(site, spec=msgspec.structs.replace(site.spec, networking=networking))

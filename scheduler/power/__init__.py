@@ -1,0 +1,1 @@
+"""The decisions about sleeping hosts. `scheduler/model/power.py` defines their states and records."""

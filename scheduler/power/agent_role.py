@@ -1,0 +1,90 @@
+"""Every agent's part in the power states: it closes its own host, and confirms that the host is empty or ready."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from msgspec.structs import replace
+
+from scheduler.core.effects import Effects
+from scheduler.executor.executor import Executor
+from scheduler.model.power import HostPower, PlanPower, PowerChange, PowerRecordsChanged, PowerRequest, PowerState
+from scheduler.placement.requirements import failover_host
+from scheduler.power.controller import PowerController
+from scheduler.power.demand import SPARE_REASON, DemandPlan
+from scheduler.power.standby import Standby
+from scheduler.queue.leader import QueueLeader
+from scheduler.services.controller import ServiceController
+from scheduler.services.global_mode import is_global
+from scheduler.settings.shared import Component, Shared
+
+
+class PowerRole(Component):
+    """Handles the power events of one agent, and runs the controller while the agent is the queue leader."""
+
+    def __init__(self, shared: Shared, executor: Executor, leader: QueueLeader, services: ServiceController) -> None:
+        super().__init__(shared)
+        self._executor = executor
+        self._leader = leader
+        self._services = services
+        self._standby = Standby(shared)
+        self._controller = PowerController(shared, self._standby, leader.waitlist, leader.plan)
+
+    def on_records(self, fx: Effects, event: PowerRecordsChanged) -> None:
+        self._standby.on_records(fx.now, event.records)
+        own = event.records.get(self._me) or HostPower(self._me)
+        is_closed = own.state is not PowerState.AWAKE
+        # An automatic sleep is cancelled if a service has just arrived, so it evicts none.
+        evicts = own.state is PowerState.DRAINING and own.request in (PowerRequest.SLEEP, PowerRequest.REBOOT)
+        self._executor.drain_state.close_for_power(fx, is_closed=is_closed, evicts=evicts)
+
+    def on_plan(self, fx: Effects, event: PlanPower) -> list[PowerChange]:
+        if not (self._settings.power.enabled or self._standby.records):
+            return []
+        self._standby.refresh(fx.now, event.needed, self._global_instances())
+        own_change = self._own_change(event)
+        changes = [own_change] if own_change is not None else []
+        if not (self._leader.knows_queue and event.can_switch):
+            self._controller.clear()
+            return changes
+        return changes + self._controller.plan(fx.now, event.needed)
+
+    def reasons_to_stay_awake(self, now: float) -> dict[str, str]:
+        """Return why hosts do not sleep automatically, apart from the reasons for `PlanPower.needed`."""
+        demand = DemandPlan(self._view, self._leader.plan, now, now)
+        demand.add_spare(self._settings.power.spare)
+        reasons = {}
+        for node in sorted(self._view.nodes(), key=lambda node: -node.keep_rank):
+            if self._standby.is_excluded(node):
+                is_leader = node.name == self._view.leader
+                reasons[node.name] = "it is the queue leader" if is_leader else "it is excluded from sleep"
+            elif node.usable and not node.is_empty:
+                reasons[node.name] = "it has tasks"
+            elif node.usable and node.is_idle and not demand.give_up(node):
+                reasons[node.name] = SPARE_REASON
+        return reasons
+
+    def _global_instances(self) -> Counter[str]:
+        return Counter(
+            node
+            for service in self._services.definitions.all()
+            if is_global(service.spec_of(service.version))
+            for node, _ in self._services.table.of_service(service.key)
+        )
+
+    def _own_change(self, event: PlanPower) -> PowerChange | None:
+        record = self._standby.records.get(self._me)
+        reporter = self._executor.reporter
+        if record is None or reporter.measured is None or failover_host(reporter.report()):
+            return None
+        report = reporter.report()
+        if record.state is PowerState.DRAINING:
+            # A result that its home node has not acknowledged would be unavailable while the host sleeps.
+            if report.containers or any(self._executor.occupants(finished=True)) or not event.is_released:
+                return None
+            report = replace(report, accepting=not self._executor.drain_state.is_cordoned, draining=False)
+            return PowerChange(record, record.to(PowerState.DRAINED, event.unix_s, report=report))
+        has_returned = record.state in (PowerState.ASLEEP, PowerState.STARTING, PowerState.FAILED)
+        if has_returned and not reporter.disabled_reason:
+            return PowerChange(record, record.to_awake(self._boot_epoch, event.unix_s))
+        return None

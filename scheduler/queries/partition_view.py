@@ -1,0 +1,77 @@
+"""The capacity of each partition, counted as `sinfo` counts it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+
+from scheduler.model.resources import Resources
+from scheduler.model.settings import Partition
+from scheduler.model.spec.queueing import ALL_NODES
+from scheduler.placement.cluster_view import ClusterView
+from scheduler.placement.fit import first_unmet
+from scheduler.placement.stages import count_gpus
+from scheduler.queries.job_search import NO_JOBS, JobCounts
+from scheduler.settings.store import ClusterSettings
+
+
+class Capacity(msgspec.Struct, frozen=True):
+    """An amount of physical resources, without overcommit."""
+
+    cpu_milli: int
+    memory_bytes: int
+    gpus: int
+
+
+class PartitionView(msgspec.Struct, frozen=True, kw_only=True):
+    """A partition. `free` is the unallocated capacity of the `available_nodes`, which are those that accept tasks."""
+
+    name: str
+    default: bool
+    open: bool
+    time_limit_s: float | None
+    nodes: int
+    available_nodes: int
+    capacity: Capacity
+    free: Capacity
+    jobs: JobCounts = NO_JOBS
+
+
+def usable_partitions(settings: ClusterSettings) -> dict[str, Partition]:
+    """Return the partitions by name. If none is the default, jobs can also use a partition of all nodes."""
+    partitions = dict(settings.of_kind(Partition))
+    if not any(partition.default for partition in partitions.values()):
+        partitions.setdefault(ALL_NODES, Partition(default=True))
+    return partitions
+
+
+def partition_views(view: ClusterView, settings: ClusterSettings) -> list[PartitionView]:
+    """Return the partitions without their jobs."""
+    partitions = usable_partitions(settings)
+    return [_partition_view(name, partitions[name], view) for name in sorted(partitions)]
+
+
+def _partition_view(name: str, partition: Partition, view: ClusterView) -> PartitionView:
+    nodes = [node for node in view.nodes() if first_unmet(partition.constraints, node.labels) is None]
+    available = [node.report for node in nodes if node.report is not None and node.usable]
+    return PartitionView(
+        name=name,
+        default=partition.default,
+        open=partition.open,
+        time_limit_s=partition.time_limit_max_s,
+        nodes=len(nodes),
+        available_nodes=len(available),
+        capacity=_total(node.report.allocatable for node in nodes if node.report is not None),
+        free=_total(report.allocatable - report.committed for report in available),
+    )
+
+
+def _total(amounts: Iterable[Resources]) -> Capacity:
+    """Sum the amounts of nodes. The negative remainder of an overcommitted node counts as 0."""
+    amounts = list(amounts)
+    return Capacity(
+        cpu_milli=sum(max(0, amount.cpu_milli) for amount in amounts),
+        memory_bytes=sum(max(0, amount.memory_bytes) for amount in amounts),
+        gpus=sum(max(0, count_gpus(amount)) for amount in amounts),
+    )

@@ -1,0 +1,96 @@
+"""Measure the work that a change loses. Waits omit these jobs, so every command that judges a change checks this."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Container, Mapping
+from typing import NamedTuple
+
+from sim.replay.jobs import Schedule, StartTimes
+from sim.replay.workload import Workload
+
+HARM_MAX = 0.01
+"""The share of the jobs, and of the requested core time, that a change may additionally lose."""
+USERS_NAMED = 3
+NEVER_STARTS = "the job waits forever, for example for a budget that is spent"
+OVER_LIMIT = "overcommit slows the job past its time limit"
+EXPORT_USAGE = "Export TotalCPU and MaxRSS with sacct, without -X."
+
+
+class LostWork(NamedTuple):
+    """The jobs that are rejected, fail or exceed their time limits only after a change."""
+
+    jobs: int = 0
+    job_share: float = 0.0
+    work_share: float = 0.0
+    users: Mapping[str, int] = {}
+    reason: str = ""
+    """The most frequent reason."""
+    is_material: bool = False
+    """Whether the loss rules out the change, after subtracting the jobs that only the past loses."""
+    is_assumed: bool = False
+    """Whether the jobs are lost only because their usage is unknown, so that they use all that they request."""
+
+    def sentences(self, subject: str = "The change") -> list[str]:
+        """Describe the loss and the losers. The list is empty if no job is lost."""
+        if not self.jobs:
+            return []
+        users = [f"{count:,} of {user}" for user, count in Counter(self.users).most_common(USERS_NAMED)]
+        others = " and others" if len(self.users) > USERS_NAMED else ""
+        loss = (
+            f"{subject} would lose {self.job_share:.1%} of the jobs and {self.work_share:.1%} of the work "
+            f"({', '.join(users)}{others})."
+        )
+        if self.is_assumed:
+            doubt = "Cannot tell whether overcommit is safe, because the history has no CPU time."
+            return [doubt, f"{loss[:-1]} if jobs use all that they request.", EXPORT_USAGE]
+        return [loss, f"Most frequent reason: {self.reason.removesuffix('.')}."]
+
+
+NO_LOSS = LostWork()
+
+
+def lost_jobs(schedule: Schedule) -> dict[int, str]:
+    """Return the reason for each job that does not succeed, by its index."""
+    starts_s = schedule.starts_s
+    lost = dict.fromkeys(starts_s.overruns if isinstance(starts_s, StartTimes) else (), OVER_LIMIT)
+    if schedule.complete:
+        lost |= {job: NEVER_STARTS for job, start_s in enumerate(starts_s) if start_s is None}
+    return lost | {job: str(reason) for job, reason in schedule.dropped.items()}
+
+
+def lost_work(work: Workload, before: Container[int], after: Mapping[int, str]) -> LostWork:
+    """Compare the jobs of `work` that are lost before and after a change."""
+    lost = {job: reason for job, reason in after.items() if job not in before}
+    if not lost:
+        return NO_LOSS
+    core_s = [need * run_s for need, run_s in zip(work.needs, work.run_s, strict=True)]
+    total_core_s = sum(core_s) or 1.0
+    added = [(job in after) - (job in before) for job in range(len(work))]
+    added_core_s = sum(sign * amount for sign, amount in zip(added, core_s, strict=True))
+    reasons = Counter(lost.values())
+    return LostWork(
+        jobs=len(lost),
+        job_share=len(lost) / len(work),
+        work_share=sum(core_s[job] for job in lost) / total_core_s,
+        users=dict(Counter(work.details_of(job).user or f"u{work.users[job]}" for job in lost)),
+        reason=reasons.most_common(1)[0][0],
+        is_material=sum(added) > HARM_MAX * len(work) or added_core_s > HARM_MAX * total_core_s,
+        is_assumed=set(reasons) == {OVER_LIMIT} and cpu_use(work) is None,
+    )
+
+
+def newly_lost(work: Workload, past: Schedule, future: Schedule) -> LostWork:
+    """Compare two replays. `work` is the future's input. Growth changes the indexes, so jobs are matched by ID."""
+    lost_ids = {past.workload.ids[job] for job in lost_jobs(past)}
+    return lost_work(work, {job for job, job_id in enumerate(work.ids) if job_id in lost_ids}, lost_jobs(future))
+
+
+def cpu_use(work: Workload) -> float | None:
+    """Return the share of the requested core time that jobs used, or None if most of that time is unmeasured."""
+    core_s = [need * run_s for need, run_s in zip(work.needs, work.run_s, strict=True)]
+    measured = [(amount, use.cpu) for amount, use in zip(core_s, work.usage, strict=False) if use.cpu is not None]
+    measured_core_s = sum(amount for amount, _ in measured)
+    if 2 * measured_core_s <= sum(core_s):
+        return None
+    return sum(amount * share for amount, share in measured) / measured_core_s

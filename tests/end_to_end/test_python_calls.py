@@ -1,0 +1,145 @@
+"""Each call of an executor has its own inputs, limits and output, and can run in the user's directory."""
+
+from __future__ import annotations
+
+import logging
+import os
+import signal
+import weakref
+from concurrent.futures import CancelledError
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+import fofoca as library
+from fofoca.functions.warm_pool import WarmPool
+from tests.end_to_end.command_line import CommandLine, eventually
+from tests.end_to_end.test_python_client import TIMEOUT_S, client, in_empty_directory, pool  # noqa: F401
+
+pytestmark = pytest.mark.slow
+# ruff: noqa: F811 (the fixtures are imported)
+
+
+def test_map_over_distinct_inputs_isolates_them_and_can_be_attached(pool: library.Executor, tmp_path: Path) -> None:
+    def inspect(data: bytes) -> tuple[int, int]:
+        return len(data) + len((tmp_path / "input").read_bytes()), len(os.listdir(".fofoca/objects"))
+
+    failed = pool.submit(divmod, 1, 0)
+    values = list(pool.map(abs, [pool.submit(int, -1), failed, -3], return_exceptions=True, timeout=TIMEOUT_S))
+    assert (values[0], type(values[1]), values[2]) == (1, library.DependencyFailed, 3)
+    job = pool.map(inspect, [os.urandom(1 << 20) for _ in range(3)], chunksize=1).job
+    assert job.wait(TIMEOUT_S).state == "failed"
+    Path("input").touch()
+    assert list(pool.attach_map(job.rerun(failed=True).id)) == [(1 << 20, 1)] * 3
+
+
+@pytest.mark.parametrize("keep_warm", [None, "1m"])
+def test_output_and_values_arrive_while_a_batch_runs(client, tmp_path, capsys, caplog, request, keep_warm) -> None:
+    def wait_for(name: str) -> str:
+        print(name)
+        logging.getLogger("model").info("waiting for %s", name)
+        with open(tmp_path / name, "rb") as pipe:
+            pipe.read(1)
+        return name
+
+    caplog.set_level(logging.INFO, "model")
+    pipes = {}
+    for name in "abc":
+        os.mkfifo(name)
+        pipes[name] = os.open(name, os.O_RDWR)
+        request.addfinalizer(partial(os.close, pipes[name]))
+    os.write(pipes["a"], b".")
+    with library.Executor(client, cpu=0.1, keep_warm=keep_warm, parallelism=2) as pool:
+        try:
+            results = pool.map(wait_for, "ab", chunksize=2, timeout=TIMEOUT_S)
+            single = pool.submit(wait_for, "c")
+            assert next(results) == "a"
+            eventually("all calls have logged", lambda: len(caplog.records) >= 3)
+            assert sorted(capsys.readouterr().err.split()) == ["a", "b", "c"]
+        finally:
+            os.write(pipes["b"], b".")
+            os.write(pipes["c"], b".")
+        assert (list(results), single.result(TIMEOUT_S)) == (["b"], "c")
+    assert (sorted(caplog.messages), capsys.readouterr().err) == ([f"waiting for {name}" for name in "abc"], "")
+
+
+def test_batches_stay_within_the_users_time_limit(client: library.Client, fofoca: CommandLine) -> None:
+    setting = f"user/{client.whoami().user}"
+    fofoca.ok("settings", "set", setting, "job_time_max=10m")
+    try:
+        with library.Executor(client, cpu=0.1, time="100s") as pool:
+            results = pool.map(abs, range(8), chunksize=8, ordered=False, timeout=TIMEOUT_S)
+            assert (sorted(results), len(results.job.tasks())) == (list(range(8)), 4)
+    finally:
+        fofoca.ok("settings", "rm", setting)
+
+
+def test_functions_get_their_own_options_and_a_rerun_gets_more_memory(pool: library.Executor, tmp_path: Path) -> None:
+    (failed,) = pool.with_options(memory="64M").map_futures(Path.read_text, [tmp_path / "input"])
+    assert failed.exception(TIMEOUT_S)
+    Path("input").touch()
+    repeated = pool.rerun(pool.submit(len, failed), memory="96M")
+    assert repeated.result(TIMEOUT_S) == 0
+    calls = [failed, pool.rerun(failed), repeated]
+    assert [call.job.status().raw["asked"]["memory_bytes"] >> 20 for call in calls] == [64, 96, 128]
+
+
+def test_sync_runs_calls_in_the_users_directory(client: library.Client, pool: library.Executor) -> None:
+    def double(source: str, target: str) -> None:
+        Path(target).write_text(Path(source).read_text() * 2)
+
+    Path("a").write_text("x")
+    assert "sync=True" in pool.submit(double, "a", "b").exception(TIMEOUT_S).__notes__[0]
+    synced = pool.with_options(sync=True)
+    synced.submit(double, "a", "b").result(TIMEOUT_S)
+    list(synced.map(double, "bb", "cd", timeout=TIMEOUT_S))
+    assert {path.name: path.read_text() for path in Path().iterdir()} == {"a": "x", "b": "xx", "c": "xxxx", "d": "xxxx"}
+
+
+@pytest.mark.filterwarnings("ignore::fofoca.errors.ClusterWarning")  # The state of the workers is lost.
+def test_crash_on_a_warm_worker_fails_only_its_call(client: library.Client) -> None:
+    with library.Executor(client, cpu=0.1, keep_warm="1m", parallelism=1) as pool:
+        values = pool.map(lambda n: n or os._exit(1), [1, 0, 2, 3], chunksize=4, return_exceptions=True)
+        assert [getattr(value, "state", value) for value in values] == [1, "failed", 2, 3]
+
+
+@pytest.mark.filterwarnings("ignore::fofoca.errors.ClusterWarning")  # The state of the workers is lost.
+def test_warm_call_that_runs_out_of_memory_gets_a_new_worker(client, tmp_path, monkeypatch) -> None:
+    def occupy(name: str) -> None:
+        os.environ["IS_USED"] = "1"
+        (tmp_path / name).touch()
+        while len(os.listdir(tmp_path)) < 2:
+            os.sched_yield()
+
+    # This lab has no memory limits, so each crash stands for an out-of-memory kill.
+    monkeypatch.setattr(WarmPool, "_explain", lambda _, job, *__, **___: library.OutOfMemory(job.id, "failed", ""))
+    with library.Executor(client, cpu=0.1, keep_warm="1m", parallelism=2) as pool:
+        list(pool.map(occupy, "ab", timeout=TIMEOUT_S))
+        assert pool.submit(lambda: os._exit(1) if "IS_USED" in os.environ else 7).result(TIMEOUT_S) == 7
+        assert isinstance(pool.submit(os._exit, 1).exception(TIMEOUT_S), library.OutOfMemory)
+
+
+def test_map_does_not_hold_the_large_items_of_a_generator(pool: library.Executor) -> None:
+    class Item(dict):
+        pass
+
+    references = []
+
+    def generate():
+        for number in range(5):
+            assert sum(reference() is not None for reference in references) <= 2
+            item = Item(data=os.urandom(1 << 20), number=number)
+            references.append(weakref.ref(item))
+            yield item
+
+    values = pool.map(lambda item: len(item["data"]) + item["number"], generate(), timeout=TIMEOUT_S)
+    assert list(values) == [(1 << 20) + number for number in range(5)]
+
+
+def test_cancelled_map_of_several_jobs_cancels_each_call(pool: library.Executor) -> None:
+    inputs = [os.urandom(1 << 20) for _ in range(4)]
+    values = pool.map(lambda _: signal.pause(), inputs, chunksize=1, return_exceptions=True, timeout=TIMEOUT_S)
+    assert len(values.job.jobs) > pool.parallelism
+    values.job.cancel()
+    assert list(map(type, values)) == [CancelledError] * 4

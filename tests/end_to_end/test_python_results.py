@@ -1,0 +1,210 @@
+"""Large results of Python calls, in a lab of plain processes."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import json
+import os
+import pickle
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+import trio
+
+import fofoca as library
+from fofoca.functions.sources import Source
+from fofoca.functions.transfers import WorkerFiles
+from tests.end_to_end.command_line import CommandLine, eventually
+from tests.end_to_end.test_python_client import publish_wheel
+
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:The state of the warm worker")]
+SIZE = 3 << 20
+MODES = pytest.mark.parametrize("keep_warm", [None, "1m"])
+
+
+@pytest.fixture(scope="module")
+def client(fofoca: CommandLine) -> Iterator[library.Client]:
+    fofoca.ok("lab", "up", "--nodes", 2, "--runtime", "process", "--cpu", 1)
+    with pytest.MonkeyPatch.context() as patch:
+        for name in [name for name in os.environ if name.startswith("FOFOCA_")]:
+            patch.delenv(name)
+        patch.setenv("FOFOCA_LAB", fofoca.lab)
+        yield library.Client()
+
+
+@pytest.fixture
+def downloads(monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The names of the archives that this process has downloaded."""
+    names = []
+    save = Source._save
+    monkeypatch.setattr(Source, "_save", lambda source, chunks: (save(source, chunks), names.append(source.name)))
+    return names
+
+
+def stored(client: library.Client) -> set[str]:
+    return {row["digest"] for row in client.request("GET", "/v1/files")}
+
+
+def on_both_workers(pool: library.Executor, directory: Path) -> list[library.Future[bytes]]:
+    def produce(number):
+        (directory / str(number)).touch()
+        while len(os.listdir(directory)) < 2:
+            os.sched_yield()
+        return bytes([number]) * SIZE
+
+    return [pool.submit(produce, number) for number in range(2)]
+
+
+@MODES
+def test_large_values_move_between_nodes_and_are_downloaded_at_shutdown(client, downloads, tmp_path, keep_warm):
+    with library.Executor(client, cpu=0.75, keep_warm=keep_warm) as pool:
+        parts = on_both_workers(pool, tmp_path)
+        assert pool.submit(lambda values: [sum(value) for value in values], parts).result() == [0, SIZE]
+        assert not downloads
+        del parts[0]
+    assert len(downloads) == 1
+    assert parts[0].result() == b"\1" * SIZE
+    assert len(downloads) == 1
+
+
+@MODES
+def test_value_that_is_left_in_the_cluster_serves_another_executor(client, downloads, keep_warm):
+    with library.Executor(client, cpu=0.1, keep_warm=keep_warm, fetch_results=False) as pool:
+        future = pool.submit(bytes, SIZE)
+    with library.Executor(client, cpu=0.1, keep_warm="1m") as pool:
+        assert pool.submit(len, future).result() == SIZE
+    assert not downloads
+    assert future.result() == bytes(SIZE)
+
+
+def test_call_can_modify_a_mapped_buffer_without_affecting_other_calls(client):
+    class Array:
+        def __reduce_ex__(self, protocol):
+            return memoryview, (pickle.PickleBuffer(bytearray(3 * SIZE + 1)),)
+
+    def increment(arrays):
+        arrays[1][-1] += 1
+        return arrays[0][-1], arrays[1][-1]
+
+    with library.Executor(client, cpu=0.1, parallelism=1, keep_warm="1m") as pool:
+        arrays = pool.submit(lambda: (Array(), Array()))
+        assert [pool.submit(increment, arrays).result() for _ in range(2)] == [(0, 1)] * 2
+    assert [bytes(array) for array in arrays.result()] == [bytes(3 * SIZE + 1)] * 2
+
+
+def test_release_waits_for_dependent_calls_and_spares_artifacts(client):
+    with library.Executor(client, cpu=0.1) as pool, library.Executor(client, cpu=0.1, artifacts=["*.txt"]) as other:
+        future = pool.submit(bytes, SIZE)
+        length = pool.submit(len, future)
+        future.release()
+        with_artifact = other.submit(lambda: Path("a.txt").write_text("a"))
+        assert (length.result(), with_artifact.result()) == (SIZE, 1)
+        with_artifact.release()
+        assert future.job.tasks()[0].artifacts not in stored(client)
+        assert with_artifact.job.tasks()[0].artifacts in stored(client)
+        for released in (future, pool.submit(len, future)):
+            with pytest.raises(library.ResultLost, match="released"):
+                released.result()
+
+
+def test_only_delivered_and_dropped_results_become_expendable(client, monkeypatch):
+    dropped = []
+    with library.Executor(client, cpu=0.1, fetch_results=False) as pool:
+        monkeypatch.setattr(pool._jobs.watcher.sources, "drop", lambda digest, is_small: dropped.append(digest))
+        futures = {name: pool.submit(bytes, SIZE) for name in ("unread", "read", "passed on")}
+        live = pool.submit(len, futures["passed on"])
+        assert (live.result(), len(futures["read"].result())) == (SIZE, SIZE)
+    digests = {name: future.job.tasks()[0].artifacts for name, future in futures.items()}
+    futures.clear()
+    eventually("the results are dropped", lambda: gc.collect() >= 0 and len(dropped) >= 2)
+    assert set(dropped) == {digests["read"], digests["passed on"]}
+
+
+def test_value_of_a_lost_worker_is_computed_again_from_dropped_inputs(client, monkeypatch):
+    monkeypatch.setattr("fofoca.functions.transfers.RETRY_S", 0.0)
+    with library.Executor(client, cpu=0.1, parallelism=1, keep_warm="1m") as pool:
+        doubled = pool.submit(lambda data: data * 2, pool.submit(bytes, SIZE))
+        assert doubled.exception() is None
+        doubled.job.cancel()
+        doubled.job.wait()
+        assert pool.submit(len, doubled).result() == 2 * SIZE
+        assert doubled.result() == bytes(2 * SIZE)
+
+
+def test_values_pass_through_the_client_if_the_agents_cannot_copy_them(client, downloads, monkeypatch, tmp_path):
+    def refuse(*_):
+        raise library.NotFound(404, {})
+
+    monkeypatch.setattr(WorkerFiles, "receive", refuse)
+    monkeypatch.setattr(WorkerFiles, "store", refuse)
+    with library.Executor(client, cpu=0.75, keep_warm="1m", fetch_results=False) as pool:
+        parts = on_both_workers(pool, tmp_path)
+        assert pool.submit(lambda values: sum(map(sum, values)), parts).result() == SIZE
+        assert len(downloads) == 1
+    assert [len(part.result()) for part in parts] == [SIZE, SIZE]
+
+
+def test_futures_can_be_awaited_and_failed_dependency_has_its_cause(client, tmp_path):
+    async def length(future):
+        return len(await future)
+
+    with library.Executor(client, cpu=0.1) as pool:
+        assert asyncio.run(length(pool.submit(bytes, SIZE))) == trio.run(length, pool.submit(bytes, SIZE)) == SIZE
+        os.mkfifo(gate := tmp_path / "gate")
+        failing = pool.submit(lambda: 1 / len(gate.read_text()))
+        dependent = pool.submit(abs, failing)
+        assert dependent.job.status().state == "pending"
+        gate.write_text("")
+        assert isinstance(dependent.exception().__cause__, ZeroDivisionError)
+        assert repr(failing) == f"<fofoca.Future job={failing.id} state=finished raised ZeroDivisionError>"
+
+
+def test_corrected_workflow_repeats_only_its_unsuccessful_tasks_with_packages(client, fofoca, tmp_path):
+    path = tmp_path / "pipeline.toml"
+    template = """
+        [defaults]
+        cpu = 0.1
+        env = {{ PATH = "{path}" }}
+        [jobs.prepare]
+        command = "echo 7 > n"
+        artifacts = ["n"]
+        [jobs.fit]
+        needs = ["prepare"]
+        array = "0-1"
+        command = "cp n out; {fit}"
+        artifacts = ["out"]
+        [jobs.report]
+        needs = {needs}
+        command = "python3 -c 'import demo' && cat fit/*/out"
+        pip = "requirements.txt"
+    """.replace("{path}", f"{Path(sys.executable).parent}:/usr/bin:/bin")
+    publish_wheel(tmp_path / "index", "demo", "1", "")
+    (tmp_path / "requirements.txt").write_text(f"--index-url {(tmp_path / 'index').as_uri()}\ndemo\n")
+    path.write_text(template.format(fit="exit $FOFOCA_TASK_INDEX", needs='["fit"]'))
+    jobs = client.submit_workflow(path)
+    assert jobs["report"].wait().state == "cancelled"
+    path.write_text(template.format(fit="false", needs='["prepare"]'))
+    with pytest.raises(library.Conflict, match="needs of the step report have changed"):
+        client.submit_workflow(path, rerun=jobs["fit"])
+    path.write_text(template.format(fit="echo fixed >> out", needs='["fit"]'))
+    ids = json.loads(fofoca.ok("submit", "--file", path, "--rerun", jobs["fit"].id, "--json").out)
+    assert list(ids) == ["fit", "report"]
+    report = client.job(ids["report"])
+    assert (report.wait().state, report.logs().split()) == ("succeeded", ["7", "7", "fixed"])
+
+
+def test_lost_result_of_a_job_is_computed_again_only_with_retries(client):
+    with library.Executor(client, cpu=0.1, fetch_results=False) as pool:
+        retried = pool.with_options(retries=1)
+        futures = [pool.submit(bytes, SIZE), retried.submit(lambda data: data * 2, retried.submit(bytes, SIZE + 1))]
+        for future in futures:
+            assert future.exception() is None
+            pool.attach(future.id).release()
+            eventually("the result is deleted", lambda: future.job.tasks()[0].artifacts not in stored(client))  # noqa: B023
+        for lost in (futures[0], pool.attach(futures[0].id)):
+            with pytest.raises(library.ResultLost):
+                lost.result()
+        assert futures[1].result() == bytes(2 * SIZE + 2)

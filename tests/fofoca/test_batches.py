@@ -1,0 +1,240 @@
+"""The calls of a `map` behave like single calls, whatever the size of their batches. The workers are real processes."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import pickle
+import random
+import subprocess
+import sys
+import time
+from collections import Counter
+from concurrent.futures import CancelledError
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+import fofoca
+from fofoca.archives import extract
+from fofoca.functions import map_plan, payload, pickling, warm_pool
+from fofoca.functions.future import Future
+from fofoca.functions.map_results import Batch, Pieces, Results
+from fofoca.functions.objects import Objects
+from fofoca.functions.payload import Outcome
+from fofoca.functions.task_events import log_levels, show_live
+from fofoca.functions.watcher import Watcher
+from fofoca.functions.worker import layout, loading
+
+
+def run_task(directory: Path, function: Any, calls: list[tuple[Any, ...]], **env: str) -> tuple[list[Outcome], bytes]:
+    """Run a batch as a task does. Return its outcomes and its live entries."""
+    sections = [pickle.dumps((0, [[]])), pickling.dumps((function, log_levels())), pickling.dumps(calls)]
+    directory.mkdir(exist_ok=True)
+    for archive in (payload.runtime_archive(), payload.batches_archive(sections)):
+        extract(archive.chunks(), directory)
+    command = [sys.executable, "-S", payload.WORKER, payload.PYTHON_VERSION]
+    env.setdefault(layout.CALL_LIMITS, "0")
+    subprocess.run(command, cwd=directory, env=env, capture_output=True, timeout=120, check=False)
+    outcomes, is_complete = payload.decode_results((directory / layout.RESULT).read_bytes())
+    assert is_complete
+    return outcomes, (directory / layout.LIVE).read_bytes()
+
+
+def values_of(directory: Path, function: Any, calls: list[tuple[Any, ...]], **env: str) -> list[Any]:
+    batch = Batch(Future(), len(calls))
+    batch.deliver(run_task(directory, function, calls, **env)[0])
+    return list(Results(None, [batch], None, return_exceptions=True))
+
+
+def summary(value: object) -> object:
+    return type(value) if isinstance(value, BaseException) else value
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_any_batch_size_equals_single_calls(tmp_path: Path, capsys: pytest.CaptureFixture[str], seed: int) -> None:
+    def call(number: int, kind: str, state: list[int]) -> object:
+        state.append(number)
+        with open(starts, "a") as file:
+            file.write(f"{number} ")
+        is_first_attempt = os.environ.get("FOFOCA_ATTEMPT", "1") == "1"
+        if kind == "raise" or (kind == "raise once" and is_first_attempt):
+            raise KeyError(number)
+        if kind == "crash" or (kind == "crash once" and is_first_attempt):
+            os._exit(3)
+        print(number)
+        return (lambda: (yield state))() if kind == "generate" else state
+
+    rng = random.Random(seed)
+    retries = seed % 2
+    kinds = rng.sample(["return", "generate", "raise", "raise once", "crash", "crash once"], 6)
+    shared_state: list[int] = []
+    calls = [(number, kind, shared_state) for number, kind in enumerate(kinds)]
+    observed = []
+    for size in (1, rng.randint(2, len(calls))):
+        starts = str(tmp_path / f"starts-{size}")
+        batches = []
+        for first in range(0, len(calls), size):
+            own_calls = calls[first : first + size]
+            limits = {layout.CALL_LIMITS: f"0 {retries} 0"}
+            outcomes, live = run_task(tmp_path / f"{size}-{first}", call, own_calls, **limits)
+            batches.append(Batch(Future(), len(own_calls)))
+            show_live(live[: rng.randint(0, len(live))], batches[-1])
+            batches[-1].deliver(outcomes)
+        values = list(map(summary, Results(None, batches, None, return_exceptions=True)))
+        observed.append((values, capsys.readouterr().err, Counter(Path(starts).read_text().split())))
+    assert observed[0] == observed[1]
+    assert values[kinds.index("crash")] is fofoca.JobFailed
+    assert values[kinds.index("raise once")] == ([kinds.index("raise once")] if retries else KeyError)
+
+
+@pytest.mark.parametrize("seed", range(100))
+def test_each_call_is_yielded_once_despite_early_results_and_cancellation(seed: int) -> None:
+    rng = random.Random(seed)
+    pieces = Pieces() if seed % 2 else None
+    sizes = [rng.randint(1, 6) for _ in range(4)]
+    batches = [Batch(Future(), size, pieces) for size in sizes]
+    expected: dict[int, list[object]] = {}
+    for index in rng.sample(range(4), 4):
+        batch = batches[index]
+        values = [(index, position) for position in range(batch.size)]
+        early = rng.randrange(batch.size)
+        for position in [*range(early), 0][: early * 2]:  # A restarted task repeats its entries.
+            batch.deliver_early(position, pickle.dumps((pickle.dumps([values[position]]), b"", "", None)))
+        if rng.random() < 0.3:
+            batch.fail(None)
+            expected[index] = [*values[:early], *[CancelledError] * (batch.size - early)]
+        else:
+            split = rng.randrange(batch.size)
+            groups = filter(None, [values[:split], values[split:]])
+            batch.deliver(
+                [Outcome(group, events=Outcome([]).events._replace(call_count=len(group))) for group in groups]
+            )
+            expected[index] = list(values)
+    order = expected if pieces else sorted(expected)
+    yielded = list(map(summary, Results(None, batches, None, return_exceptions=True)))
+    assert yielded == [value for index in order for value in expected[index]]
+
+
+def test_failures_among_many_short_calls_affect_only_their_own(tmp_path: Path) -> None:
+    def call(number: int) -> object:
+        return {450: lambda: os._exit(1), 700: lambda: 1 / 0, 950: lambda: sys.stdin}.get(number, lambda: number)()
+
+    expected: list[object] = list(range(1000))
+    expected[450], expected[700], expected[950] = fofoca.JobFailed, ZeroDivisionError, pickle.PicklingError
+    values = values_of(tmp_path, call, [(number,) for number in range(1000)], PYTHONPATH="")
+    assert list(map(summary, values)) == expected
+
+
+def test_time_limit_stops_only_the_slow_call(tmp_path: Path) -> None:
+    first, slow, last = values_of(tmp_path, time.sleep, [(0,), (999,), (0,)], **{layout.CALL_LIMITS: "1.5"})
+    assert (first, last) == (None, None)
+    assert "time limit of 1.5 s" in str(slow)
+
+
+def test_rerun_with_another_time_limit_replaces_that_of_each_call(tmp_path: Path) -> None:
+    limits = {layout.CALL_LIMITS: "0.001 0 0 60", "FOFOCA_TIME_LIMIT_S": "3600"}
+    assert values_of(tmp_path, time.sleep, [(0.05,)], **limits) == [None]
+
+
+def test_coroutines_and_generators_run_to_completion(tmp_path: Path) -> None:
+    async def generate() -> Any:
+        yield await asyncio.sleep(0, 2)
+
+    functions = [(lambda: asyncio.sleep(0, 1),), (generate,), (lambda: (n for n in [3]),)]
+    assert values_of(tmp_path, lambda function: function(), functions) == [1, [2], [3]]
+
+
+def test_log_records_follow_the_clients_levels(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "model")
+    calls = [("model", logging.INFO), ("model", logging.DEBUG), ("other", logging.INFO)]
+    outcomes, live = run_task(tmp_path, lambda name, level: logging.getLogger(name).log(level, "%d%%", 5), calls)
+    show_live(live, None)
+    assert caplog.record_tuples == [("model", logging.INFO, "5%")]
+    Batch(Future(), 3).deliver(outcomes)
+    assert len(caplog.records) == 1
+
+
+def test_call_can_configure_its_own_logging(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def call() -> None:
+        logging.basicConfig(level=logging.INFO, format="own %(message)s")
+        logging.getLogger("model").info("text")
+
+    values_of(tmp_path, call, [()])
+    assert capsys.readouterr().err == "own text\n"
+
+
+def test_files_that_the_user_does_not_receive_cause_a_warning(tmp_path: Path) -> None:
+    calls = [(Path("wanted.csv"), ""), (Path("lost.txt"), "")]
+    with pytest.warns(fofoca.ClusterWarning, match=r"wrote lost\.txt in .* sync=True"):
+        values_of(tmp_path, Path.write_text, calls, **{layout.RETURNED_FILES: "*.csv"})
+
+
+def plan(calls: list[tuple[Any, ...]]) -> tuple[int, list[int], int]:
+    """Return the batch size, the number of batches in each job, and the number of uploads."""
+    uploads: list[str] = []
+    objects = Objects(lambda archive: uploads.append(archive.digest) or archive.digest, is_direct=False)
+    function = map_plan.Section(b"", [], [])
+    size, sections = map_plan.pickle_batches(calls, 8, 1 << 20, function, pickling.References(objects.add))
+    return size, list(map(len, map_plan.job_ranges(sections))), len(uploads)
+
+
+def test_shared_inputs_keep_one_job_and_distinct_ones_split_it() -> None:
+    shared = os.urandom(4 << 20)
+    future = Future[int]()
+    assert plan([(shared, future, number) for number in range(16)]) == (8, [2], 1)
+    assert plan([(os.urandom(1 << 20),) for _ in range(4)]) == (1, [1] * 4, 4)
+    assert plan([(future,), (0,), (0,), (future,)]) == (1, [1, 2, 1], 0)
+
+
+@pytest.mark.parametrize("extra", [None, lambda: None, os], ids=["plain", "lambda", "module"])
+def test_calls_of_a_batch_do_not_share_modified_arguments(tmp_path: Path, extra: object) -> None:
+    def count(settings: dict[str, Any]) -> Any:
+        settings["calls"] += 1
+        return settings["calls"]
+
+    settings = {"calls": 0, "extra": extra}
+    assert values_of(tmp_path, count, [(settings,)] * 3) == [1, 1, 1]
+
+
+@pytest.mark.parametrize("error", [None, "an artifact is missing"])
+def test_results_survive_an_earlier_out_of_memory_kill(tmp_path: Path, error: str | None) -> None:
+    run_task(tmp_path, abs, [(-1,), (-2,)])
+
+    def transfer(_: object) -> Any:
+        yield from ()
+        return (tmp_path / layout.RESULT).read_bytes(), 0
+
+    watcher: Any = Watcher(SimpleNamespace(cluster=SimpleNamespace(transfer=transfer)))  # type: ignore[arg-type]
+    raw = {"result": {"oom_killed": True, "error": error}}
+    task = SimpleNamespace(state="failed", exit_code=0, reason="out of memory", artifacts="sha256:0", raw=raw)
+    with pytest.raises(StopIteration) as stop:
+        next(watcher._outcome(SimpleNamespace(id=1, raw={"asked": {"memory_bytes": 0}}), task))
+    batch = Batch(Future(), 2)
+    batch.deliver(stop.value.value)
+    values = list(map(summary, Results(None, [batch], None, return_exceptions=True)))
+    assert values == ([fofoca.JobFailed] * 2 if error else [1, 2])
+
+
+def test_repeated_future_is_loaded_once_for_each_call() -> None:
+    future = Future[Any]()
+    data = pickling.dumps([future, {"again": future}], {}, Future)
+    needs = [pickling.dumps([[1, 2]])]
+    first, nested = loading.loads(data, needs)
+    assert first == [1, 2]
+    assert first is nested["again"]
+    assert first is not loading.loads(data, needs)[0]
+
+
+def test_warning_about_leaking_worker_does_not_report_failed_call(monkeypatch: pytest.MonkeyPatch) -> None:
+    unused: Any = SimpleNamespace(id=7)
+    pool = warm_pool.WarmPool(unused, 1)
+    error = fofoca.OutOfMemory(7, "failed", "The call left no result.")
+    monkeypatch.setattr(pool, "_explain", lambda *_, **__: error)
+    pool._recover(warm_pool._Worker(job=unused, has_state=True), OSError())
+    (warning,) = pool._losses
+    assert "It ran out of memory" in warning
+    assert "no result" not in warning

@@ -1,0 +1,277 @@
+"""The decisions about sleeping hosts, on six schedulers with one core each. n1 is the home and never sleeps."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import pytest
+from msgspec.structs import replace
+
+from scheduler.model.errors import InvalidSpec
+from scheduler.model.events import CancelJob, DeployService, EnsureSite, SetAccepting, SetSetting
+from scheduler.model.job import Constraint, JobKind, JobSpec, Operator, State
+from scheduler.model.power import PowerRequest, PowerState
+from scheduler.model.resources import Resources
+from scheduler.model.settings import AnySetting, Partition, Power, Reservation, User
+from scheduler.model.spec.deploy import Deploy
+from scheduler.model.spec.gang import Gang
+from scheduler.model.spec.queueing import After, Dependency, Queueing
+from tests.scheduler.cluster import MIB, SPEC, Cluster, plan
+from tests.scheduler.sites.harness import site
+from tests.sim.power_world import SETTING, PowerWorld, power_plan
+
+WHOLE_HOST = replace(SPEC, request=Resources(1000, 64 * MIB), time_limit_s=1000.0)
+SERVICE = JobSpec("web", ("serve",), Resources(100, 64 * MIB), kind=JobKind.SERVICE)
+SETTLE_S = 15.0
+
+
+class SleepingCluster(Cluster):
+    """Tasks run until their time limit."""
+
+    world: PowerWorld
+
+    def __init__(self, **fields: object) -> None:
+        calm = dataclasses.replace(plan(6, run_mean_s=1e9), homes=("n1",), fault_phase_s=0.0)
+        self.world = PowerWorld(calm, replace(SETTING, **fields))
+        self.world.begin()
+        self.run(SETTLE_S)
+
+    @property
+    def awake(self) -> str:
+        return " ".join(name for name, state in self.world.states().items() if state is PowerState.AWAKE)
+
+    @property
+    def starts(self) -> int:
+        return self.world.seen[PowerState.STARTING]
+
+    def send(self, event) -> None:
+        self.world.hosts["n1"].post(event)
+
+    def set(self, name: str, value: AnySetting) -> None:
+        self.send(SetSetting(name, value, self.unix_s))
+
+    @property
+    def unix_s(self) -> float:
+        return self.world.hosts["n1"].unix()
+
+    def state(self, job: int) -> State:
+        return self.agent("n1").job(job).state
+
+    def explain(self, job: int):
+        return self.agent("n1").explain(job, self.world.hosts["n1"].clock())
+
+
+def gang(nodes: int, **fields: object) -> JobSpec:
+    return replace(WHOLE_HOST, gang=Gang(nodes=nodes), **fields)
+
+
+@pytest.mark.parametrize(
+    ("fields", "awake"),
+    [
+        ({}, ""),
+        ({"idle_s": 60.0}, "n2 n3 n4 n5 n6"),
+        ({"spare": {"cpu": 2.5}}, "n2 n3"),
+        ({"spare": {"nodes": 2}}, "n2"),
+        ({"excluded_nodes": ("n5",)}, "n5"),
+    ],
+)
+def test_idle_hosts_sleep_unless_the_setting_keeps_them(fields, awake):
+    assert SleepingCluster(**fields).awake == awake
+
+
+def test_host_wakes_to_restore_the_spare_capacity():
+    cluster = SleepingCluster(spare={"cpu": 1})
+    cluster.submit("n1", WHOLE_HOST)
+    cluster.run(SETTLE_S)
+    assert (cluster.awake, cluster.starts) == ("n2", 1)
+
+
+def test_gang_wakes_the_fewest_hosts_and_explain_names_them():
+    cluster = SleepingCluster()
+    assert not cluster.agent("n1").warnings("user", gang(6), cluster.world.hosts["n1"].clock())
+    job = cluster.submit("n1", gang(3))
+    while not cluster.starts:
+        cluster.run(0.1)
+    cluster.run(1.0)
+    explanation = cluster.explain(job)
+    assert "2 nodes starting up: n2, n3" in explanation.summary
+    assert not explanation.unschedulable
+    cluster.run(SETTLE_S)
+    assert (cluster.state(job), cluster.awake, cluster.starts) == (State.RUNNING, "n2 n3", 2)
+    assert 1 <= cluster.world.records["n2"].boot_s < SETTING.boot_timeout_s
+
+
+def test_small_jobs_share_the_hosts_that_they_wake():
+    cluster = SleepingCluster()
+    jobs = [cluster.submit("n1", replace(SPEC, time_limit_s=1000.0 + number)) for number in range(10)]
+    cluster.run(SETTLE_S)
+    assert {cluster.state(job) for job in jobs} == {State.RUNNING}
+    assert cluster.starts == 2
+
+
+def test_only_hosts_that_meet_the_constraints_wake():
+    cluster = SleepingCluster()
+    cluster.submit("n1", replace(SPEC, constraints=(Constraint("node", Operator.IN, ("n5",)),)))
+    cluster.run(SETTLE_S)
+    assert cluster.awake == "n5"
+
+
+def test_blocked_and_impossible_jobs_wake_no_host():
+    cluster = SleepingCluster()
+    first = cluster.submit("n1", WHOLE_HOST)
+    cluster.submit("n1", replace(WHOLE_HOST, queueing=Queueing(hold=True)))
+    cluster.submit("n1", replace(WHOLE_HOST, queueing=Queueing(after=(Dependency(kind=After.ANY, job=first),))))
+    too_large = cluster.submit("n1", gang(7))
+    cluster.run(SETTLE_S)
+    assert cluster.starts == 0
+    assert cluster.explain(too_large).unschedulable
+
+
+def test_queued_jobs_wake_only_the_hosts_that_their_quota_allows():
+    cluster = SleepingCluster()
+    cluster.set("user/user", User(running_jobs_max=3))
+    for number in range(6):
+        cluster.submit("n1", replace(WHOLE_HOST, time_limit_s=1000.0 + number))
+    cluster.run(SETTLE_S)
+    assert cluster.starts == 2
+
+
+def test_gang_reserves_sleeping_hosts_and_wakes_them_one_boot_time_ahead():
+    cluster = SleepingCluster()
+    cluster.world.operate(["n2"], PowerRequest.WAKE)  # This measures the boot time.
+    cluster.run(2 * SETTLE_S)
+    cluster.submit("n1", replace(WHOLE_HOST, time_limit_s=40.0))
+    wide = cluster.submit("n1", gang(6))
+    long = cluster.submit("n1", WHOLE_HOST)
+    cluster.run(25.0)
+    assert cluster.starts == 1
+    cluster.run(14.5)
+    assert cluster.starts == 6
+    cluster.run(6.0)
+    assert (cluster.state(wide), cluster.state(long)) == (State.RUNNING, State.PENDING)
+
+
+def test_host_that_does_not_return_is_replaced_and_tried_again():
+    cluster = SleepingCluster(retry_s=20.0)
+    cluster.world.broken.add("n2")
+    job = cluster.submit("n1", gang(2))
+    cluster.run(SETTING.boot_timeout_s + 10)
+    assert (cluster.state(job), cluster.awake) == (State.RUNNING, "n3")
+    assert cluster.world.records["n2"].error == "its agent was not ready within 12s"
+    assert "1 node failed to start: n2" in cluster.explain(cluster.submit("n1", gang(6))).summary
+    cluster.world.broken.clear()
+    cluster.run(20.0)
+    assert not cluster.world.records["n2"].error
+
+
+def test_host_that_stays_on_accepts_tasks_again():
+    cluster = SleepingCluster(idle_s=60.0)
+    cluster.world.broken.add("n2")
+    cluster.world.operate(["n2"], PowerRequest.SLEEP)
+    cluster.run(SETTLE_S)
+    assert "still running" in cluster.world.records["n2"].error
+    job = cluster.submit("n1", gang(6))
+    cluster.run(2.0)
+    assert cluster.state(job) is State.RUNNING
+
+
+def test_short_jobs_do_not_keep_all_hosts_awake():
+    cluster = SleepingCluster(idle_s=20.0)
+    for _ in range(30):
+        cluster.submit("n1", replace(WHOLE_HOST, time_limit_s=1.5))
+        cluster.run(1.0)
+    assert cluster.awake == "n2"
+
+
+def test_reservation_wakes_its_hosts_and_keeps_them_awake():
+    cluster = SleepingCluster()
+    start_unix_s = cluster.unix_s + 200
+    cluster.set(
+        "reservation/r", Reservation(nodes=("n4",), start_unix_s=start_unix_s, end_unix_s=2e9, users=("other",))
+    )
+    cluster.run(10.0)
+    assert cluster.awake == ""
+    cluster.run(40.0)  # The boot time is assumed to be three minutes.
+    assert cluster.starts >= 1
+    cluster.run(start_unix_s - cluster.unix_s)
+    assert cluster.awake == "n4"
+
+
+def test_service_and_site_wake_hosts():
+    cluster = SleepingCluster()
+    cluster.submit("n1", WHOLE_HOST)
+    cluster.send(EnsureSite(site()))
+    cluster.run(8.0)
+    assert cluster.awake == "n2"
+    cluster.send(DeployService("ana", "web", replace(SERVICE, request=WHOLE_HOST.request), 1, None, cluster.unix_s))
+    cluster.run(8.0)
+    assert "n3" in cluster.awake
+
+
+def test_global_service_neither_wakes_hosts_nor_keeps_them_awake():
+    cluster = SleepingCluster(idle_s=30.0)
+    cluster.send(DeployService("ana", "web", replace(SERVICE, deploy=Deploy(is_global=True)), 1, None, cluster.unix_s))
+    cluster.run(10.0)
+    assert all(host.containers for host in cluster.world.hosts.values())
+    cluster.run(60.0)
+    assert set(cluster.world.states().values()) == {PowerState.ASLEEP}
+    assert cluster.starts == 0
+
+
+def test_rolling_reboot_waits_for_tasks_and_halts_at_a_host_that_does_not_return():
+    cluster = SleepingCluster(enabled=False, retry_s=1000.0)
+    job = cluster.submit("n1", replace(WHOLE_HOST, constraints=(Constraint("node", Operator.IN, ("n2",)),)))
+    cluster.run(1.0)
+    cluster.world.operate(["n4", "n3", "n2"], PowerRequest.REBOOT)
+    cluster.run(SETTLE_S)
+    assert (cluster.world.states()["n2"], cluster.awake) == (PowerState.DRAINING, "n3 n4 n5 n6")
+    cluster.send(CancelJob(job, cluster.unix_s))
+    while cluster.world.states()["n3"] is not PowerState.STOPPING or cluster.world.hosts["n3"].up:
+        cluster.run(0.2)
+    cluster.world.broken.add("n3")
+    cluster.run(2 * SETTLE_S)
+    assert [cluster.world.hosts[name].boot_epoch for name in ("n2", "n3", "n4")] == [2, 1, 1]
+    assert cluster.world.states()["n3"] is PowerState.FAILED
+
+
+def test_cordoned_host_that_sleeps_is_not_woken_and_keeps_its_cordon():
+    cluster = SleepingCluster(idle_s=1000.0)
+    cluster.world.hosts["n2"].post(SetAccepting(False))
+    cluster.world.operate(["n2"], PowerRequest.SLEEP)
+    cluster.submit("n1", gang(6))
+    cluster.run(2 * SETTLE_S)
+    assert cluster.world.states()["n2"] is PowerState.ASLEEP
+    cluster.world.operate(["n2"], PowerRequest.WAKE)
+    cluster.run(SETTLE_S)
+    assert cluster.agent("n2").cordon() is not None
+
+
+def test_restarted_leader_knows_the_sleeping_hosts_from_their_records():
+    cluster = SleepingCluster()
+    cluster.world.hosts["n1"].crash()
+    cluster.world.hosts["n1"].start()
+    cluster.run(2.0)
+    job = cluster.submit("n1", gang(6))
+    cluster.run(SETTLE_S)
+    assert cluster.state(job) is State.RUNNING
+
+
+def test_setting_refuses_references_that_would_have_no_effect():
+    cluster = SleepingCluster()
+    with pytest.raises(InvalidSpec, match="rebalance_moves_per_hour"):
+        cluster.set("power/default", Power(pack=True))
+    with pytest.raises(InvalidSpec, match="Create partition/b first"):
+        cluster.set("power/default", Power(excluded_partitions=("b",)))
+    cluster.set("partition/b", Partition(constraints=(Constraint("zone", Operator.IN, ("b",)),)))
+    cluster.set("power/default", replace(SETTING, excluded_partitions=("b",)))
+    cluster.run(SETTLE_S)
+    assert cluster.awake == "n2 n4 n6"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [2, 3, 46])
+def test_no_job_is_lost_and_no_host_with_a_task_is_switched_off(seed):
+    world = PowerWorld(power_plan(seed))
+    world.run()
+    assert not world.checks.violations
+    assert world.seen[PowerState.ASLEEP]
