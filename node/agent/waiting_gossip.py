@@ -18,12 +18,10 @@ from node.api.framework.auth import Authenticator
 from node.api.framework.services import RequestLimits
 from node.base import logs
 from node.base.errors import Starting
-from node.containers.runtime.shutdown import running_containers
 from node.driver.home_registry import HomeRegistry
 from node.driver.members import Members
 from node.ledger.managed_etcd.high_availability import HighAvailability
 from node.ledger.managed_etcd.local_member import LocalMember
-from node.network.peer_networks import KEY as NETWORK_KEY
 from node.peers.gossip import HOST_ID_KEY, WAITING_KEY, GossipService, GossipSettings
 from node.peers.gossip_identity import GossipIdentity
 from node.peers.rpc import Peers, body_cipher
@@ -67,21 +65,13 @@ class WaitingGossip:
         return sorted(peer.name for peer in peers if gossip.is_waiting(peer.name))
 
     async def run(self) -> None:
-        """Take part in gossip whenever that is harmless, until cancelled. Raises OSError if the port is in use."""
+        """Take part in gossip whenever the name is free, until cancelled. Raises OSError if the port is in use."""
         while True:
             gossip = GossipService(self._settings)
-            if await self._may_join(gossip):
+            peer_view = await gossip.query_name(self._settings.name)
+            if peer_view.alive_at is None:  # Otherwise a failover agent uses the name.
                 await self._take_part(gossip)
             await trio.sleep(RETRY_S)
-
-    async def _may_join(self, gossip: GossipService) -> bool:
-        peer_view = await gossip.query_name(self._settings.name)
-        if peer_view.alive_at is not None:  # A failover agent uses the name.
-            return False
-        if NETWORK_KEY not in peer_view.state:
-            return True
-        # Peers of release 0.7 drop their routes to a node's containers when it announces a new start.
-        return not await trio.to_thread.run_sync(running_containers, self._directory.containers)
 
     async def _take_part(self, gossip: GossipService) -> None:
         """Gossip until a failover agent takes this node's name."""

@@ -101,7 +101,7 @@ class StartForecasts:
         self._peers = peers
         self._archive = archive
         self._compute = compute
-        self._is_enabled = is_enabled
+        self.is_enabled = is_enabled
         self._requested = trio.Event()
         self._starts: dict[int, ExpectedStart] = {}
         self._computed_s = -inf
@@ -115,16 +115,12 @@ class StartForecasts:
         peers.register(JOBS, self._serve_jobs)
         peers.register(REVISIONS, self._serve_revisions)
 
-    @property
-    def is_available(self) -> bool:
-        return self._is_enabled
-
     async def current(self, ids: Collection[int], owner: str | None) -> CurrentStarts:
         """Return the expected starts of some jobs, or all that have a time, and request a new forecast if one is due.
 
         With `owner`, the jobs of other users are treated as if they did not exist.
         """
-        if not self.is_available:
+        if not self.is_enabled:
             return CurrentStarts("off", [])
         timed = (row.job for row in self._starts.values() if row.start_s is not None and owner in (None, row.owner))
         revisions = await self._revisions(ids or timed, owner)

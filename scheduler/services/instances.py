@@ -25,7 +25,6 @@ from scheduler.model.messages import NodeInstances, NodeInstancesAck
 from scheduler.model.service import FinalExit, Instance, InstanceState, Service
 from scheduler.model.task import AllocationId
 from scheduler.placement.node import Membership
-from scheduler.placement.requirements import failover_host
 from scheduler.settings.shared import Component, Shared
 
 SETTLE_MIN_S = 2.0
@@ -194,16 +193,10 @@ class InstanceTable(Component):
             if node in announced and announced[node].boot_epoch < reset.boot_epoch:
                 self._retain(node, announced.pop(node))
                 self.changed[key] = None
-        if not self._is_from_failover_agent(node, reset):
+        if reset.sequence != FAILOVER_SEQUENCE:
             for key in self._retained_services(node):
                 if self._retained[key][node].boot_epoch < reset.boot_epoch:
                     self._discard_retained(key, node)
-
-    def _is_from_failover_agent(self, node: str, reset: NodeInstances) -> bool:
-        status = self._view.get(node)
-        if status is not None and self._view.boot_epoch(node) == reset.boot_epoch:
-            return bool(failover_host(status.report))  # Release 0.7 does not mark its resets.
-        return reset.sequence == FAILOVER_SEQUENCE
 
     def _record_exits(self, fx: Effects, old: NodeInstances, new: NodeInstances) -> None:
         old_ids = {instance.id for instance in old.instances}

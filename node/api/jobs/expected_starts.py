@@ -64,7 +64,7 @@ async def show(context: RequestContext, *, forecasts: StartForecasts) -> Any:
             status=current.status, age_s=current.age_s, refresh_in_s=current.refresh_in_s, jobs=jobs
         )
 
-    if not forecasts.is_available:
+    if not forecasts.is_enabled:
         return await handle_locally()
     return await at_leader(context, handle_locally)
 
