@@ -61,7 +61,10 @@ class RuleProcess:
         process = self._process
         self._process = None
         try:
-            if process is None or process.returncode is not None:
+            if process is not None and process.returncode is not None:
+                await process.aclose()
+                process = None
+            if process is None:
                 process = await start_process(self._command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
                 await self._exchange(process, b"", LOAD_TIMEOUT_S)
             verdict = await self._exchange(process, msgspec.json.encode(submission) + b"\n", CALL_TIMEOUT_S)
