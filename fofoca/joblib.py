@@ -15,7 +15,8 @@ from typing import Any
 from joblib import register_parallel_backend
 from joblib.parallel import AutoBatchingMixin, ParallelBackendBase
 
-from fofoca.functions.executor import COLD_OPTIONS, PER_CALL_OPTIONS, Executor
+from fofoca.functions.executor import Executor
+from fofoca.functions.executor_options import COLD_OPTIONS, PER_CALL_OPTIONS
 from fofoca.functions.future import Future
 
 _JOBLIB_OPTIONS = frozenset({"context", "max_nbytes", "mmap_mode", "prefer", "require", "temp_folder", "verbose"})

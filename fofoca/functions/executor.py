@@ -20,8 +20,9 @@ from typing import Any, Literal, NamedTuple, SupportsInt, TypeVar, Unpack, overl
 
 from fofoca.client import Client, Job
 from fofoca.errors import ClientError, DependencyFailed, InvalidArgument, ResultLost
-from fofoca.functions import map_plan, payload, pickling
+from fofoca.functions import attaching, map_plan, payload, pickling, reruns
 from fofoca.functions.dispatcher import Call, Dispatcher, is_exiting_after_interrupt, log
+from fofoca.functions.executor_options import PER_CALL_OPTIONS, PER_TASK_OPTIONS, check_arguments, keep_warm_s
 from fofoca.functions.future import Future, Need, can_resolve, has_own_job, resolve
 from fofoca.functions.jobs import Jobs
 from fofoca.functions.local_modules import Code
@@ -38,25 +39,13 @@ from fofoca.functions.warm_pool import WarmCall, WarmPool
 from fofoca.functions.worker import layout
 from fofoca.job_body import job_body, job_name, merged
 from fofoca.job_options import JobOptions
-from fofoca.operations import find_caller, warn_caller
-from fofoca.quantities import parse_duration
+from fofoca.operations import find_caller
 from fofoca.requirements import Pip, read_requirements
 
 Value = TypeVar("Value")
 
 BATCHES_PER_SLOT = 2
 """More batches would balance uneven calls better, but each batch costs a container and an interpreter."""
-BUFFERED = "_buffered"
-"""The end of the token of a job that runs only a part of a map."""
-RESERVED_OPTIONS = (
-    "array", "each_row", "each_line", "nodes", "tasks_per_node", "kind", "reuse", "dependency", "kill_on_invalid_dep",
-)  # fmt: skip
-PER_CALL_OPTIONS = ("retries", "time", "artifact", "artifacts", "hold", "begin", "fields")
-"""The options whose meaning would change if calls shared a job."""
-PER_TASK_OPTIONS = ("resume", "retry_memory", "signal", "stop_signal", "oom_group")
-"""The options that a worker cannot apply to each call of a batch."""
-COLD_OPTIONS = ("retries", "artifact", "artifacts", "hold", "begin", "resume", "sync")
-"""The options that need a job for each call, which warm workers lack."""
 
 _executors: weakref.WeakSet[Executor] = weakref.WeakSet()
 _pools: weakref.WeakSet[WarmPool] = weakref.WeakSet()
@@ -133,12 +122,12 @@ class Executor(concurrent.futures.Executor):
         fetch_results: bool = True,
         **options: Unpack[JobOptions],
     ) -> None:
-        _check_arguments(client, parallelism, initializer, options)
+        check_arguments(client, parallelism, initializer, options)
         if max_workers is not None:
             if max_workers <= 0:
                 raise ValueError("max_workers must be greater than 0")
             parallelism = min(parallelism or max_workers, max_workers)
-        keep_s = _keep_warm_s(keep_warm, {**options, "sync": sync})
+        keep_s = keep_warm_s(keep_warm, {**options, "sync": sync})
         self.client = client or Client()
         initargs = tuple(initargs)
         self._arguments: dict[str, Any] = dict(
@@ -277,26 +266,7 @@ class Executor(concurrent.futures.Executor):
         replace the limits of the calls that have failed themselves.
         """
         limits = {name: value for name, value in (("memory", memory), ("time", time)) if value is not None}
-        pending = [_latest(future)]
-        expanded = set[Future[Any]]()
-        settled = set[Future[Any]]()
-        while pending:  # A chain of calls can be longer than the recursion limit.
-            current = pending[-1]
-            if current not in expanded and current not in settled:
-                expanded.add(current)
-                pending += map(_latest, current._needs)
-                continue
-            pending.pop()
-            repeat = current._repeat
-            original_needs = current._needs
-            needs = [_latest(original_future) for original_future in original_needs]
-            # A call is certain to fail if one that it needs had to be repeated, even if it has not finished yet.
-            if current not in settled and (_has_failed(current) or needs != original_needs):
-                if repeat is None:
-                    raise InvalidArgument("future", current.id, "It is from `attach`. Use future.job.rerun() instead.")
-                current._repetition = repeat(needs, **limits) if needs == original_needs else repeat(needs)
-            settled |= {current, _latest(current)}
-        return _latest(future)
+        return reruns.repeat_failed(future, limits)
 
     @overload
     def map(
@@ -357,7 +327,7 @@ class Executor(concurrent.futures.Executor):
 
         def submit_part() -> Results[Any]:
             calls = list(islice(items, count))
-            token = os.urandom(8).hex() + (BUFFERED if buffersize else "")
+            token = os.urandom(8).hex() + (attaching.BUFFERED if buffersize else "")
             shape = MapShape(token, len(calls), chunksize or 0)
             own = replace(references, blobs={})
             job, batches = self._map(fn, calls, shape, own, return_exceptions, ordered) if calls else (None, [])
@@ -457,7 +427,7 @@ class Executor(concurrent.futures.Executor):
         if not match:
             raise InvalidArgument("call", call_id, "Pass the `id` of a call's future, such as '12001' or '12001:7'.")
         job_id, position = match.groups()
-        job = self._existing(int(job_id), is_map=False)
+        job = attaching.existing_job(self.client, int(job_id), is_map=False)
         future = self._track(Future[Any](job, int(position) if position else None), is_own=False)
         self._jobs.watch(job, _CallReceiver(future))
         return future
@@ -467,34 +437,10 @@ class Executor(concurrent.futures.Executor):
 
         For a job from `rerun(failed=True)`, the values of the other batches come from the earlier jobs.
         """
-        job = self._existing(job_id, is_map=True)
-        status = job.status()
-        shape = MapShape.of(status.raw["asked"]["command"])
-        if shape:
-            sizes = dict(enumerate(shape.batch_sizes()))
-        else:
-            sizes = {task.index: 0 for task in job.tasks()}
-        if shape and shape.token.endswith(BUFFERED):
-            warn_caller(
-                f"Job {job.id} has only one part of a map with buffersize=, so the other values are omitted. "
-                "To attach to a whole map, create it without buffersize=."
-            )
-        sources = {job: [task.index for task in job.tasks()]}
-        missing = sizes.keys() - set(sources[job])
-        if missing:
-            candidates = self.client.jobs(name=status.name, owner=status.owner)
-            for candidate in sorted(candidates, key=lambda candidate: -candidate.id):
-                if not missing or candidate.id >= job.id:
-                    continue
-                if MapShape.of(candidate.raw["asked"].get("command", ())) == shape:
-                    earlier = self.client.job(candidate.id)
-                    sources[earlier] = [task.index for task in earlier.tasks() if task.index in missing]
-                    missing -= set(sources[earlier])
-        if missing:
-            warn_caller(f"{len(missing)} batches of job {job.id} are omitted, because the cluster has no job for them.")
+        job = attaching.existing_job(self.client, job_id, is_map=True)
         batches: dict[int, Batch] = {}
-        for source, indices in sources.items():
-            own_batches = {index: Batch(Future(), sizes[index]) for index in indices}
+        for source, sizes in attaching.batch_sizes_by_job(self.client, job).items():
+            own_batches = {index: Batch(Future(), size) for index, size in sizes.items()}
             self._watch_batches(source, own_batches, is_own=False)
             batches |= own_batches
         ordered = [batches[index] for index in sorted(batches)]
@@ -592,19 +538,6 @@ class Executor(concurrent.futures.Executor):
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
-    def _existing(self, job_id: SupportsInt, *, is_map: bool) -> Job:
-        """Return a job that calls functions. Results are unpickled, so the job must be the user's own."""
-        job = self.client.job(job_id)
-        status = job.status()
-        if status.owner != self.client.whoami().user:
-            raise InvalidArgument("job", job.id, "It belongs to another user, whose results are unsafe to unpickle.")
-        if not payload.is_command(status.raw["asked"].get("command", ())):
-            raise InvalidArgument("job", job.id, "It runs a command, not a Python function. Use Client.job instead.")
-        if bool(status.raw["asked"].get("array")) != is_map:
-            origin, method = ("submit", "attach") if is_map else ("map", "attach_map")
-            raise InvalidArgument("job", job.id, f"It was created by Executor.{origin}. Use {method} instead.")
-        return job
-
     def _watch_batches(self, job: Job, batches: Mapping[int, Batch], *, is_own: bool) -> None:
         for batch in batches.values():
             batch.future._job = job
@@ -663,45 +596,6 @@ def _repeat_weakly(
     if executor is None:
         raise RuntimeError("Cannot repeat the call, because its Executor no longer exists. Submit it again.")
     return executor._submit(call, needs, **options)
-
-
-def _latest(future: Future[Value]) -> Future[Value]:
-    while future._repetition is not None:
-        future = future._repetition
-    return future
-
-
-def _has_failed(future: Future[Any]) -> bool:
-    """Return whether a call has failed. The failure of a dependent job can arrive before that of its cause."""
-    if not future.done() and has_own_job(future) and future.job.status().is_finished:
-        concurrent.futures.wait([future])
-    return future.done() and (future.cancelled() or future.exception() is not None)
-
-
-def _keep_warm_s(keep_warm: float | str | None, options: Mapping[str, object]) -> float:
-    if keep_warm is None or keep_warm in (0, "0"):
-        return 0.0
-    if isinstance(keep_warm, bool):
-        raise InvalidArgument("keep_warm", keep_warm, 'Use the time for which idle workers stay alive, such as "5m".')
-    for name in COLD_OPTIONS:
-        if options.get(name):
-            raise InvalidArgument("option", name, "It needs a job for each call, so do not combine it with keep_warm.")
-    text = f"{keep_warm:.6f}" if isinstance(keep_warm, float) else str(keep_warm)
-    return parse_duration(text, "keep_warm")
-
-
-def _check_arguments(
-    client: object, parallelism: int | None, initializer: object, options: Mapping[str, object]
-) -> None:
-    if client is not None and not isinstance(client, Client):
-        expected = "Pass a fofoca.Client, also in asynchronous code. To limit the tasks of `map`, use parallelism=."
-        raise InvalidArgument("client", client, expected)
-    for name in options.keys() & RESERVED_OPTIONS:
-        raise InvalidArgument("option", name, "The Executor sets this option itself. Use Client.submit instead.")
-    if parallelism is not None and parallelism < 1:
-        raise InvalidArgument("parallelism", parallelism, "Use a number of at least 1.")
-    if initializer is not None and not callable(initializer):
-        raise InvalidArgument("initializer", initializer, "Pass a function, and its arguments in initargs=.")
 
 
 def _name_of(function: Callable[..., Any]) -> str:

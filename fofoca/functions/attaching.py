@@ -1,0 +1,57 @@
+"""Find the jobs of a call or a map that any process submitted earlier."""
+
+from __future__ import annotations
+
+from typing import SupportsInt
+
+from fofoca.client import Client, Job
+from fofoca.errors import InvalidArgument
+from fofoca.functions import payload
+from fofoca.functions.payload import MapShape
+from fofoca.operations import warn_caller
+
+BUFFERED = "_buffered"
+"""The end of the token of a job that runs only a part of a map."""
+
+
+def existing_job(client: Client, job_id: SupportsInt, *, is_map: bool) -> Job:
+    """Return a job that calls functions. Results are unpickled, so the job must be the user's own."""
+    job = client.job(job_id)
+    status = job.status()
+    if status.owner != client.whoami().user:
+        raise InvalidArgument("job", job.id, "It belongs to another user, whose results are unsafe to unpickle.")
+    if not payload.is_command(status.raw["asked"].get("command", ())):
+        raise InvalidArgument("job", job.id, "It runs a command, not a Python function. Use Client.job instead.")
+    if bool(status.raw["asked"].get("array")) != is_map:
+        origin, method = ("submit", "attach") if is_map else ("map", "attach_map")
+        raise InvalidArgument("job", job.id, f"It was created by Executor.{origin}. Use {method} instead.")
+    return job
+
+
+def batch_sizes_by_job(client: Client, job: Job) -> dict[Job, dict[int, int]]:
+    """Return the size of each batch of a map, by the newest job that has the batch and by its task index."""
+    status = job.status()
+    shape = MapShape.of(status.raw["asked"]["command"])
+    if shape:
+        sizes = dict(enumerate(shape.batch_sizes()))
+    else:
+        sizes = {task.index: 0 for task in job.tasks()}
+    if shape and shape.token.endswith(BUFFERED):
+        warn_caller(
+            f"Job {job.id} has only one part of a map with buffersize=, so the other values are omitted. "
+            "To attach to a whole map, create it without buffersize=."
+        )
+    sources = {job: {task.index: sizes[task.index] for task in job.tasks()}}
+    missing = sizes.keys() - sources[job].keys()
+    if missing:
+        candidates = client.jobs(name=status.name, owner=status.owner)
+        for candidate in sorted(candidates, key=lambda candidate: -candidate.id):
+            if not missing or candidate.id >= job.id:
+                continue
+            if MapShape.of(candidate.raw["asked"].get("command", ())) == shape:
+                earlier = client.job(candidate.id)
+                sources[earlier] = {task.index: sizes[task.index] for task in earlier.tasks() if task.index in missing}
+                missing -= sources[earlier].keys()
+    if missing:
+        warn_caller(f"{len(missing)} batches of job {job.id} are omitted, because the cluster has no job for them.")
+    return sources
