@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import os
 import subprocess
-import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
@@ -20,14 +19,14 @@ import trio
 from trio.lowlevel import FdStream
 
 from node.base.affinity import unpinned
+from node.base.own_modules import RUN_MODULE
 
 Redirection = int | IO[bytes] | None
 
 
 def module_command(module: str, *arguments: str) -> tuple[str, ...]:
     """Return the command that runs one of Fofoca's modules in a child that is killed when the agent exits."""
-    main = Path(__file__).parents[2] / "_fofoca_main.py"
-    return ("setpriv", "--pdeathsig", "KILL", sys.executable, str(main), module, *arguments)
+    return ("setpriv", "--pdeathsig", "KILL", *RUN_MODULE, module, *arguments)
 
 
 def proxy_variables() -> dict[str, str]:

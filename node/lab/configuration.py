@@ -10,19 +10,17 @@ import contextlib
 import json
 import os
 import socket
-import sys
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 from node.base.host.accounts import NOBODY
+from node.base.own_modules import RUN_MODULE
 from node.lab import layout
 from node.lab.host_process import HOSTS
 from node.lab.state import LabNode
 
-RUN_MODULE = (sys.executable, str(Path(__file__).parents[2] / "_fofoca_main.py"))
-"""The equivalent of `python -m` that ignores the user's modules."""
 SEEDS_MAX = 3
 JOINS_PER_SEED = 9
 LOST_GRACE_S = 3.0

@@ -16,8 +16,9 @@ from dataclasses import dataclass, field
 
 from node.base import lab_hints
 from node.base.host import cgroups
+from node.base.own_modules import RUN_MODULE
 from node.lab import configuration, layout, state
-from node.lab.configuration import RUN_MODULE, NodeShape
+from node.lab.configuration import NodeShape
 from node.lab.errors import LabFailure
 from node.lab.state import Lab, LabNode
 

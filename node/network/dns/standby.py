@@ -23,6 +23,7 @@ import trio
 
 from node.base.affinity import pin_daemon
 from node.base.aligned_sleep import aligned_sleep
+from node.base.own_modules import RUN_MODULE
 from node.base.processes import start_process
 from node.network.bridges import INTERFACES
 from node.network.dns import messages
@@ -49,7 +50,7 @@ while :; do
 done
 test -e "$0" && exec "$@"
 """
-_PROGRAM = (sys.executable, str(Path(__file__).parents[3] / "_fofoca_main.py"), "node.network.dns.standby")
+_PROGRAM = (*RUN_MODULE, "node.network.dns.standby")
 
 
 async def run_standby(directory: Path, sockets: Sequence[socket.socket]) -> None:
