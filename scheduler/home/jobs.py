@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf
-from operator import attrgetter
 
 import msgspec
 
@@ -201,9 +200,17 @@ class Job:
         return self.record.spec
 
     # `JobFilter.select_common` reads these under the same names as in `JobFacets`.
-    owner = property(attrgetter("record.owner"))
-    name = property(attrgetter("record.spec.name"))
-    submitted_unix_s = property(attrgetter("record.submitted_unix_s"))
+    @property
+    def owner(self) -> str:
+        return self.record.owner
+
+    @property
+    def name(self) -> str:
+        return self.record.spec.name
+
+    @property
+    def submitted_unix_s(self) -> float:
+        return self.record.submitted_unix_s
 
     @property
     def task_time_limits(self) -> dict[int, float | None]:

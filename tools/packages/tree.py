@@ -36,6 +36,7 @@ HOST_FILES = {
     "network-manager.conf": "usr/lib/NetworkManager/conf.d/50-fofoca.conf",
     "sysctl.conf": "usr/lib/sysctl.d/10-fofoca.conf",
 }
+LOAD_PROGRAMS = "import sys; sys.path.append(sys.argv[1]); import node.agent.agent, fofoca.functions.executor"
 
 
 @dataclass(frozen=True)
@@ -113,6 +114,8 @@ def _add_modules(tree: Tree, python: Path, wheel_options: list[str]) -> None:
     finally:
         remove(CHECKOUT / "build")
     link_tree(cached("libraries", [REQUIREMENTS, tree.python, wheel_options], install_libraries), tree.library)
+    # The checkout's tests run on another version of Python, so they cannot show that this one loads the code.
+    run(python, "-I", "-B", "-c", LOAD_PROGRAMS, tree.library)
 
 
 def _add_command(tree: Tree) -> None:
