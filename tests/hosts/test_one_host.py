@@ -96,6 +96,7 @@ def test_default_host_passes_host_check(host: Host) -> None:
     findings = {row["name"]: row["severity"] for row in json.loads(host.run("fofoca node check --json"))}
     assert findings["test container"] == findings["locked memory"] == "ok"
     assert "error" not in findings.values()
+    assert findings.pop("memory compression") == "note"  # Debian has no zram by default.
     assert list(findings.values()).count("note") <= 4
 
 
