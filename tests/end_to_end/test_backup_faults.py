@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 import subprocess
 from pathlib import Path
@@ -12,6 +11,7 @@ import pytest
 from node.containers.runtime.factory import lxc_problems
 from tests.downloads import POSTGRES, SEAWEEDFS
 from tests.end_to_end.command_line import eventually, stop
+from tests.end_to_end.s3_server import start_s3
 
 MISSING = [*lxc_problems(), *([] if shutil.which("restic") else ["no restic"])]
 pytestmark = pytest.mark.skipif(bool(MISSING), reason="; ".join(MISSING))
@@ -151,11 +151,7 @@ def test_postgresql_is_restored_after_damage_a_full_disk_and_a_lost_host(lab):
 @pytest.mark.parametrize(("node_count", "refusal"), [(2, "another node has restored"), (3, "cannot reach a quorum")])
 def test_partitioned_host_cannot_write_to_s3(lab, tmp_path, monkeypatch, node_count, refusal):
     lab.ok("lab", "up", "--nodes", node_count)
-    identity = {"name": "a", "credentials": [{"accessKey": "id", "secretKey": "secret"}], "actions": ["Admin"]}
-    (tmp_path / "s3.json").write_text(json.dumps({"identities": [identity]}))
-    options = ("-ip=10.78.0.1", f"-dir={tmp_path}", "-master.telemetry=false", "-master.volumeSizeLimitMB=64")
-    s3 = ("-s3", f"-s3.config={tmp_path}/s3.json")
-    server = lab.start("lab", "exec", "n1", "--", SEAWEEDFS.path, "server", *options, *s3, output=tmp_path / "weed.log")
+    server = start_s3(lab, tmp_path)
     try:
         monkeypatch.setitem(lab.environment, "AWS_ACCESS_KEY_ID", "id")
         monkeypatch.setitem(lab.environment, "AWS_SECRET_ACCESS_KEY", "secret")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import shutil
 import time
@@ -15,6 +14,7 @@ from node.containers.runtime.factory import lxc_problems
 from tests.downloads import POSTGRES, SEAWEEDFS
 from tests.end_to_end.command_line import CommandLine, eventually, stop
 from tests.end_to_end.https_lab import CURL, fetch, pebble
+from tests.end_to_end.s3_server import start_s3
 
 MISSING = [*lxc_problems(), *(f"no {name}" for name in ("restic", "caddy", "pebble") if shutil.which(name) is None)]
 pytestmark = pytest.mark.skipif(bool(MISSING), reason="; ".join(MISSING))
@@ -119,11 +119,7 @@ def rotate_key(lab: CommandLine) -> None:
 
 @pytest.mark.skipif(not SEAWEEDFS.path.exists(), reason=SEAWEEDFS.skip_reason)
 def test_container_is_restored_automatically_from_s3_after_a_key_rotation(lab: CommandLine, tmp_path: Path) -> None:
-    identity = {"name": "a", "credentials": [{"accessKey": "id", "secretKey": "secret"}], "actions": ["Admin"]}
-    (tmp_path / "s3.json").write_text(json.dumps({"identities": [identity]}))
-    options = ("-ip=10.78.0.1", f"-dir={tmp_path}", "-master.telemetry=false", "-master.volumeSizeLimitMB=64")
-    s3 = ("-s3", f"-s3.config={tmp_path}/s3.json")
-    server = lab.start("lab", "exec", "n1", "--", SEAWEEDFS.path, "server", *options, *s3, output=tmp_path / "weed.log")
+    server = start_s3(lab, tmp_path)
     try:
         keys = CommandLine(lab.lab, {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "secret"})
         keys.ok("volume", "backup", "storage", "http://10.78.0.1:8333/backups")
