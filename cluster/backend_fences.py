@@ -49,7 +49,13 @@ class BackendFences:
             self.release(name)
 
     def hold(self, name: str, purposes: Mapping[Target, str]) -> None:
-        """Record an instance's targets. Old routes with the same purpose may lead to it."""
+        """Record an instance's targets. Old routes with the same purpose may lead to it.
+
+        An exited instance gives up its ports before it is removed, so the next agent can find it with fewer targets.
+        """
+        for target, purpose in self.state.held.get(name, {}).items():
+            if target not in purposes:
+                self._fence(target, purpose)
         self.state.held[name] = dict(purposes)
         for target, purpose in purposes.items():
             fence = self.state.fences.get(target)
@@ -58,11 +64,14 @@ class BackendFences:
 
     def release(self, name: str) -> None:
         """Fence the targets of an instance that has exited. Unknown names are ignored."""
+        for target, purpose in self.state.held.pop(name, {}).items():
+            self._fence(target, purpose)
+
+    def _fence(self, target: Target, purpose: str) -> None:
         state = self.state
-        for target, purpose in state.held.pop(name, {}).items():
-            if state.can_confirm or not isinstance(target, str):
-                state.version += 1
-                state.fences[target] = Fence(SEVERAL if target in state.fences else purpose, state.version)
+        if state.can_confirm or not isinstance(target, str):
+            state.version += 1
+            state.fences[target] = Fence(SEVERAL if target in state.fences else purpose, state.version)
 
     def reserved_ports(self) -> dict[tuple[str, int], str]:
         """Return the fenced ports with their purposes."""

@@ -29,6 +29,16 @@ def test_port_is_reserved_until_the_last_host_confirms():
     assert not fences.reserved_ports()
 
 
+def test_port_is_fenced_when_the_next_agent_finds_its_instance_without_it():
+    stored = FenceState(held={"1.0.1": {ADDRESS: "ana/shop", PORT: "ana/shop:80"}}, can_confirm=True)
+    fences = BackendFences(stored, containers=["1.0.1"])
+
+    fences.hold("1.0.1", {ADDRESS: "ana/shop"})
+
+    assert fences.reserved_ports() == {PORT: "ana/shop:80"}
+    assert fences.stale_addresses("n1") == []
+
+
 def test_response_to_an_earlier_request_lifts_no_later_fence():
     fences = after_reboot()
     version = fences.state.version
