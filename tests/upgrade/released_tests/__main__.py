@@ -22,7 +22,7 @@ from tests.upgrade.released_tests import expected, fixtures, results
 from tests.upgrade.released_tests.moved_names import MovedNames
 
 DEFAULT_TESTS = ("tests/end_to_end", "tests/fofoca")
-RELEASED_DIRECTORIES = ("tests", "docs", "examples")
+RELEASED_PATHS = ("tests", "docs", "examples", "README.md")
 """The tests run the programs of the manual and the examples, so those come from the release too."""
 PYTEST_CONFIG = "released.toml"
 INCOMPLETE = 2
@@ -38,11 +38,11 @@ def release_commit(text: str) -> str:
 
 def build_tree(tree: Path, commit: str) -> None:
     """Fill a directory with the release's tests, and with links to everything else in the working tree."""
-    present = released.git("ls-tree", "--name-only", commit, *RELEASED_DIRECTORIES).decode().split()
+    present = released.git("ls-tree", "--name-only", commit, *RELEASED_PATHS).decode().split()
     subprocess.run(["tar", "-x", "-C", tree], input=released.git("archive", commit, *present), check=True)
     (tree / PYTEST_CONFIG).write_bytes(released.git("show", f"{commit}:pyproject.toml"))
     for name in (".git", ".venv", *released.git("ls-tree", "--name-only", "HEAD").decode().split()):
-        if name not in RELEASED_DIRECTORIES:
+        if name not in RELEASED_PATHS:
             (tree / name).symlink_to(released.REPOSITORY / name)
     moved = MovedNames(commit)
     for path in (tree / "tests").rglob("*.py"):

@@ -30,6 +30,8 @@ _NEW_INTERFACE = "It lists the agent's own interfaces. A new one corrects MPI's 
 _NEW_ROUTES = "It looks up every current route in the release's manual, which lacks the new ones."
 _NEW_PAGES = "It depends on the wording or the internal markup of a console page that was redesigned."
 _NEW_REQUESTS = "It fakes the responses to the console's own requests, and this page now uses another route."
+_SAME_PID = "It expects the process ID 2. Jobs with equal IDs overwrote each other's files on a shared file system."
+_REWORDED = "It depends on the wording of a message."
 _CONSOLE = "end_to_end/test_console_in_browser.py"
 DIFFERENCES: dict[str, tuple[Difference, ...]] = {
     "ca3f6de": (
@@ -81,6 +83,40 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
             "end_to_end/slurm/test_unequal_hosts.py::test_tasks_use_all_cores_of_unequal_nodes",
             "n[1-3] 2(x2),4 2(x2),4",
             "The node list is now sorted, as in Slurm. Each node has the same number of tasks as before.",
+        ),
+    ),
+    "f9d69a1": (
+        Difference("end_to_end/slurm/test_reused_containers.py::test_operator_can_turn", r"'2\n2\n2\n2\n'", _SAME_PID),
+        Difference(
+            "end_to_end/test_lxc_images.py::test_image_program_is_pid_1", "'0', '0', '65535'] == ['2'", _SAME_PID
+        ),
+        Difference("end_to_end/test_lab.py::test_lab_up_refuses_second_lab", "To change its nodes", _REWORDED),
+        Difference("end_to_end/test_services.py::test_image_health_check_gates", "rolled back to version 1", _REWORDED),
+        Difference(
+            "end_to_end/slurm/test_host_users.py::test_root_cannot_submit_host_script",
+            "assert 0 == 2",
+            "It expects a lab to refuse its owner's script. The script now runs, as nobody.",
+        ),
+        Difference(
+            "end_to_end/test_task_ranges.py::test_range_task_has_same_environment",
+            r"assert '1\nA=b c",
+            "It compares two arrays of different sizes. In a lab without containers, a command now runs where a script "
+            "would instead of in `/`, so its environment includes that size.",
+        ),
+        Difference(
+            "end_to_end/test_python_client.py::test_map_can_return_exceptions",
+            "At index 5 diff: 1.0",
+            "It expects a call to fail because another call of its batch has crashed, which was a wrong result.",
+        ),
+        Difference(
+            "fofoca/test_dispatcher.py::test_calls_of_a_batch_do_not_share",
+            "batches_archive() takes",
+            "It builds the internal archive of a batch. tests/fofoca/test_batches.py checks the same rule.",
+        ),
+        Difference(
+            "fofoca/test_keyword_options.py::test_public_names_exist_and_are_documented",
+            "`ResultLost",
+            "It looks up every current name in the release's manual, which lacks the new ones.",
         ),
     ),
 }

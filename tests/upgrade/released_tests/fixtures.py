@@ -48,6 +48,13 @@ EDITS = {
             r"error: .*\n(?:\1: error: invalid partition specified: .*\n)?(?=",
         ),
     ),
+    "f9d69a1": (
+        Edit(
+            "tests/end_to_end/test_container_reuse.py",
+            'layer_usage, "LEFTOVER_BYTES_MAX"',
+            '"node.containers.runtime.lxc.filesystems.LEFTOVER_BYTES_MAX"',
+        ),
+    ),
 }
 
 
