@@ -161,8 +161,9 @@ def _delay_s(state: Snapshot, waiting: Job, job: Job, node: str) -> float | None
         if state.nodes(other) != {node} or len(other.tasks) > 1 or not state.outranks(other, waiting):
             return None
         start_unix_s = _earliest_start(state, other, node, _bookings(state, node) + planned)
-        # The conservative policy plans a job only beside those ahead of it, never after them.
-        planned.append(_booking(state, other, node, start_unix_s, math.inf))
+        # The conservative policy plans a job only beside those ahead of it, never before or after them.
+        if start_unix_s < math.inf:
+            planned.append(_booking(state, other, node, state.unix_s, math.inf))
     before = _shadow_time(state, waiting, {node: planned})
     after = _shadow_time(state, waiting, {node: [*planned, _booking(state, job, node, state.unix_s, -PLAN_ERROR_S)]})
     return after - before if before < math.inf else None
