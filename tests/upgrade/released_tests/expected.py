@@ -98,7 +98,8 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
             "It expects a lab to refuse its owner's script. The script now runs, as nobody.",
         ),
         Difference(
-            "end_to_end/test_task_ranges.py::test_range_task_has_same_environment",
+            "end_to_end/test_task_ranges.py::"
+            "test_range_task_has_same_environment_and_its_own_output_and_exit_code[process]",
             r"assert '1\nA=b c",
             "It compares two arrays of different sizes. In a lab without containers, a command now runs where a script "
             "would instead of in `/`, so its environment includes that size.",
