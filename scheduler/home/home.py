@@ -40,7 +40,7 @@ from scheduler.home.handover import Handovers
 from scheduler.home.intake import Intake
 from scheduler.home.job_ids import JobIds
 from scheduler.home.job_table import JobTable
-from scheduler.home.jobs import Job, check_range_count
+from scheduler.home.jobs import Job
 from scheduler.home.known_homes import UNAVAILABLE_REASONS, KnownHomes
 from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Phase, Transition, phase_of
@@ -64,6 +64,7 @@ from scheduler.home.unused_shapes import restored_shapes
 from scheduler.home.update_policy import permitted_update
 from scheduler.home.updates import JobUpdates
 from scheduler.home.usage import UsageCounters
+from scheduler.home.user_holds import check_range_count
 from scheduler.home.volume_moves import VolumeMoves
 from scheduler.model.errors import JobBusy, UnknownJob
 from scheduler.model.events import (

@@ -52,20 +52,6 @@ QUOTED_TASKS_MAX = 100
 """The number of failed tasks per job that retain several lines of their output. The others retain only the last."""
 
 
-TASK_RANGES_MAX = 5_000
-"""The maximum number of separate ranges of individually cancelled or held tasks per job."""
-
-
-def check_range_count(chosen: Ranges) -> Ranges:
-    """Return `chosen` unchanged. Raises OperationNotAllowed if it has too many ranges for a job's record."""
-    if len(chosen) > TASK_RANGES_MAX:
-        raise OperationNotAllowed(
-            f"Cannot track more than {TASK_RANGES_MAX:,} separate ranges of tasks for one job. "
-            "Select consecutive tasks, such as 0-24."
-        )
-    return chosen
-
-
 @dataclass(slots=True)
 class LedgerWait:
     """The delay of an instance's restart after an etcd outage. `until_s` can be extended up to `deadline_s`."""

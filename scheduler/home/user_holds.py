@@ -7,16 +7,28 @@ from __future__ import annotations
 
 from typing import Any
 
-from scheduler.home.jobs import Job, check_range_count
+from scheduler.home.jobs import Job
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.ranges import Ranges, intersect_ranges, subtract_ranges, union_ranges
 
+TASK_RANGES_MAX = 5_000
+"""The maximum number of separate ranges of individually cancelled or held tasks per job."""
 OWNER = "owner"
 OPERATOR = "operator"
 SPECIAL_EXIT = "special-exit"
 """An owner's hold that Slurm's commands show as SPECIAL_EXIT. Earlier releases treat it as OWNER."""
 RESTORED = "restored"
 """The hold on a `single` job whose ledger was restored from another host, which may still be running the job."""
+
+
+def check_range_count(chosen: Ranges) -> Ranges:
+    """Return `chosen` unchanged. Raises OperationNotAllowed if it has too many ranges for a job's record."""
+    if len(chosen) > TASK_RANGES_MAX:
+        raise OperationNotAllowed(
+            f"Cannot track more than {TASK_RANGES_MAX:,} separate ranges of tasks for one job. "
+            "Select consecutive tasks, such as 0-24."
+        )
+    return chosen
 
 
 def is_blocked(job: Job) -> bool:
