@@ -38,6 +38,7 @@ _DESTINATION_PORT = 3
 _ORIGINAL_FLAGS = 1
 _BY_PROTOCOL_AND_DESTINATION_PORT = 0b101000
 _REPLY_FLAGS = 2
+_BY_PROTOCOL = 0b1000
 _BY_SOURCE_AND_PROTOCOL = 0b1001
 
 Endpoint = tuple[str, int]
@@ -72,17 +73,23 @@ def translated_connections(backends: Collection[Endpoint]) -> list[Flow]:
 
 
 def _flows_to(backends: Collection[Endpoint], protocol: int = socket.IPPROTO_UDP) -> Iterator[Flow]:
-    for address in {address for address, _ in backends}:
-        packed = ip_address(address).packed
-        family, source_kind = (socket.AF_INET, _IPV4_SOURCE) if len(packed) == 4 else (socket.AF_INET6, _IPV6_SOURCE)
-        source = attribute(_IP | NESTED, attribute(source_kind, packed))
-        wanted = attribute(_REPLY | NESTED, source + _protocol(protocol)) + _filter(
-            _REPLY_FLAGS, _BY_SOURCE_AND_PROTOCOL
-        )
-        for flow in _flows(family, protocol, wanted):
-            backend_address, _ = flow.backend
-            if backend_address == address and (flow.backend in backends or (address, 0) in backends):
-                yield flow
+    addresses = {address for address, _ in backends}
+    ipv6_addresses = {address for address in addresses if ":" in address}
+    for address in addresses - ipv6_addresses:
+        source = attribute(_IP | NESTED, attribute(_IPV4_SOURCE, ip_address(address).packed))
+        wanted = attribute(_REPLY | NESTED, source + _protocol(protocol))
+        wanted += _filter(_REPLY_FLAGS, _BY_SOURCE_AND_PROTOCOL)
+        flows = _flows(socket.AF_INET, protocol, wanted)
+        yield from (flow for flow in flows if flow.backend[0] == address and _leads_to(flow, backends))
+    if ipv6_addresses:
+        # Some kernels, such as 6.18, invert a filter on an IPv6 address and return all the other flows.
+        wanted = attribute(_REPLY | NESTED, _protocol(protocol)) + _filter(_REPLY_FLAGS, _BY_PROTOCOL)
+        yield from (flow for flow in _flows(socket.AF_INET6, protocol, wanted) if _leads_to(flow, backends))
+
+
+def _leads_to(flow: Flow, backends: Collection[Endpoint]) -> bool:
+    address, _ = flow.backend
+    return flow.backend in backends or (address, 0) in backends
 
 
 def forget_misdirected(ports: Mapping[int, Collection[Endpoint]]) -> None:
