@@ -158,7 +158,7 @@ def test_progress_is_shown_on_terminal_and_interrupt_prints_partial_results(tmp_
         os.close(terminal)
     result = json.loads(out)
     assert b"of 30,000" in shown
-    assert running.returncode == 130
+    assert running.returncode == -signal.SIGINT  # A shell reports this as 130.
     assert not result["complete"]
     assert result["jobs"] + result["jobs_unfinished"] == 30_000
 
