@@ -2,7 +2,6 @@
 
 During an upgrade, the previous release reads what this one stores and sends. It rejects unknown fields in specs and
 settings, even at their defaults. Every encoding for a ledger or for another node must therefore use an `Encoder`.
-Readers apply `migrations.upgrade`, which reverses the conversion.
 """
 
 from __future__ import annotations
@@ -14,8 +13,6 @@ import msgspec
 from msgspec.structs import replace
 
 from scheduler.model.cluster_version import ActiveVersion
-from scheduler.model.job import JobSpec
-from scheduler.model.migrations import spec_for_previous_release
 
 T = TypeVar("T")
 
@@ -51,8 +48,6 @@ def _in_previous_form(value: Any) -> Any:
         return {key: _in_previous_form(element) for key, element in value.items()}
     if not isinstance(value, msgspec.Struct):
         return value
-    if isinstance(value, JobSpec):
-        value = spec_for_previous_release(value)
     changes = {name: _in_previous_form(getattr(value, name)) for name in _fields_with_strict_structs(kind)}
     # msgspec omits a field only if its value is the default object itself, and not if it is an equal copy.
     changes |= {name: default for name, default in _omitted_defaults(kind) if getattr(value, name) == default}

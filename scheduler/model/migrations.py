@@ -18,7 +18,7 @@ import msgspec
 from msgspec.structs import replace
 
 from scheduler.model.job import Constraint, JobSpec, Operator
-from scheduler.model.request_variables import with_sizing, without_sizing
+from scheduler.model.request_variables import with_sizing
 from scheduler.model.spec.files import ROOT_TARGET, USER_ID_MAX, Secret
 from scheduler.model.spec_converter import SpecConverter
 
@@ -180,11 +180,6 @@ def upgrade_spec(spec: JobSpec, is_service: bool) -> JobSpec:
         for migrate in migrations:
             spec = migrate(spec)
     return with_sizing(spec) if spec.sizing is None else spec  # Migration 9
-
-
-def spec_for_previous_release(spec: JobSpec) -> JobSpec:
-    """Reverse the migrations that the previous release lacks. `encoding.Encoder` calls this during an upgrade."""
-    return without_sizing(spec)
 
 
 def upgrade_constraint(constraint: Constraint) -> Constraint:

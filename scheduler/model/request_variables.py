@@ -1,8 +1,8 @@
 """Express a script's request as Slurm's variables, and convert the specs of releases that stored only those.
 
 Nodes derive the variables when they start a script. Releases up to 0.8 had no `sizing`: their clients computed the
-variables, and their agents read them from the job's environment. `with_sizing` and `without_sizing` convert between
-the two forms, and no other part of the scheduler reads these variables.
+variables, and their agents read them from the job's environment. `with_sizing` converts that form,
+and no other part of the scheduler reads these variables.
 """
 
 from __future__ import annotations
@@ -69,15 +69,6 @@ def with_sizing(spec: JobSpec) -> JobSpec:
         return spec if sizing is spec.sizing else replace(spec, sizing=sizing)
     remaining = tuple(variable for variable in spec.env if variable[0] not in derived)
     return replace(spec, sizing=sizing, env=_shared_like(spec.env, remaining))
-
-
-def without_sizing(spec: JobSpec) -> JobSpec:
-    """Return a spec in which variables replace `sizing`."""
-    if spec.sizing is None or spec.script is None:
-        return spec
-    env = {SUBMIT_DIR: spec.script.directory or "/", **dict(spec.env)}
-    env |= request_variables(spec.sizing, spec.request, spec.script.tasks)
-    return replace(spec, sizing=None, env=_shared_like(spec.env, tuple(sorted(env.items()))))
 
 
 def without_gpu_variables(env: Variables) -> Variables:

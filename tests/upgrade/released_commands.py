@@ -47,6 +47,7 @@ READING = {
     "node backup": {"node.backup": "from n1"},
     "node ls": {"": "n1"},
     "node members": {"": "n1"},
+    "node power": {"": ""},
     "node show": {"n1": "n1"},
     "operation logs": {"{operation}": ""},
     "operation ls": {"--json": "{operation}"},
@@ -77,6 +78,7 @@ READING = {
     "token ls": {"": "guest"},
     "token show": {"{token}": "guest"},
     "top": {"--once": "n1"},
+    "user history": {"shimoo": ""},
     "user ls": {"": "shimoo"},
     "user show": {"bob": "bob"},
     "user suspended": {"": "bob"},
@@ -112,7 +114,7 @@ READING = {
 """The arguments with which each command runs, and a part of its output. `full_cluster.fill` returns the fields."""
 
 CHANGING = {
-    "": "exec run submit salloc sbatch sbcast scancel srun",
+    "": "exec port-forward run submit salloc sbatch sbcast scancel srun",
     "cluster": "create enable-ha invite join recover uninvite",
     "compose": "build create down exec restart rm rollback run start stop up",
     "container": "attach copy create exec move restart restore rm snapshot start stop",
@@ -120,9 +122,9 @@ CHANGING = {
     "image": "build busybox create import prune pull restore rm",
     "ingress": "create rm set",
     "ingress certificate": "create rm",
-    "job": "cancel create exec hold pause release requeue rerun rm unpause update",
+    "job": "cancel create exec hold pause port-forward release requeue rerun rm unpause update",
     "key": "add rm use",
-    "node": "cordon drain reserve rm shutdown uncordon",
+    "node": "cordon drain reboot reserve rm shutdown sleep uncordon wake",
     "operation": "cancel",
     "registry": "allow create login rm",
     "schedule": "create pause resume rm run",
@@ -144,7 +146,7 @@ LOCAL = {
     "key": "create",
     "lab": "console create cut demo down exec heal kill logs ls rm show start up",
     "node": "check repair restore",
-    "sim": "compare gossip run site size sweep world",
+    "sim": "compare gossip overcommit run rush site size sweep world",
     "sim model": "lublin services",
     "slurm": "install",
 }

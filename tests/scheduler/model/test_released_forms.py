@@ -165,7 +165,7 @@ def test_options_that_the_previous_release_lacks_are_gated(code):
     script = "from scheduler.model.options import OPTIONS; print(*(option.field for option in OPTIONS))"
     known = set(output_of(code[PREVIOUS], script, b"").decode().split())
     ungated = {option.field for option in OPTIONS if option.since <= PREVIOUS}
-    assert {field for field in ungated if not field.startswith("sizing")} == known  # The encoder converts `sizing`.
+    assert ungated == known
 
 
 def test_health_check_of_an_image_keeps_the_bytes_that_its_digest_covers(code):

@@ -22,7 +22,7 @@ from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.encoding import Encoder
 from scheduler.model.environment import Base, base_of
 from scheduler.model.job import JobRecord, JobSpec
-from scheduler.model.request_variables import without_sizing
+from scheduler.model.request_variables import SUBMIT_DIR, request_variables
 from tests.node.slurm.submissions import submitted
 
 REQUESTS = [
@@ -33,12 +33,21 @@ REQUESTS = [
 ]  # fmt: skip
 
 
+def without_sizing(spec: JobSpec) -> JobSpec:
+    """Return a spec as releases up to 0.8 stored it."""
+    env = {SUBMIT_DIR: spec.script.directory or "/", **dict(spec.env)}
+    env |= request_variables(spec.sizing, spec.request, spec.script.tasks)
+    return msgspec.structs.replace(spec, sizing=None, env=tuple(sorted(env.items())))
+
+
 @pytest.mark.parametrize("options", REQUESTS)
 def test_row_of_cluster_version_8_has_variables_and_converts_back(options: str) -> None:
     spec = submitted(options)
     base = Base.create("ana", spec.env)
     record = JobRecord(1001, "ana", msgspec.structs.replace(spec, env=base.share(spec.env)), 0.0)
-    row = encode_job_row(record, Encoder(ActiveVersion(8)))
+    former = without_sizing(spec)
+    former = msgspec.structs.replace(former, env=base.share(former.env))
+    row = encode_job_row(msgspec.structs.replace(record, spec=former), Encoder(ActiveVersion()))
     assert b"sizing" not in row
     (restored,) = read_jobs({JOBS: {"1001": row}, ENVIRONMENTS: {base.key: base.encode()}})
     assert restored == record
