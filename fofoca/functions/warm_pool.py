@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 import os
+import pickle
 import threading
 import time
 from collections import Counter, deque
@@ -391,12 +392,17 @@ class WarmPool:
         return needs if len(needs) == len(call.needs) else None
 
     def _record_recipes(self, call: WarmCall, outcomes: list[Outcome], session: Session) -> None:
-        for position, outcome in enumerate(outcomes):
+        function, *batch = call.sections
+        end = pickle.loads(batch[1])[0] if len(batch) > 1 else 0  # noqa: S301 (see `warm_batch.py`)
+        for outcome in outcomes:
+            end += outcome.events.call_count
             self._has_large_values |= outcome.large is not None
             if outcome.large is None or call.attempts + 1 >= ATTEMPTS_MAX:
                 continue
             template = replace(call, future=Future(), receiver=None, needs=[], sources=[])  # type: ignore[arg-type]
-            recipe = Recipe(outcome.large, position, call.needs, partial(self._repeat, template))
+            if batch:
+                template.sections = [function, batch[0], pickle.dumps((end - 1, end))]
+            recipe = Recipe(outcome.large, 0, call.needs, partial(self._repeat, template))
             if recipe.depth < DEPTH_MAX:
                 outcome.large.recipe = recipe
             else:

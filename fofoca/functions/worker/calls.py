@@ -67,12 +67,14 @@ def _records(
     try:
         pickled = dump_value(values, CHUNK_BYTES)
     except Exception as failure:  # noqa: BLE001 (the client re-raises it)
-        if call_count > 1:
-            for value in values:
-                yield from _records([value], None, has_versions=False)
-            return
         pickled = dump_value([])
         error = failure
+    if call_count > 1 and (error is not None or isinstance(pickled, str)):  # A file belongs to exactly one call.
+        if isinstance(pickled, str):
+            os.unlink(path_of(pickled))
+        for value in values:
+            yield from _records([value], None, has_versions=False)
+        return
     work_directory.explain(error)
     exception, traceback_text = (b"", "") if error is None else describe(error)
     module_state.compare()
