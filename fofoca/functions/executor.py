@@ -213,7 +213,10 @@ class Executor(concurrent.futures.Executor):
         with self._lock:
             is_busy = not all(future.done() for future in reversed(self._unfinished))
         code = self._jobs.prepare(references, throttle=is_busy)
-        return self._submit(_Pickled(_name_of(fn), _key_of(fn), data, list(references.blobs), code), list(needs))
+        future = self._submit(_Pickled(_name_of(fn), _key_of(fn), data, list(references.blobs), code), list(needs))
+        for shuffle in references.shuffles:
+            future.add_done_callback(shuffle.mark_finished)
+        return future
 
     def _submit(self, call: _Pickled, needs: list[Future[Any]], **options: Any) -> Future[Any]:
         if options:

@@ -17,6 +17,7 @@ from weakref import WeakSet
 
 import cloudpickle
 
+from fofoca.functions.dask_shuffles import ShuffleDirectory
 from fofoca.functions.lost_state import assigned_variables, global_generators, warn_if_writable_map
 from fofoca.functions.objects import Blob
 
@@ -50,6 +51,7 @@ class References:
     generators: set[str] = field(default_factory=set)
     process_state: set[str] = field(default_factory=set)
     """Descriptions of the variables and caches that functions modify, and that are sent along with them."""
+    shuffles: list[ShuffleDirectory] = field(default_factory=list)
     is_put: bool = False
 
     def add(self, content: bytes | memoryview) -> str:
@@ -128,7 +130,7 @@ def reduce_cached(function: Any) -> Any:
 CACHED: Any = type(lru_cache(int))
 """The type of the functions that `functools.cache` and `lru_cache` return, which has no public name."""
 _BUFFERS = {bytes: "bytes", bytearray: "bytearray", pickle.PickleBuffer: "buffer"}
-_SPECIAL = frozenset({*_BUFFERS, Stored, Snapshot, _Indirect, type})
+_SPECIAL = frozenset({*_BUFFERS, Stored, Snapshot, _Indirect, ShuffleDirectory, type})
 
 
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -155,6 +157,9 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 return None
             references.modules.add(value.__module__)
             return "warning", f"{value.__module__}:{value.__name__}", 0
+        if isinstance(value, ShuffleDirectory):
+            references.shuffles.append(value)
+            return value.reference()
         if isinstance(value, _Indirect):
             return "pickle", value.name, 0
         if isinstance(value, Snapshot):
@@ -164,6 +169,9 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             references.blobs |= dict.fromkeys(value._blobs)
             references.modules |= value._modules
             return "stored", value._name, 0
+        return self._buffer_id(value, references)
+
+    def _buffer_id(self, value: Any, references: References) -> object:
         if id(value) not in self._large:
             view = memoryview(value)
             if view.nbytes < LARGE_BYTES or not view.contiguous or len(references.blobs) >= OBJECTS_MAX:
@@ -186,6 +194,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return reduce_cached(value)
         if isinstance(value, CodeType):
             return self._reduce_code(value)
+        if type(value).__module__ == "partd.file" and self._references is not None:
+            return type(value), (ShuffleDirectory(value.path),)
         reduced = super().reducer_override(value)
         if isinstance(value, type) and reduced is not NotImplemented:
             _sent_classes.add(value)

@@ -110,7 +110,7 @@ class Unpickler(pickle.Unpickler):
         except (ImportError, AttributeError):
             return type(name, (Warning,), {})
 
-    def persistent_load(self, reference: int | bytes | tuple[str, str, int]) -> object:
+    def persistent_load(self, reference: int | bytes | tuple[str, str, Any]) -> object:
         if isinstance(reference, int):
             if reference not in self._need_values:  # pickle does not memoize references.
                 self._need_values[reference] = _load_need(self._needs[reference])
@@ -120,6 +120,8 @@ class Unpickler(pickle.Unpickler):
         kind, name, identity = reference
         if kind == "warning":
             return self._warning_class(*name.split(":"))
+        if kind == "shuffle":
+            return _check_shuffle(name, *identity)
         if kind == "stored":
             return stored.get(name)
         with open(path_of(f"{OBJECTS}/{name}"), "rb") as file:
@@ -163,6 +165,22 @@ class ValueUnpickler(Unpickler):
 
             return define
         return target
+
+
+def _check_shuffle(path: str, own_marker: str, *markers: str) -> str:
+    """Return the directory of a Dask shuffle, if the earlier calls have used the same one. See `dask_shuffles.py`."""
+    directory = os.path.join(path, ".fofoca")
+    try:
+        os.makedirs(os.path.join(directory, own_marker), exist_ok=True)
+        is_shared = set(os.listdir(directory)).issuperset(markers)
+    except OSError:  # The directory belongs to another task's file system.
+        is_shared = False
+    if not is_shared:
+        raise RuntimeError(
+            f"Dask's disk shuffle would lose rows, because the tasks do not share the directory {path}. "
+            'Call dask.config.set({"dataframe.shuffle.method": "tasks"}) before you build the computation.'
+        )
+    return path
 
 
 def forget_classes() -> None:
