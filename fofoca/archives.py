@@ -1,6 +1,7 @@
 """Pack and extract the archives that carry a job's uploads and artifacts.
 
 An archive is an uncompressed tar stream without timestamps or owners, so equal files always have the same digest.
+Only the entries of `--sync` are exact, which means that they keep their modes and modification times.
 Memory use does not depend on the size of the files. Clients and agents both use this module. All functions block.
 """
 
@@ -15,11 +16,12 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
+from itertools import chain
 from pathlib import Path, PurePath
-from typing import IO, TYPE_CHECKING
+from typing import IO, TYPE_CHECKING, NamedTuple
 
 from fofoca.errors import ClientError
-from fofoca.sync_manifest import MANIFEST
+from fofoca.sync_manifest import MANIFEST, REPORT, link_target, permissions
 
 if TYPE_CHECKING:
     # The tar modules are imported on first use, because every agent loads this module and few handle archives.
@@ -31,6 +33,8 @@ ENTRIES_MAX = 1_000_000
 """The maximum number of files, directories and links in one archive."""
 _BLOCK_BYTES = 512
 _LINKS_MAX = 40
+_EXACT = "user.fofoca.exact"
+"""The extended attribute that marks an exact entry. It is not extracted."""
 _END = bytes(2 * _BLOCK_BYTES)
 _NO_FOLLOW = getattr(os, "O_NOFOLLOW", 0) | getattr(os, "O_NONBLOCK", 0)
 
@@ -50,7 +54,15 @@ class Archive:
     """Returns the content. Each call reads the files again."""
 
 
-def pack_path(path: str | os.PathLike[str], base: str | os.PathLike[str] = ".") -> Archive:
+class Entry(NamedTuple):
+    """A file, directory or link to pack. A file that has grown since `status` was read is packed as it was then."""
+
+    path: Path
+    status: os.stat_result
+    link: str = ""
+
+
+def pack_path(path: str | os.PathLike[str], base: str | os.PathLike[str] = ".", *, exact: bool = False) -> Archive:
     """Pack a file or directory for upload. A relative `path` starts at `base`.
 
     A path below `base` has the same relative path in the task. Any other path has only its last component. If `path`
@@ -60,7 +72,7 @@ def pack_path(path: str | os.PathLike[str], base: str | os.PathLike[str] = ".") 
     """
     source = Path(base, path)
     source.stat()  # reports a missing file under the name that the user gave
-    return _measure(partial(_pack, [(source.resolve(), upload_name(path, base))], skip_special=False))
+    return _measure(partial(_pack, [(source.resolve(), upload_name(path, base))], skip_special=False, exact=exact))
 
 
 def upload_name(path: str | os.PathLike[str], base: str | os.PathLike[str]) -> str:
@@ -70,9 +82,9 @@ def upload_name(path: str | os.PathLike[str], base: str | os.PathLike[str]) -> s
     return "/".join(normalized_path.parts) if is_below else os.path.basename(os.path.abspath(Path(base, path)))
 
 
-def pack_entries(directory: Path, names: Sequence[str]) -> Archive:
-    """Pack exactly these relative paths of a directory, without the content of the subdirectories among them."""
-    return _measure(partial(_pack, [(directory / name, name) for name in names], skip_special=True, recursive=False))
+def pack_entries(entries: Mapping[str, Entry]) -> Archive:
+    """Pack exact entries under these names, without the content of the directories among them."""
+    return _measure(lambda: _chunks(entries.items(), exact=True))
 
 
 def pack_selection(directory: Path, names: Sequence[str]) -> Archive:
@@ -82,13 +94,10 @@ def pack_selection(directory: Path, names: Sequence[str]) -> Archive:
 
 def pack_bytes(files: Mapping[str, bytes | memoryview]) -> Archive:
     """Pack files that exist only in memory, given as their content by relative path."""
-    import tarfile
 
     def chunks() -> Iterator[bytes]:
         for name, content in sorted(files.items()):
-            yield _header(name, tarfile.REGTYPE, 0o644, len(content))
-            yield from (bytes(content[start : start + CHUNK_BYTES]) for start in range(0, len(content), CHUNK_BYTES))
-            yield _padding(len(content))
+            yield from _memory_entry(name, content)
         yield _END
 
     return _measure(lambda: filter(None, chunks()))
@@ -140,15 +149,27 @@ def resolve_inside(directory: Path, name: str, seen_as: str) -> Path | None:
     return path
 
 
-def pack_matches(directory: Path, names: Iterable[str], seen_as: str) -> Iterator[bytes]:
+def pack_matches(
+    directory: Path, names: Iterable[str], seen_as: str, results: Iterable[str] = (), report: bytes = b""
+) -> Iterator[bytes]:
     """Yield an archive of paths that `find_matches` returned. Sockets, pipes and devices are omitted.
 
     A path that is itself a symbolic link is replaced with its target if `resolve_inside` finds it, because the target
     is deleted with `directory`. All other links stay links.
+
+    `results` and `report` come from `--sync`. A report makes the entries exact, and the results are then packed as they
+    are, without the content of the directories among them.
     """
-    ordered = sorted(names, key=lambda name: (name != MANIFEST, name))
+    ordered = sorted({*names, *(() if report else results)}, key=lambda name: (name != MANIFEST, name))
     roots = [(resolve_inside(directory, name, seen_as) or directory / name, name) for name in ordered]
-    yield from _pack(roots, skip_special=True)
+    seen = set[str]()
+    declared = _entries(roots, seen, skip_special=True)
+    others = (entry for name in results for entry in _entries([(directory / name, name)], seen, recursive=False))
+    entries = (
+        (name, entry._replace(link=link_target(entry.path, name, seen_as)) if entry.link and report else entry)
+        for name, entry in chain(declared, others)
+    )
+    yield from _chunks(entries, exact=bool(report), last=_memory_entry(REPORT, report) if report else ())
 
 
 def _measure(chunks: Callable[[], Iterator[bytes]]) -> Archive:
@@ -160,10 +181,17 @@ def _measure(chunks: Callable[[], Iterator[bytes]]) -> Archive:
     return Archive(DIGEST_PREFIX + checksum.hexdigest(), size_bytes, chunks)
 
 
-def _pack(roots: Sequence[tuple[Path, str]], *, skip_special: bool, recursive: bool = True) -> Iterator[bytes]:
-    """Yield an archive of (path, name) pairs and everything below them. Small pieces are joined into full chunks."""
+def _pack(roots: Sequence[tuple[Path, str]], *, skip_special: bool, exact: bool = False) -> Iterator[bytes]:
+    """Return an archive of (path, name) pairs and everything below them."""
+    return _chunks(_entries(roots, set(), skip_special=skip_special), exact=exact)
+
+
+def _chunks(entries: Iterable[tuple[str, Entry]], *, exact: bool, last: Iterable[bytes] = ()) -> Iterator[bytes]:
+    """Yield an archive of named entries, followed by the pieces in `last`. Small pieces are joined into full chunks."""
+    # Results are recognized by their first bytes, so the manifest must have no extended header.
+    pieces = (piece for name, entry in entries for piece in _pieces(name, entry, exact and name != MANIFEST))
     buffer = bytearray()
-    for piece in _entries(roots, skip_special, recursive):
+    for piece in chain(pieces, last):
         buffer += piece
         if len(buffer) >= CHUNK_BYTES:
             yield bytes(buffer)
@@ -171,11 +199,10 @@ def _pack(roots: Sequence[tuple[Path, str]], *, skip_special: bool, recursive: b
     yield bytes(buffer) + _END
 
 
-def _entries(roots: Sequence[tuple[Path, str]], skip_special: bool, recursive: bool) -> Iterator[bytes]:
-    import tarfile
-
+def _entries(
+    roots: Sequence[tuple[Path, str]], seen: set[str], *, skip_special: bool = True, recursive: bool = True
+) -> Iterator[tuple[str, Entry]]:
     pending = list(reversed(roots))
-    seen = set[str]()
     sources = {name: path for path, name in roots}
     while pending:
         path, name = pending.pop()
@@ -185,26 +212,29 @@ def _entries(roots: Sequence[tuple[Path, str]], skip_special: bool, recursive: b
         seen.add(name)
         if len(seen) > ENTRIES_MAX:
             raise ArchiveError(f"An archive can have at most {ENTRIES_MAX:,} files. Combine them with tar first.")
-        mode = path.lstat().st_mode
-        if stat.S_ISDIR(mode):
-            yield _header(name, tarfile.DIRTYPE, 0o755) if name else b""
-            children = sorted(os.listdir(path), reverse=True) if recursive else []
-            pending += [(path / child, f"{name}/{child}".removeprefix("/")) for child in children]
-        elif stat.S_ISLNK(mode):
-            yield _header(name, tarfile.SYMTYPE, 0o777, link=os.readlink(path))
-        elif stat.S_ISREG(mode):
-            yield from _file_entry(path, name)
+        status = path.lstat()
+        if stat.S_IFMT(status.st_mode) in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK):
+            yield name, Entry(path, status, os.readlink(path) if stat.S_ISLNK(status.st_mode) else "")
         elif not skip_special:
             raise ArchiveError(f"{path} is not a regular file, a directory or a symbolic link.")
+        if recursive and stat.S_ISDIR(status.st_mode):
+            children = sorted(os.listdir(path), reverse=True)
+            pending += [(path / child, f"{name}/{child}".removeprefix("/")) for child in children]
 
 
-def _file_entry(path: Path, name: str) -> Iterator[bytes]:
+def _pieces(name: str, entry: Entry, exact: bool) -> Iterator[bytes]:
     import tarfile
 
+    path, status, link = entry
+    if link:
+        yield _header(name, tarfile.SYMTYPE, 0o777, link=link)
+        return
+    if stat.S_ISDIR(status.st_mode):
+        yield _header(name, tarfile.DIRTYPE, 0o755, exact=status if exact else None) if name else b""
+        return
     with open(path, "rb", opener=lambda file, flags: os.open(file, flags | _NO_FOLLOW)) as file:
-        status = os.fstat(file.fileno())
         mode = 0o755 if status.st_mode & stat.S_IXUSR else 0o644
-        yield _header(name, tarfile.REGTYPE, mode, status.st_size)
+        yield _header(name, tarfile.REGTYPE, mode, status.st_size, exact=status if exact else None)
         remaining = status.st_size
         while remaining:
             chunk = file.read(min(remaining, CHUNK_BYTES))
@@ -215,7 +245,17 @@ def _file_entry(path: Path, name: str) -> Iterator[bytes]:
         yield _padding(status.st_size)
 
 
-def _header(name: str, kind: bytes, mode: int, size_bytes: int = 0, link: str = "") -> bytes:
+def _memory_entry(name: str, content: bytes | memoryview) -> Iterator[bytes]:
+    import tarfile
+
+    yield _header(name, tarfile.REGTYPE, 0o644, len(content))
+    yield from (bytes(content[start : start + CHUNK_BYTES]) for start in range(0, len(content), CHUNK_BYTES))
+    yield _padding(len(content))
+
+
+def _header(
+    name: str, kind: bytes, mode: int, size_bytes: int = 0, link: str = "", exact: os.stat_result | None = None
+) -> bytes:
     import tarfile
 
     entry = tarfile.TarInfo(name)
@@ -223,6 +263,11 @@ def _header(name: str, kind: bytes, mode: int, size_bytes: int = 0, link: str = 
     entry.mode = mode
     entry.size = size_bytes
     entry.linkname = link
+    if exact is not None:
+        seconds, fraction = divmod(abs(exact.st_mtime_ns), 10**9)
+        sign = "-" if exact.st_mtime_ns < 0 else ""
+        entry.pax_headers = {"mtime": f"{sign}{seconds}.{fraction:09}", f"SCHILY.xattr.{_EXACT}": "1"}
+        entry.mode = permissions(exact)
     return entry.tobuf(tarfile.PAX_FORMAT, "utf-8", "surrogateescape")
 
 
@@ -354,12 +399,13 @@ def extract(
 
     root = Path(directory)
     names = []
+    directories = []
     root.mkdir(parents=True, exist_ok=True)
     with _members(chunks, digest) as members:
         for name, member in members:
             parts = (*_safe_parts(below), *_safe_parts(name))
             if member.kind is EntryKind.DIRECTORY:
-                _make_directories(root, parts, owner)
+                directories.append((_make_directories(root, parts, owner), member.mode, _exact_time(member)))
                 continue
             if not parts:
                 raise ArchiveError("The archive has a file without a name.")
@@ -367,7 +413,21 @@ def extract(
             _write_entry(parent / parts[-1], member, owner)
             if owner is None:
                 names.append("/".join(parts))
+    for path, mode, modified_ns in directories:
+        if modified_ns is not None and path != root:
+            _set_exact(path, mode | stat.S_IRWXU, modified_ns)
     return names
+
+
+def _exact_time(member: ArchiveMember) -> int | None:
+    """Return the modification time of an exact entry, within the range that system calls accept."""
+    return max(-(1 << 62), min(member.mtime_ns, 1 << 62)) if _EXACT.encode() in member.xattrs else None
+
+
+def _set_exact(path: Path, mode: int, modified_ns: int) -> None:
+    if not path.is_symlink():
+        path.chmod(mode & 0o777)
+        os.utime(path, ns=(modified_ns, modified_ns))
 
 
 def _safe_parts(name: str) -> tuple[str, ...]:
@@ -395,6 +455,8 @@ def _write_entry(path: Path, member: ArchiveMember, owner: tuple[int, int] | Non
     with temporary_beside(str(path)) as temporary:
         create(member, temporary, mode=mode)
         _set_owner(Path(temporary), owner, mode & 0o755)
+        if (modified_ns := _exact_time(member)) is not None:
+            _set_exact(Path(temporary), member.mode, modified_ns)
         os.replace(temporary, path)
 
 

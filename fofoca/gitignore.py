@@ -1,4 +1,4 @@
-"""Match paths against .gitignore files, without needing Git."""
+"""Match paths against ignore files. Only the tracked files and the global settings need Git itself."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ import codecs
 import fnmatch
 import os
 import re
+import shutil
+import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -23,18 +25,42 @@ class Rule(NamedTuple):
     is_anchored: bool
     is_negated: bool
     only_directories: bool
+    text: str
+    """The line without its `!`."""
+
+
+def ancestry(directory: Path) -> list[Path]:
+    """Return the directories from the top of an absolute directory's Git repository down to it, or only itself."""
+    ancestors = [directory, *directory.parents]
+    top = next((path for path in ancestors if os.path.exists(path / ".git")), directory)
+    return ancestors[ancestors.index(top) :: -1]
 
 
 def inherited_rules(directory: Path) -> list[Rule]:
     """Return the rules that an absolute directory gets from its Git repository, if it is in one."""
-    ancestors = [directory, *directory.parents]
-    root = next((path for path in ancestors if os.path.exists(path / ".git")), None)
-    if root is None:
-        return []
-    rules = read_rules(root, ".git/info/exclude")
-    for parent in reversed(ancestors[1 : ancestors.index(root) + 1]):
-        rules += read_rules(parent)
-    return rules
+    directories = ancestry(directory)
+    rules = read_rules(directories[0], ".git/info/exclude")
+    return rules + [rule for parent in directories[:-1] for rule in read_rules(parent)]
+
+
+def global_rules(directory: Path) -> list[Rule]:
+    """Return the rules of the user's global ignore file, if the directory is in a Git repository."""
+    top = ancestry(directory)[0]
+    default = os.path.join(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "git", "ignore")
+    return read_rules(top, _git(directory, "config", "--path", "--default", default, "core.excludesFile").strip())
+
+
+def tracked_files(directory: Path) -> list[str]:
+    """Return the relative paths that Git tracks below a directory."""
+    return _git(directory, "ls-files", "-z", "--recurse-submodules").split("\0")[:-1]
+
+
+def _git(directory: Path, *arguments: str) -> str:
+    """Return the output of Git. It is empty outside a repository, and if Git is missing or refuses the repository."""
+    program = shutil.which("git")
+    if program is None or not os.path.exists(ancestry(directory)[0] / ".git"):
+        return ""
+    return os.fsdecode(subprocess.run([program, *arguments], cwd=directory, capture_output=True, check=False).stdout)
 
 
 def read_rules(directory: Path, name: str = ".gitignore") -> list[Rule]:
@@ -58,7 +84,8 @@ def read_rules(directory: Path, name: str = ".gitignore") -> list[Rule]:
         if parts[-1] == "**":  # It matches the content of a directory, but not the directory itself.
             parts[-1:] = ["**", "*"] if "/" in path else ["*"]
         segments = tuple(None if part == "**" else _compile(part) for part in parts)
-        rules.append(Rule(len(directory.parts), segments, "/" in path, pattern[0] == "!", pattern[-1] == "/"))
+        flags = ("/" in path, pattern[0] == "!", pattern[-1] == "/")
+        rules.append(Rule(len(directory.parts), segments, *flags, pattern.removeprefix("!")))
     return rules
 
 
@@ -70,20 +97,42 @@ def _compile(segment: str) -> re.Pattern[str]:
     return re.compile(fnmatch.translate(segment))
 
 
-def is_ignored(rules: Sequence[Rule], path: Path, *, is_directory: bool) -> bool:
-    """Return whether the last rule that matches an absolute path excludes it."""
-    parts = path.parts
+def last_match(rules: Sequence[Rule], path: Path, *, is_directory: bool) -> Rule | None:
+    """Return the rule that decides about an absolute path, if there is one."""
     for rule in reversed(rules):
-        if rule.only_directories and not is_directory:
-            continue
-        if _matches(rule, parts[rule.depth :] if rule.is_anchored else parts[-1:]):
-            return not rule.is_negated
-    return False
+        parts = path.parts[rule.depth :] if rule.is_anchored else path.parts[-1:]
+        if (is_directory or not rule.only_directories) and _matches(rule.segments, parts):
+            return rule
+    return None
 
 
-def _matches(rule: Rule, parts: Sequence[str]) -> bool:
+def may_include_below(rules: Sequence[Rule], directory: Path) -> bool:
+    """Return whether a negated rule names a path below an absolute directory."""
+    return any(
+        _matches(rule.segments[:count], directory.parts[rule.depth :])
+        for rule in rules
+        if rule.is_negated
+        for count in range(1, len(rule.segments))
+    )
+
+
+def escape(name: str) -> str:
+    return re.sub(r"[\\*?\[]| $", r"\\\g<0>", name)
+
+
+def rebased(rule: Rule, root: Path, path: Path) -> str:
+    """Return a pattern for an ignore file in `root` that matches `path`, and if possible all that `rule` matches."""
+    prefix = "".join(f"/{escape(part)}" for part in path.parts[len(root.parts) : rule.depth])
+    if rule.is_anchored and rule.depth < len(root.parts):
+        return f"/{escape(path.relative_to(root).as_posix())}"
+    if not prefix:
+        return rule.text
+    return f"{prefix}/{rule.text.removeprefix('/')}" if rule.is_anchored else f"{prefix}/**/{rule.text}"
+
+
+def _matches(segments: Sequence[re.Pattern[str] | None], parts: Sequence[str]) -> bool:
     positions = {0}
-    for segment in rule.segments:
+    for segment in segments:
         if segment is None:
             positions = set(range(min(positions), len(parts) + 1))
         else:

@@ -9,33 +9,42 @@ from __future__ import annotations
 import json
 import os
 import shlex
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+import stat
+import time
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import cache, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from fofoca import gitignore
-from fofoca.archives import ArchiveError, pack_bytes, pack_entries, read_files, upload_name
+from fofoca.archives import ArchiveError, Entry, pack_bytes, pack_entries, pack_path, read_files, upload_name
 from fofoca.command_words import named_paths
-from fofoca.errors import ClientError
-from fofoca.files import Progress, Warn, fetch, upload, upload_archive
-from fofoca.sync_cache import SentArchive, SyncCache
-from fofoca.sync_manifest import DIRECTORY, MANIFEST, fingerprint, walk
+from fofoca.errors import ApiProblem, ClientError
+from fofoca.files import Progress, Warn, fetch, upload_archive
+from fofoca.sync_cache import SentArchive, SyncCache, version_of
+from fofoca.sync_manifest import (
+    DIRECTORY,
+    INHERITED,
+    MANIFEST,
+    OMITTED,
+    REPORT,
+    checksum,
+    content_of,
+    fingerprint,
+    parents_of,
+    walk,
+)
+from fofoca.sync_selection import RULES_FILE, DirectoryTooLarge, Selection, abbreviate
 from fofoca.transport.agents import Agents
 
-BYTES_MAX = 1 << 30
-FILES_MAX = 100_000
 REUSED_ARCHIVES_MAX = 24
 NEW_ARCHIVES = 8
 """New files are split into about this many archives, because deleting a file makes its archive useless."""
 ARCHIVE_BYTES_MIN = 1 << 20
-NAMED_MAX = 3
+DEPENDENCIES_MAX = 1000
+"""The number of a job's dependencies whose directories are looked up."""
 
-Listing = dict[str, os.stat_result]
-
-
-class DirectoryTooLarge(ArchiveError):
-    """A directory exceeds BYTES_MAX or FILES_MAX."""
+Listing = dict[str, Entry]
 
 
 class Copy(NamedTuple):
@@ -68,19 +77,71 @@ def with_directory(
     Raises DirectoryTooLarge before any transfer, and ClientError if a file cannot be read or stored.
     """
     root = Path(directory).resolve()
-    if agents.get_cluster_version().json()["active"] < 9:
-        raise ClientError("--sync needs cluster version 9. Until the upgrade is complete, use --upload and --artifact.")
+    is_exact = _keeps_attributes(agents)
     commands = (job.get("argv") or job.get("script", {}).get("arguments", ()) for job in jobs)
     named = list(dict.fromkeys(path for command in commands for path in named_paths(command, root, outside=True)))
     uploads = {path: "" for job in jobs for path in job.get("files", {}).get("uploads", ())}
-    copy, manifest = _make_copy(agents, Copy(str(root), named, is_automatic, uploads, []), warn, progress)
+    copy, manifest = _make_copy(agents, Copy(str(root), named, is_automatic, uploads, []), warn, progress, is_exact)
     bodies = []
     for job in jobs:
         files = dict(job.get("files", {}))
         files["uploads"] = [*(copy.uploads[path] for path in files.get("uploads", ())), *copy.archives, manifest]
         files["artifacts"] = [*files.get("artifacts", ()), MANIFEST]
+        if inputs := inherited_inputs(agents, job, root, warn, can_inherit=is_exact):
+            files["inputs"] = [*files.get("inputs", ()), *inputs]
         bodies.append({**job, "files": files})
     return bodies
+
+
+def _keeps_attributes(agents: Agents) -> bool:
+    version = agents.get_cluster_version().json()["active"]
+    if version < 9:
+        raise ClientError("--sync needs cluster version 9. Until the upgrade is complete, use --upload and --artifact.")
+    return version >= 10
+
+
+def inherited_inputs(
+    agents: Agents, body: Mapping[str, Any], root: Path, warn: Warn, *, can_inherit: bool
+) -> list[dict[str, Any]]:
+    """Return the inputs that give a job's copy the results of its dependencies. Warn about those that it cannot get.
+
+    `can_inherit` is false for a job that runs in the directory itself.
+    """
+    queueing = body.get("queueing", {})
+    dependencies = queueing.get("after", ())
+    read_copy = cache(partial(_read_copy, agents))
+    inputs = []
+    missed = [str(dependency["job"]) for dependency in dependencies[DEPENDENCIES_MAX:] if can_inherit]
+    for dependency in dependencies[:DEPENDENCIES_MAX]:
+        try:
+            other = agents.get_job(dependency["job"], count=1).json()
+        except ApiProblem:  # The submission reports an unknown job.
+            continue
+        copy = read_copy(other["asked"]["sync_manifest"]) if "sync_manifest" in other["asked"] else None
+        is_active = other["state"] in ("pending", "running")
+        directory = copy.directory if copy else can_inherit and is_active and other["asked"].get("directory")
+        if not directory or not (root.is_relative_to(directory) or Path(directory).is_relative_to(root)):
+            continue
+        waits = dependency["kind"] == "afterok" and dependency.get("task") is None and not queueing.get("after_any")
+        if can_inherit and waits and copy and directory == str(root):
+            inputs.append({"job": dependency["job"], "directory": INHERITED})
+        else:
+            missed.append(str(dependency["job"]))
+    if missed:
+        warn(
+            f"the job gets no results of job {abbreviate(missed)} that are not in this directory yet. To pass them "
+            "on, submit both jobs here with --sync, and use afterok"
+        )
+    return inputs
+
+
+def _read_copy(agents: Agents, manifest: str) -> Copy | None:
+    """Return the description in a manifest, or None if it has expired or another kind of client has made it."""
+    try:
+        entries = json.loads(read_files(fetch(agents, manifest), manifest)[MANIFEST])
+        return Copy(*json.loads(entries[MANIFEST]))
+    except (KeyError, TypeError, ValueError, ApiProblem):
+        return None
 
 
 def copy_again(agents: Agents, manifest: str, warn: Warn, progress: Progress | None = None) -> dict[str, list[str]]:
@@ -88,138 +149,154 @@ def copy_again(agents: Agents, manifest: str, warn: Warn, progress: Progress | N
 
     Returns the replacements for each of that job's uploads, or none if the job has a copy of another directory.
     """
-    try:
-        entries = json.loads(read_files(fetch(agents, manifest), manifest)[MANIFEST])
-        old = Copy(*json.loads(entries[MANIFEST]))
-    except (KeyError, TypeError, ValueError):  # Another client has made the manifest. The node warns about the copy.
+    old = _read_copy(agents, manifest)
+    if old is None:  # The node warns about the old copy.
         return {}
     if old.directory != str(Path.cwd()):
         warn(f"the job was submitted in {old.directory}. Fetch its new results there with `fofoca job download`")
         return {}
-    new, new_manifest = _make_copy(agents, old, warn, progress)
+    new, new_manifest = _make_copy(agents, old, warn, progress, _keeps_attributes(agents))
     replacements = {digest: list[str]() for digest in old.archives}
     replacements |= {digest: [new.uploads[path]] for path, digest in old.uploads.items()}
     return replacements | {manifest: [*new.archives, new_manifest]}
 
 
-def _make_copy(agents: Agents, copy: Copy, warn: Warn, progress: Progress | None) -> tuple[Copy, str]:
+class Snapshot:
+    """Detects a change to the files of a copy much faster than an upload would."""
+
+    def __init__(self, root: Path, uploads: Iterable[str]) -> None:
+        self._paths = [root, *root.glob(".*ignore")]
+        self._version = ""
+        with suppress(OSError, DirectoryTooLarge):  # The upload reports these errors.
+            began_ns = time.time_ns()
+            selection = Selection(root, SyncCache(root).results)
+            selection.add_directory(())
+            self._paths += [entry.path for entry in selection.entries.values()]
+            self._paths += [path for upload in uploads for path in _tree((root / upload).resolve())]
+            self._version = version_of([path.lstat() for path in self._paths], began_ns)
+
+    def is_current(self) -> bool:
+        try:
+            return "" != self._version == version_of([path.lstat() for path in self._paths])
+        except OSError:
+            return False
+
+
+def _tree(source: Path) -> list[Path]:
+    return [source, *(Path(top, name) for top, directories, files in os.walk(source) for name in directories + files)]
+
+
+def _make_copy(agents: Agents, copy: Copy, warn: Warn, progress: Progress | None, is_exact: bool) -> tuple[Copy, str]:
     """Upload the files of a copy. Return its description with the current digests, and the digest of its manifest."""
     root = Path(copy.directory)
+    known = SyncCache(root)
+    known.results = {name: value for name, value in known.results.items() if os.path.lexists(root / name)}
     try:
-        uploaded = {name: value for path in copy.uploads for name, value in _upload_fingerprints(path, root)}
-        listing = _select(root, copy.named, uploaded, warn, copy.is_automatic)
-        archives, fingerprints = _send(agents, root, listing, progress)
+        uploaded = {name: entry for path in copy.uploads for name, entry in _upload_entries(path, root)}
+        listing = _select(root, copy, uploaded, known, warn)
+        fingerprints = {name: _fingerprint(known, name, entry) for name, entry in (uploaded | listing).items()}
+        archives = _send(agents, listing, fingerprints, known, progress)
+        digests = {path: _upload(agents, path, root, known, progress) for path in copy.uploads}
     except OSError as error:
         raise ArchiveError(f"Cannot upload {error.filename or root}: {error.strerror}.") from None
-    digests = dict(zip(copy.uploads, upload(agents, copy.uploads, progress, root), strict=True))
+    known.save()
     copy = copy._replace(uploads=digests, archives=archives)
-    manifest = json.dumps({**fingerprints, **uploaded, MANIFEST: json.dumps(copy)}, sort_keys=True).encode()
+    if is_exact:
+        fingerprints[REPORT] = ""
+    else:
+        warn("until the cluster's upgrade is complete, the copy can lose modes and modification times")
+        fingerprints = {name: content_of(value) for name, value in fingerprints.items()}
+    omitted = {name: OMITTED + value for name, value in known.results.items()}
+    implied = {parent: DIRECTORY for name in uploaded for parent in parents_of(name)}
+    manifest = json.dumps({**omitted, **implied, **fingerprints, MANIFEST: json.dumps(copy)}, sort_keys=True).encode()
     return copy, upload_archive(agents, pack_bytes({MANIFEST: manifest}))
 
 
-def _upload_fingerprints(path: str, root: Path) -> Iterator[tuple[str, str]]:
-    """Yield the name in the task and the fingerprint of each file of a separate upload, which is not a result."""
+def _fingerprint(known: SyncCache, name: str, entry: Entry) -> str:
+    path, status, link = entry
+    if link:
+        return f"l:{link}"
+    if not stat.S_ISREG(status.st_mode):
+        return fingerprint(path, status)
+    return fingerprint(path, status, known.hash_of(name, [status], partial(checksum, path, status.st_size)))
+
+
+def _upload_entries(path: str, root: Path) -> Iterator[tuple[str, Entry]]:
+    """Yield each file of a separate upload, which is not a result, with its name in the task."""
+    if not path:
+        raise ArchiveError("Cannot upload an empty path. Use '.' for the current directory.")
     source = (root / path).resolve(strict=True)
     top = upload_name(path, root)
-    yield top, fingerprint(source)
+    if top:
+        yield top, Entry(source, source.stat())
     if source.is_dir():
-        for name, _ in walk(source):
-            yield f"{top}/{name}".removeprefix("/"), fingerprint(source / name)
+        for name, status in walk(source):
+            yield f"{top}/{name}".removeprefix("/"), Entry(source / name, status)
 
 
-def _select(root: Path, named: Sequence[str], uploaded: Mapping[str, str], warn: Warn, is_automatic: bool) -> Listing:
-    """Return the files to send, and warn about the named paths that the task will not find."""
-    named = [path for path in named if path not in uploaded]
-    listing = _list_automatic(root, named, uploaded, warn) if is_automatic else _list_directory(root, uploaded)
-    # An upload below a link needs a real directory in the link's place.
-    for parent in {str(parent) for name in uploaded for parent in Path(name).parents}:
-        if (root / parent).is_symlink():
-            listing.pop(parent, None)
-    for path in named:
-        target = os.path.relpath(os.path.realpath(root / path), root)
-        advice = f"To send it, add `--upload {shlex.quote(path)}`"
-        if path.startswith("../"):
-            name = shlex.quote(upload_name(path, root))
-            warn(f"{path} is outside the directory that the job gets. {advice}, and write {name} in the command")
-        elif target.startswith("../"):
-            warn(f"{path} is not sent, because a link leads outside the directory. {advice}")
-        elif (root / path).is_file() and not (target in listing or target in uploaded):
-            warn(f"{path} is not sent, because it is ignored. {advice}")
-    return listing
+def _upload(agents: Agents, path: str, root: Path, known: SyncCache, progress: Progress | None) -> str:
+    """Send a separate upload, and return its digest. It is not read if it is unchanged and the cluster has it."""
+    pack = cache(partial(pack_path, path, root, exact=True))
+    statuses = [file.lstat() for file in _tree((root / path).resolve())]
+    digest = known.hash_of(f"/{path}", statuses, lambda: pack().digest)
+    if agents.find_missing_files({"digests": [digest]}).json()["digests"]:
+        return upload_archive(agents, pack(), progress, path)
+    return digest
 
 
-def _list_automatic(root: Path, named: Sequence[str], uploaded: Mapping[str, str], warn: Warn) -> Listing:
-    listing = {}
-    reason = "it is a home or root directory" if root in (Path.home(), Path(root.anchor)) else ""
-    if not reason:
-        try:
-            listing = _list_directory(root, uploaded)
-        except DirectoryTooLarge:
-            reason = "it is too large"
+def _select(root: Path, copy: Copy, uploaded: Listing, known: SyncCache, warn: Warn) -> Listing:
+    """Return the files to send, and warn about the paths that the task will not find."""
+    named = [path for path in copy.named if path not in uploaded]
+    selection = Selection(root, known.results)
+    reason = "it is a home or root directory" if copy.is_automatic and root in (Path.home(), Path(root.anchor)) else ""
+    try:
+        if not reason:
+            selection.add_directory(uploaded)
+    except DirectoryTooLarge:
+        if not copy.is_automatic:
+            raise
+        selection = Selection(root, ())
+        reason = "it is too large"
     if reason:
         warn(f"the job gets only the files that its command names, and no copy of {root}, because {reason}")
+    for path in named if copy.is_automatic else ():
+        is_missing = path not in selection.entries and (root / path).is_file()
+        if is_missing and (root / path).parent.resolve() == (root / path).parent:
+            selection.add_file(path)
+    selection.check_size()
+    # An upload below a link needs a real directory in the link's place.
+    for parent in {parent for name in uploaded for parent in parents_of(name)}:
+        selection.remove_link(parent)
     for path in named:
-        if (root / path).is_file() and (root / path).parent.resolve() == (root / path).parent:
-            listing[path] = (root / path).lstat()
-    _check_size(root, listing)
-    return listing
+        if path.startswith("../"):
+            advice = f"add `--upload {shlex.quote(path)}`, and write {shlex.quote(upload_name(path, root))}"
+            warn(f"{path} is outside the directory that the job gets. To send it, {advice} in the command")
+    for text in selection.warnings():
+        warn(text)
+    return selection.entries
 
 
-def _list_directory(root: Path, uploaded: Mapping[str, str]) -> Listing:
-    rules = {root: [*gitignore.inherited_rules(root), *gitignore.read_rules(root)]}
-
-    def is_wanted(path: Path, is_directory: bool) -> bool:
-        if gitignore.is_ignored(rules[path.parent], path, is_directory=is_directory):
-            return False
-        if is_directory:
-            rules[path] = [*rules[path.parent], *gitignore.read_rules(path)]
-        # A virtual environment works only at its own path.
-        return not (is_directory and (path / "pyvenv.cfg").exists())
-
-    listing = {}
-    for name, status in walk(root, is_wanted):
-        if name not in uploaded:
-            listing[name] = status
-        if len(listing) > FILES_MAX:
-            break
-    _check_size(root, listing)
-    return listing
-
-
-def _check_size(root: Path, listing: Listing) -> None:
-    has_too_many = len(listing) > FILES_MAX
-    weights = defaultdict[str, int](int)
-    for name, status in listing.items():
-        weights[name.partition("/")[0]] += 1 if has_too_many else status.st_size
-    if not has_too_many and sum(weights.values()) <= BYTES_MAX:
-        return
-    limit = f"{FILES_MAX:,} files" if has_too_many else f"{BYTES_MAX >> 30} GiB"
-    largest = ", ".join(sorted(weights, key=lambda name: -weights[name])[:NAMED_MAX])
-    raise DirectoryTooLarge(
-        f"Cannot send {root}: it exceeds the limit of {limit}. Its largest entries are {largest}. "
-        "List what the job does not need in .gitignore, and send large data separately with --upload."
-    )
-
-
-def _send(agents: Agents, root: Path, listing: Listing, progress: Progress | None) -> tuple[list[str], dict[str, str]]:
-    """Upload the files that the cluster lacks. Return the digests of all archives in order, and the fingerprints."""
-    current = {name: fingerprint(root / name) for name in listing}
-    cache = SyncCache(root)
-    archives = _reusable(agents, cache.archives, current)
+def _send(
+    agents: Agents, listing: Listing, fingerprints: Mapping[str, str], known: SyncCache, progress: Progress | None
+) -> list[str]:
+    """Upload the files that the cluster lacks, and return the digests of all archives in order."""
+    current = {name: fingerprints[name] for name in sorted(listing)}
+    archives = _reusable(agents, known.archives, current)
     provided = {name: value for archive in archives for name, value in archive.files.items()}
-    for names in _groups({name: listing[name] for name in sorted(current) if provided.get(name) != current[name]}):
-        archive = pack_entries(root, names)
-        for name in names:
-            if current[name] != DIRECTORY and (root / name).lstat().st_ctime_ns != listing[name].st_ctime_ns:
-                raise ArchiveError(f"{name} changed while it was being read. Try again, or list it in .gitignore.")
-        upload_archive(agents, archive, progress, names[0])
+    for group in _groups({name: listing[name] for name, value in current.items() if provided.get(name) != value}):
+        # The last archive that has a directory determines its mode and time.
+        names = sorted({*group, *(parent for name in group for parent in parents_of(name))})
+        archive = pack_entries({name: listing[name] for name in names})
+        for name in group:
+            path, status, _ = listing[name]
+            is_touched = stat.S_ISREG(status.st_mode) and version_of([path.lstat()]) != version_of([status])
+            if is_touched and fingerprint(path, status) != current[name]:  # A log may have grown.
+                raise ArchiveError(f"{name} changed while it was being read. Try again, or list it in {RULES_FILE}.")
+        upload_archive(agents, archive, progress, group[0])
         archives = [earlier for earlier in archives if earlier.digest != archive.digest]
         archives.append(SentArchive(archive.digest, archive.size_bytes, {name: current[name] for name in names}))
-    cache.archives = archives
-    # New results may replace ignored results of earlier jobs, unless the user has edited those.
-    cache.results = {name: value for name, value in cache.results.items() if os.path.lexists(root / name)}
-    cache.save()
-    return [archive.digest for archive in archives], cache.results | current
+    known.archives = archives
+    return [archive.digest for archive in archives]
 
 
 def _reusable(agents: Agents, archives: Sequence[SentArchive], current: Mapping[str, str]) -> list[SentArchive]:
@@ -228,7 +305,7 @@ def _reusable(agents: Agents, archives: Sequence[SentArchive], current: Mapping[
         archive
         for archive in archives
         if all(current.get(name, "")[:1] == value[:1] for name, value in archive.files.items())
-        and any(current[name] == value for name, value in archive.files.items())
+        and any(current[name] == value and value[0] != DIRECTORY for name, value in archive.files.items())
     ]
     if not candidates:
         return []
@@ -240,10 +317,10 @@ def _reusable(agents: Agents, archives: Sequence[SentArchive], current: Mapping[
 
 def _groups(listing: Listing) -> Iterator[list[str]]:
     """Split files into the contents of at most 2 * NEW_ARCHIVES + 1 archives. A large file gets its own."""
-    bytes_max = max(ARCHIVE_BYTES_MIN, sum(status.st_size for status in listing.values()) // NEW_ARCHIVES)
+    bytes_max = max(ARCHIVE_BYTES_MIN, sum(entry.status.st_size for entry in listing.values()) // NEW_ARCHIVES)
     names: list[str] = []
     size_bytes = 0
-    for name, status in listing.items():
+    for name, (_, status, _) in listing.items():
         if names and size_bytes + status.st_size > bytes_max:
             yield names
             names = []

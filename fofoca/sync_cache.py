@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 import os
 import tempfile
+import time
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
+
+TICK_NS = 30_000_000
+COARSE_TICK_NS = 2_000_000_000
+"""The longest times for which a file system with and without fractions of seconds assigns the same timestamp."""
 
 
 class SentArchive(NamedTuple):
@@ -19,23 +26,50 @@ class SentArchive(NamedTuple):
     files: dict[str, str]
 
 
+def version_of(statuses: Sequence[os.stat_result], read_ns: float = math.inf) -> str:
+    """Return a text that changes whenever one of these files does. `read_ns` is a time before their status was read.
+
+    Returns "" if a file had just changed then, because another change in the same clock tick would leave no trace.
+    """
+    versions = []
+    for status in statuses:
+        changed_ns = max(status.st_mtime_ns, status.st_ctime_ns)
+        if changed_ns + (TICK_NS if changed_ns % 10**9 else COARSE_TICK_NS) > read_ns:
+            return ""
+        versions.append(f"{status.st_ino}:{status.st_size}:{status.st_mtime_ns}:{status.st_ctime_ns}")
+    return " ".join(versions)
+
+
 class SyncCache:
-    """The archives that were sent from a directory, and the fingerprints of the results that arrived in it."""
+    """The archives that were sent from a directory, the results that arrived in it, and the hashes of its files."""
 
     def __init__(self, directory: Path) -> None:
         root = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
         self._path = Path(root, "fofoca", "sync", hashlib.sha256(os.fsencode(directory)).hexdigest()[:32])
+        self._opened_ns = time.time_ns()
+        self._used_hashes: dict[str, list[str]] = {}
         try:
             stored = json.loads(self._path.read_bytes())
             self.archives = [SentArchive(*archive) for archive in stored["archives"]]
             self.results: dict[str, str] = dict(stored["results"])
+            self._hashes: dict[str, list[str]] = dict(stored.get("hashes", {}))
         except (OSError, ValueError, TypeError, KeyError):
             self.archives = []
             self.results = {}
+            self._hashes = {}
+
+    def hash_of(self, key: str, statuses: Sequence[os.stat_result], compute: Callable[[], str]) -> str:
+        """Return the stored hash of some files, or `compute()` if they may have changed."""
+        version = version_of(statuses, self._opened_ns)
+        stored = self._hashes.get(key, [])
+        value = stored[-1] if version and stored[:1] == [version] else compute()
+        self._used_hashes[key] = [version, value]
+        return value
 
     def save(self) -> None:
+        stored = {"archives": self.archives, "results": self.results, "hashes": self._used_hashes or self._hashes}
         with suppress(OSError):  # The cache is only an optimization.
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with tempfile.NamedTemporaryFile("w", dir=self._path.parent, delete=False) as file:
-                json.dump({"archives": self.archives, "results": self.results}, file)
+                file.write(json.dumps(stored))
             os.replace(file.name, self._path)

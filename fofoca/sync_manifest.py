@@ -9,14 +9,27 @@ from __future__ import annotations
 import json
 import os
 import stat
-from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
+from collections.abc import Iterator, Sequence
+from pathlib import Path, PurePath
 
 MANIFEST = ".fofoca-sync"
 MANIFEST_BYTES_MAX = 64 << 20
+REPORT = ".fofoca-report"
+"""The file that accompanies the results if the manifest has this key. The results then have their modes and times.
+
+It maps each path that came from other jobs to its fingerprints there, and each of the three notes to its paths.
+Several values are separated by NUL.
+"""
+DELETED = "/deleted"
+HARD_LINKED = "/hard-linked"
+CONTESTED = "/contested"
+OMITTED = "o"
+"""The prefix of the fingerprint of an earlier result that the job does not receive."""
 DIRECTORY = "d"
-"""The fingerprint of every directory."""
-_NEVER_SYNCED = (".git", "__pycache__", ".fofoca")
+INHERITED = ".fofoca-inherited"
+"""The subdirectory of an input whose results are only merged into the copy."""
+NEVER_RETURNED = (".git", "__pycache__", ".fofoca")
+_CHUNK_BYTES = 1 << 20
 
 
 def manifest_digest(uploads: Sequence[str], artifacts: Sequence[str]) -> str:
@@ -24,52 +37,86 @@ def manifest_digest(uploads: Sequence[str], artifacts: Sequence[str]) -> str:
     return uploads[-1] if uploads and MANIFEST in artifacts else ""
 
 
-def walk(
-    directory: Path, is_wanted: Callable[[Path, bool], bool] = lambda _path, _is_directory: True
-) -> Iterator[tuple[str, os.stat_result]]:
-    """Yield the relative path and status of each file, link and directory. Links are not followed.
+def is_transferable(name: str, status: os.stat_result) -> bool:
+    """Return whether a directory's entry is a file, link or directory that Fofoca does not use itself."""
+    return stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK) and not name.startswith(".fofoca-")
 
-    `is_wanted` receives a path and whether it is a directory. It is called for a directory before its content.
-    """
+
+def walk(directory: Path) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield the relative path and status of each possible result, parents first. Links are not followed."""
     pending = [""]
     while pending:
         parent = pending.pop()
         for name in sorted(os.listdir(directory / parent)):
-            path = directory / parent / name
-            status = path.lstat()
-            is_directory = stat.S_ISDIR(status.st_mode)
-            is_special = not (is_directory or stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode))
-            if is_special or name in _NEVER_SYNCED or name.startswith(".fofoca-") or not is_wanted(path, is_directory):
-                continue
-            yield parent + name, status
-            if is_directory:
-                pending.append(f"{parent}{name}/")
+            status = os.lstat(f"{directory}/{parent}{name}")
+            if name not in NEVER_RETURNED and is_transferable(name, status):
+                yield parent + name, status
+                if stat.S_ISDIR(status.st_mode):
+                    pending.append(f"{parent}{name}/")
 
 
-def fingerprint(path: Path) -> str:
-    """Return a text that identifies a path's type and content, or "" if it does not exist.
+def parents_of(name: str) -> Iterator[str]:
+    while name := name.rpartition("/")[0]:
+        yield name
 
-    Its first letter is the type. A file's fingerprint is `f:SIZE:EXECUTABLE:HASH`.
+
+def link_target(path: Path, name: str, root: str | Path) -> str:
+    """Return the target of the link `name`. An absolute target below `root` becomes relative, to work in a copy."""
+    target = os.readlink(path)
+    if root and PurePath(target).is_relative_to(root):
+        return os.path.relpath(target, PurePath(root, name).parent)
+    return target
+
+
+def permissions(status: os.stat_result) -> int:
+    """Return the mode that a copy keeps. An agent without root must be able to fill and remove each directory."""
+    return status.st_mode & 0o777 | (stat.S_IRWXU if stat.S_ISDIR(status.st_mode) else 0)
+
+
+def stamp(status: os.stat_result) -> str:
+    """Return the end of the fingerprint of a file or directory."""
+    return f":{permissions(status):o}:{status.st_mtime_ns}"
+
+
+def checksum(path: Path, size_bytes: int) -> str:
+    """Return the hash of the start of a file, which can grow meanwhile."""
+    import hashlib  # Every submission loads this module, and few compare files.
+
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        while chunk := file.read(min(size_bytes, _CHUNK_BYTES)):
+            digest.update(chunk)
+            size_bytes -= len(chunk)
+    return digest.hexdigest()[:32]
+
+
+def fingerprint(path: Path, status: os.stat_result | None = None, known_checksum: str = "") -> str:
+    """Return a text that identifies a path's type, content, mode and time, or "" if it does not exist.
+
+    It is `f:SIZE:EXECUTABLE:HASH:MODE:TIME`, `d:MODE:TIME` or `l:TARGET`. Release 0.9 omits MODE and TIME.
     """
-    if not os.path.lexists(path):
+    if status is None and not os.path.lexists(path):
         return ""
-    status = path.lstat()
+    status = status or path.lstat()
     if stat.S_ISLNK(status.st_mode):
         return f"l:{os.readlink(path)}"
     if not stat.S_ISREG(status.st_mode):
-        return DIRECTORY if stat.S_ISDIR(status.st_mode) else "special"
-    import hashlib  # Every submission loads this module, and few compare files.
-
-    with path.open("rb") as file:
-        checksum = hashlib.file_digest(file, "sha256").hexdigest()[:32]
-    return f"f:{status.st_size}:{int(bool(status.st_mode & stat.S_IXUSR))}:{checksum}"
+        return DIRECTORY + stamp(status) if stat.S_ISDIR(status.st_mode) else "special"
+    hashed = known_checksum or checksum(path, status.st_size)
+    return f"f:{status.st_size}:{int(bool(status.st_mode & stat.S_IXUSR))}:{hashed}{stamp(status)}"
 
 
-def read_manifest(directory: Path) -> dict[str, str]:
-    """Return the fingerprints in a directory's manifest. A task can damage it, and then there are none."""
-    path = directory / MANIFEST
-    status = path.lstat()
-    if not stat.S_ISREG(status.st_mode) or status.st_size > MANIFEST_BYTES_MAX:
+def content_of(value: str) -> str:
+    """Return a fingerprint without its mode and time."""
+    if value.startswith(DIRECTORY):
+        return DIRECTORY
+    return ":".join(value.split(":")[:4]) if value.startswith("f:") else value
+
+
+def read_manifest(directory: Path, name: str = MANIFEST) -> dict[str, str]:
+    """Return a directory's manifest or report. A task can damage or delete it, and then it is empty."""
+    path = directory / name
+    if path.is_symlink() or not path.is_file() or path.stat().st_size > MANIFEST_BYTES_MAX:
         return {}
     try:
         manifest = json.loads(path.read_bytes())
@@ -80,23 +127,9 @@ def read_manifest(directory: Path) -> dict[str, str]:
     return {name: value for name, value in manifest.items() if isinstance(value, str)}
 
 
-def changed_files(directory: Path, written: Path, bytes_max: int) -> list[str]:
-    """Return the files and links in a finished task's work directory that differ from its manifest.
+def read_report(directory: Path) -> dict[str, list[str]]:
+    return {name: values.split("\0") for name, values in read_manifest(directory, REPORT).items() if values}
 
-    `written` has at least the files that the task has written to. After `bytes_max` bytes have been compared, all
-    further files of it count as changed.
-    """
-    if not os.path.lexists(directory / MANIFEST):  # The client recognizes the results by it.
-        (directory / MANIFEST).touch(exist_ok=False)
-    manifest = read_manifest(directory)
-    changed = []
-    for name, status in walk(directory):
-        before = manifest.get(name, "")
-        if stat.S_ISDIR(status.st_mode) or (before and not os.path.lexists(written / name)):
-            continue
-        if before.startswith(("l:", f"f:{status.st_size}:")):
-            bytes_max -= status.st_size
-            if bytes_max >= 0 and fingerprint(directory / name) == before:
-                continue
-        changed.append(name)
-    return changed
+
+def encode_report(report: dict[str, list[str]]) -> bytes:
+    return json.dumps({name: "\0".join(dict.fromkeys(values)) for name, values in report.items()}).encode()

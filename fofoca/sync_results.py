@@ -2,92 +2,229 @@
 
 from __future__ import annotations
 
+import itertools
 import os
+import shutil
 import stat
+import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
 from fofoca.archives import ArchiveError
+from fofoca.local_process import current_umask
 from fofoca.sync_cache import SyncCache
-from fofoca.sync_manifest import DIRECTORY, fingerprint, read_manifest, walk
+from fofoca.sync_manifest import (
+    CONTESTED,
+    DELETED,
+    DIRECTORY,
+    HARD_LINKED,
+    OMITTED,
+    REPORT,
+    content_of,
+    fingerprint,
+    link_target,
+    parents_of,
+    read_manifest,
+    read_report,
+    stamp,
+    walk,
+)
+from fofoca.sync_selection import abbreviate, followed, project_rules
+from fofoca.tar.extraction import temporary_beside
 
-NAMED_MAX = 3
+CLOCK_SKEW_MAX_NS = 900 * 10**9
+"""A result that is less far in the future comes from a node with a fast clock. It would look newer than later edits."""
+BUILD_FILES = ("Makefile", "makefile", "GNUmakefile", "Snakefile")
+NOTES = {
+    DELETED: "the job deleted or renamed these paths, but they stay here until you delete them",
+    HARD_LINKED: "these hard links arrive as separate files",
+    CONTESTED: "several tasks that the job depends on wrote these files, and it received only one version",
+}
 
 
 def merge_results(staged: Mapping[str, Path], directory: Path, job_id: int, warn: Callable[[str], None]) -> list[Path]:
     """Move the extracted results of tasks into a directory, and return their paths. Raises OSError.
 
     `staged` has each task's files by its label, which is "" for the only task of a job. A result that would replace
-    a changed local file, or that differs between tasks, is moved to fofoca-ID/LABEL instead.
+    a changed local file, or that differs between tasks, is moved to fofoca-ID/LABEL instead. An earlier result that
+    the job did not receive is moved to fofoca-ID-old before it is replaced.
     """
-    versions, originals = _fingerprints(staged)
-    cache = SyncCache(directory.resolve())
-    aside = directory / f"fofoca-{job_id}"
-    paths = []
-    shared = []
-    conflicts = defaultdict[str, list[str]](list)
-    for name, by_task in sorted(versions.items()):
-        label, value = next(iter(by_task.items()))
-        if len(set(by_task.values())) > 1:
-            conflicts["differ between tasks"].append(name)
-        elif _move(staged[label], directory, name, replaceable=(value, originals[name])):
-            if len(by_task) > 1:
-                shared.append(name)
-            cache.results[name] = value
-            paths.append(directory / name)
-            continue
-        elif originals[name]:
-            conflicts["would replace files that have changed here"].append(name)
-        else:
-            conflicts["would replace ignored or new files, which the job did not receive"].append(name)
+    merge = _Merge(staged, directory, job_id)
+    try:
+        return merge.run()
+    finally:
+        merge.cache.save()
+        for text in merge.warnings():
+            warn(text)
+
+
+class _Merge:
+    def __init__(self, staged: Mapping[str, Path], directory: Path, job_id: int) -> None:
+        self._staged = staged
+        self._directory = directory
+        self._root = directory.resolve()
+        self._aside = f"fofoca-{job_id}"
+        self._rules = project_rules(self._root)
+        self.cache = SyncCache(self._root)
+        self._manifest: dict[str, str] = {}
+        self._report = defaultdict[str, list[str]](list)
+        self._versions = defaultdict[str, dict[str, str]](dict)
+        """The fingerprints of each result by task."""
+        self._messages = defaultdict[str, list[str]](list)
+        """The paths that each warning names."""
+        self._umask = current_umask()
+        self._began_ns = time.time_ns()
+        for label, source in staged.items():
+            self._manifest = self._manifest or read_manifest(source)
+            for name, values in read_report(source).items():
+                self._report[name] += values
+            for name, status in walk(source):
+                self._versions[name][label] = fingerprint(source / name, status)
+        self._is_exact = REPORT in self._manifest
+
+    def run(self) -> list[Path]:
+        paths = []
+        directories = {}
+        for name, by_task in sorted(self._versions.items()):
+            files = {label: value for label, value in by_task.items() if not value.startswith(DIRECTORY)}
+            if len(files) == len(by_task):
+                paths += self._merge_file(name, files)
+                continue
+            status = (self._staged[next(label for label in by_task if label not in files)] / name).lstat()
+            path = self._local_path(name)
+            existing = fingerprint(path) if path else "blocked"
+            if path is None or content_of(existing) not in ("", DIRECTORY):
+                self._messages["the job made these directories, which are files or links here"].append(name)
+            else:
+                directories[name] = (path, status, path.stat() if existing else None)
+                path.mkdir(exist_ok=True)
+            paths += self._set_aside(name, files, "differ between tasks")
+        if self._is_exact:
+            for name, (path, status, before) in reversed(directories.items()):
+                self._set_attributes(path, name, status, before)
+        return paths
+
+    def _merge_file(self, name: str, by_task: dict[str, str]) -> list[Path]:
+        original = self._manifest.get(name, "")
+        # A task that has only touched a file does not compete with one that has written to it.
+        written = {label: value for label, value in by_task.items() if content_of(value) != content_of(original)}
+        if len(set(map(content_of, written.values()))) > 1:
+            return self._set_aside(name, written, "differ between tasks")
+        label, value = next(iter((written or by_task).items()))
+        source = self._staged[label] / name
+        path = self._local_path(name)
+        existing = self._content(path, name) if path else DIRECTORY
+        if not written and existing != content_of(value):
+            return []
+        is_earlier_result = original.startswith(OMITTED) and existing == original.removeprefix(OMITTED)
+        replaceable = ("", content_of(value), content_of(original), *self._report.get(name, ()))
+        if path is None or existing == DIRECTORY:
+            return self._set_aside(name, written, "would replace a directory, or are below a link or a file")
+        if existing not in replaceable and not is_earlier_result:
+            if original:
+                return self._set_aside(name, written, "would replace files that have changed here")
+            return self._set_aside(name, written, "would replace ignored or new files, which the job did not receive")
+        status = source.lstat()
+        before = path.lstat() if existing.startswith("f:") else None
+        if existing not in replaceable:
+            self._keep_old(name, path)
+        if existing != content_of(value):
+            _move(source, path)
+        if not stat.S_ISLNK(status.st_mode):
+            self._set_attributes(path, name, status, before)
+        if len(written) > 1:
+            self._messages["each task had its own copy of these equal results, and only one was kept"].append(name)
+        if written:
+            self.cache.results[name] = content_of(value)
+        return [self._directory / name]
+
+    def _content(self, path: Path, name: str) -> str:
+        return f"l:{link_target(path, name, self._root)}" if path.is_symlink() else content_of(fingerprint(path))
+
+    def _local_path(self, name: str) -> Path | None:
+        """Return the path of a result, or None if a parent is no directory. Only included links are followed."""
+        for parent in parents_of(name):
+            path = followed(self._rules, self._root, self._root / parent)
+            if path.is_symlink() or not path.is_dir():
+                return None
+        return followed(self._rules, self._root, self._root / name)
+
+    def _set_attributes(self, path: Path, name: str, status: os.stat_result, before: os.stat_result | None) -> None:
+        """Give a result its mode and time from the task. `before` is the status of the path that it replaces."""
+        original = self._manifest.get(name, "")
+        is_directory = stat.S_ISDIR(status.st_mode)
+        mode = stat.S_IMODE(status.st_mode)
+        is_received = self._is_exact and original.startswith(("f:", "d:"))
+        is_mode_chosen = original.split(":")[-2] != f"{mode:o}" if is_received else mode not in (0o644, 0o755)
+        if not (is_mode_chosen and self._is_exact):
+            mode = (0o777 if mode & stat.S_IXUSR else 0o666) & ~self._umask  # A task has its own umask.
+            if before is not None:
+                is_same_kind = not (before.st_mode ^ mode) & stat.S_IXUSR or is_received or is_directory
+                mode = stat.S_IMODE(before.st_mode) if is_same_kind else before.st_mode & 0o666 | mode & 0o111
+        modified_ns = status.st_mtime_ns
+        if is_directory and before is not None and not original.endswith(stamp(before)):
+            modified_ns = max(modified_ns, before.st_mtime_ns)
+        if self._began_ns < modified_ns < self._began_ns + CLOCK_SKEW_MAX_NS:
+            modified_ns = self._began_ns
+        try:
+            if stat.S_IMODE(path.stat().st_mode) != mode:
+                path.chmod(mode | (path.stat().st_mode & stat.S_ISGID if is_directory else 0))
+            os.utime(path, ns=(modified_ns, modified_ns))
+        except OSError as error:
+            self._messages[f"cannot set the mode and time of these results ({error.strerror})"].append(name)
+
+    def _set_aside(self, name: str, by_task: Mapping[str, str], reason: str) -> list[Path]:
+        paths = []
         for label, value in by_task.items():
-            target = f"{aside.name}/{label}/{name}" if label else f"{aside.name}/{name}"
-            if not _move(staged[label], directory, name, replaceable=(value,), target=target):
-                raise ArchiveError(f"Cannot write {directory / target} without losing data. Use another directory.")
-            paths.append(directory / target)
-    cache.save()
-    for reason, names in conflicts.items():
-        warn(f"these results are in {aside}, because they {reason}: {_abbreviate(names)}")
-    if shared:
-        warn(f"each task had its own copy of these equal results, and only one was kept: {_abbreviate(shared)}")
-    if conflicts and not os.path.lexists(aside / ".gitignore"):
-        (aside / ".gitignore").write_text("*\n")  # Later jobs do not need these files.
-    return paths
+            path = self._spare_path(self._aside, f"{label}/{name}" if label else name)
+            if content_of(fingerprint(path)) not in ("", content_of(value)):
+                raise ArchiveError(f"Cannot write {path} without losing data. Use another directory.")
+            os.replace(self._staged[label] / name, path)
+            paths.append(path)
+        if paths:
+            self._messages[f"these results are in {self._directory / self._aside}, because they {reason}"].append(name)
+        return paths
+
+    def _keep_old(self, name: str, path: Path) -> None:
+        top = f"{self._aside}-old"
+        first = self._spare_path(top, name)
+        candidates = itertools.chain([first], (Path(f"{first}.{number}") for number in itertools.count(2)))
+        shutil.move(path, next(candidate for candidate in candidates if not os.path.lexists(candidate)))
+        text = f"the job replaced these files without having received them. Their old content is in {top}"
+        self._messages[text].append(name)
+
+    def _spare_path(self, top: str, name: str) -> Path:
+        """Create the parents of a path in a directory that Git and later jobs ignore, and return the path."""
+        for parent in reversed(list(parents_of(f"{top}/{name}"))):
+            if (self._directory / parent).is_symlink():
+                raise ArchiveError(f"Cannot write to {self._directory / parent}: it is a link. Use another directory.")
+            (self._directory / parent).mkdir(exist_ok=True)
+        if not os.path.lexists(self._directory / top / ".gitignore") and name != ".gitignore":
+            (self._directory / top / ".gitignore").write_text("*\n")
+        return self._directory / top / name
+
+    def warnings(self) -> Iterator[str]:
+        deleted = set(self._report[DELETED]) - self._versions.keys()
+        outermost = (name for name in sorted(deleted) if deleted.isdisjoint(parents_of(name)))
+        self._report[DELETED] = [name for name in outermost if os.path.lexists(self._root / name)]
+        messages = {text: list(dict.fromkeys(self._report[note])) for note, text in NOTES.items()} | self._messages
+        if self._is_exact and self._versions and not self._manifest.keys().isdisjoint(BUILD_FILES):
+            text = "these files changed after the submission. Touch them, or make will consider the results up to date"
+            messages[text] = list(self._edited_sources())
+        return (f"{text}: {abbreviate(names)}" for text, names in messages.items() if names)
+
+    def _edited_sources(self) -> Iterator[str]:
+        for name, original in self._manifest.items():
+            if not original.startswith("f:") or name in self.cache.results or name.endswith((".out", ".log")):
+                continue
+            path = self._root / name
+            if name not in self._versions and path.is_file() and not original.endswith(f":{path.stat().st_mtime_ns}"):
+                yield name
 
 
-def _fingerprints(staged: Mapping[str, Path]) -> tuple[dict[str, dict[str, str]], dict[str, str]]:
-    """Return the fingerprints of each result by task, and the fingerprint of the file that the tasks received."""
-    versions = defaultdict[str, dict[str, str]](dict)
-    originals = {}
-    for label, source in staged.items():
-        manifest = read_manifest(source)
-        for name, _ in walk(source):
-            if (value := fingerprint(source / name)) != DIRECTORY:
-                versions[name][label] = value
-                originals[name] = manifest.get(name, "")
-    return versions, originals
-
-
-def _abbreviate(names: Sequence[str]) -> str:
-    others = f" and {len(names) - NAMED_MAX} more" if len(names) > NAMED_MAX else ""
-    return ", ".join(names[:NAMED_MAX]) + others
-
-
-def _move(source: Path, directory: Path, name: str, replaceable: Sequence[str], target: str = "") -> bool:
-    """Move a file, unless its target has a fingerprint that is not `replaceable` or is below a link or a file."""
-    relative = Path(target or name)
-    for parent in reversed(relative.parents[:-1]):
-        if os.path.lexists(directory / parent) and not stat.S_ISDIR((directory / parent).lstat().st_mode):
-            return False
-        (directory / parent).mkdir(exist_ok=True)
-    path = directory / relative
-    existing = fingerprint(path)
-    if existing == DIRECTORY or (existing and existing not in replaceable):
-        return False
-    if existing != replaceable[0]:
-        if existing.startswith("f:") and not (source / name).is_symlink():
-            executable = (source / name).stat().st_mode & 0o111
-            (source / name).chmod(path.stat().st_mode & 0o666 | executable)  # A private file stays private.
-        os.replace(source / name, path)
-    return True
+def _move(source: Path, target: Path) -> None:
+    """Replace a file atomically, also on another file system."""
+    with temporary_beside(str(target)) as temporary:
+        shutil.move(source, temporary)
+        os.replace(temporary, target)

@@ -87,6 +87,7 @@ REAL_PATHS = (
     "end_to_end/test_files_and_workflows.py",
     "end_to_end/test_job_reuse.py",
     "end_to_end/test_task_ranges.py",
+    "end_to_end/test_twin_directories.py",
     # Slurm
     "node/command_support/test_command_server.py::test_command_is_not_repeated",
     "node/command_support/test_command_server.py::test_launcher_sends_nothing",

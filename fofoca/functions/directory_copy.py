@@ -6,11 +6,15 @@ import os
 import threading
 import time
 from collections.abc import Mapping
+from pathlib import Path
 from typing import Any
 
 from fofoca import files
 from fofoca.client import Client
-from fofoca.functions.upload_changes import CHECK_TIME_FRACTION_MAX
+from fofoca.sync import Snapshot
+
+REUSE_S = 60.0
+"""How long an unchanged copy is used without checking that the cluster still has it."""
 
 
 class DirectoryCopy:
@@ -23,15 +27,18 @@ class DirectoryCopy:
         self._lock = threading.RLock()
         self._uploads: list[str] = []
         self._valid_until = 0.0
+        self._snapshot: Snapshot | None = None
 
     def refresh(self, *, throttle: bool) -> None:
-        """Upload the changed files. With `throttle`, a loop of calls spends only a part of its time on that."""
+        """Upload the changed files. With `throttle`, a loop of calls only checks the status of each file."""
         with self._lock:
-            began = time.monotonic()
-            if not throttle or began >= self._valid_until:
-                body = self._client._run(self._client._operations.upload(self._body, self._path, sync=True))
-                self._uploads = body["files"]["uploads"]
-                self._valid_until = began + (time.monotonic() - began) / CHECK_TIME_FRACTION_MAX
+            if throttle and time.monotonic() < self._valid_until and self._snapshot and self._snapshot.is_current():
+                return
+            snapshot = Snapshot(Path(self._path), self._body.get("files", {}).get("uploads", ()))
+            body = self._client._run(self._client._operations.upload(self._body, self._path, sync=True))
+            self._uploads = body["files"]["uploads"]
+            self._snapshot = snapshot
+            self._valid_until = time.monotonic() + REUSE_S
 
     def uploads(self) -> list[str]:
         """Return the digests of the copy, which must be a job's last uploads. It has the files of finished calls."""

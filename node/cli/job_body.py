@@ -112,6 +112,10 @@ def send(request: Callable[[dict[str, Any]], Response], body: dict[str, Any]) ->
         response = send_with_sizing(request, body)
     artifacts = (job.get("files", {}).get("artifacts", ()) for job in submitter.jobs_of(body))
     click.get_current_context().meta[SYNCED] = any(MANIFEST in paths for paths in artifacts)
+    if not is_synced() and "submitter" in body and body.get("queueing", {}).get("after"):
+        from fofoca.sync import inherited_inputs
+
+        inherited_inputs(connect.agents(), body, Path.cwd(), print_warning, can_inherit=False)  # It only warns.
     return response
 
 

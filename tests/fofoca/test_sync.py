@@ -3,16 +3,22 @@
 import json
 import os
 import random
+import re
 import shutil
 import subprocess
+import time
 from pathlib import Path
 
 import pytest
 
 from fofoca import sync
 from fofoca.command_words import named_paths, programs
-from fofoca.sync_manifest import MANIFEST, changed_files, fingerprint, walk
+from fofoca.sync_cache import TICK_NS, SyncCache, version_of
+from fofoca.sync_manifest import MANIFEST, REPORT, fingerprint, walk
 from fofoca.sync_results import merge_results
+from fofoca.sync_selection import BYTES_MAX, DirectoryTooLarge, Selection
+from node.containers.allocations.directory_copies import changed_files
+from tests.waiting import next_clock_tick
 
 PATTERNS = r"""*.log !keep.log /a a/ a/b **/b a/** a/**/x !a !b/ b/* !*/ ? [ax] [^a] \#x #x x\  *.[[:alpha:]]og ** /*"""
 NAMES = ("x", "keep.log", "y.log", "#x", "x ")
@@ -30,8 +36,14 @@ def write(root: Path, files: dict[str, str]) -> Path:
     return root
 
 
-def selected(root: Path) -> set[str]:
-    return {name for name in sync._list_directory(root, {}) if not (root / name).is_dir()}
+def select(root: Path, results=()) -> Selection:
+    selection = Selection(root, results)
+    selection.add_directory(())
+    return selection
+
+
+def selected(root: Path, results=()) -> set[str]:
+    return {name for name in select(root, results).entries if not (root / name).is_dir()}
 
 
 @pytest.mark.skipif(not shutil.which("git"), reason="needs git")
@@ -46,6 +58,57 @@ def test_selection_equals_gits(tmp_path):
         write(root, rules)
         listing = subprocess.check_output([*git, "ls-files", "-zo", "--exclude-standard"], cwd=root, text=True)
         assert selected(root) == set(listing.split("\0")[:-1]), rules
+        advised = re.findall("`(.*?)`", "".join(select(root).warnings()))
+        write(root, {".fofocaignore": "\n".join(advised)})
+        assert selected(root) >= {name for name, _ in walk(root) if (root / name).is_file()} - {".fofocaignore"}, rules
+        (root / ".fofocaignore").unlink()
+
+
+def test_tracked_files_are_sent_and_globally_ignored_ones_are_named(tmp_path, monkeypatch):
+    monkeypatch.setenv("GIT_CONFIG_GLOBAL", "/dev/null")
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(write(tmp_path / "config", {"git/ignore": ".env\n*.csv"})))
+    root = write(tmp_path / "p", {".gitignore": "data/", ".env": "", "data/a/small.csv": "", "data/large": ""})
+    subprocess.run("git init -q && git add -f data/a", shell=True, cwd=root, check=True)
+    assert selected(root) == {".gitignore", ".env", "data/a/small.csv"}
+    omitted, private = select(root).warnings()
+    assert omitted.startswith("the copy omits data/large.")
+    assert private.startswith("the copy includes .env, which")
+
+
+def test_project_rules_override_git_and_add_earlier_results(tmp_path):
+    files = ("data/a", "data/b", "all/x.o", "all/no", "nohup.out", "old.o", "env/pyvenv.cfg", "fofoca-7/.gitignore")
+    root = write(tmp_path, dict.fromkeys(files, "") | {".gitignore": "data/\n*.o\nall"})
+    assert selected(root, ["old.o"]) == {".gitignore", "nohup.out"}
+    write(root, {".fofocaignore": "!data/a\r\n!all/\r\nall/no\r\nnohup.out\r\n.*ignore"})
+    assert selected(root, ["old.o"]) == {"data/a", "all/x.o", "old.o"}
+    (warning,) = select(root, ["old.o"]).warnings()
+    assert warning.startswith("the copy omits env/, data/b.")
+
+
+def test_largest_earlier_results_are_omitted_instead_of_blocking_the_job(tmp_path):
+    root = write(tmp_path, {"code": "", "small": "x", "huge": ""})
+    os.truncate(root / "huge", BYTES_MAX + 1)
+    assert selected(root, ["small", "huge"]) == {"code", "small"}
+    assert ": huge. Send" in next(select(root, ["small", "huge"]).warnings())
+
+
+def test_hash_is_reused_only_for_an_unchanged_file_that_was_not_fresh(tmp_path, monkeypatch):
+    def hash_at(now_ns: int, computed: str) -> str:
+        monkeypatch.setattr(time, "time_ns", lambda: now_ns)
+        known = SyncCache(tmp_path)
+        value = known.hash_of("a", [path.lstat()], lambda: computed)
+        known.save()
+        return value
+
+    path = write(tmp_path, {"a": "1"}) / "a"
+    status = path.lstat()
+    later_ns = status.st_ctime_ns + 100 * TICK_NS
+    assert not version_of([status], status.st_ctime_ns + 1)
+    assert [hash_at(status.st_ctime_ns, "1"), hash_at(later_ns, "2"), hash_at(later_ns, "3")] == ["1", "2", "2"]
+    next_clock_tick()
+    path.write_text("2")
+    os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+    assert hash_at(2 * later_ns, "4") == "4"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
@@ -57,21 +120,23 @@ def test_subdirectory_inherits_ignore_file_from_windows(tmp_path, encoding):
 
 def test_oversized_directory_is_refused_unless_the_copy_is_automatic(tmp_path):
     root = write(tmp_path / "p", {"code.py": "", "other": "", "data/huge": ""})
-    os.truncate(root / "data/huge", sync.BYTES_MAX + 1)
+    os.truncate(root / "data/huge", BYTES_MAX + 1)
     warnings = []
-    with pytest.raises(sync.DirectoryTooLarge, match=r"limit of 1 GiB\. Its largest entries are data"):
-        sync._select(root, ["code.py"], {}, warnings.append, is_automatic=False)
-    assert list(sync._select(root, ["code.py"], {}, warnings.append, is_automatic=True)) == ["code.py"]
+    with pytest.raises(DirectoryTooLarge, match=r"limit of 1 GiB\. Its largest entries are data"):
+        select(root)
+    copy = sync.Copy(str(root), ["code.py"], True, {}, [])
+    assert list(sync._select(root, copy, {}, SyncCache(root), warnings.append)) == ["code.py"]
     assert "too large" in warnings[0]
 
 
 def task_results(project: Path, directory: Path, written: dict[str, str]) -> Path:
     """Return the files that a task returns if it starts in a copy of the project and writes some files."""
     shutil.copytree(project, directory, symlinks=True)
-    (directory / MANIFEST).write_text(json.dumps({name: fingerprint(project / name) for name, _ in walk(project)}))
+    manifest = {name: fingerprint(project / name) for name, _ in walk(project)}
+    (directory / MANIFEST).write_text(json.dumps({**manifest, REPORT: ""}))
     write(directory, written)
-    changed = changed_files(directory, directory, 1 << 20)
-    assert sorted(changed) == sorted(written)
+    changed, _ = changed_files(directory, directory, "", 1 << 20)
+    assert [name for name in changed if (directory / name).is_file()] == sorted(written)
     for name, _ in list(walk(directory)):
         if name not in changed and not (directory / name).is_dir():
             (directory / name).unlink()
@@ -98,7 +163,7 @@ def test_results_replace_neither_local_changes_nor_each_other(tmp_path):
     }  # fmt: skip
     assert (project / "private").stat().st_mode & 0o777 == 0o600
     assert os.listdir(tmp_path / "elsewhere") == ["other"]
-    assert len(warnings) == 4
+    assert len(warnings) == 6
     assert warnings[-1].endswith("only one was kept: private")
     assert any(text.endswith("have changed here: edited") for text in warnings)
 
@@ -106,7 +171,7 @@ def test_results_replace_neither_local_changes_nor_each_other(tmp_path):
 @pytest.mark.parametrize("damage", [lambda _: None, os.mkfifo, lambda path: path.write_text("[" * 10**5)])
 def test_damaged_manifest_makes_every_file_a_result(tmp_path, damage):
     damage(write(tmp_path, {"file": ""}) / MANIFEST)
-    assert changed_files(tmp_path, tmp_path, 1 << 20) == ["file"]
+    assert changed_files(tmp_path, tmp_path, "", 1 << 20) == (["file"], b"")
 
 
 @pytest.mark.parametrize(

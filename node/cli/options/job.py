@@ -56,7 +56,8 @@ pip_option = click.option(
 sync_option = click.option(
     "--sync",
     is_flag=True,
-    help="Run in a copy of the current directory, without the files in .gitignore, and bring back the results.",
+    help="Run in a copy of the current directory, and bring back the results. It omits the paths in .gitignore, "
+    "unless .fofocaignore includes them.",
 )
 
 

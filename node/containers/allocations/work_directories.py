@@ -23,13 +23,14 @@ import trio
 
 from fofoca.archives import CHUNK_BYTES, ArchiveError, extract, find_matches, pack_matches, resolve_inside
 from fofoca.environment_builder import PACKAGES
-from fofoca.sync_manifest import MANIFEST, changed_files
+from fofoca.sync_manifest import INHERITED, MANIFEST, read_manifest
 from node.base import logs
 from node.base.errors import NodeError, PeerRefused, PeerUnreachable
 from node.base.host.mounts.idmap import idmap_error
 from node.base.host.mounts.layered_directory import MERGED, UPPER, mount_layers, visible_path
 from node.base.host.mounts.mount_calls import MountError, detach
 from node.base.host.mounts.volumes import VolumeRoot
+from node.containers.allocations.directory_copies import changed_files, inherit
 from node.containers.runtime.spec import ContainerSpec, VolumeMount
 from node.files.exchange import FileExchange
 from node.files.layers import LayerCache, LayerKey
@@ -77,8 +78,6 @@ class WorkDirectories:
         for job_input in requested.inputs:
             inputs += await self._artifacts_of(owner, job_input)
         inputs = list(dict.fromkeys(inputs))  # An array and its rerun both provide the repeated tasks.
-        if allocation.checkpoint:
-            inputs.append((allocation.checkpoint, ""))
         await self.remove(name)  # left by an agent that exited during this setup
         self._root.mkdir(mode=0o700, exist_ok=True)
         is_unmapped = self._mounted and await trio.to_thread.run_sync(idmap_error, self._root) is not None
@@ -108,10 +107,24 @@ class WorkDirectories:
             copied = copied[1:]
         for digest in copied:
             await self._extract(LayerKey(owner, digest, file_ids), directory)
+        is_copy = bool(inputs) and MANIFEST in requested.artifacts
+        manifest = await trio.to_thread.run_sync(read_manifest, directory) if is_copy else {}
         for digest, subdirectory in inputs:
-            await self._extract(LayerKey(owner, digest, file_ids), directory, subdirectory)
+            await self._add_input(LayerKey(owner, digest, file_ids), directory, subdirectory, manifest)
+        if allocation.checkpoint:
+            await self._extract(LayerKey(owner, allocation.checkpoint, file_ids), directory)
         if shared_count and not self._mounted:  # A container's runtime first applies the size limit.
             await trio.to_thread.run_sync(mount_layers, self._root / name, self._layers[name])
+
+    async def _add_input(self, archive: LayerKey, directory: Path, below: str, manifest: dict[str, str]) -> None:
+        """Extract an input. With a manifest, the results from a copy of the same directory are also merged."""
+        is_merged = False
+        if manifest:
+            await self._extract(archive, directory, INHERITED)
+            is_merged = await trio.to_thread.run_sync(inherit, directory / INHERITED, directory, manifest)
+            await trio.to_thread.run_sync(shutil.rmtree, directory / INHERITED)
+        if not below.startswith(INHERITED) and (below or not is_merged):
+            await self._extract(archive, directory, below)
 
     async def _link_packages(self, container: str, owner: str, digest: str) -> bool:
         """Share an upload through a symbolic link if it is a package environment, and return whether it is one.
@@ -207,10 +220,11 @@ class WorkDirectories:
         digest = problem = ""
         seen_as = WORK_TARGET if self._mounted else str(directory.absolute())
         try:
-            results = await self._sync_results(directory) if MANIFEST in patterns else []
+            results, report = await self._sync_results(directory, seen_as) if MANIFEST in patterns else ([], b"")
             matches = {pattern: await trio.to_thread.run_sync(find_matches, directory, pattern) for pattern in patterns}
-            if names := [*results, *(name for paths in matches.values() for name in paths)]:
-                digest, _ = await self.files.add(allocation.owner, _in_thread(pack_matches(directory, names, seen_as)))
+            if names := [name for paths in matches.values() for name in paths]:
+                chunks = pack_matches(directory, names, seen_as, results, report)
+                digest, _ = await self.files.add(allocation.owner, _in_thread(chunks))
             if allocation.spec.rank_of(allocation.id.index) == 0:
                 problem = await trio.to_thread.run_sync(describe_missing, directory, matches, seen_as)
         except (NodeError, ArchiveError, OSError) as error:
@@ -219,10 +233,10 @@ class WorkDirectories:
         reason = problem if problem and result.success else result.error
         return msgspec.structs.replace(result, artifacts=digest, error=reason)
 
-    async def _sync_results(self, directory: Path) -> list[str]:
-        """Return the files that a task of `--sync` has created or changed."""
+    async def _sync_results(self, directory: Path, seen_as: str) -> tuple[list[str], bytes]:
+        """Return the paths that a task of `--sync` has created or changed, and their report."""
         written = directory.parent / UPPER if directory.name == MERGED else directory
-        return await trio.to_thread.run_sync(changed_files, directory, written, self.files.store.quota_bytes)
+        return await trio.to_thread.run_sync(changed_files, directory, written, seen_as, self.files.store.quota_bytes)
 
     async def remove(self, name: str) -> None:
         """Delete a container's work directory, if it has one."""

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import zipfile
 from pathlib import Path
 
 import pytest
 
+from fofoca import sync
+from fofoca.archives import pack_entries
 from node.agent.data_directory import DataDirectory
 from node.base.errors import ApiProblem
 from tests.simulation.cluster import HostSpec
@@ -19,6 +22,138 @@ def work_directory(shell: Shell, job: int) -> Path:
     shell.advance(5)
     (run,) = shell.running(job)
     return DataDirectory(shell.cluster.hosts[run.host].data_dir).work / run.name
+
+
+def start(shell: Shell, options: str = "") -> tuple[int, Path]:
+    job = int(shell.output(f"{SYNC} {options} -- serve"))
+    return job, work_directory(shell, job)
+
+
+def receive(shell: Shell, job: int) -> str:
+    """Let a job succeed, download its results, and return the warnings."""
+    shell.finish(job)
+    shell.ok("job", "wait", job)
+    return shell.ok("job", "download", job).err
+
+
+def append(path: Path, text: str) -> None:
+    with path.open("a") as file:
+        file.write(text)
+
+
+@with_shell
+def test_ignored_result_always_arrives_and_its_old_content_is_kept(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    (shell.home / ".gitignore").write_text("out")
+    for text in "12":
+        job, directory = start(shell)
+        append(directory / "out", text)
+        warnings = receive(shell, job)
+    assert f"Their old content is in fofoca-{job}-old: out" in warnings
+    assert [(shell.home / name).read_text() for name in ("out", f"fofoca-{job}-old/out")] == ["2", "1"]
+    (shell.home / "out").write_text("damaged")
+    job, directory = start(shell)
+    append(directory / "out", "2")
+    assert "changed here: out" in receive(shell, job)
+    assert [(shell.home / name).read_text() for name in ("out", f"fofoca-{job}/out")] == ["damaged", "2"]
+
+
+@with_shell
+def test_path_can_change_between_file_and_directory(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    for name in ("code", "out"):
+        (shell.home / name).write_text(name)
+    start(shell)
+    (shell.home / "out").unlink()
+    (shell.home / "out").mkdir()
+    assert (start(shell)[1] / "out").is_dir()
+
+
+@with_shell
+def test_chain_of_dependent_jobs_passes_results_on(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    for name in ("log", "settings"):
+        (shell.home / name).write_text("0")
+    first, directory = start(shell)
+    (shell.home / "settings").write_text("edited")
+    second = int(shell.output(f"{SYNC} --dependency afterok:{first} -- serve"))
+    third = int(shell.output(f"{SYNC} --dependency afterok:{second},afterok:{first} -- serve"))
+    assert f"no results of job {first}" in shell.run(f"{SYNC} --dependency afterany:{first} -- true").err
+    (directory / "new").mkdir()
+    for name in ("log", "settings", "new/file"):
+        append(directory / name, "1")
+    assert "changed here: settings" in receive(shell, first)
+    append(work_directory(shell, second) / "log", "2")
+    shell.finish(second)
+    directory = work_directory(shell, third)
+    assert [(directory / name).read_text() for name in ("log", "settings", "new/file")] == ["012", "edited", "1"]
+    append(directory / "log", "3")
+    assert receive(shell, third) == ""
+    assert (shell.home / "log").read_text() == "0123"
+
+
+@with_shell
+def test_dependent_job_gets_the_results_of_all_tasks_of_an_array(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    array = int(shell.output(f"{SYNC} --array 0-1 -- serve"))
+    last = int(shell.output(f"{SYNC} --dependency afterok:{array} -- serve"))
+    shell.advance(5)
+    for number, run in enumerate(shell.running(array)):
+        for name in (f"part{number}", "same"):
+            (DataDirectory(shell.cluster.hosts[run.host].data_dir).work / run.name / name).write_text(str(number))
+    shell.finish(array)
+    assert {path.name for path in work_directory(shell, last).glob("[!.]*")} == {"part0", "part1", "same"}
+    assert "received only one version: same" in receive(shell, last)
+
+
+@with_shell
+def test_links_work_in_both_directions(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    scratch = shell.home.parent / "scratch"
+    scratch.mkdir()
+    (scratch / "all").write_text("1")
+    (shell.home / "results").symlink_to(scratch)
+    (shell.home / "data").write_text("data")
+    (shell.home / "absolute").symlink_to(shell.home / "data")
+    (shell.home / ".fofocaignore").write_text("!/results")
+    job, directory = start(shell)
+    assert os.readlink(directory / "absolute") == "data"
+    append(directory / "results/all", "2")
+    (directory / "latest").symlink_to("results/all")
+    os.link(directory / "data", directory / "twin")
+    assert "hard links arrive as separate files: data, twin" in receive(shell, job)
+    assert (scratch / "all").read_text() == "12"
+    assert [os.readlink(shell.home / name) for name in ("latest", "results")] == ["results/all", str(scratch)]
+
+
+@with_shell
+def test_source_that_is_edited_while_make_runs_is_named(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    for name in ("Makefile", "main.c"):
+        (shell.home / name).touch()
+        os.utime(shell.home / name, (1, 1))  # The simulated disk replaces recent times.
+    job, directory = start(shell)
+    os.utime(shell.home / "main.c", (5, 5))
+    (directory / "main").touch()
+    assert "up to date: main.c\n" in receive(shell, job)
+
+
+@pytest.mark.parametrize("mode", ["a", "r+"])
+@with_shell
+def test_file_may_grow_but_not_change_while_it_is_sent(shell: Shell, mode: str, monkeypatch) -> None:
+    def write_then_pack(entries):
+        with (shell.home / "nohup.out").open(mode) as file:
+            file.write("2")
+        return pack_entries(entries)
+
+    shell.start_cluster([HostSpec()])
+    (shell.home / "nohup.out").write_text("1")
+    os.utime(shell.home / "nohup.out", (5, 5))
+    monkeypatch.setattr(sync, "pack_entries", write_then_pack)
+    if mode == "a":
+        assert (start(shell)[1] / "nohup.out").read_text() == "1"
+    else:
+        assert "nohup.out changed while" in shell.run(f"{SYNC} -- serve").err
 
 
 @with_shell
@@ -59,7 +194,8 @@ def test_advice_for_paths_outside_the_directory_works(shell: Shell) -> None:
     (shell.home / "extd").symlink_to("../ext")
     (shell.home / "link.csv").symlink_to("../ext/e.csv")
     for path, name in {"extd/e.csv": "extd/e.csv", "link.csv": "link.csv", "../ext/e.csv": "e.csv"}.items():
-        assert f"`--upload {path}`" in shell.run(f"{SYNC} -- true {path}").err
+        advice = f"`--upload {path}`" if path != name else f"`!/{Path(path).parts[0]}`"
+        assert advice in shell.run(f"{SYNC} -- true {path}").err
         result = shell.run(f"{SYNC} --upload {path} -- serve {name}")
         assert "--upload" not in result.err
         assert (work_directory(shell, int(result.out)) / name).read_text() == "outside"

@@ -1,0 +1,207 @@
+"""Select the files of a copy for `--sync`, and describe those that it omits. All functions block, and raise OSError."""
+
+from __future__ import annotations
+
+import os
+import re
+import stat
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from fofoca import gitignore
+from fofoca.archives import ArchiveError, Entry
+from fofoca.sync_manifest import NEVER_RETURNED, is_transferable, link_target, parents_of
+
+RULES_FILE = ".fofocaignore"
+BYTES_MAX = 1 << 30
+FILES_MAX = 100_000
+NAMED_MAX = 8
+_ASIDE = re.compile(r"fofoca-\d+(-old)?")
+_UNIMPORTANT = re.compile(r"\.\w+_cache|\.ipynb_checkpoints|\.DS_Store|\.idea|\.vscode|.*(\.pyc|\.swp|~)")
+"""Matches the files of editors and other tools, which no warning names."""
+
+
+class DirectoryTooLarge(ArchiveError):
+    """A directory exceeds BYTES_MAX or FILES_MAX."""
+
+
+class _Scope(NamedTuple):
+    """The decision about a path, which also applies to the paths below it."""
+
+    is_included: bool | None = None
+    """The decision of the project's rules, if they have one."""
+    advice: str = ""
+    """The rule that would include the path, if it is ignored."""
+    is_private: bool = False
+    """Whether the user's global ignore file matches the path."""
+
+
+def abbreviate(names: Sequence[str], count: int = NAMED_MAX) -> str:
+    others = f" and {len(names) - count:,} more" if len(names) > count else ""
+    return ", ".join(names[:count]) + others
+
+
+def project_rules(root: Path) -> list[gitignore.Rule]:
+    return [rule for path in gitignore.ancestry(root) for rule in gitignore.read_rules(path, RULES_FILE)]
+
+
+def followed(rules: Sequence[gitignore.Rule], root: Path, path: Path) -> Path:
+    """Return the target of a link that a rule includes and that leads outside of `root`. Otherwise return `path`."""
+    if not (rules and path.is_symlink() and path.exists()):
+        return path
+    target = path.resolve()
+    rule = gitignore.last_match(rules, path, is_directory=target.is_dir())
+    is_outside = not (target.is_relative_to(root) or root.is_relative_to(target))
+    return target if is_outside and rule and rule.is_negated and rule.text != "*" else path
+
+
+class Selection:
+    """The files of a directory that a job receives."""
+
+    def __init__(self, root: Path, results: Collection[str]) -> None:
+        """`results` has the names of the files that earlier jobs have returned."""
+        self.entries: dict[str, Entry] = {}
+        self._root = root
+        self._results = results
+        self._omitted: dict[str, str] = {}
+        """The rule that would include each omitted path."""
+        self._private: list[str] = []
+        self._oversized: list[str] = []
+
+    def add_directory(self, uploaded: Collection[str]) -> None:
+        """Select all files except those of separate uploads. Raises DirectoryTooLarge."""
+        root = self._root
+        rules = project_rules(root)
+        private_rules = gitignore.global_rules(root)
+        required = {*gitignore.tracked_files(root), *(self._results if rules else ())}
+        required |= {parent for name in required for parent in parents_of(name)}
+        pending = [("", gitignore.inherited_rules(root), _Scope())]
+        while pending and len(self.entries) <= FILES_MAX + len(self._results):
+            prefix, ignore_rules, outer = pending.pop()
+            directory = root / prefix
+            ignore_rules = [*ignore_rules, *gitignore.read_rules(directory)]
+            for child in sorted(os.listdir(directory)):
+                name = prefix + child
+                path = directory / child
+                entry = self._entry(name, followed(rules, root, path))
+                is_directory = stat.S_ISDIR(entry.status.st_mode)
+                if not is_transferable(child, entry.status) or (name in uploaded and not is_directory):
+                    continue
+                scope = self._scope(path, is_directory, outer, rules, ignore_rules)
+                is_wanted = not scope.advice or name in required if scope.is_included is None else scope.is_included
+                label = f"{name}/" if is_directory else name
+                if not (is_wanted or (is_directory and gitignore.may_include_below(rules, path))):
+                    if scope.is_included is None and name not in uploaded and not _UNIMPORTANT.fullmatch(child):
+                        self._omitted[label] = scope.advice
+                    continue
+                if scope == _Scope() and name not in required and not _UNIMPORTANT.fullmatch(child):
+                    match = gitignore.last_match(private_rules, path, is_directory=is_directory)
+                    if match and not match.is_negated:
+                        self._private.append(label)
+                        scope = _Scope(is_private=True)
+                self.entries[name] = entry
+                if is_directory:
+                    pending.append((label, ignore_rules, scope))
+                elif entry.link and _leads_outside(root, name, entry):
+                    self._omitted[f"the target of {name}"] = "/" + gitignore.escape(name)
+        self._omit_large_results()
+        self.check_size()
+
+    def add_file(self, name: str) -> None:
+        """Select a file and its parents, even if they are ignored."""
+        for path in (name, *parents_of(name)):
+            self.entries[path] = self._entry(path, self._root / path)
+        self._omitted.pop(name, None)
+
+    def remove_link(self, name: str) -> None:
+        if name in self.entries and self.entries[name].link:
+            del self.entries[name]
+
+    def _entry(self, name: str, path: Path) -> Entry:
+        status = path.lstat()
+        return Entry(path, status, link_target(path, name, self._root) if stat.S_ISLNK(status.st_mode) else "")
+
+    def _scope(
+        self,
+        path: Path,
+        is_directory: bool,
+        outer: _Scope,
+        rules: Sequence[gitignore.Rule],
+        ignore_rules: Sequence[gitignore.Rule],
+    ) -> _Scope:
+        rule = gitignore.last_match(rules, path, is_directory=is_directory)
+        is_aside = is_directory and _ASIDE.fullmatch(path.name) and (path / ".gitignore").exists()
+        if (path.name in NEVER_RETURNED or is_aside) and (rule is None or rule.text == "*"):
+            return _Scope(is_included=False)
+        if rule is not None:
+            return _Scope(is_included=rule.is_negated)
+        if outer.is_included is not None or outer.advice:
+            return outer
+        rule = gitignore.last_match(ignore_rules, path, is_directory=is_directory)
+        if rule and not rule.is_negated:
+            return _Scope(advice=gitignore.rebased(rule, self._root, path))
+        if is_directory and (path / "pyvenv.cfg").exists():
+            return _Scope(advice=f"/{gitignore.escape(path.relative_to(self._root).as_posix())}/")
+        return outer
+
+    def _omit_large_results(self) -> None:
+        """Omit the largest earlier results until the others fit."""
+        excess_bytes = sum(entry.status.st_size for entry in self.entries.values()) - BYTES_MAX
+        results = [name for name, entry in self.entries.items() if name in self._results and _is_file(entry)]
+        for name in sorted(results, key=lambda name: -self.entries[name].status.st_size):
+            if excess_bytes <= 0 and len(self.entries) <= FILES_MAX:
+                return
+            excess_bytes -= self.entries.pop(name).status.st_size
+            self._oversized.append(name)
+
+    def check_size(self) -> None:
+        """Raise DirectoryTooLarge if the selected files exceed a limit."""
+        has_too_many = len(self.entries) > FILES_MAX
+        weights = defaultdict[str, int](int)
+        for name, entry in self.entries.items():
+            weights[name.partition("/")[0]] += 1 if has_too_many else entry.status.st_size
+        if not has_too_many and sum(weights.values()) <= BYTES_MAX:
+            return
+        limit = f"{FILES_MAX:,} files" if has_too_many else f"{BYTES_MAX >> 30} GiB"
+        largest = ", ".join(sorted(weights, key=lambda name: -weights[name])[:3])
+        raise DirectoryTooLarge(
+            f"Cannot send {self._root}: it exceeds the limit of {limit}. Its largest entries are {largest}. "
+            f"List what the job does not need in {RULES_FILE}, and send large data separately with --upload."
+        )
+
+    def warnings(self) -> Iterator[str]:
+        """Describe how the copy differs from the directory."""
+        if self._omitted:
+            rules = [f"`!{rule}`" for rule in dict.fromkeys(self._omitted.values())]
+            yield (
+                f"the copy omits {abbreviate(list(self._omitted))}. To send such paths, add these lines to "
+                f"{RULES_FILE}: {abbreviate(rules, 3 * NAMED_MAX)}. Without its !, a line omits them silently"
+            )
+        if self._oversized:
+            yield (
+                f"the copy omits these earlier results, because it would exceed {BYTES_MAX >> 30} GiB or "
+                f"{FILES_MAX:,} files: {abbreviate(self._oversized)}. Send those that the job needs with --upload"
+            )
+        if self._private:
+            yield (
+                f"the copy includes {abbreviate(self._private)}, which only your global Git settings ignore. "
+                f"To omit a path, list it in {RULES_FILE}"
+            )
+        inodes = {name: entry.status[1:3] for name, entry in self.entries.items() if entry.status.st_nlink > 1}
+        counts = Counter(inodes.values())
+        if linked := [name for name, inode in inodes.items() if counts[inode] > 1 and _is_file(self.entries[name])]:
+            yield f"these hard links are separate files in the copy: {abbreviate(linked)}"
+
+
+def _is_file(entry: Entry) -> bool:
+    return stat.S_ISREG(entry.status.st_mode)
+
+
+def _leads_outside(root: Path, name: str, link: Entry) -> bool:
+    """Return whether a link's existing target is not in the copy. A virtual environment's interpreter is exempt."""
+    target = Path(os.path.normpath((root / name).parent / link.link))
+    if target.is_relative_to(root) or (link.path.parent.parent / "pyvenv.cfg").exists():
+        return False
+    return link.path.exists()
