@@ -60,9 +60,12 @@ class MemoryPool:
         write(self._root / (MEMORY_V2 if self._unified else MEMORY_V1), _page_aligned(size_bytes))
 
     def used_bytes(self) -> int:
-        """Return the containers' memory that cannot be reclaimed immediately, including their pages in zram."""
+        """Return the containers' memory that cannot be reclaimed immediately, including their compressed pages."""
         used, swapped = read_memory(self._root, unified=self._unified)
-        return used + (round(swapped * read_swap().in_memory) if swapped else 0)
+        if not swapped:
+            return used
+        swap = read_swap()
+        return used + round(swapped * (swap.in_memory + (0 if self._unified else swap.in_zswap)))
 
     def swap_out(self, name: str) -> None:
         """Move a frozen container's memory to swap, even if it may not swap while running. This call blocks.
