@@ -153,11 +153,13 @@ class CreateContainer(Step, frozen=True):
         yield from warnings_of((yield from self.send()))
         root = (yield from volumes_of(self.owner)).get(root_volume_name(self.name))
         if root is None:
+            try:
+                plan = yield from call(API.update_service(self.name, {"replicas": 1}, owner=self.owner, plan=1))
+                reason = plan.get("would_fail") or "check its resources and constraints"
+            except ApiProblem as error:
+                reason = str(error)
             yield API.remove_service(self.name, owner=self.owner)
-            raise problem(
-                f"Cannot create {self.name}: no node can run it. Check its resources and constraints, and that the "
-                "nodes are upgraded and have a volume quota (`fofoca settings set volumes/all size_max=100G`)."
-            )
+            raise problem(f"Cannot create {self.name}, because no node can run it: {reason.rstrip('.')}.")
         yield result(f"{self.name}: created on {root['node']}")
 
 

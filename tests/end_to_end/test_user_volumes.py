@@ -350,6 +350,34 @@ def test_unprivileged_lxc_container_is_imported_and_limited(lab: CommandLine, tm
     ida.ok("volume", "rm", "shop_srv-www")
 
 
+def test_imported_proxmox_container_keeps_its_user_and_mount_point(lab: CommandLine, tmp_path: Path) -> None:
+    root = tmp_path / "rootfs"
+    build_busybox_rootfs(root)
+    (root / "data").mkdir()
+    (root / "data/note").write_text("kept\n")
+    shutil.chown(root / "data", 1002, 1003)
+    (tmp_path / "100.conf").write_text(
+        "entrypoint: /bin/sh -c 'id -u >id; id -G >>id; exec sleep 1d'\nmemory: 96\nnet0: name=eth0,bridge=vmbr0\n"
+        "mp0: local:vm-100-disk-1,mp=/data\nrootfs: local:vm-100-disk-0,ro=1,size=64M\n"
+        "lxc.init.uid: 1002\nlxc.init.gid: 1003\nlxc.init.groups: 20\nlxc.init.cwd: /data\n"
+    )
+    create = ("container", "create", "pve", "--lxc-config", tmp_path / "100.conf")
+    with subprocess.Popen(["chroot", root, "/bin/sleep", "600"]) as process:
+        try:
+            eventually("the process to enter the root", lambda: root.samefile(f"/proc/{process.pid}/root"))
+            assert "The LXC container is running" in lab(*create, "--strict").err
+        finally:
+            process.kill()
+    assert "is running" not in lab.ok(*create).err
+    lab.ok("container", "start", "pve")
+    eventually("the command to start", lambda: "20" in lab("container", "attach", "pve", "--", "cat", "/data/id").out)
+    inside = lab("container", "attach", "pve", "--", "sh", "-c", "cat /data/note /data/id; touch /file")
+    assert sorted(inside.out.split()) == ["1002", "1003", "20", "kept"]
+    assert "Read-only file system" in inside.err
+    lab.ok("container", "rm", "--force", "pve")
+    lab.ok("volume", "rm", "pve_data")
+
+
 @pytest.mark.skipif("systemctl" in images.MISSING, reason="needs systemd")
 def test_halt_stops_a_container_but_a_drain_does_not(lab: CommandLine, tmp_path: Path) -> None:
     def state() -> str:

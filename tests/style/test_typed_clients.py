@@ -38,6 +38,7 @@ EXCEPTIONS = {
     ("node/cli/commands/settings.py", "value"): "any field of a setting",
     ("node/cli/explanation.py", "reason"): "a reason, whose fields depend on its kind",
     ("node/cli/job_body.py", "life"): "a part of a job's body",
+    ("node/cli/lxc_import/importer.py", "typed"): "a command's options",
     ("node/cli/sim/nodes.py", "runs"): "results of the simulator",
     ("node/cli/sim/plan.py", "files"): "a command's options",
     ("node/lab/state.py", "raw"): "the lab's state file",

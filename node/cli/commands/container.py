@@ -59,7 +59,7 @@ class CreateCommand(job.NamedJobCommand):
 @click.option(
     "--lxc-config",
     type=click.Path(exists=True, path_type=Path),
-    help="Import a stopped LXC container, given by its configuration file or its directory.",
+    help="Import a stopped LXC or Proxmox container, given by its configuration file or its directory.",
 )
 @click.option(
     "--rootfs",

@@ -1,12 +1,13 @@
-"""Read an LXC configuration and its includes. The keys of LXC 1 and 2 get their current names."""
+"""Read an LXC or Proxmox configuration and its includes. The keys of LXC 1 and 2 get their current names."""
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator
 from pathlib import Path
-from typing import NamedTuple
 
+from node.cli.lxc_import import proxmox
+from node.cli.lxc_import.line import Line
 from node.command_support.exit_codes import CommandError
 from scheduler.text_encoding import BadText, decode_text
 
@@ -21,23 +22,13 @@ FORMER_KEYS = {
     "id_map": "idmap",
     "haltsignal": "signal.halt",
     "init_cmd": "init.cmd",
+    "init_uid": "init.uid",
+    "init_gid": "init.gid",
+    "environment.runtime": "environment",
     "aa_profile": "apparmor.profile",
 }
-_LINE = re.compile(r"lxc\.([\w.-]+)\s*=\s*(.*)")
+_LINE = re.compile(r"lxc\.([\w.-]+)\s*[=:]\s*(.*)")
 _NETWORK = re.compile(r"net(?:work)?(?:\.(\d{1,4}))?\.(.+)")
-
-
-class Line(NamedTuple):
-    """One line of a configuration. `key` has no `lxc.` prefix, and is empty if the line is malformed."""
-
-    path: Path
-    number: int
-    text: str
-    key: str = ""
-    value: str = ""
-
-    def __str__(self) -> str:
-        return f"{self.path}:{self.number}: {self.text[:200]}"
 
 
 def read_config(path: Path) -> list[Line]:
@@ -46,8 +37,10 @@ def read_config(path: Path) -> list[Line]:
     An fstab file becomes `mount.entry` lines. An `include` line remains only if it refers to LXC's defaults.
     """
     lines = list(_Reader().config(path))
-    if not any(line.key for line in lines):
-        raise CommandError(f"{path} is not an LXC configuration: it has no line of the form lxc.KEY = VALUE.")
+    if not any(line.key and not line.key.startswith("proxmox.") for line in lines):
+        raise CommandError(
+            f"{path} is not an LXC configuration: it has no line such as lxc.KEY = VALUE or rootfs: VOLUME."
+        )
     return lines
 
 
@@ -59,7 +52,8 @@ class _Reader:
         """The number of the current interface in LXC 1, where each `lxc.network.type` begins another."""
 
     def config(self, path: Path, source: Line | None = None) -> Iterator[Line]:
-        for line in map(self._parse, self._lines(path, source)):
+        lines = [self._parse(line) for line in self._lines(path, source)]
+        for line in proxmox.convert(lines) if source is None else lines:
             if line.key == "include" and line.value and not line.value.startswith(STOCK_DIRECTORIES):
                 included = locate(line)
                 for file in sorted(included.glob("*.conf")) if included.is_dir() else [included]:

@@ -33,6 +33,11 @@ class Mounts:
         self.sources: dict[str, Path] = {}
         """The directory to copy into each volume."""
 
+    @property
+    def targets(self) -> dict[str, str]:
+        """The path of each volume in the container."""
+        return {mount.folder: mount.target for mount in self._files.volumes}
+
     def options(self) -> dict[str, object]:
         """Return the mounts as a user would type them, by parameter name."""
         mounts = self._files
@@ -58,7 +63,7 @@ class Mounts:
         if PROVIDED.get(kind) == target or target in self._typed_targets:
             return ""
         if "bind" in options or "rbind" in options:
-            return self._add_copy(Path(source), target, read_only="ro" in options)
+            return self.add_directory(Path(source), target, read_only="ro" in options)
         if kind != "tmpfs":
             raise Unsupported(f"a container cannot mount the type {kind}. Add --volume NAME:{target}")
         sizes = [parse_bytes(option.removeprefix("size=")) for option in options if option.startswith("size=")]
@@ -69,7 +74,14 @@ class Mounts:
             self._accept(tmpfs=(Tmpfs(target=target, size_bytes=size_bytes or TMPFS_BYTES),))
         return ""
 
-    def _add_copy(self, source: Path, target: str, *, read_only: bool) -> str:
+    def add_directory(self, source: Path, target: str, *, read_only: bool, is_stored: bool = False) -> str:
+        """Add a copy of a directory, like `add`. `is_stored` means that it is the mount point of a Proxmox volume."""
+        if target in self._typed_targets:
+            return ""
+        # A symlink in the container's files must not select one of the host's directories.
+        has_volume = is_stored and source.resolve() == source and source.is_dir()
+        if is_stored and not (has_volume and (source.is_mount() or any(source.iterdir()))):
+            raise Unsupported(f"its files are not at {source}. Run `pct mount`, or add --volume NAME:{target}")
         if HOST_SYSTEM.fullmatch(os.path.realpath(source)):
             raise Unsupported("a container cannot mount a node's devices or system directories")
         if os.path.isfile(source):

@@ -16,13 +16,16 @@ from typing import Any
 from fofoca.errors import InvalidArgument
 from fofoca.limit_syntax import parse_rlimit
 from node.base.notation.signal_names import is_systemd_halt_signal, signal_name
-from node.cli.lxc_import.config_file import Line, locate
+from node.cli.lxc_import.config_file import locate
 from node.cli.lxc_import.file_owners import IdRange
+from node.cli.lxc_import.line import Line
 from node.cli.lxc_import.mounts import Mounts
+from node.cli.lxc_import.proxmox import properties
 from node.cli.lxc_import.values import Unsupported, format_bytes, parse_bytes, parse_count
+from scheduler.model.spec.files import USER_ID_MAX
 from scheduler.model.spec.limits import RLIMITS
 from scheduler.model.spec.networking import HOSTNAME_PATTERN, SYSCTL
-from scheduler.model.spec.security import CAPABILITIES
+from scheduler.model.spec.security import CAPABILITIES, CAPABILITIES_DEFAULT
 
 CPU_MILLI = 100
 """The CPU request for LXC's default weight. LXC reserves nothing, so a whole core would leave hosts nearly empty."""
@@ -30,12 +33,14 @@ CPU_MILLI_MIN = 10
 DEFAULT_WEIGHTS = {"cpu.shares": 1024, "cpu.weight": 100}
 PERIOD_US = 100_000
 SINGLE_KEYS = re.compile(
-    r"uts\.name|rootfs\.path|init\.cmd|signal\.halt|net\.\d+\.type|(prlimit|sysctl|cgroup2?\.(memory|cpu|pids)).*"
+    r"uts\.name|rootfs\.(path|options)|init\.(cmd|uid|gid|cwd)|signal\.halt|net\.\d+\.type"
+    r"|(prlimit|sysctl|cgroup2?\.(memory|cpu|pids)).*"
 )
 """The translated keys whose last line counts. The lines of other keys add up. An empty value clears any key."""
 PROVIDED = re.compile(
     r"(arch=(amd64|x86_64|linux64)|autodev=1|kmsg=0|start\.auto=0|mount\.auto=((proc|sys|cgroup)(:(mixed|ro))? *)+"
-    r"|net\.0\.(type=veth|flags=up|name=eth0)|rootfs\.backend=.*|rootfs\.options=idmap=container|pivotdir=.*"
+    r"|net\.0\.(type=veth|flags=up|name=eth0)|rootfs\.backend=.*|pivotdir=.*|no_new_privs=0"
+    r"|proxmox\.((ostype|parent|description|digest)=.*|unprivileged=1|(protection|template|debug)=0)"
     r"|apparmor\.(allow_nesting=0|profile=generated)|ephemeral=0|cgroup2?\.devices\.deny=a"
     r"|cgroup2?\.devices\.allow=c (1:[35789]|5:[012]|136:\*) \w+)"
 )
@@ -46,11 +51,19 @@ REASONS = {
     r"net\.0\.hwaddr": "Fofoca assigns the MAC address, unless you add --mac",
     r"net\.0\.mtu": "eth0 has the MTU of the node's bridge, unless you add --mtu",
     r"net\.[1-9].*": "for another interface, add --join-network with a network that an operator has defined",
-    r"cgroup2?\.devices\..*": "for a device that an operator has defined, add --device",
+    r"cgroup2?\.devices\..*|proxmox\.dev\d+": "for a device that an operator has defined, add --device",
     r"cgroup2?\.(blkio|io)\..*": "disks differ between nodes. Add --disk-limit or --disk-weight",
     r"cgroup2?\.memory\.(high|swappiness)": "not all nodes support it. Add --memory-high or --swappiness",
+    r"cgroup2\.memory\.min": "to reserve memory, add --memory and --limit-memory",
     r"hook\..*": "users cannot run programs on a node",
-    r"(apparmor|selinux|seccomp|se_context|cap\.keep).*": "Fofoca's own confinement applies",
+    r"apparmor\.allow_nesting|proxmox\.features": "for nested containers, add --nesting",
+    r"(apparmor|selinux|seccomp|se_context).*": "Fofoca's own confinement applies",
+    r"no_new_privs": "set-user-ID programs work, with privileges only inside the container",
+    r"execute\.cmd": "only lxc-execute uses it. To run that command, add it after --",
+    r"proxmox\.section": "only the current configuration is imported, without snapshots and pending changes",
+    r"proxmox\.unprivileged": "every container is unprivileged",
+    r"proxmox\.(nameserver|searchdomain)": "the container uses the cluster's DNS",
+    r"proxmox\.unused\d+": "the disk is not attached, so its files are not copied",
     r"(tty|pts|pty|console|devttydir).*": "the container has no consoles. Use `fofoca container attach`",
     r"start\.auto": "run `fofoca container start` once. A started container starts again after a reboot",
     r"start\..*": "containers start independently of each other",
@@ -68,12 +81,14 @@ class Translation:
     command: tuple[str, ...] = ()
     root: Line | None = None
     id_ranges: list[IdRange] = field(default_factory=list)
+    invalid_user: str = ""
+    """The warning about a user that cannot be applied, in which case the command would run as root."""
     warnings: list[str] = field(default_factory=list)
 
 
-def translate(lines: Sequence[Line], mounts: Mounts) -> Translation:
-    """Translate the lines of a configuration, and add its mounts to `mounts`."""
-    return _Translator(_effective(lines), mounts).run()
+def translate(lines: Sequence[Line], mounts: Mounts, root: Path | None = None) -> Translation:
+    """Translate the lines of a configuration, and add its mounts to `mounts`. `root` overrides `lxc.rootfs.path`."""
+    return _Translator(_effective(lines), mounts, root).run()
 
 
 def root_directory(line: Line) -> Path:
@@ -100,12 +115,19 @@ def _effective(lines: Sequence[Line]) -> list[Line]:
     return effective[::-1]
 
 
+def _id(text: str) -> str:
+    if parse_count(text.strip()) > USER_ID_MAX:
+        raise Unsupported(f"the IDs in a container end at {USER_ID_MAX}")
+    return text.strip()
+
+
 def _reason(key: str) -> str:
     return next((reason for pattern, reason in REASONS.items() if re.fullmatch(pattern, key)), "")
 
 
 class _Translator:
-    def __init__(self, lines: Sequence[Line], mounts: Mounts) -> None:
+    def __init__(self, lines: Sequence[Line], mounts: Mounts, root: Path | None) -> None:
+        self._typed_root = root
         self._lines = lines
         self._values = {line.key: line.value for line in lines}
         self._result = Translation(mounts)
@@ -114,10 +136,18 @@ class _Translator:
         self._cpu_limits_milli: list[int] = []
         self._rules: dict[str, Callable[[Line], None]] = {
             r"uts\.name": self._hostname,
-            r"rootfs\.path": self._root,
+            r"rootfs\.path": lambda _: None,
             r"idmap": self._id_range,
             r"include": self._stock_include,
             r"init\.cmd": self._command,
+            r"init\.(uid|gid)": self._user,
+            r"init\.groups": lambda line: self._append("group_add", *map(_id, line.value.split(","))),
+            r"init\.cwd": self._directory,
+            r"rootfs\.options": self._root_options,
+            r"cap\.keep": self._kept_capabilities,
+            r"proxmox\.rootfs": self._proxmox_root,
+            r"proxmox\.mp\d+": self._proxmox_mount,
+            r"proxmox\.(cores|cpulimit)": self._proxmox_cpus,
             r"signal\.halt": self._stop_signal,
             r"environment": self._variable,
             r"cap\.drop": self._dropped_capabilities,
@@ -125,7 +155,7 @@ class _Translator:
             r"sysctl\..*": self._sysctl,
             r"mount\.entry": self._mount,
             r"net\.0\.type": self._network_type,
-            r"cgroup2?\.memory\.(limit_in_bytes|max)": lambda line: self._size("memory", line),
+            r"cgroup2?\.memory\.(limit_in_bytes|max)": lambda line: self._size("limit_memory", line),
             r"cgroup2?\.memory\.(soft_limit_in_bytes|low)": lambda line: self._size("memory_soft", line),
             r"cgroup2?\.memory\.(memsw\.limit_in_bytes|swap\.max)": self._swap,
             r"cgroup2?\.cpu\.(shares|weight)": self._cpu_weight,
@@ -136,6 +166,7 @@ class _Translator:
         }
 
     def run(self) -> Translation:
+        self._result.root = next((line for line in self._lines if line.key == "rootfs.path"), None)
         for line in self._lines:
             try:
                 self._translate(line)
@@ -169,9 +200,6 @@ class _Translator:
         if label != line.value:
             self._warn(line, f"The host name is {label}, because it cannot have a domain")
 
-    def _root(self, line: Line) -> None:
-        self._result.root = line
-
     def _id_range(self, line: Line) -> None:
         words = line.value.split()
         if len(words) != 4 or words[0] not in ("u", "g", "b"):
@@ -188,6 +216,61 @@ class _Translator:
             self._result.command = tuple(shlex.split(line.value))
         except ValueError:
             raise Unsupported("a quotation mark is not closed") from None
+
+    def _user(self, line: Line) -> None:
+        try:
+            _id(line.value)
+        except Unsupported as error:
+            self._result.invalid_user = f"{line}. Cannot run the container as this user: {error}."
+            raise
+        user = ":".join(self._values.get(key, "0") for key in ("init.uid", "init.gid"))
+        if user != "0:0":
+            self._options["user"] = user
+
+    def _directory(self, line: Line) -> None:
+        self._options["chdir"] = os.path.join("/", line.value)
+
+    def _root_options(self, line: Line) -> None:
+        options = line.value.split(",")
+        if "ro" in options:
+            self._options["read_only_root"] = True
+        if others := [option for option in options if option not in ("ro", "rw", "defaults", "idmap=container")]:
+            raise Unsupported(f"the root file system cannot have the option {others[0]}")
+
+    def _proxmox_root(self, line: Line) -> None:
+        options = properties(line.value)
+        if options.get("ro") == "1":
+            self._options["read_only_root"] = True
+        if size_bytes := parse_bytes(options.get("size", "0")):
+            self._options["root_size"] = format_bytes(size_bytes)
+
+    def _proxmox_mount(self, line: Line) -> None:
+        options = properties(line.value)
+        if not options.get("mp") or not options["volume"]:
+            raise Unsupported("the form is VOLUME,mp=PATH")
+        target = os.path.normpath(f"/{options['mp'].strip('/')}")
+        source = options["volume"]
+        is_stored = not source.startswith("/")
+        if is_stored:  # `pct mount` and backups have a storage's volumes below the root.
+            configured = self._result.root
+            root = self._typed_root or (locate(configured) if configured else Path("/nonexistent"))
+            source = f"{root.resolve()}{target}"
+        read_only = options.get("ro") == "1"
+        if remark := self._result.mounts.add_directory(Path(source), target, read_only=read_only, is_stored=is_stored):
+            self._warn(line, remark)
+
+    def _proxmox_cpus(self, line: Line) -> None:
+        if not re.fullmatch(r"[0-9]{1,4}(\.[0-9]+)?", line.value):
+            raise Unsupported(f"{line.value[:80]!r} is not a number of cores")
+        if float(line.value):
+            self._cpu_limits_milli.append(max(CPU_MILLI_MIN, round(1000 * float(line.value))))
+
+    def _kept_capabilities(self, line: Line) -> None:
+        kept = " ".join(other.value for other in self._lines if other.key == "cap.keep").lower()
+        names = set(kept.rpartition("none")[2].split())
+        self._append("cap_drop", *sorted(CAPABILITIES_DEFAULT - names - set(self._options.get("cap_drop", ()))))
+        if others := sorted(names - CAPABILITIES_DEFAULT):
+            self._warn(line, f"The container lacks {', '.join(others)}, unless you add --cap-add")
 
     def _stop_signal(self, line: Line) -> None:
         if name := signal_name(line.value):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from fractions import Fraction
 
 UNITS = ("", "K", "M", "G", "T")
 UNLIMITED_BYTES = 1 << 62
@@ -23,10 +24,10 @@ def parse_bytes(text: str) -> int | None:
     """Return a size such as 512M in bytes, or None for no limit. Raises Unsupported."""
     if text in ("max", "-1"):
         return None
-    match = re.fullmatch(r"([0-9]{1,20})([KMGT]?)B?", text.upper())
+    match = re.fullmatch(r"([0-9]{1,20}(?:\.[0-9]{1,9})?)([KMGT]?)B?", text.upper())
     if match is None:
         raise Unsupported(f"{text[:80]!r} is not a size such as 512M")
-    size_bytes = int(match[1]) << 10 * UNITS.index(match[2])
+    size_bytes = int(Fraction(match[1]) * 1024 ** UNITS.index(match[2]))
     return size_bytes if size_bytes < UNLIMITED_BYTES else None
 
 

@@ -14,6 +14,7 @@ from node.cli.lxc_import.mounts import Mounts
 from node.cli.lxc_import.translation import Translation, root_directory, translate
 from node.cli.lxc_import.values import Unsupported
 from node.command_support.exit_codes import CommandError
+from scheduler.model.spec.security import CAPABILITIES_DEFAULT
 
 LXC_1 = """
 lxc.include = /usr/share/lxc/config/debian.common.conf
@@ -57,7 +58,7 @@ def test_old_and_new_keys_give_the_same_options(tmp_path: Path, text: str, encod
     assert result.warnings == []
     assert result.options == {
         "hostname": "shop",
-        "memory": "512M",
+        "limit_memory": "512M",
         "cpu": "200m",
         "limit_cpu": "500m",
         "stop_signal": "USR1",
@@ -80,12 +81,95 @@ def test_each_line_that_is_not_applied_is_named(tmp_path: Path) -> None:
         "lxc.mount.entry = /no/such/directory srv none bind 0 0",
         "lxc.mount.entry = tmpfs proc/x tmpfs defaults 0 0",
         "lxc.net.1.type = veth",
-        "memory: 512",
+        "Memory 512",
+        "lxc.init.uid = nobody",
+        "lxc.rootfs.options = noatime",
     ]
     result = translated(tmp_path, "\n".join(lines))
     named = [warning.partition(". Not applied: ")[0] for warning in result.warnings]
     assert named == [f"{tmp_path}/config:{number}: {line}" for number, line in enumerate(lines, 1)]
     assert result.options == {"cpu": "100m"}
+
+
+@pytest.mark.parametrize(
+    ("text", "options"),
+    [
+        ("lxc.init.uid = 1002", {"user": "1002:0"}),
+        ("lxc.init_uid = 5\nlxc.init_gid = 6\nlxc.init_uid = 7", {"user": "7:6"}),
+        ("lxc.init.uid = 0\nlxc.init.groups = 4, 20", {"group_add": ["4", "20"]}),
+        ("lxc.init.cwd = /srv/app", {"chdir": "/srv/app"}),
+        ("lxc.rootfs.options = idmap=container,ro", {"read_only_root": True}),
+        ("lxc.cap.keep = chown\nlxc.cap.keep = kill", {"cap_drop": sorted(CAPABILITIES_DEFAULT - {"chown", "kill"})}),
+        ("lxc.cap.keep = none", {"cap_drop": sorted(CAPABILITIES_DEFAULT)}),
+    ],
+)
+def test_identity_of_the_command_is_kept(tmp_path: Path, text: str, options: dict) -> None:
+    result = translated(tmp_path, text)
+    assert (result.options, result.warnings) == (options | {"cpu": "100m"}, [])
+
+
+@pytest.mark.parametrize("uid", ["www-data", "65536"])
+def test_user_that_cannot_be_applied_is_an_error(tmp_path: Path, uid: str) -> None:
+    assert f"lxc.init.uid = {uid}. Cannot run" in translated(tmp_path, f"lxc.init.uid = {uid}").invalid_user
+
+
+def test_proxmox_configuration_is_translated_without_its_snapshots(tmp_path: Path) -> None:
+    for name in ("rootfs/data/file", "rootfs/empty", "host dir"):
+        (tmp_path / name).mkdir(parents=True)
+    (tmp_path / "rootfs/link").symlink_to(tmp_path)
+    text = f"""
+        #A shop%3A do not stop
+        arch: amd64
+        cores: 4
+        cpulimit: 1.5
+        cpuunits: 200
+        entrypoint: /bin/serve --port 80
+        env: A=1\0B=2
+        hostname: shop
+        lxc.prlimit.nofile: 1024
+        memory: 2048
+        mp0: local-lvm:vm-100-disk-1,mp=/data,size=16G
+        mp1: {tmp_path}/host dir,ro=1,mp=/srv/www
+        mp2: local-lvm:vm-100-disk-2,mp=/empty
+        mp3: local-lvm:vm-100-disk-3,mp=/link
+        net0: name=eth0,bridge=vmbr0,ip=dhcp,type=veth
+        ostype: debian
+        parent: before
+        rootfs: local-lvm:vm-100-disk-0,size=1.5G
+        swap: 0
+        unprivileged: 1
+
+        [before]
+        memory: 64
+        lxc.init.uid: 5
+        [pve:pending]
+        hostname: other
+    """
+    result = translated(tmp_path, text)
+    assert result.options == {
+        "hostname": "shop",
+        "limit_memory": "2G",
+        "cpu": "200m",
+        "limit_cpu": "1500m",
+        "root_size": "1536M",
+        "env": ["A=1", "B=2"],
+        "rlimit": ["nofile=1024"],
+    }
+    assert result.command == ("/bin/serve", "--port", "80")
+    assert root_directory(result.root) == tmp_path / "rootfs"
+    assert result.mounts.options()["volume"] == ["own/box_data:/data", "own/box_srv-www:/srv/www:ro"]
+    assert result.mounts.sources == {"box_data": tmp_path / "rootfs/data", "box_srv-www": tmp_path / "host dir"}
+    not_applied = [warning.split(": ")[1].partition(".")[0] for warning in result.warnings if "Not applied" in warning]
+    assert not_applied == ["mp2", "mp3", "net0", "[before]", "[pve:pending]"]
+
+
+def test_proxmox_defaults_apply_to_an_extracted_backup(tmp_path: Path) -> None:
+    config = tmp_path / "etc/vzdump/pct.conf"
+    config.parent.mkdir(parents=True)
+    config.write_text("rootfs: local:100/vm-100-disk-0.raw,ro=1\n")
+    result = translate(read_config(config), Mounts("box"))
+    assert result.options == {"limit_memory": "512M", "network": "none", "read_only_root": True, "cpu": "100m"}
+    assert root_directory(result.root) == tmp_path
 
 
 def test_mounts_come_from_entries_includes_and_fstab(tmp_path: Path) -> None:
@@ -110,7 +194,8 @@ def test_mounts_come_from_entries_includes_and_fstab(tmp_path: Path) -> None:
     [
         ("lxc.include = config", "must not include itself"),
         ("lxc.include = /no/such.conf", "config:1: lxc.include = /no/such.conf.*No such file"),
-        ("arch: amd64", "is not an LXC configuration"),
+        ("image: nginx", "is not an LXC configuration"),
+        ("memory: 512\nscsi0: local:vm-1-disk-0", "describes a virtual machine"),
     ],
 )
 def test_unreadable_configuration_is_refused(tmp_path: Path, text: str, error: str) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from node.containers.allocations.container_spec import allocation_of
 from node.containers.allocations.resources import allowances
 from node.volumes import directories
 from tests.simulation.cluster import HostSpec
@@ -59,6 +60,38 @@ def test_import_refuses_a_root_above_its_limit(shell: Shell, tmp_path: Path) -> 
     refusal = shell("container", "create", "big", "--lxc-config", lxc_directory(tmp_path), "--root-size", "8M").err
     assert "and --root-size is 8M" in refusal
     assert "lxc.start.auto = 1. Not applied" in refusal
+    assert shell.ok("container", "ls", "--json").json == []
+
+
+@pytest.mark.parametrize(
+    ("policy", "options", "amounts"),
+    [
+        ("bursting=true", (), (32, 512)),
+        ("bursting=false", (), (512, 512)),
+        ("bursting=true", ("--memory", "1G"), (1024, 1024)),
+        ("bursting=true", ("--limit-memory", "16M"), (16, 16)),
+    ],
+)
+@with_shell
+def test_imported_memory_limit_reserves_little(shell: Shell, tmp_path: Path, policy, options, amounts) -> None:
+    shell.start_cluster(HOSTS[:1])
+    shell.ok("settings", "set", "policy/default", policy)
+    lxc = lxc_directory(tmp_path)
+    (lxc / "config").write_text(f"lxc.rootfs.path = {lxc}/rootfs\nlxc.cgroup2.memory.max = 512M\n")
+    shell.ok("container", "create", "box", "--lxc-config", lxc, *options)
+    shell.ok("container", "start", "box")
+    (job,) = shell.ok("job", "ls", "--json").json
+    (run,) = shell.running(job["id"])
+    assert (allocation_of(run.spec).spec.request.memory_bytes >> 20, run.spec.memory_bytes >> 20) == amounts
+
+
+@with_shell
+def test_container_that_no_node_can_run_gets_the_reason(shell: Shell) -> None:
+    shell.start_cluster(HOSTS[:1])
+    options = ("--image", "busybox", "--rlimit", "nofile=99999999", "--", "sleep", "1000")
+    refusal = shell("container", "create", "box", *options).err
+    assert "nofile" in refusal or "resource limit" in refusal
+    assert "quota" not in refusal
     assert shell.ok("container", "ls", "--json").json == []
 
 
