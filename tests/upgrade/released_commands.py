@@ -129,7 +129,7 @@ CHANGING = {
     "registry": "allow create login rm",
     "schedule": "create pause resume rm run",
     "secret": "create rm",
-    "service": "create deploy exec restart rm rollback scale start stop",
+    "service": "create deploy exec port-forward restart rm rollback scale start stop",
     "settings": "create load rm set",
     "site": "restart rm sleep wake",
     "slurm": "import",
