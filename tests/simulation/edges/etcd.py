@@ -76,7 +76,7 @@ class EtcdCluster:
             return False
         if self._network.blocks_etcd and one is not other:
             return False
-        return self._network.connects(one.process.host, other.process.host)
+        return self._network.connects(one.process.host, other.process.host, etcd=True)
 
     def _majority_of(self, member: Member) -> list[Member]:
         """Return the voters that a member reaches, or an empty list if they are no majority."""

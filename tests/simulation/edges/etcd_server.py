@@ -140,7 +140,7 @@ class _Connections:
         source = current_host()
         network = source.cluster.network
         address = url.removeprefix("https://").rpartition(":")[0]
-        while not network.connects(source, target := network.host_at(address, source)):
+        while not network.connects(source, target := network.host_at(address, source), etcd=True):
             await network.clock.sleep(TICK_S)
         await network.clock.sleep(network.latency_s(source, target))
         server = self._connect(target.etcd_server)
@@ -153,7 +153,7 @@ class _Connections:
         if cluster.data.revision != revision and cluster.can_serve(server.member):
             duration_s += cluster.commit_duration_s()
         await network.clock.sleep(duration_s)
-        while not network.connects(target, source):
+        while not network.connects(target, source, etcd=True):
             await network.clock.sleep(TICK_S)
         self._connect(server)
         return response

@@ -41,14 +41,25 @@ class Network:
         self.ports = itertools.cycle(range(32768, 61000))
         self._hosts = hosts
         self._cut: set[tuple[str, str]] = set()
+        self._etcd_cut: set[tuple[str, str]] = set()
 
     def partition(self, *sides: Iterable[str]) -> None:
         """Cut all links between hosts on different sides."""
         for one, other in itertools.permutations(map(list, sides), 2):
             self._cut.update(itertools.product(one, other))
+            self._etcd_cut.update(itertools.product(one, other))
+
+    def heal_agents(self) -> None:
+        """Reconnect the agents' gossip and calls, while etcd stays partitioned."""
+        self._cut.clear()
+
+    def heal_etcd(self) -> None:
+        """Reconnect etcd's members and clients, while the agents stay partitioned."""
+        self._etcd_cut.clear()
 
     def heal(self) -> None:
-        self._cut.clear()
+        self.heal_agents()
+        self.heal_etcd()
         self.blocks_etcd = False
         self.loss = self.delay_s = self.reset_rate = 0.0
 
@@ -61,10 +72,11 @@ class Network:
                 return host
         return None
 
-    def connects(self, source: Host | None, target: Host | None) -> bool:
+    def connects(self, source: Host | None, target: Host | None, *, etcd: bool = False) -> bool:
         if source is None or target is None:
             return (source or target).is_powered
-        return source.is_powered and target.is_powered and (source.name, target.name) not in self._cut
+        cut = self._etcd_cut if etcd else self._cut
+        return source.is_powered and target.is_powered and (source.name, target.name) not in cut
 
     def latency_s(self, source: Host | None, target: Host | None) -> float:
         if source is target or source is None or target is None:
