@@ -278,8 +278,10 @@ class Scheduler(Queries):
             events.SiteUnready: sites.on_unready,
             events.SleepSite: lambda fx, event: sites.on_sleep(fx, event.key),
             events.RestartSite: sites.on_restart,
-            events.RemoveSite: lambda fx, event: sites.on_drop(fx, event.key, moved=event.moved),
-            events.RemoteSitesReported: sites.on_peer_sites,
+            events.RemoveSite: lambda fx, event: sites.on_drop(fx, event.key),
+            events.RemoteSitesReported: sites.handover.on_peer_sites,
+            events.AdoptSite: sites.handover.on_adopt,
+            events.SiteOfferEnded: sites.handover.on_offer_ended,
             events.SiteTaskFrozen: lambda fx, event: sites.on_frozen(fx, event.key, event.job, event.worked, event.use),
             events.SiteTaskThawed: lambda fx, event: sites.on_thawed(fx, event.key, event.job),
         }
@@ -341,7 +343,7 @@ class Scheduler(Queries):
     def _review_controllers(self, fx: Effects, node: str) -> None:
         """Check the controllers of sites, services and schedules after a change of a node's availability."""
         parts = self._parts
-        parts.sites.on_members(fx)
+        parts.sites.handover.on_members(fx)
         parts.services.on_member(fx, node)
         parts.schedules.definitions.on_member(fx, node)
         if node in parts.view.removed and parts.view.alive(node):  # Its service instances need new homes.

@@ -367,9 +367,7 @@ class Agent:
         """Restore the scheduler from the ledger, recover the running containers, and start the driver."""
         timeline = identity.next_timeline(number, base.members)
         ledger = WitnessedLedger(record, identity.witness)
-        parts = await self._assembly.build_scheduler(
-            number.now, ledger, record.write_error, base, self._location, nursery
-        )
+        parts = await self._assembly.build_scheduler(number.now, ledger, record, base, self._location, nursery)
         driver = parts.driver
         scheduler = parts.driver.machine
         runner = parts.runner
@@ -548,4 +546,4 @@ class Agent:
         """Send the keys to a node that has just appeared, and then compare the sites, which needs the keys."""
         if base.key_rotation is not None and not base.members.has_local_state(name):
             await base.key_rotation.sync_with(name)
-        await parts.sites.call_handlers.compare(name)
+        parts.sites.ownership.compare_soon(name)

@@ -375,7 +375,7 @@ class Assembly:
         self,
         number: int,
         ledger: Ledger,
-        ledger_error: Callable[[], NodeError | None],
+        record: HomeRecord,
         base: BaseParts,
         locator: RecordLocator,
         nursery: trio.Nursery,
@@ -385,7 +385,7 @@ class Assembly:
         Gossip must already be running.
         """
         machine = self._empty_scheduler(number, base.gossip.boot_epoch)
-        driver = SchedulerDriver(machine, ledger, ledger_error)
+        driver = SchedulerDriver(machine, ledger, record.write_error)
         homes = Homes(self._name, base.gossip, base.hosts, machine)
         hosts = Hosts(self._name, homes, base.hosts, base.members, machine)
         files = await self._files(base, hosts, nursery)
@@ -398,7 +398,12 @@ class Assembly:
         runner = AllocationRunner(services, hourly_usage.observing(driver.container_changed), nursery)
         memory = self.containers.memory_watch(base, services.limiter)
         sessions = self._exec_sessions(base, runner)
-        sites = self._sites(base, driver, home, sessions, nursery)
+        published = base.network is not None and bool(self.containers.published_host(base))
+        usage_of = base.runtime.meter.usage_of
+        sites = NodeSites(
+            self._config, driver, home, base.peers, sessions, nursery,
+            record=record, homes=homes, usage_of=usage_of, published=published,
+        )  # fmt: skip
         node_services = NodeServices(self._name, driver, self._service_control(home, base), base.network)
         handlers = ActionHandlers(
             runner=runner,
@@ -450,15 +455,6 @@ class Assembly:
     def _prefetch(base: BaseParts, machine: Scheduler, nursery: trio.Nursery) -> Callable[[str], None]:
         prefetcher = ImagePrefetcher(machine.upcoming_images, base.images.ensure_content, nursery)
         return prefetcher.changed if "rootfs" in base.runtime.features else lambda _key: None
-
-    def _sites(
-        self, base: BaseParts, driver: SchedulerDriver, home: HomeService, sessions: ExecSessions, nursery: trio.Nursery
-    ) -> NodeSites:
-        published = base.network is not None and bool(self.containers.published_host(base))
-        usage_of = base.runtime.meter.usage_of
-        return NodeSites(
-            self._config, driver, home, base.peers, sessions, nursery, usage_of=usage_of, published=published
-        )
 
     def _empty_scheduler(self, number: int, boot_epoch: int) -> Scheduler:
         seed = random.getrandbits(64)

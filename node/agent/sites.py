@@ -14,12 +14,15 @@ from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.runtime.protocol import Usage
 from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
+from node.driver.host_views import Homes
 from node.features.gateway.proxy.busy_endpoint import BusyEndpoint, open_busy_endpoint
 from node.features.gateway.proxy.catalogue import Catalogue, read_catalogue, reload_on_change
 from node.features.gateway.proxy.metrics import GatewayMetrics
 from node.features.gateway.sites.call_handlers import SiteCallHandlers
 from node.features.gateway.sites.directory import SiteDirectory
 from node.features.gateway.sites.local_sites import LocalSites
+from node.features.gateway.sites.ownership import SiteOwnership
+from node.ledger.home_record import HomeRecord
 from node.network.container_network import ContainerNetwork
 from node.peers.rpc import Peers
 from scheduler.model.events import Event, MemberDown, MemberFailed, MemberForgotten, MemberLeft, MemberUp
@@ -38,6 +41,8 @@ class NodeSites:
         sessions: ExecSessions,
         nursery: trio.Nursery,
         *,
+        record: HomeRecord,
+        homes: Homes,
         usage_of: Callable[[str], Usage | None],
         published: bool,
     ) -> None:
@@ -49,11 +54,13 @@ class NodeSites:
         self.config = config.door
         self.metrics = GatewayMetrics()
         self.catalogue: Catalogue = read_catalogue(config.door.catalogue)
-        self.local_sites = LocalSites(driver, peers, nursery)
+        self.ownership = SiteOwnership(driver, peers, record, homes.others, nursery)
+        self.local_sites = LocalSites(driver, peers, self.ownership, nursery)
         self.call_handlers = SiteCallHandlers(
             driver=driver,
             peers=peers,
             local_sites=self.local_sites,
+            ownership=self.ownership,
             complete=home.resolve_site_spec,
             set_frozen=sessions.set_frozen,
             usage_of=usage_of,

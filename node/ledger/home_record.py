@@ -31,7 +31,16 @@ from node.base.errors import DiskFull, LedgerUnreachable, NodeError
 from node.ledger.etcd.client import EtcdAccess, EtcdClient
 from node.ledger.group_commit import GroupCommit
 from node.ledger.origin import LedgerOrigin
-from node.ledger.protocol import Content, Ledger, LedgerClosed, LedgerCorrupt, LedgerError, LedgerTaken
+from node.ledger.protocol import (
+    Content,
+    Ledger,
+    LedgerClosed,
+    LedgerCorrupt,
+    LedgerError,
+    LedgerTaken,
+    RowChanged,
+    RowSearch,
+)
 from node.ledger.sqlite.ledger import SqliteLedger
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from scheduler.core.records import ENVIRONMENTS, HOST_LOCAL_TABLES, JOBS, META, TASKS, TIMELINES, parse_task_key
@@ -178,6 +187,42 @@ class HomeRecord:
                     await self._file.commit([change for change in changes if change.table in HOST_LOCAL_TABLES])
             if self._changed is not None:
                 self._changed |= {(change.table, change.key): change for change in portable}
+
+    # --- Rows that move between ledgers
+
+    @property
+    def etcd_holder(self) -> bytes:
+        """The value by which etcd identifies this agent as the ledger's holder, or b"" if the ledger is in the file."""
+        return b"" if self._etcd is None else self._etcd.holder
+
+    async def take_row(self, row: Put, home: str, holder: bytes) -> None:
+        """Move a row from another ledger in etcd to this one, if this one is in etcd too. May raise RowChanged."""
+        async with self._between_commits() as etcd:
+            is_missed = etcd is not None and not await etcd.take_row(row, home, holder)
+        if is_missed:
+            raise RowChanged(f"The ledger of {home} no longer offers {row.key}.")
+
+    async def replace_row(self, row: Put, old_value: bytes) -> bool:
+        """Replace a row unless another ledger has taken it, and return whether this ledger still has it."""
+        async with self._between_commits() as etcd:
+            return etcd is None or await etcd.replace_row(row, old_value)
+
+    async def search_row(self, table: str, key: str, homes: Sequence[str]) -> RowSearch:
+        """Search the ledgers of other homes for a row. May raise LedgerError."""
+        if self._etcd is None:
+            return RowSearch(with_row=[], undecided=list(homes))
+        return await self._etcd.search_row(table, key, homes)
+
+    @asynccontextmanager
+    async def _between_commits(self) -> AsyncIterator[EtcdLedger | None]:
+        """Pause commits, and yield the ledger in etcd, or None if the ledger is in the file or is being migrated."""
+        async with self._write_lock:
+            try:
+                yield self._etcd if self._changed is None else None
+            except BaseException as error:
+                # No commit may follow a transaction with an unknown outcome.
+                self._group.fail(LedgerClosed(f"A transaction of the ledger was interrupted: {error!r}."))
+                raise
 
     # --- Location
 

@@ -13,9 +13,9 @@ ledger acts as a write-ahead record of their state.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Protocol, TypeAlias
+from typing import NamedTuple, Protocol, TypeAlias
 
-from node.base.errors import NodeError
+from node.base.errors import Conflict, NodeError
 from scheduler.model.actions import Change, Delete, Put
 
 Content: TypeAlias = Mapping[str, Mapping[str, bytes]]
@@ -69,6 +69,18 @@ class LedgerClosed(LedgerError):
 
 class InvalidChange(LedgerError):
     """An internal bug: a change is invalid for all backends. Nothing was written, and the ledger remains usable."""
+
+
+class RowSearch(NamedTuple):
+    """The result of a search for a row in the ledgers of other home nodes."""
+
+    with_row: list[str]
+    undecided: list[str]
+    """The homes that have no such row in etcd, but could have or get one unnoticed."""
+
+
+class RowChanged(Conflict):
+    """A row of another ledger was not taken, because that row or the ledger's holder has changed."""
 
 
 class Ledger(Protocol):

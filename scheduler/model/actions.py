@@ -10,7 +10,6 @@ import msgspec
 from scheduler.model.condition import FrozenFor
 from scheduler.model.notice import Notice
 from scheduler.model.run_claim import RunClaim
-from scheduler.model.site import Site
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.model.task_range import RangeId, TaskRange
 from scheduler.model.timeline import Timeline
@@ -309,13 +308,14 @@ class SiteChanged(Action, frozen=True, gc=False):
 
 
 class MoveSite(Action, frozen=True, gc=False):
-    """Transfer a sleeping site to another controller node.
+    """Offer a site to another controller node. The driver reports the outcome as `SiteOfferEnded`."""
 
-    The driver sends that node `EnsureSite` without `wake`, and then posts `RemoveSite` locally.
-    """
-
-    site: Site
+    key: str
     controller: str
+    offered_row: bytes
+    """The site's row as it is stored now."""
+    plain_row: bytes
+    """The row without the offer."""
 
 
 class ServiceChanged(Action, frozen=True, gc=False):

@@ -27,7 +27,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.run_claim import RunClaim
 from scheduler.model.schedule import Schedule
 from scheduler.model.settings import AnySetting
-from scheduler.model.site import ControlledSite, Site, SiteUse
+from scheduler.model.site import ControlledSite, Site, SiteRecord, SiteUse
 from scheduler.model.task import NO_ENDPOINT, AllocationId, Endpoint, Result
 from scheduler.model.task_range import RangeProgress
 from scheduler.model.timeline import Timeline
@@ -570,7 +570,7 @@ class RestartSite(Event, frozen=True, gc=False):
 
 
 class RemoteSitesReported(Event, frozen=True, gc=False):
-    """Another node reports the sites that it controls. If both nodes control a site, one of them yields.
+    """Another node reports the sites that it controls. If both nodes control a site, one hands its copy over.
 
     The response lists the sites that both nodes control.
     """
@@ -583,8 +583,20 @@ class RemoveSite(Event, frozen=True, gc=False):
     """Remove a site and stop its container. Raises UnknownSite."""
 
     key: str
-    moved: bool = False
-    """Whether another node controls the site from now on."""
+
+
+class AdoptSite(Event, frozen=True, gc=False):
+    """Store a site that another node has offered. Raises OperationNotAllowed if the local copy is on offer too."""
+
+    record: SiteRecord
+
+
+class SiteOfferEnded(Event, frozen=True, gc=False):
+    """A `MoveSite` action has finished."""
+
+    key: str
+    is_taken: bool
+    """Whether the other node has certainly stored the site."""
 
 
 class SiteTaskFrozen(Event, frozen=True, gc=False):

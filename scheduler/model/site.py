@@ -12,7 +12,7 @@ from types import MappingProxyType
 import msgspec
 
 from scheduler.model.errors import IllegalTransition
-from scheduler.model.job import JobSpec
+from scheduler.model.job import JobSpec, OnLost
 from scheduler.model.resources import Resources
 
 REQUESTED_HOSTS_MAX = 20
@@ -94,6 +94,11 @@ def next_phase(phase: SitePhase, step: SiteStep) -> SitePhase:
 
 def is_site_job(spec: JobSpec) -> bool:
     return any(name == APPLICATION_VARIABLE for name, _ in spec.env)
+
+
+def has_single_writer(spec: JobSpec) -> bool:
+    """Return whether a site's container must have exited before the site's next container starts."""
+    return spec.on_lost is OnLost.SINGLE
 
 
 class Site(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -216,6 +221,10 @@ class SiteRecord(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     cron_job: int = 0
     """The latest job that ran the site's cron command."""
     history: SiteHistory = NO_HISTORY
+    changed_unix_s: float = 0.0
+    """The time of the definition's latest change."""
+    offered_to: str = ""
+    """The node that may take this row, as long as the agent that wrote it holds the ledger."""
 
 
 class SiteView(msgspec.Struct, frozen=True, gc=False):

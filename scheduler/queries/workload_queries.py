@@ -23,6 +23,8 @@ class WorkloadQueries:
         self.site_spec = parts.sites.site
         self.controls_site = parts.sites.has
         self.site_claims = parts.sites.site_summaries
+        self.is_site_offered = parts.sites.is_offered
+        self.check_site_adoption = parts.sites.handover.check_adoption
         self.site_controllers = parts.view.site_controllers
         self.service = parts.service_requests.view
         self.services = parts.service_requests.views

@@ -13,7 +13,7 @@ then fail immediately for a while instead of waiting.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace
 
@@ -25,7 +25,6 @@ from scheduler.model.config import SETTLE_S, SITE_USE_REPEAT_S
 from scheduler.model.errors import OperationNotAllowed, SchedulerError
 from scheduler.model.events import (
     EnsureSite,
-    RemoteSitesReported,
     RestartSite,
     SiteReady,
     SiteUnready,
@@ -35,7 +34,7 @@ from scheduler.model.events import (
 from scheduler.model.job import JobSpec
 from scheduler.model.site import ControlledSite, Site, SitePhase, SiteRecord, SiteStep, SiteUse, SiteView
 from scheduler.settings.shared import Component, Shared
-from scheduler.sites.claims import loses_to
+from scheduler.sites.handover import SiteHandover
 from scheduler.sites.hosts import with_claims
 from scheduler.sites.measurements import SiteMeasurements
 from scheduler.sites.moves import SiteMoves
@@ -72,6 +71,7 @@ class SiteController(Component):
         self.moves = SiteMoves(shared, jobs, self._sites, self._replacement, self._steps)
         self.measurements = SiteMeasurements(shared, jobs, self._sites, self._needs, self._steps, self.moves)
         self._cron = SiteCron(shared, jobs, self._needs)
+        self.handover = SiteHandover(shared, self._sites, self._steps, self.on_ensure, self._restore)
         self._timers.handle(site_cron=self.on_cron_timer, site_write=self.on_write_timer)
         self._timers.handle(site=self.on_timer, site_change=self.on_change_timer)
         self._timers.handle(site_retire=self.on_retire_timer, site_drained=self.on_drained_timer)
@@ -95,36 +95,45 @@ class SiteController(Component):
     def has(self, key: str) -> bool:
         return key in self._sites
 
+    def is_offered(self, key: str) -> bool:
+        """Return whether a site is being handed over. Requests that change it must wait for the outcome."""
+        return key in self._sites and bool(self._sites[key].offered_to)
+
     def site_summaries(self) -> list[ControlledSite]:
         """Return a summary of every site controlled here, for comparison with another controller."""
-        return [_summarize(state) for state in self._sites.values()]
+        return [state.summary() for state in self._sites.values()]
 
     # --- Startup
 
     def restore(self, fx: Effects, rows: Rows) -> None:
         """Restore the sites from the ledger. The jobs must have been restored first."""
         for record in read_table(rows, SITES, SiteRecord).values():
-            state = SiteState(record.site, job=record.job, next_job=record.next_job, retired=record.retired)
-            state.used_s = fx.now
-            state.woken_unix_s = record.woken_unix_s
-            state.revision = self._steps.initial_revision(fx)
-            state.needs = record.needs
-            state.cron_job = record.cron_job
-            state.history = record.history
-            self._needs.add_sample(fx.now, state)
-            self._sites.put(state)
-            state.running_version = record.runs or state.desired_version
-            state.next_version = record.next_runs or state.desired_version
-            state.desired_since_s = fx.now
-            job = self._jobs.get(record.job)
-            if job is not None and runs_definition(job, record.site):
-                state.running_version = state.desired_version
-            self._restore_jobs(fx, state, record)
-            self._cron.arm(fx, state.site)
-            if state.phase is SitePhase.ASLEEP and state.site.always_on:
-                state.wake_pending = True
-                self._timers.set(("site", state.site.key), fx.now)
-            self._steps.arm(state)
+            self._restore(fx, record)
+
+    def _restore(self, fx: Effects, record: SiteRecord) -> SiteState:
+        state = SiteState(record.site, job=record.job, next_job=record.next_job, retired=record.retired)
+        state.used_s = fx.now
+        state.woken_unix_s = record.woken_unix_s
+        state.changed_unix_s = record.changed_unix_s
+        state.revision = self._steps.initial_revision(fx)
+        state.needs = record.needs
+        state.cron_job = record.cron_job
+        state.history = record.history
+        self._needs.add_sample(fx.now, state)
+        self._sites.put(state)
+        state.running_version = record.runs or state.desired_version
+        state.next_version = record.next_runs or state.desired_version
+        state.desired_since_s = fx.now
+        job = self._jobs.get(record.job)
+        if job is not None and runs_definition(job, record.site):
+            state.running_version = state.desired_version
+        self._restore_jobs(fx, state, record)
+        self._cron.arm(fx, state.site)
+        if state.phase is SitePhase.ASLEEP and state.site.always_on:
+            state.wake_pending = True
+            self._timers.set(("site", state.site.key), fx.now)
+        self._steps.arm(state)
+        return state
 
     def _restore_jobs(self, fx: Effects, state: SiteState, record: SiteRecord) -> None:
         for retired in state.retired:
@@ -188,6 +197,7 @@ class SiteController(Component):
         state.used_s = fx.now
         state.update_error = f"it stays what it was: {event.stale_reason}" if event.stale_reason else ""
         if changed:
+            state.changed_unix_s = unix_s
             old_version = state.desired_version
             self._sites.put(state)
             state.desired_since_s = fx.now if state.desired_version != old_version else state.desired_since_s
@@ -292,35 +302,9 @@ class SiteController(Component):
             self._steps.write(fx, state)
             state.notify_changed(fx, everywhere=True)
 
-    def on_drop(self, fx: Effects, key: str, *, moved: bool = False) -> None:
-        """Remove a site and stop its container. May raise UnknownSite.
-
-        `moved` means that the site was handed to another controller. It is then removed only if it is still asleep.
-        """
-        state = self._sites.require(key)
-        if moved and state.phase is not SitePhase.ASLEEP:
-            return
-        self._sites.by_job.pop(state.job, None)
-        self._jobs.cancel_unfinished(fx, state.job)
-        self._replacement.stop_all(fx, state)
-        self._timers.cancel(("site", key))
-        self._timers.cancel(("site_change", key))
-        self._timers.cancel(("site_cron", key))
-        self._sites.drop(state.site)
-        fx.delete(SITES, key)
-        state.notify_changed(fx, everywhere=True)
-
-    def on_peer_sites(self, fx: Effects, event: RemoteSitesReported) -> Sequence[ControlledSite]:
-        """Resolve the sites that both this node and another node control, by dropping the local copies that lose.
-
-        Return the local summaries of all such sites.
-        """
-        duplicates = [other for other in event.sites if other.key in self._sites]
-        local_sites = [_summarize(self._sites[other.key]) for other in duplicates]
-        for local, other in zip(local_sites, duplicates, strict=True):
-            if loses_to(local, self._me, other, event.node):
-                self.on_drop(fx, local.key)
-        return local_sites
+    def on_drop(self, fx: Effects, key: str) -> None:
+        """Remove a site and stop its container. May raise UnknownSite."""
+        self._steps.drop(fx, self._sites.require(key))
 
     # --- Container events
 
@@ -445,10 +429,10 @@ class SiteController(Component):
             self._steps.freeze(fx, state)
         elif state.phase in (SitePhase.AWAKE, SitePhase.FROZEN) and fx.now >= freeze_s + state.site.frozen_s:
             self._steps.stop(fx, state)
-        elif state.phase is SitePhase.BROKEN:
+        elif state.phase is SitePhase.BROKEN or (state.phase is SitePhase.ASLEEP and state.wake_pending):
             self._steps.wake_again(fx, state)
         elif state.phase is SitePhase.ASLEEP:
-            self._steps.hand_over(fx, state)
+            self.handover.on_asleep(fx, state)
         self._steps.arm(state)
 
     def on_change_timer(self, fx: Effects, key: str) -> None:
@@ -462,7 +446,9 @@ class SiteController(Component):
     def on_cron_timer(self, fx: Effects, key: str) -> None:
         """Run a site's cron command, which is due."""
         state = self._sites.get(key)
-        if state is not None:
+        if state is not None and state.offered_to:
+            self._timers.set(("site_cron", key), fx.now + SETTLE_S)
+        elif state is not None:
             self._cron.run(fx, state)
             self._steps.write(fx, state)
 
@@ -486,15 +472,6 @@ class SiteController(Component):
         state = self._sites.get(key)
         if state is not None and self._replacement.is_drained(fx, state, job):
             self.on_retire_timer(fx, key_and_job)
-
-    def on_members(self, fx: Effects) -> None:
-        """Schedule a check of each sleeping site, because a membership change may give it another controller.
-
-        The checks are staggered, so that only a few sites are handed over at a time.
-        """
-        for number, (key, state) in enumerate(self._sites.items()):
-            if state.phase is SitePhase.ASLEEP:
-                self._timers.set_if_unset(("site", key), fx.now + SETTLE_S + number / 100)
 
     # --- Steps
 
@@ -584,7 +561,3 @@ class SiteController(Component):
         state.wake_pending = state.wake_pending or state.site.always_on
         self._steps.write(fx, state)
         self._timers.set(("site", state.site.key), fx.now)
-
-
-def _summarize(state: SiteState) -> ControlledSite:
-    return ControlledSite(state.site.key, state.phase in UP_PHASES, state.woken_unix_s)

@@ -20,6 +20,7 @@ from scheduler.model.site import (
     APPLICATION_VARIABLE,
     NO_HISTORY,
     PORT_VARIABLE,
+    ControlledSite,
     Site,
     SiteHistory,
     SitePhase,
@@ -119,6 +120,9 @@ class SiteState:
     last_killed: tuple[int, int] = (0, 0)
     """The job and the attempt of the latest container that counts in `history.kills`."""
     cron_job: int = 0
+    changed_unix_s: float = 0.0
+    offered_to: str = ""
+    """The node to which the site is being handed over (see `handover.py`)."""
 
     @property
     def is_moving_its_job(self) -> bool:
@@ -151,7 +155,12 @@ class SiteState:
             needs=self.needs,
             cron_job=self.cron_job,
             history=self.history,
+            changed_unix_s=self.changed_unix_s,
+            offered_to=self.offered_to,
         )
+
+    def summary(self) -> ControlledSite:
+        return ControlledSite(self.site.key, self.phase in UP_PHASES, self.woken_unix_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -192,7 +201,7 @@ def runs_definition(job: Job, site: Site) -> bool:
 
     A stored `definition_hash` cannot tell that after an upgrade, because it depends on the encoding of the spec.
     """
-    essentials = attrgetter("argv", "env", "image", "files", "life", "networking", "pids_max", "limit")
+    essentials = attrgetter("argv", "env", "image", "files", "life", "networking", "pids_max", "limit", "on_lost")
     return bool(essentials(job.spec) == essentials(site.container))
 
 

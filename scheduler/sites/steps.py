@@ -9,18 +9,17 @@ from __future__ import annotations
 
 from scheduler.core.effects import Effects
 from scheduler.core.records import SITES
-from scheduler.model.actions import FreezeSiteTask, MoveSite, ProbeSite, ThawSiteTask
+from scheduler.model.actions import FreezeSiteTask, ProbeSite, ThawSiteTask
 from scheduler.model.errors import SchedulerError
 from scheduler.model.site import Site, SitePhase, SiteStep, next_phase
 from scheduler.model.task import AllocationId
 from scheduler.settings.shared import Component, Shared
-from scheduler.sites.rendezvous import controller_of
 from scheduler.sites.replacement import SiteReplacement
 from scheduler.sites.site_state import HomeJobs, SiteState, address_of, definition_hash, running_application
 from scheduler.sites.site_table import SiteTable
 
 RETRY_S = 30.0
-"""Interval between attempts to hand a sleeping site to another node."""
+"""Interval between attempts to wake an always-on site, or to hand a sleeping site to another node."""
 
 BACKOFF_S = 10.0
 BACKOFF_S_MAX = 600.0
@@ -101,15 +100,6 @@ class SiteSteps(Component):
         else:
             self.write(fx, state)
 
-    def hand_over(self, fx: Effects, state: SiteState) -> None:
-        if state.wake_pending:
-            self.wake_again(fx, state)
-            return
-        controller = controller_of(state.site.key, self._view.site_controllers())
-        if controller != self._me:
-            fx.act(MoveSite(state.site, controller))
-            self._timers.set(("site", state.site.key), fx.now + RETRY_S)
-
     def probe(self, fx: Effects, state: SiteState, job_id: int) -> None:
         """Start a readiness probe of a job's container, unless one is in progress for this attempt."""
         job = self._jobs.running_job(job_id)
@@ -178,8 +168,23 @@ class SiteSteps(Component):
         due_s = state.used_s + site.idle_s + (site.frozen_s if stops_next else 0.0)
         self._timers.set(key, max(due_s, state.busy_until_s))
 
-    def write(self, fx: Effects, state: SiteState) -> None:
-        fx.put(SITES, state.site.key, fx.row(state.record()))
+    def write(self, fx: Effects, state: SiteState) -> bytes:
+        """Store a site, and return its row."""
+        row = fx.row(state.record())
+        fx.put(SITES, state.site.key, row)
+        return row
+
+    def drop(self, fx: Effects, state: SiteState) -> None:
+        """Delete a site from this node, and stop its containers."""
+        key = state.site.key
+        self._sites.by_job.pop(state.job, None)
+        self._jobs.cancel_unfinished(fx, state.job)
+        self._replacement.stop_all(fx, state)
+        for timer in ("site", "site_change", "site_cron"):
+            self._timers.cancel((timer, key))
+        self._sites.drop(state.site)
+        fx.delete(SITES, key)
+        state.notify_changed(fx, everywhere=True)
 
     def node(self, state: SiteState) -> str:
         job = self._jobs.get(state.job)

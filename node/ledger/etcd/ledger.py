@@ -40,16 +40,18 @@ from node.ledger.etcd.reading import Tail, read_rows, read_tail, scan
 from node.ledger.etcd.transactions import (
     GROUP_WRITES,
     OPERATIONS_MAX,
+    WHOLE,
     Write,
     last_changes,
     pack,
     plan_transactions,
     read_part_key,
+    row_key,
     unpack,
 )
 from node.ledger.group_commit import GroupCommit
-from node.ledger.protocol import Content, LedgerCorrupt, LedgerElsewhere, LedgerError
-from scheduler.model.actions import Change
+from node.ledger.protocol import Content, LedgerCorrupt, LedgerElsewhere, LedgerError, RowSearch
+from scheduler.model.actions import Change, Put
 
 BACKOFF_MIN_S = 0.1
 BACKOFF_MAX_S = 5.0
@@ -183,6 +185,58 @@ class EtcdLedger:
             await self._etcd.close()
             self._instance.close()
 
+    # --- Rows that move between ledgers. They must be small enough not to be split.
+
+    @property
+    def holder(self) -> bytes:
+        return self._lock.stored
+
+    async def take_row(self, row: Put, home: str, holder: bytes) -> bool:
+        """Move a row from another home's ledger into this one, and return whether this ledger has it now.
+
+        The row moves only if it is unchanged and `holder` still holds that ledger. No commit may be in progress.
+        """
+        source = self._prefix_of(home)
+        name = row_key(row.table, row.key)
+        target = self._prefix.encode() + name
+        stored = WHOLE + row.value
+        conditions = [is_value(source + b"holder", holder), is_value(source + name, stored)]
+        return await self._change_row(target, conditions, [delete(source + name), put(target, stored)])
+
+    async def replace_row(self, row: Put, old_value: bytes) -> bool:
+        """Store a row if it still has `old_value`, and return whether it exists. No commit may be in progress."""
+        target = self._prefix.encode() + row_key(row.table, row.key)
+        return await self._change_row(target, [is_value(target, WHOLE + old_value)], [put(target, WHOLE + row.value)])
+
+    async def _change_row(self, key: bytes, conditions: Sequence[Body], operations: Sequence[Body]) -> bool:
+        # The tail advances even if the nested conditions fail, so a delayed copy of the request has no effect.
+        nested = {"requestTxn": {"compare": conditions, "success": operations}}
+        await self._execute([nested], pending=0)
+        _, (value,) = await self._retry(lambda: transact(self._etcd, [], [get(key)]))
+        return value is not None
+
+    async def search_row(self, table: str, key: str, homes: Sequence[str]) -> RowSearch:
+        """Search the ledgers of other homes for a row. May raise EtcdError."""
+        search = RowSearch(with_row=[], undecided=[])
+        has_lease = trio.current_time() < self.held_until_s
+        names = (row_key(table, key), b"holder", b"alive")
+        batch_size = OPERATIONS_MAX // len(names)
+        for start in range(0, len(homes), batch_size):
+            batch = homes[start : start + batch_size]
+            reads = [get(self._prefix_of(home) + name) for home in batch for name in names]
+            _, values = await transact(self._etcd, [], reads)
+            for home, row, holder, alive in zip(batch, values[::3], values[1::3], values[2::3], strict=True):
+                if row is not None:
+                    search.with_row.append(home)
+                # A home without a lease runs the same search before it adds the row, and finds this agent's lease.
+                elif holder is None or alive is not None or not has_lease:
+                    search.undecided.append(home)
+        return search
+
+    def _prefix_of(self, home: str) -> bytes:
+        homes_prefix, _, _ = self._prefix.removesuffix("/").rpartition("/")
+        return f"{homes_prefix}/{home}/".encode()
+
     # --- Transactions
 
     async def _write(self, changes: Sequence[Change]) -> None:
@@ -210,13 +264,16 @@ class EtcdLedger:
             await self._transact([*writes, *clear], staged)
 
     async def _transact(self, writes: Iterable[Write], pending: int, *, copy: bool | None = None) -> None:
-        """Execute one transaction exactly once and in order."""
-        old_tail = self._tail
-        new_tail = Tail(old_tail.sequence + 1, pending, old_tail.copy if copy is None else copy)
         operations = list(map(self._operation, writes))
         if len(operations) > OPERATIONS_MAX:
             starts = range(0, len(operations), GROUP_WRITES)
             operations = [{"requestTxn": {"success": operations[start : start + GROUP_WRITES]}} for start in starts]
+        await self._execute(operations, pending, copy=copy)
+
+    async def _execute(self, operations: Sequence[Body], pending: int, *, copy: bool | None = None) -> None:
+        """Execute one transaction exactly once and in order."""
+        old_tail = self._tail
+        new_tail = Tail(old_tail.sequence + 1, pending, old_tail.copy if copy is None else copy)
         on_success = [put(self._tail_key, new_tail.encoded()), *operations]
         conditions = [self._lock.condition, is_value(self._tail_key, old_tail.encoded())]
         reads = [self._lock.read_operation, get(self._tail_key)]

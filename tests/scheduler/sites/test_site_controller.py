@@ -19,8 +19,8 @@ from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import IllegalTransition, OperationNotAllowed, Overloaded, UnknownSite
 from scheduler.model.events import (
     EnsureSite,
-    RemoteSitesReported,
     RestartSite,
+    SiteOfferEnded,
     SiteReady,
     SiteUnready,
     SiteUsed,
@@ -312,11 +312,11 @@ def test_sleeping_site_moves_to_its_preferred_controller() -> None:
     harness.advance(901)
     harness.stop_container(job)
     harness.members = ["n1", *(f"m{number}" for number in range(50))]
-    harness.call("on_members")
+    harness.apply(harness.controller.handover.on_members)
     harness.advance(5)
     (moved,) = harness.pop_actions(MoveSite)
     assert moved.controller == controller_of(KEY, harness.members) != "n1"
-    harness.call("on_drop", KEY, moved=True)
+    harness.apply(harness.controller.handover.on_offer_ended, SiteOfferEnded(KEY, is_taken=True))
     with pytest.raises(UnknownSite):
         harness.phase()
 
@@ -605,21 +605,6 @@ def test_hostname_index_tracks_site_changes() -> None:
     harness.call("on_drop", "b:u:shimoo:2")
     assert harness.controller.site_keys_for_host("shimoo.com.br") == []
     assert harness.controller.site_keys_for_host("other.br") == [KEY]
-
-
-def test_controller_with_most_recently_woken_container_wins_conflict() -> None:
-    one = SiteHarness()
-    other = SiteHarness()
-    other.now = 500.0
-    old = awake(one)
-    new = awake(other)
-    (mine,) = one.controller.site_summaries()
-    (theirs,) = other.call("on_peer_sites", RemoteSitesReported("n1", (mine,)))  # type: ignore[misc]
-    one.call("on_peer_sites", RemoteSitesReported("n9", (theirs,)))
-    assert not one.controller.has(KEY)
-    assert one.jobs[old].record.cancelled
-    assert other.phase() is SitePhase.AWAKE
-    assert not other.jobs[new].record.cancelled
 
 
 site_records = st.builds(ControlledSite, st.just(KEY), st.booleans(), st.sampled_from([0.0, 1.0, 2.0]))

@@ -110,6 +110,8 @@ class SiteCache:
         if cached is not None and controller in (None, cached.view.keeper):
             del self._sites[key]
             self._remove_from_hosts(cached.view)
+            for host in self._hosts.keys() & cached.view.hosts:
+                self._hosts[host].until_s = 0.0  # Another node may control the site now.
 
     def forget_host(self, node: str) -> None:
         for key in [key for key, cached in self._sites.items() if cached.view.node == node]:

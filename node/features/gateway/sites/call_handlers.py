@@ -1,19 +1,19 @@
 """Handle other nodes' calls about the sites that this node controls.
 
-Gateways request sites. Controllers check whether another node already controls a new site, and resolve duplicates when
-a node appears. Every handler must be idempotent, because a call can be delivered twice.
+Gateways request and change sites, and controllers freeze containers. `ownership.py` has the calls that decide a site's
+controller. Every handler must be idempotent, because a call can be delivered twice.
 """
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from typing import cast
+from contextlib import suppress
 
 import msgspec
 import trio
 
 from node.base import logs
-from node.base.errors import NodeError, UnknownImage
+from node.base.errors import NodeError, PeerUnreachable, UnknownImage
 from node.containers.runtime.protocol import Usage
 from node.driver.driver import SchedulerDriver
 from node.features.gateway.sites import calls
@@ -26,12 +26,13 @@ from node.features.gateway.sites.calls import (
     UseReport,
 )
 from node.features.gateway.sites.local_sites import LocalSites
+from node.features.gateway.sites.ownership import SiteOwnership
 from node.images.errors import ImageError
 from node.peers.rpc import Peers
 from scheduler.model.errors import Overloaded, SchedulerError, UnknownSite
 from scheduler.model.events import (
     EnsureSite,
-    RemoteSitesReported,
+    Event,
     RemoveSite,
     RestartSite,
     SiteUnready,
@@ -40,13 +41,9 @@ from scheduler.model.events import (
     WakeSiteTask,
 )
 from scheduler.model.job import JobSpec
-from scheduler.model.site import ControlledSite, Site, SitePhase, SiteUse, SiteView
+from scheduler.model.site import Site, SitePhase, SiteUse, SiteView
 from scheduler.model.task import AllocationId
-from scheduler.sites.claims import SiteClaim, SiteClaims
 from scheduler.sites.site_state import UP_PHASES
-
-CLAIM_TIMEOUT_S = 1.0
-CALL_TIMEOUT_S = 5.0
 
 log = logs.get("sites")
 
@@ -63,6 +60,7 @@ class SiteCallHandlers:
         driver: SchedulerDriver,
         peers: Peers,
         local_sites: LocalSites,
+        ownership: SiteOwnership,
         complete: Callable[[str, JobSpec], Awaitable[JobSpec]],
         set_frozen: Callable[[str, bool], Awaitable[None]],
         usage_of: Callable[[str], Usage | None],
@@ -72,13 +70,10 @@ class SiteCallHandlers:
         self._usage_of = usage_of
         self._driver = driver
         self._scheduler = driver.machine
-        self._node_name = peers.name
-        self._peers = peers
+        self._ownership = ownership
         self._local_sites = local_sites
         self._complete = complete
         self._set_frozen = set_frozen
-        self._claims = SiteClaims(self._node_name)
-        self._taking: dict[str, trio.Event] = {}
         peers.register(calls.WANT, self._on_want)
         peers.register(calls.WAKE, self._on_wake)
         peers.register(calls.SHOW, self._on_show)
@@ -86,12 +81,9 @@ class SiteCallHandlers:
         peers.register(calls.RESTART, self._on_restart)
         peers.register(calls.DROP, self._on_drop)
         peers.register(calls.FIND, self._on_find)
-        peers.register(calls.WHO, self._on_who)
         peers.register(calls.LIST, self._on_list)
         peers.register(calls.USED, self._on_used)
         peers.register(calls.UNREADY, self._on_unready)
-        peers.register(calls.MOVE, self._on_move)
-        peers.register(calls.COMPARE, self._on_compare)
         peers.register(calls.FREEZE, self._on_freeze)
 
     # --- Calls from gateways
@@ -104,6 +96,8 @@ class SiteCallHandlers:
                 response = SiteResponse(redirect=other_controller)
             else:
                 response = await self._settled_response(request.site.key, gateway, request.wait_s)
+        except PeerUnreachable:
+            raise  # The gateway repeats the request, as if the controller itself were unreachable.
         except (SchedulerError, NodeError) as error:
             response = calls.error_response(error)
         return response
@@ -113,27 +107,32 @@ class SiteCallHandlers:
 
         If another node already controls it, return that node's name.
         """
-        while site.key in self._taking:
-            await self._taking[site.key].wait()
-        if self._scheduler.controls_site(site.key):
-            await self._apply(msgspec.structs.replace(await self._resolve(site), wake=wake))
-            return ""
-        claim_finished = self._taking[site.key] = trio.Event()
-        self._claims.start(site.key)
-        try:
+        while True:
+            async with self._ownership.arriving.acquire(site.key):
+                if not self._scheduler.controls_site(site.key):
+                    return await self._create(site, wake=wake)
             event = msgspec.structs.replace(await self._resolve(site), wake=wake)
-            controller = self._claims.resolve(site.key, await self._collect_claims(site.key))
-            if controller != self._node_name:
-                return controller
-            await self._apply(event)
-            return ""
-        finally:
-            self._claims.finish(site.key)
-            del self._taking[site.key]
-            claim_finished.set()
+            await self._check_start(event)
+            with suppress(UnknownSite):  # The site was handed over or removed meanwhile.
+                await self._change(site.key, event)
+                return ""
 
-    async def _apply(self, event: EnsureSite) -> None:
-        """Create or update a site. The scheduler counts only this node's jobs, so a start is checked here first."""
+    async def _create(self, site: Site, *, wake: bool) -> str:
+        event = msgspec.structs.replace(await self._resolve(site), wake=wake)
+        async with self._ownership.claim(site) as controller:
+            if not controller:
+                await self._check_start(event)
+                await self._driver.request(event)
+            return controller
+
+    async def _change(self, key: str, event: Event) -> None:
+        """Pass a request about an existing site to the scheduler. Raises UnknownSite if the site has left this node."""
+        await self._local_sites.wait_for_handover(key)
+        self._scheduler.site_spec(key)
+        await self._driver.request(event)
+
+    async def _check_start(self, event: EnsureSite) -> None:
+        """Check the limits that count over all home nodes, because the scheduler counts only this node's jobs."""
         site = event.site
         if (event.wake or site.always_on) and not self._has_container(site.key):
             try:
@@ -141,7 +140,6 @@ class SiteCallHandlers:
             except Overloaded:
                 if not self._has_container(site.key):  # a concurrent request may have started it
                     raise
-        await self._driver.request(event)
 
     def _has_container(self, key: str) -> bool:
         return self._scheduler.controls_site(key) and bool(self._scheduler.site(key, 0.0).job)
@@ -167,22 +165,6 @@ class SiteCallHandlers:
                 raise
             return EnsureSite(site.with_container_of(existing), stale_reason=calls.error_response(error).reason)
 
-    async def _collect_claims(self, key: str) -> dict[str, SiteClaim]:
-        """Query all other nodes about their claims to a new site. Nodes that do not respond are ignored."""
-        claims: dict[str, SiteClaim] = {}
-
-        async def query(node: str) -> None:
-            try:
-                claims[node] = await self._peers.call(node, calls.WHO, key, CLAIM_TIMEOUT_S)
-            except NodeError as error:
-                log.debug("a node did not respond to a site claim query", node=node, why=str(error))
-
-        async with trio.open_nursery() as nursery:
-            for node in self._scheduler.alive_nodes():
-                if node != self._node_name:
-                    nursery.start_soon(query, node)
-        return claims
-
     async def _settled_response(self, key: str, gateway: str, wait_s: float) -> SiteResponse:
         try:
             return SiteResponse(await self._local_sites.wait_until_settled(key, gateway, wait_s))
@@ -194,7 +176,7 @@ class SiteCallHandlers:
         try:
             if self._scheduler.site(request.key, 0.0).phase is not SitePhase.AWAKE:
                 site = self._scheduler.site_spec(request.key)
-                await self._driver.request(await self._resolve(site))
+                await self._change(request.key, await self._resolve(site))
         except (SchedulerError, NodeError) as error:
             return calls.error_response(error)
         return await self._settled_response(request.key, gateway, request.wait_s)
@@ -204,7 +186,7 @@ class SiteCallHandlers:
 
     async def _on_sleep(self, gateway: str, request: SiteKeyRequest) -> SiteResponse:
         try:
-            await self._driver.request(SleepSite(request.key))
+            await self._change(request.key, SleepSite(request.key))
         except SchedulerError as error:
             return calls.error_response(error)
         return await self._settled_response(request.key, gateway, wait_s=0.0)
@@ -214,15 +196,17 @@ class SiteCallHandlers:
         try:
             site = self._scheduler.site_spec(request.key)
             spec = await self._complete(site.owner, msgspec.structs.replace(site.spec, image_digest=""))
-            await self._driver.request(RestartSite(request.key, spec))
+            await self._change(request.key, RestartSite(request.key, spec))
         except (SchedulerError, NodeError) as error:
             return calls.error_response(error)
         return await self._settled_response(request.key, gateway, wait_s=0.0)
 
     async def _on_drop(self, gateway: str, request: SiteKeyRequest) -> SiteResponse:
         try:
+            await self._local_sites.wait_for_handover(request.key)
             view = self._scheduler.site(request.key, trio.current_time())
-            await self._driver.request(RemoveSite(request.key))
+            await self._ownership.require_only_copy(request.key)
+            await self._change(request.key, RemoveSite(request.key))
         except SchedulerError as error:
             return calls.error_response(error)
         return SiteResponse(view)
@@ -231,11 +215,6 @@ class SiteCallHandlers:
         views = self._scheduler.sites_for_host(host, trio.current_time())
         self._local_sites.subscribe(gateway, [view.key for view in views])
         return views
-
-    async def _on_who(self, node: str, key: str) -> SiteClaim:
-        if self._scheduler.controls_site(key):
-            return SiteClaim.KEPT
-        return self._claims.on_query(key, node)
 
     async def _on_list(self, node: str, owner: str) -> list[SiteView]:
         return [view for view in self._scheduler.sites(trio.current_time()) if owner in ("", view.owner)]
@@ -264,30 +243,6 @@ class SiteCallHandlers:
 
     # --- Calls from other controllers
 
-    async def _on_move(self, controller: str, site: Site) -> None:
-        if not self._scheduler.controls_site(site.key):
-            await self._translate_errors(self._driver.request(EnsureSite(site, wake=False)))
-
-    async def _on_compare(self, controller: str, sites: tuple[ControlledSite, ...]) -> tuple[ControlledSite, ...]:
-        duplicates = await self._driver.request(RemoteSitesReported(controller, sites))
-        return cast("tuple[ControlledSite, ...]", duplicates)
-
-    async def compare(self, node: str) -> None:
-        """Compare sites with a node that has appeared, so that only one of the two nodes controls each site."""
-        local_sites = self._scheduler.site_claims()
-        for start in range(0, len(local_sites), calls.ENTRIES_MAX):
-            batch = tuple(local_sites[start : start + calls.ENTRIES_MAX])
-            try:
-                duplicates = await self._peers.call(node, calls.COMPARE, batch, CALL_TIMEOUT_S)
-            except NodeError as error:
-                log.warning("cannot check another node for duplicate sites", node=node, why=str(error))
-                return
-            if duplicates:
-                log.info(
-                    "two nodes control the same sites; one of them releases them", other=node, sites=len(duplicates)
-                )
-                self._driver.post(RemoteSitesReported(node, duplicates))
-
     async def _on_freeze(self, controller: str, request: FreezeRequest) -> FreezeResult:
         if not request.frozen:
             has_capacity = await self._driver.request(WakeSiteTask(AllocationId.parse(request.container)))
@@ -298,10 +253,3 @@ class SiteCallHandlers:
         if usage is None:
             return FreezeResult()
         return FreezeResult(SiteUse(usage.memory_bytes + usage.swapped_bytes, usage.cpu_ns))
-
-    @staticmethod
-    async def _translate_errors(operation: Awaitable[object]) -> None:
-        try:
-            await operation
-        except SchedulerError as error:
-            raise calls.error_from_response(calls.error_response(error)) from None

@@ -5,7 +5,8 @@ An error is sent with its kind, so that the caller raises the same exception as 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import msgspec
 
@@ -75,6 +76,14 @@ class FreezeRequest(msgspec.Struct, frozen=True, array_like=True):
     frozen: bool
 
 
+class TakeRequest(msgspec.Struct, frozen=True, array_like=True):
+    """The offer of a site's row. `holder` identifies the giver's agent in etcd, and is empty without HA."""
+
+    key: str
+    row: bytes
+    holder: bytes
+
+
 class SiteResponse(msgspec.Struct, frozen=True, array_like=True):
     """The response to a site call: the site's state, an error, or a redirect to another node."""
 
@@ -120,6 +129,15 @@ def error_from_response(response: SiteResponse) -> NodeError:
     return error
 
 
+@contextmanager
+def as_node_errors() -> Iterator[None]:
+    """Raise the scheduler's errors as a caller on another node would get them."""
+    try:
+        yield
+    except SchedulerError as error:
+        raise error_from_response(error_response(error)) from None
+
+
 class FreezeResult(msgspec.Struct, frozen=True):
     """The response to a FreezeRequest."""
 
@@ -159,5 +177,6 @@ WHO = Method("site.who", msgpack(str), msgpack(SiteClaim))
 USED = Method("site.used", msgpack(list[UseReport]), NOTHING)
 CHANGED = Method("site.changed", msgpack(list[SiteUpdate]), NOTHING)
 MOVE = Method("site.move", msgpack(Site), NOTHING)
-COMPARE = Method("site.compare", msgpack(tuple[ControlledSite, ...]), msgpack(tuple[ControlledSite, ...]))
+TAKE = Method("site.take", msgpack(TakeRequest), NOTHING)
+COPIES = Method("site.copies", msgpack(tuple[ControlledSite, ...]), msgpack(tuple[ControlledSite, ...]))
 FREEZE = Method("site.freeze", msgpack(FreezeRequest), Codec(_encode_freeze_result, _decode_freeze_result))

@@ -8,13 +8,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 
 import msgspec
 import trio
 
 from node.base import logs
-from node.base.errors import Busy, Conflict, NodeError, PeerError, PeerUnreachable, UnknownSite
+from node.base.errors import Busy, Conflict, NodeError, PeerError, PeerRefused, PeerUnreachable, UnknownSite
 from node.base.keyed_locks import KeyedLocks
 from node.features.gateway.sites import calls
 from node.features.gateway.sites.cache import SiteCache, host_lock
@@ -199,14 +200,12 @@ class SiteDirectory:
         """Call the site's controller, following redirects, until the site has settled or the deadline has passed."""
         target = self._cache.controller_of(key)
         hops = 0
-        located = False
         while True:
             wait_s = min(max(0.0, deadline_s - trio.current_time()), POLL_S_MAX)
             request = request_for(wait_s)
             try:
                 if target is None:
                     target = await self._choose_controller(key, method)
-                    located = True
                 async with self._slot_at(target):
                     response = await self._call(target, method, request, wait_s + CALL_TIMEOUT_S)
             except (PeerError, Busy):
@@ -220,9 +219,10 @@ class SiteDirectory:
                 target = response.redirect
                 hops += 1
                 continue
-            if response.refusal == calls.UNKNOWN and not located:
+            if response.refusal == calls.UNKNOWN and hops < HOPS_MAX:  # The site may have been handed over.
                 self._cache.forget(key)
                 target = None
+                hops += 1
                 continue
             view = self._unwrap(response)
             if view.settled or trio.current_time() >= deadline_s:
@@ -244,6 +244,9 @@ class SiteDirectory:
             except (UnknownSite, PeerError):
                 self._cache.forget(key)
         target = await self._locate(key)
+        with suppress(UnknownSite):  # The site may have been handed over since it was located.
+            return self._unwrap(await self._call(target, method, request, CALL_TIMEOUT_S))
+        target = await self._locate(key)
         return self._unwrap(await self._call(target, method, request, CALL_TIMEOUT_S))
 
     async def _locate(self, key: str) -> str:
@@ -253,8 +256,11 @@ class SiteDirectory:
         """
         likely_controller = controller_of(key, self._candidates())
         all_unresponsive: list[str] = []
-        for nodes in ([likely_controller], [node for node in self._controllers() if node != likely_controller]):
-            responses, unresponsive = await self._call_all(calls.SHOW, SiteKeyRequest(key), nodes)
+        others = [node for node in self._controllers() if node != likely_controller]
+        # The site can move to its likely controller between the first two steps.
+        for nodes in ([likely_controller], others, [likely_controller]):
+            responsive = [node for node in nodes if node not in all_unresponsive]
+            responses, unresponsive = await self._call_all(calls.SHOW, SiteKeyRequest(key), responsive)
             all_unresponsive += unresponsive
             for node, response in sorted(responses.items()):
                 if response.view is not None:
@@ -338,6 +344,10 @@ class SiteDirectory:
         try:
             with scope:
                 return await self._peers.call(node, method, request, timeout_s)
+        except PeerRefused as error:
+            if error.error_code == PeerUnreachable.error_code:  # The controller needs a third node.
+                raise PeerUnreachable(node, error.why) from None
+            raise
         finally:
             scopes.discard(scope)
         raise PeerUnreachable(node, "it became unreachable during the call")

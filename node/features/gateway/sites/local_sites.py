@@ -13,14 +13,15 @@ from collections.abc import Awaitable, Callable, Iterable
 import trio
 
 from node.base import logs
-from node.base.errors import NodeError, PeerRefused
+from node.base.errors import Busy, NodeError, PeerRefused
 from node.driver.driver import SchedulerDriver
 from node.features.gateway.sites import calls
 from node.features.gateway.sites.calls import SiteUpdate
+from node.features.gateway.sites.ownership import SiteOwnership
 from node.features.gateway.sites.probe import wait_until_ready
 from node.peers.rpc import Peers
 from scheduler.model.actions import Action, FreezeSiteTask, MoveSite, ProbeSite, SiteChanged, ThawSiteTask
-from scheduler.model.events import RemoveSite, SiteReady, SiteTaskFrozen, SiteTaskThawed, SiteUnready
+from scheduler.model.events import SiteReady, SiteTaskFrozen, SiteTaskThawed, SiteUnready
 from scheduler.model.job import JobSpec
 from scheduler.model.site import SitePhase, SiteView
 
@@ -32,6 +33,7 @@ COMING_UP = (SitePhase.STARTING, SitePhase.THAWING, SitePhase.AWAKE)
 UPDATE_DELAY_S = 0.01
 """The delay before gateways are notified that a site is waking, so that waiting requests are served first."""
 CALL_TIMEOUT_S = 5.0
+HANDOVER_WAIT_S = 10.0
 SEND_TRIES_MAX = 3
 THAW_TRIES_MAX = 40
 RETRY_S = 0.25
@@ -46,6 +48,7 @@ class LocalSites:
         self,
         driver: SchedulerDriver,
         peers: Peers,
+        ownership: SiteOwnership,
         nursery: trio.Nursery,
         probe: Callable[[str, int, str, float], Awaitable[str]] = wait_until_ready,
     ) -> None:
@@ -54,6 +57,7 @@ class LocalSites:
         self._driver = driver
         self._scheduler = driver.machine
         self._peers = peers
+        self._ownership = ownership
         self._nursery = nursery
         self._waiters: dict[str, dict[trio.Event, str]] = defaultdict(dict)
         self._subscriptions: dict[str, dict[str, float]] = defaultdict(dict)
@@ -71,7 +75,7 @@ class LocalSites:
             case ThawSiteTask():
                 self._nursery.start_soon(self._thaw, action)
             case MoveSite():
-                self._nursery.start_soon(self._move, action)
+                self._nursery.start_soon(self._ownership.hand_over, action)
             case SiteChanged():
                 self._changed(action)
             case _:
@@ -117,19 +121,6 @@ class LocalSites:
     async def _set_frozen(self, node: str, container: str, *, frozen: bool) -> calls.FreezeResult:
         request = calls.FreezeRequest(container, frozen)
         return await self._peers.call(node, calls.FREEZE, request, CALL_TIMEOUT_S)
-
-    async def _move(self, action: MoveSite) -> None:
-        try:
-            await self._peers.call(action.controller, calls.MOVE, action.site, CALL_TIMEOUT_S)
-        except NodeError as error:
-            log.debug(
-                "cannot hand over a site to another controller",
-                site=action.site.key,
-                keeper=action.controller,
-                why=str(error),
-            )
-        else:
-            self._driver.post(RemoveSite(action.site.key, moved=True))
 
     # --- Waiting requests and updates for gateways
 
@@ -216,6 +207,14 @@ class LocalSites:
         if view.settled:
             return view
         return self._scheduler.site(key, trio.current_time())
+
+    async def wait_for_handover(self, key: str) -> None:
+        """Wait while a site is on offer. The caller must pass its event to the scheduler without a further wait."""
+        with trio.move_on_after(HANDOVER_WAIT_S):
+            while self._scheduler.is_site_offered(key):
+                await self._next_change(key, gateway="")
+        if self._scheduler.is_site_offered(key):
+            raise Busy(f"Site {key} is moving to another controller node. Try again shortly.")
 
     async def _next_change(self, key: str, gateway: str) -> None:
         changed = trio.Event()
