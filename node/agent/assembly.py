@@ -398,12 +398,7 @@ class Assembly:
         runner = AllocationRunner(services, hourly_usage.observing(driver.container_changed), nursery)
         memory = self.containers.memory_watch(base, services.limiter)
         sessions = self._exec_sessions(base, runner)
-        published = base.network is not None and bool(self.containers.published_host(base))
-        usage_of = base.runtime.meter.usage_of
-        sites = NodeSites(
-            self._config, driver, home, base.peers, sessions, nursery,
-            record=record, homes=homes, usage_of=usage_of, published=published,
-        )  # fmt: skip
+        sites = self._sites(base, driver, home, sessions, record, homes, nursery)
         node_services = NodeServices(self._name, driver, self._service_control(home, base), base.network)
         handlers = ActionHandlers(
             runner=runner,
@@ -455,6 +450,29 @@ class Assembly:
     def _prefetch(base: BaseParts, machine: Scheduler, nursery: trio.Nursery) -> Callable[[str], None]:
         prefetcher = ImagePrefetcher(machine.upcoming_images, base.images.ensure_content, nursery)
         return prefetcher.changed if "rootfs" in base.runtime.features else lambda _key: None
+
+    def _sites(
+        self,
+        base: BaseParts,
+        driver: SchedulerDriver,
+        home: HomeService,
+        sessions: ExecSessions,
+        record: HomeRecord,
+        homes: Homes,
+        nursery: trio.Nursery,
+    ) -> NodeSites:
+        return NodeSites(
+            self._config,
+            driver,
+            home,
+            base.peers,
+            sessions,
+            nursery,
+            record=record,
+            homes=homes,
+            usage_of=base.runtime.meter.usage_of,
+            published=base.network is not None and bool(self.containers.published_host(base)),
+        )
 
     def _empty_scheduler(self, number: int, boot_epoch: int) -> Scheduler:
         seed = random.getrandbits(64)

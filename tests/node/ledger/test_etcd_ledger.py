@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Mapping
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -317,6 +318,45 @@ async def test_homes_are_isolated_from_each_other(tmp_path: Path, etcd: FakeEtcd
     assert await one.load() == {"t": {"1": b"one"}}
     await one.close()
     await other.close()
+
+
+OFFER = Put("t", "1", b"offered")
+
+
+async def giver_and_taker(etcd: FakeEtcd, directory: Path) -> tuple[EtcdLedger, EtcdLedger]:
+    giver = await open_ledger(etcd, directory / "1")
+    await giver.commit([OFFER])
+    return giver, await EtcdLedger.open(etcd, PREFIX.replace("n1", "n2"), "n2", directory / "2")
+
+
+async def test_row_moves_between_ledgers_in_one_transaction(tmp_path: Path, etcd: FakeEtcd) -> None:
+    giver, taker = await giver_and_taker(etcd, tmp_path)
+    assert await taker.search_row("t", "1", ["n1", "n3"]) == (["n1"], ["n3"])
+    assert await taker.take_row(OFFER, "n1", giver.holder)
+    assert not await giver.replace_row(Put("t", "1", b"withdrawn"), OFFER.value)
+    assert (await giver.load(), await taker.load()) == ({}, {"t": {"1": b"offered"}})
+    assert await taker.search_row("t", "1", ["n1"]) == ([], ["n1"])
+    await giver.close()
+    assert await taker.search_row("t", "1", ["n1"]) == ([], [])
+    await taker.close()
+
+
+@pytest.mark.parametrize("event", ["withdrawal", "new giver", "new taker"])
+async def test_row_stays_unless_the_offer_and_both_holders_are_unchanged(
+    tmp_path: Path, etcd: FakeEtcd, event: str, autojump_clock: MockClock
+) -> None:
+    giver, taker = await giver_and_taker(etcd, tmp_path)
+    ledgers = [giver, taker]
+    if event == "withdrawal":
+        assert await giver.replace_row(Put("t", "1", b"withdrawn"), OFFER.value)
+    else:
+        prefix = PREFIX if event == "new giver" else PREFIX.replace("n1", "n2")
+        ledgers.append(await EtcdLedger.open(etcd, prefix, "n3", tmp_path / "3"))
+    with pytest.raises(LedgerTaken) if event == "new taker" else nullcontext():
+        assert not await taker.take_row(OFFER, "n1", giver.holder)
+    assert ("t" in await giver.load(), await taker.load()) == (True, {})
+    for ledger in ledgers:
+        await ledger.close()
 
 
 async def test_commit_before_load_leaves_no_orphaned_parts_of_large_values(tmp_path: Path, etcd: FakeEtcd) -> None:
