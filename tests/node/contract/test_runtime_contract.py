@@ -850,6 +850,18 @@ async def test_freeze_and_thaw_are_idempotent_and_survive_agent_restart(backend:
     assert not runtime.freezer.is_frozen("1.1.1")
 
 
+async def test_frozen_first_process_runs_its_handler_when_it_is_stopped(backend: Backend) -> None:
+    runtime = backend.open()
+    if "freeze" not in runtime.features:
+        return
+    spec = backend.spec("1.1.1", backend.traps("USR1", 7), first=True, stop_signal="USR1")
+    await start_and_await_output(runtime, spec)
+    await runtime.freezer.freeze("1.1.1")
+    await runtime.stop("1.1.1", 3600.0)
+    with fail_on_hang():
+        assert (await runtime.wait("1.1.1")).exit_code == 7
+
+
 @pytest.mark.parametrize("grace_s", [3600.0, 0.0])
 async def test_frozen_container_can_be_stopped(backend: Backend, grace_s: float) -> None:
     runtime = backend.open()

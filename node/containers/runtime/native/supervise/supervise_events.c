@@ -64,6 +64,7 @@ static void send_stop(void) {
     if (!self.stop_sent) {
         self.stop_sent =
             config.first && !self.ignores_stop ? send_signal(config.stop_signal, COMMAND) : send_stop_to_all();
+        thaw(); /* a frozen command could not use its grace period */
     }
     if (self.stop_sent && self.ignores_stop && !signal_payload(0, REST)) {
         self.only_init_left = 1;

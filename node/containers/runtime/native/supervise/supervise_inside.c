@@ -125,7 +125,7 @@ int count_inside(void) {
     return signal_payload(0, ALL);
 }
 
-static void thaw(void) {
+void thaw(void) {
     for (int i = 0; i < config.cgroup_count; i++) {
         write_text(config.cgroups[i], "payload/freezer.state", "THAWED");
         write_text(config.cgroups[i], "payload/cgroup.freeze", "0");

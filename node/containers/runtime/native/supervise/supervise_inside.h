@@ -24,6 +24,8 @@ int count_inside(void);
 /* Freeze the container, so that no process can fork while a signal is being sent. The caller must thaw it. */
 void freeze(void);
 
+void thaw(void);
+
 /* Kill the children of a task without a container. The supervisor is a subreaper, so this includes orphans. */
 void kill_descendants(void);
 
