@@ -226,7 +226,7 @@ class NodeResponses(HomeComponent):
                 continue
             if is_current and phase_of(job.tasks[id_.index]) is not Phase.REQUESTED:
                 self._restarts.attempt_lost(fx, job, id_.index, reason)
-            else:
+            elif not (is_unreachable and job.spec.on_lost is OnLost.SINGLE):  # That one can run until its lease ends.
                 self._task_actions.on_exited(fx, job, id_)
                 self._gangs.member_exited(fx, job, id_)
 

@@ -258,7 +258,7 @@ class TaskActions(Component):
             self._meters.on_started(fx.now, job, id_)
             self._meters.store_start(fx, job, id_)
         if step is Transition.CANCEL and old.node:  # The report of its start can still be in flight.
-            self._await_exit(job, index, fx.now + job.spec.stop_grace_s + STOP_MARGIN_S)
+            self._await_exit(job, index, self._stopped_by_s(job, fx.now))
         if new.state.final:
             self._on_final(job, index)
         if index not in job.live and old.node:
@@ -305,13 +305,19 @@ class TaskActions(Component):
 
     def resume_stops(self, fx: Effects, job: Job) -> None:
         """After a restart, wait again for the recently cancelled tasks whose nodes have not reported an exit."""
-        until_s = min(fx.now, self._wall.to_monotonic(job.ended_unix_s)) + job.spec.stop_grace_s + STOP_MARGIN_S
+        until_s = self._stopped_by_s(job, min(fx.now, self._wall.to_monotonic(job.ended_unix_s)))
         if until_s <= fx.now:
             return
         for index, record in job.unpacked.items():
             if record.state is State.CANCELLED and record.node and record.result is None:
                 self._await_exit(job, index, until_s)
                 self.attempts.stop(record.node, AllocationId(job.id, index, record.attempt))
+
+    def _stopped_by_s(self, job: Job, cancelled_s: float) -> float:
+        """Return the time from which a cancelled task counts as stopped, even if its node has not reported that."""
+        if job.spec.on_lost is OnLost.SINGLE:
+            return self._leases.all_expired_at_s(cancelled_s, job.spec.stop_grace_s)
+        return cancelled_s + job.spec.stop_grace_s + STOP_MARGIN_S
 
     def _await_exit(self, job: Job, index: int, until_s: float) -> None:
         job.stopping = job.stopping or set()
