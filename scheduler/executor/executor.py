@@ -127,7 +127,7 @@ class Executor(Component):
         self.gang_reservations = GangReservations(node)
         self.admission = Admission(node, self.gang_reservations)
         self.ranges = NodeRanges(node, self.admission, self._adopt)
-        self.updates = ContainerUpdates(node)
+        self.updates = ContainerUpdates(node, lambda id_: id_ in self.sleeping_sites)
         self.drain_state: DrainState = DrainState(node)
         self.freezer: PreemptionFreezer = PreemptionFreezer(
             node, self.updates.is_updating, lambda now, id_: self.preemption.on_task_thawed(now, id_)

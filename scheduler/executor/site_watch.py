@@ -118,8 +118,7 @@ class SiteWatch(NodePart):
         and those that woke with them are assumed to follow.
         """
         waking = [site for site in self._awake() if now - site.woken_s < SETTLE_S]
-        grown = [site.size_bytes for site in waking if now - site.woken_s < RUSH_S and site.excess_bytes > 0]
-        rush_bytes = median_low(grown) if len(grown) > 1 else 0
+        rush_bytes = self._rush_bytes(now)
         growth_bytes = 0
         for site in waking:
             peak_bytes = max(site.known_peak_bytes, rush_bytes if now - site.woken_s < RUSH_S else 0)
@@ -130,7 +129,9 @@ class SiteWatch(NodePart):
         site = self.sites[id_]
         if site.allocation.spec.site is None:
             return False
-        return should_wake_elsewhere(self._reporter.report(), self._alternatives(site), site.expected_bytes(now))
+        need_bytes = max(site.known_peak_bytes, self._rush_bytes(now))
+        growth_bytes = self.imminent_growth_bytes(now)
+        return should_wake_elsewhere(self._reporter.report(), self._alternatives(site), need_bytes, growth_bytes)
 
     # --- Events
 
@@ -193,6 +194,11 @@ class SiteWatch(NodePart):
 
     def _awake(self) -> Iterator[WatchedSite]:
         return (site for site in self.sites.values() if not site.is_frozen)
+
+    def _rush_bytes(self, now: float) -> int:
+        """Return the typical size of the sites that have just woken and outgrown their requests, if several have."""
+        grown = [site.size_bytes for site in self._awake() if now - site.woken_s < RUSH_S and site.excess_bytes > 0]
+        return median_low(grown) if len(grown) > 1 else 0
 
     def _sum_up(self) -> SiteLoad:
         growth_bytes = frozen_bytes = dormant_bytes = 0

@@ -4,7 +4,7 @@ A frozen container's CPU and memory requests do not count as committed, much lik
 sites are reclaimed before memory or addresses run low, the longest-sleeping first. They are swapped out while swap
 space lasts, and stopped after that.
 
-A site needs capacity for its full request in order to wake, and headroom for its expected peak unless other nodes have
+A site needs capacity for its full request in order to wake, and headroom for its measured peak unless other nodes have
 no more. Otherwise the container is stopped, and the site's controller starts another one elsewhere.
 """
 
@@ -31,6 +31,7 @@ A page request can allocate 100 MB faster than they can be reclaimed.
 """
 FREE_MEMORY_MAX = 0.75
 """Fraction of memory that is freed at most for the growth of waking sites."""
+RECLAIMED = "its memory was reclaimed while it was asleep"
 
 
 class SleepingSites(NodePart):
@@ -40,6 +41,7 @@ class SleepingSites(NodePart):
         self._stop_task = stop_task
         self._asleep: dict[AllocationId, WatchedSite] = {}
         """The sleeping containers, ordered from the longest-sleeping."""
+        self._killed: set[AllocationId] = set()
 
     def __contains__(self, id_: AllocationId) -> bool:
         return id_ in self._asleep
@@ -96,7 +98,11 @@ class SleepingSites(NodePart):
         if deficit <= 0:
             self._compress(fx, memory.compressible_bytes)
             return
-        deficit -= sum(self._size(id_) for id_ in self._asleep if not self._allocations[id_].live)
+        stopping = [id_ for id_ in self._asleep if not self._allocations[id_].live]
+        deficit -= sum(map(self._size, stopping))
+        if urgent:
+            for id_ in stopping:
+                self._stop(fx, self._allocations[id_], RECLAIMED, urgent=True)
         candidates = [id_ for id_ in self._asleep if self._allocations[id_].live]
         in_memory = self._take_at_least((id_ for id_ in candidates if not self._asleep[id_].is_swapped), deficit)
         swappable = () if urgent else self._take_at_most(in_memory, memory.swap_free_bytes)
@@ -108,7 +114,7 @@ class SleepingSites(NodePart):
         else:
             victims = self._take_at_least(candidates, deficit)
         for id_ in victims:
-            self._stop(fx, self._allocations[id_], "its memory was reclaimed while it was asleep")
+            self._stop(fx, self._allocations[id_], RECLAIMED, urgent=urgent)
 
     def _compress(self, fx: Effects, compressible_bytes: int) -> None:
         """Swap out all sleeping sites for which zram or zswap has space."""
@@ -130,6 +136,7 @@ class SleepingSites(NodePart):
 
     def allocation_ended(self, id_: AllocationId) -> None:
         self._asleep.pop(id_, None)
+        self._killed.discard(id_)
 
     def _size(self, id_: AllocationId) -> int:
         """Return a site's measured memory use, or its request if it has not been measured."""
@@ -149,9 +156,16 @@ class SleepingSites(NodePart):
         sums = accumulate(map(self._size, ids))
         return tuple(id_ for id_, sum_bytes in zip(ids, sums, strict=True) if sum_bytes <= limit_bytes)
 
-    def _stop(self, fx: Effects, local: LocalAllocation, reason: str) -> None:
-        if local.live:
-            self._stop_task(fx, local, reason, 0.0)  # without a grace period
+    def _stop(self, fx: Effects, local: LocalAllocation, reason: str, *, urgent: bool = False) -> None:
+        """Stop a container. Unless memory is about to run out, its application gets the time to save its data."""
+        id_ = local.allocation.id
+        if local.result is not None or id_ in self._killed:
+            return
+        if urgent:
+            self._killed.add(id_)
+            self._stop_task(fx, local, reason, 0.0)
+        elif local.live:
+            self._stop_task(fx, local, reason, local.allocation.spec.stop_grace_s)
 
     def _restore_reservation(self, fx: Effects, local: LocalAllocation) -> None:
         if local.allocation.id in self._asleep:

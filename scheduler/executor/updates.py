@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
 
@@ -17,7 +18,7 @@ from scheduler.model.job import JobSpec
 from scheduler.model.messages import TasksUpdated, UpdateTasks
 from scheduler.model.resources import Resources
 from scheduler.model.task import Allocation, AllocationId, Result
-from scheduler.overcommit.node import claim_of
+from scheduler.overcommit.node import Claim, claim_of
 from scheduler.placement.fit import first_unmet, shortage
 from scheduler.placement.requirements import describe_missing, requirements
 
@@ -40,8 +41,9 @@ class ContainerUpdates(NodePart):
     The larger of the old and new requests is reserved until the runtime responds.
     """
 
-    def __init__(self, node: NodeShared) -> None:
+    def __init__(self, node: NodeShared, is_asleep: Callable[[AllocationId], bool]) -> None:
         super().__init__(node)
+        self._is_asleep = is_asleep
         self._updates: dict[AllocationId, _Update] = {}
 
     def on_update_tasks(self, fx: Effects, home: str, directive: UpdateTasks) -> None:
@@ -80,7 +82,7 @@ class ContainerUpdates(NodePart):
             local.allocation = update.changed
             local.write(fx)
         allocation = local.allocation
-        self._capacity.resize(event.id, allocation.spec.request, claim_of(allocation.owner, allocation.spec))
+        self._reserve(event.id, allocation.spec.request, claim_of(allocation.owner, allocation.spec))
         self._send(fx, update, event.reason)
 
     def is_updating(self, id_: AllocationId) -> bool:
@@ -97,6 +99,10 @@ class ContainerUpdates(NodePart):
             self._send(fx, update, "" if shorter and result.timed_out else NOT_RUNNING)
 
     # --- Internals
+
+    def _reserve(self, id_: AllocationId, request: Resources, claim: Claim | None = None) -> None:
+        """Change a task's reservation. A frozen site reserves its request only when it thaws."""
+        self._capacity.resize(id_, self._capacity.reserved(id_) if self._is_asleep(id_) else request, claim)
 
     def _move_end(self, local: LocalAllocation, spec: JobSpec) -> None:
         """Adjust the task's expected end, because backfill relies on the end times that nodes report."""
@@ -141,7 +147,7 @@ class ContainerUpdates(NodePart):
     def _start_update(self, fx: Effects, home: str, directive: UpdateTasks, allocation: Allocation) -> None:
         changed = msgspec.structs.replace(allocation, spec=directive.spec)
         self._updates[allocation.id] = _Update(home, directive.revision, changed)
-        self._capacity.resize(allocation.id, _larger(allocation.spec.request, directive.spec.request))
+        self._reserve(allocation.id, _larger(allocation.spec.request, directive.spec.request))
         fx.act(UpdateContainer(changed, directive.revision))
 
     def _send(self, fx: Effects, update: _Update, reason: str) -> None:

@@ -1,7 +1,7 @@
 """Choose nodes for sites by the memory that the sites are expected to need.
 
-Sites request little, so that many fit on a quiet day. Their expected peaks decide where they start, whether they thaw
-in place, and where they move. Other jobs are placed without regard to these peaks.
+Sites request little, so that many fit on a quiet day. Their expected peaks decide where they start and where they
+move. Other jobs are placed without regard to these peaks.
 
 The preference has the form of a soft constraint, like those of `memory_need.py`.
 """
@@ -61,10 +61,14 @@ def preferred_nodes(nodes: Iterable[Node], need_bytes: int) -> list[Node]:
     return [node for load, node in loads if load <= load_max]
 
 
-def should_wake_elsewhere(report: Report, others: Iterable[Node], need_bytes: int) -> bool:
-    """Return whether a frozen site's node is short of memory for it, and one of the `others` is clearly less so."""
-    load = expected_load(report, need_bytes)
-    return load > LOAD_MAX and any(load_with(node, need_bytes) * IMBALANCE < load for node in others)
+def should_wake_elsewhere(report: Report, others: Iterable[Node], need_bytes: int, growth_bytes: int) -> bool:
+    """Return whether a frozen site's node is short of memory for it, and one of the `others` is clearly less so.
+
+    A restart loses the site's sessions, so only measurements count. `growth_bytes` is the imminent growth of the node's
+    awake sites.
+    """
+    load = expected_load(report, need_bytes + growth_bytes - _sites(report).growth_bytes)
+    return load > LOAD_MAX and any(_present_load(node, need_bytes) * IMBALANCE < load for node in others)
 
 
 def move_target(nodes: Iterable[Node], need_bytes: int, planned_bytes: dict[str, int]) -> str:
@@ -74,12 +78,15 @@ def move_target(nodes: Iterable[Node], need_bytes: int, planned_bytes: dict[str,
     """
     loads = []
     for node in nodes:
-        assert node.report is not None
-        load = load_with(node, need_bytes + planned_bytes.get(node.name, 0))
-        if load - _share(node.report, _sites(node.report).growth_bytes) <= MOVE_LOAD_MAX:
-            loads.append((load, node.name))
+        added_bytes = need_bytes + planned_bytes.get(node.name, 0)
+        if _present_load(node, added_bytes) <= MOVE_LOAD_MAX:
+            loads.append((load_with(node, added_bytes), node.name))
     _, name = min(loads, default=(0.0, ""))
     return name
+
+
+def _present_load(node: Node, added_bytes: int) -> float:
+    return load_with(node, added_bytes - _sites(node.report).growth_bytes)
 
 
 def _dormant_load(node: Node) -> float:

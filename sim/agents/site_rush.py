@@ -238,6 +238,10 @@ class _Replay(Machines):
             case actions.CapMemory(id_, size_bytes):
                 if container := self._memory[host].containers.get(id_):
                     container.cap_bytes = size_bytes
+            case actions.UpdateContainer(allocation, revision):
+                if container := self._memory[host].containers.get(allocation.id):
+                    container.request_bytes = allocation.spec.request.memory_bytes
+                self.kernel.after(0.0, self.post, host, events.ContainerUpdated(allocation.id, revision))
             case actions.ProbeSite(key, id_):
                 self.kernel.after(START_S, self.post, host, events.SiteReady(key, id_))
             case actions.FreezeSiteTask():

@@ -81,6 +81,7 @@ def test_waking_site_recommits_capacity_or_is_evicted_if_there_is_none() -> None
     assert try_wake(cluster, first)
     assert committed(cluster).memory_bytes == NODE.memory_bytes
     assert not try_wake(cluster, second)
+    cluster.run(SPEC.stop_grace_s - 1.5)
     assert running(cluster, first, second, late) == [True, False, True]
     assert "while it was asleep" in cluster.agent("n1").job(second).tasks[0].reason
 
@@ -126,6 +127,18 @@ def test_sleeping_sites_are_evicted_to_keep_fifth_of_memory_free() -> None:
     assert apply_measurement(cluster, MemoryMeasured(210 * MIB, ())) == ([], [])
     assert apply_measurement(cluster, MemoryMeasured(110 * MIB, ())) == ([], jobs[:2])
     assert apply_measurement(cluster, MemoryMeasured(110 * MIB, ())) == ([], []), "those are still ending"
+
+
+def test_evicted_site_gets_its_grace_period_unless_memory_runs_out() -> None:
+    cluster, (first, second) = sleepers(2)
+
+    def stops(free_mib: int) -> list[tuple[int, float]]:
+        actions = cluster.agent("n1").handle(cluster.world.kernel.now, MemoryMeasured(free_mib * MIB, ())).actions
+        return [(action.id.job, action.grace_s) for action in actions if isinstance(action, StopContainer)]
+
+    assert stops(180) == [(first, SPEC.stop_grace_s)]
+    assert stops(50) == [(first, 0.0), (second, 0.0)]
+    assert stops(50) == []
 
 
 def test_sleeping_sites_are_swapped_out_until_swap_is_full_then_stopped() -> None:
@@ -194,7 +207,7 @@ def test_container_limit_evicts_longest_sleeping_site() -> None:
         set_frozen(cluster, job, True)
     assert running(cluster, *jobs) == [True] * 4
     late = cluster.submit("n1", container(0.1))
-    cluster.run(0.3)  # short: with no controller, it restarts and evicts the next
+    cluster.run(SPEC.stop_grace_s + 0.3)  # short: with no controller, it restarts and evicts the next
     assert running(cluster, *jobs, late) == [True, True, True, False, True]
 
 

@@ -91,14 +91,36 @@ def test_site_is_killed_if_no_node_has_room_and_restarts_with_its_peak(shell: Sh
 
 
 @with_shell
-def test_frozen_site_shows_its_node_and_wakes_elsewhere_if_that_node_is_busy(shell: Shell) -> None:
+def test_frozen_sites_thaw_on_a_node_that_uses_little_memory(shell: Shell, monkeypatch) -> None:
+    monkeypatch.setattr(Run, "used_bytes", property(lambda run: MIB, lambda run, value: None), raising=False)
     shell.start_cluster([HOST] * 2)
-    crowd(shell, ["ana", "bob", "eve"], idle_minutes=0.5)
-    shell.advance(40)
-    assert shell.ok("site", "ls").out.count(" n1 ") == 3
+    shell.ok("node", "cordon", "n2")
+    users = [f"user{number}" for number in range(16)]
+    jobs = []
+    for batch in (users[:8], users[8:]):
+        for user in batch:
+            # Each application is unknown, so the first requests are guesses that fill the node twice.
+            jobs.append(wake(shell, user, idle_minutes=0.5, application=f"demo;port={8000 + len(jobs)}")["job"])
+        shell.advance(40)
+    shell.ok("node", "uncordon", "n2")
+    shell.advance(2)
+    assert shell.ok("site", "ls").out.count(" n1 ") == 16
+    assert shell.api().get_node("n1").json()["committed"]["memory_bytes"] == 0
+    assert [shell.api().wake_site(key(user), wait_s="30").json()["job"] for user in users] == jobs
+
+
+@with_shell
+def test_frozen_site_wakes_elsewhere_if_its_peak_does_not_fit(shell: Shell) -> None:
+    shell.start_cluster([HOST] * 2)
+    for user in ("ana", "bob"):
+        crowd(shell, [user], idle_minutes=1)
+        run = container(shell, user)
+        grow(shell, [run], 200)
+        run.used_bytes = 5 * MIB
+        shell.advance(40)
     frozen_job = show(shell, "ana")["job"]
-    assert wake(shell, "ana")["job"] == frozen_job
-    assert wake(shell, "bob")["node"] == "n2"
+    assert wake(shell, "ana", idle_minutes=1)["job"] == frozen_job
+    assert wake(shell, "bob", idle_minutes=1)["node"] == "n2"
     assert "restarted instead of thawed" in shell.ok("site", "show", key("bob")).out
 
 
