@@ -6,6 +6,7 @@ backpressure. This module handles the failures of a single exchange, and is inde
 
 from __future__ import annotations
 
+import enum
 import math
 from collections.abc import Awaitable, Callable
 
@@ -23,11 +24,19 @@ RESPONSE_HEAD_BYTES_MAX = 64 * 1024
 INTERIM_RESPONSES_MAX = 16
 REPLACEMENT_CHECK_S = 1.0
 """The interval between checks that an unresponsive container is still the site's current one."""
-REPLACED_GRACE_S = 10.0
-"""How long a replaced container may keep running. A request that cannot be retried waits this long for its response."""
+REPLACED_GRACE_S = 15.0
+"""How long a request waits for a container that is being stopped, or that was lost if it cannot be retried."""
 
 IDEMPOTENT_METHODS = frozenset({"GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE"})
 """The idempotent methods, which are safe to retry (RFC 9110, section 9.2.2)."""
+
+
+class BackendState(enum.Enum):
+    """What is known about a backend that has not responded yet."""
+
+    RUNNING = enum.auto()
+    STOPPING = enum.auto()
+    LOST = enum.auto()
 
 
 class HttpExchange(msgspec.Struct):
@@ -45,8 +54,7 @@ class HttpExchange(msgspec.Struct):
     marks: list[str]
     """The header lines that the gateway adds to the response."""
     may_keep_alive: Callable[[], bool]
-    moved: Callable[[], Awaitable[bool]]
-    """Returns whether the site's container has been replaced."""
+    backend_state: Callable[[], Awaitable[BackendState]]
     status: int = 0
     """The status code that was sent to the client, or 0 if no response head was sent."""
     closed_without_response: bool = False
@@ -160,9 +168,10 @@ class HttpExchange(msgspec.Struct):
                     "gateway.answer_timeout_s)."
                 )
                 raise Refused(504, "slow-backend", reason)
-            if await self.moved():
+            state = await self.backend_state()
+            if state is not BackendState.RUNNING:
                 replaced_at_s = min(replaced_at_s, trio.current_time())
-            grace_s = 0.0 if self.repeatable else REPLACED_GRACE_S
+            grace_s = 0.0 if self.repeatable and state is BackendState.LOST else REPLACED_GRACE_S
             if trio.current_time() - replaced_at_s >= grace_s:
                 self.closed_without_response = not self.backend.buffer and not self.status
                 raise BackendFailed("its container was replaced")

@@ -4,7 +4,7 @@ A request that could take effect twice is never sent twice. A request is retried
 
 - Its method is idempotent and it has no body.
 - No byte of a response arrived.
-- Either a pooled connection was closed, or the container was replaced.
+- Either a pooled connection was closed, or the container was replaced and has exited or was lost.
 
 A request that crashes an application therefore cannot crash its workers one after another.
 """
@@ -19,7 +19,7 @@ import trio
 from node.base.errors import NodeError
 from node.features.gateway.proxy.connection_pool import address_of, connect
 from node.features.gateway.proxy.errors import BackendFailed, Refused
-from node.features.gateway.proxy.exchange import HttpExchange
+from node.features.gateway.proxy.exchange import BackendState, HttpExchange
 from node.features.gateway.proxy.framing import Body
 from node.features.gateway.proxy.head import Request
 from node.features.gateway.proxy.headers import Sender, request_head
@@ -135,7 +135,7 @@ class Forwarding:
             head=request_head(forward_request.request, forward_request.sender),
             marks=cold_start_headers(cold_ms),
             may_keep_alive=self._may_keep_alive,
-            moved=lambda: self._was_replaced(view),
+            backend_state=lambda: self._backend_state(view),
         )
 
     async def _is_safe_to_retry(self, view: SiteView, *, was_pooled: bool) -> bool:
@@ -170,14 +170,16 @@ class Forwarding:
             self._state.metrics.tunnels -= 1
             backend.close()
 
-    async def _was_replaced(self, view: SiteView) -> bool:
-        """Return whether the site's container was replaced.
-
-        This also thaws a container that froze as the request arrived.
-        """
+    async def _backend_state(self, view: SiteView) -> BackendState:
+        """Return the state of the container of `view`. This also thaws one that froze as the request arrived."""
         replacement = await self._find_replacement(view)
-        self._replacement = replacement or self._replacement
-        return replacement is not None
+        if replacement is None or view.job in replacement.draining:
+            return BackendState.RUNNING
+        is_lost = replacement.job == view.job or not self._state.sites.is_reachable(view.node)
+        if not is_lost and replacement.keeper != view.keeper:
+            return BackendState.RUNNING  # The container of an unreachable controller continues.
+        self._replacement = replacement
+        return BackendState.LOST if is_lost else BackendState.STOPPING
 
     async def _find_replacement(self, view: SiteView) -> SiteView | None:
         try:

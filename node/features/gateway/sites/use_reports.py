@@ -80,6 +80,11 @@ class UseReporter:
         """
         self._used(view).unseen = True
 
+    def repeat_for(self, controller: str) -> None:
+        """Report the open connections again to a controller that may have restarted."""
+        self._unsent.update(use_key for use_key in self._uses if use_key[1] == controller)
+        self._changed.set()
+
     def is_open(self, key: str, controller: str) -> bool:
         use = self._uses.get((key, controller))
         return use is not None and bool(use.open)

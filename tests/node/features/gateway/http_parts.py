@@ -93,6 +93,9 @@ class MemorySites:
     def cached_phase(self, key: str) -> SitePhase | None:
         return self.views[key].phase if key in self.views else None
 
+    def is_reachable(self, node: str) -> bool:
+        return node != "failed"
+
     @property
     def uses(self) -> MemorySites:
         return self

@@ -391,6 +391,34 @@ async def test_idempotent_request_fails_over_from_silent_host(
         assert len(next_one.requests) == 1
 
 
+@pytest.mark.parametrize("replacement", [{"draining": (0,)}, {"keeper": "n2"}], ids=["draining", "other controller"])
+async def test_requests_finish_in_a_replaced_container_that_still_runs(
+    monkeypatch: pytest.MonkeyPatch, replacement: dict[str, object]
+) -> None:
+    may_respond = trio.Event()
+
+    async def slow(_: Backend, __: h11.Connection, stream: trio.SocketStream) -> None:
+        await may_respond.wait()
+        await stream.send_all(b"HTTP/1.1 201 Created\r\nContent-Length: 0\r\n\r\n")
+        await trio.sleep_forever()
+
+    monkeypatch.setattr(exchange, "REPLACEMENT_CHECK_S", 0.01)
+    monkeypatch.setattr(exchange, "REPLACED_GRACE_S", 0.0)
+    async with backend(slow) as old, backend() as new, run_gateway(sites_at(old.port)) as gateway:
+        reader = await gateway.connect()
+        uploader = await gateway.connect()
+        await reader.send(GET)
+        await uploader.send(f"POST / HTTP/1.1\r\nHost: {HOST}\r\nContent-Length: 2\r\n\r\nx".encode())
+        await until(lambda: old.connections == 2)
+        gateway.sites.add(port=new.port, job=2, **replacement)
+        gateway.sites.wake_calls.clear()
+        await until(lambda: len(gateway.sites.wake_calls) > 10 or new.requests)
+        await uploader.send(b"y")
+        may_respond.set()
+        assert [(await client.read_response())[0] for client in (reader, uploader)] == [201, 201]
+        assert new.requests == []
+
+
 async def test_pooled_connection_closed_by_backend_is_not_reused() -> None:
     async def closes(stream: trio.SocketStream) -> None:
         await stream.receive_some(65_536)
