@@ -84,6 +84,7 @@ class ApplicationDocument(TypedDict):
     tmp: str
     cron: list[str]
     cron_every: str
+    single_writer: bool | None
 
 class AskedDocument(TypedDict):
     kind: NotRequired[str]

@@ -70,6 +70,7 @@ class NodeSites:
             peers,
             driver.machine.alive_nodes,
             nursery,
+            driver.machine.version,
             candidates=driver.machine.site_controllers,
             published=published,
         )

@@ -23,6 +23,7 @@ PEAKS_SINCE = 9
 HOST_VARIABLE = "FOFOCA_SITE_HOST"
 PORT_VARIABLE = "FOFOCA_SITE_PORT"
 APPLICATION_VARIABLE = "FOFOCA_SITE_APPLICATION"
+SINGLE_WRITER_SINCE = 10
 WILDCARD = "*."
 """The prefix of a wildcard host name. As in certificates, it matches exactly one label."""
 
@@ -266,6 +267,8 @@ class SiteView(msgspec.Struct, frozen=True, gc=False):
     update_failed: bool = False
     """Whether the site keeps its container because the latest update or restart failed."""
     statistics: SiteStatistics | None = None
+    draining: tuple[int, ...] = ()
+    """The jobs whose containers were replaced, and are finishing their open requests."""
 
     @property
     def settled(self) -> bool:

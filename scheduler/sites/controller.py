@@ -21,7 +21,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import SITES, Rows, read_table
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
-from scheduler.model.config import SETTLE_S, SITE_USE_REPEAT_S
+from scheduler.model.config import SETTLE_S, SITE_LINGER_S, SITE_USE_REPEAT_S
 from scheduler.model.errors import OperationNotAllowed, SchedulerError
 from scheduler.model.events import (
     EnsureSite,
@@ -40,6 +40,7 @@ from scheduler.sites.measurements import SiteMeasurements
 from scheduler.sites.moves import SiteMoves
 from scheduler.sites.needs import SiteNeeds
 from scheduler.sites.replacement import SiteReplacement
+from scheduler.sites.single_writer import SingleWriter
 from scheduler.sites.site_cron import SiteCron
 from scheduler.sites.site_state import UP_PHASES, HomeJobs, SiteState, runs_definition
 from scheduler.sites.site_table import SiteTable
@@ -70,6 +71,7 @@ class SiteController(Component):
         self._steps = SiteSteps(shared, jobs, self._sites, self._replacement)
         self.moves = SiteMoves(shared, jobs, self._sites, self._replacement, self._steps)
         self.measurements = SiteMeasurements(shared, jobs, self._sites, self._needs, self._steps, self.moves)
+        self._single_writer = SingleWriter(shared, jobs, self._sites, self._replacement, self._steps)
         self._cron = SiteCron(shared, jobs, self._needs)
         self.handover = SiteHandover(shared, self._sites, self._steps, self.on_ensure, self._restore)
         self._timers.handle(site_cron=self.on_cron_timer, site_write=self.on_write_timer)
@@ -125,7 +127,7 @@ class SiteController(Component):
         state.next_version = record.next_runs or state.desired_version
         state.desired_since_s = fx.now
         job = self._jobs.get(record.job)
-        if job is not None and runs_definition(job, record.site):
+        if job is not None and record.runs != OUTDATED and runs_definition(job, record.site):
             state.running_version = state.desired_version
         self._restore_jobs(fx, state, record)
         self._cron.arm(fx, state.site)
@@ -143,6 +145,7 @@ class SiteController(Component):
             state.next_job = 0
         else:
             self._sites.by_job[successor.id] = state.site.key
+            self._timers.set(("site_hold", state.site.key), fx.now + SITE_LINGER_S)
         job = self._jobs.get(state.job) if state.job else None
         if job is None or job.finished:
             state.job = 0
@@ -174,6 +177,7 @@ class SiteController(Component):
         existed = state is not None
         if state is None:
             self._sites.check_site_limits(site)
+            self._sites.check_only_writer(site)
             site = with_claims(site, None, unix_s)
             state = SiteState(site, revision=self._steps.initial_revision(fx))
         elif state.site.owner != site.owner:
@@ -216,6 +220,7 @@ class SiteController(Component):
     def _refusal(self, fx: Effects, site: Site, state: SiteState) -> str:
         """Return why the settings would refuse the container of a new definition, or ""."""
         try:
+            self._sites.check_only_writer(site)
             spec = self._needs.container_spec(fx.now, site, state)
             self._check(SubmitJob(site.owner, spec, self._wall.unix_s(fx.now)))
         except SchedulerError as error:
@@ -270,7 +275,7 @@ class SiteController(Component):
                 self._timers.set(("site", state.site.key), fx.now)
 
     def on_restart(self, fx: Effects, event: RestartSite) -> SiteView:
-        """Replace a site's container without downtime, or stop it if it is frozen. May raise UnknownSite."""
+        """Replace a site's container, or stop it if it is frozen. May raise UnknownSite."""
         state = self._sites.require(event.key)
         state.site = replace(state.site, spec=event.spec)
         self._sites.put(state)
@@ -318,11 +323,13 @@ class SiteController(Component):
             return
         if event.id.job == state.next_job:
             self._replacement.take_over(fx, state, event.id)
+            self.measurements.on_ready(fx, state, job.task(0).node)
             self._steps.write(fx, state)
         if event.id.job == state.job:
             state.ignored_failures = job.task(0).tries
         if event.id.job == state.job and state.phase is SitePhase.STARTING:
-            state.reason = ""
+            state.reason = state.reason if state.is_update_rejected else ""
+            state.fallback = None
             self.measurements.on_ready(fx, state, job.task(0).node)
             self._steps.step(fx, state, SiteStep.READY)
             state.used_s = fx.now
@@ -546,7 +553,7 @@ class SiteController(Component):
 
     def _on_job_finished(self, fx: Effects, state: SiteState, job: Job | None) -> None:
         self._sites.by_job.pop(state.job, None)
-        if state.phase is not SitePhase.LEAVING and self._replacement.promote(state):
+        if state.phase is not SitePhase.LEAVING and self._replacement.promote(fx, state):
             if state.phase is not SitePhase.STARTING:
                 self._steps.step(fx, state, SiteStep.LOSE)
             self._steps.write(fx, state)

@@ -23,6 +23,8 @@ from scheduler.sites.steps import SiteSteps
 
 OUTGROWN_S = 60.0
 """How long a running site uses more than its request before the request is raised."""
+OVERSIZED = 1.5
+"""The factor by which a frozen site's request must exceed its need before the request is lowered."""
 
 
 class SiteMeasurements(Component):
@@ -73,17 +75,30 @@ class SiteMeasurements(Component):
 
     def raise_request(self, fx: Effects, state: SiteState, job: Job) -> None:
         """Update a site's job to the request of a busy site, if that is larger."""
+        needed_bytes = self._needed_bytes(fx, state, job)
+        if needed_bytes > job.spec.request.memory_bytes:
+            self._set_request(fx, job, needed_bytes)
+
+    def _needed_bytes(self, fx: Effects, state: SiteState, job: Job) -> int:
         needed = self._needs.container_spec(fx.now, state.site, state, is_busy=True).request
-        request = replace(job.spec.request, memory_bytes=min(needed.memory_bytes, job.spec.limit.memory_bytes))
-        if request.memory_bytes > job.spec.request.memory_bytes:
-            with suppress(SchedulerError):  # A quota or another update prevents it, and the site keeps its request.
-                self._jobs.update(fx, UpdateJob(job.id, replace(job.spec, request=request)))
+        return min(needed.memory_bytes, job.spec.limit.memory_bytes)
+
+    def _set_request(self, fx: Effects, job: Job, memory_bytes: int) -> None:
+        request = replace(job.spec.request, memory_bytes=memory_bytes)
+        with suppress(SchedulerError):  # A quota or another update prevents it, and the site keeps its request.
+            self._jobs.update(fx, UpdateJob(job.id, replace(job.spec, request=request)))
 
     def on_frozen(self, fx: Effects, state: SiteState, memory_bytes: int) -> None:
         """Record the size of a frozen container, which may have been awake too briefly for a sample."""
         cpu_milli = state.needs.cpu_milli if state.needs is not None else 0
         state.measured = state.job, state.attempt
         self._record(fx, state, memory_bytes, Resources(cpu_milli, memory_bytes))
+        # The first request of an unknown site is a guess. It must not decide whether there is capacity for a thaw.
+        job = self._jobs.running_job(state.job)
+        if job is not None:
+            needed_bytes = max(self._needed_bytes(fx, state, job), state.history.peak_bytes)
+            if needed_bytes * OVERSIZED < job.spec.request.memory_bytes:
+                self._set_request(fx, job, needed_bytes)
 
     def on_job(self, fx: Effects, state: SiteState, job: Job) -> bool:
         """Record the result of a job's latest attempt. Return whether that attempt has just exited or been lost."""
@@ -103,7 +118,12 @@ class SiteMeasurements(Component):
         return True
 
     def on_ready(self, fx: Effects, state: SiteState, node: str) -> None:
-        """Record where a site runs after the loss of its container."""
+        """Record where a site runs after a move or the loss of its container."""
+        if state.departure is not None:
+            source, reason = state.departure
+            state.departure = None
+            state.add_incident(self._wall.unix_s(fx.now), f"moved from {source} to {node}: {reason}", moves=1)
+            self._steps.write_later(fx, state)
         if state.loss:
             state.measured = 0, 0  # A restored measurement belongs to the lost container.
             state.add_incident(self._wall.unix_s(fx.now), f"restarted on {node}: {state.loss}")

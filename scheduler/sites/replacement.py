@@ -2,7 +2,7 @@
 
 A successor container is started and takes over once it is ready. The old container stops when its requests have
 completed or timed out. This is the rollout rule of services (see `core/rollout.py`), applied to one instance by the
-site's controller.
+site's controller. A site with a single writer stops first, as `single_writer.py` describes.
 
 A draining node repeats its eviction request until it may stop the old container, and each repeat retries a failed
 successor. A new definition that does not become healthy is rejected until the definition changes again.
@@ -17,8 +17,8 @@ from scheduler.core.rollout import FAILURES_MAX, RolloutGoal, RolloutInstance, R
 from scheduler.model.config import SITE_LINGER_S
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import SubmitJob
-from scheduler.model.job import Constraint, Operator
-from scheduler.model.site import Site, SitePhase
+from scheduler.model.job import Constraint, JobSpec, Operator
+from scheduler.model.site import Site, SitePhase, has_single_writer
 from scheduler.model.spec.placement import Placement
 from scheduler.model.task import AllocationId
 from scheduler.settings.shared import Component, Shared
@@ -72,10 +72,17 @@ class SiteReplacement(Component):
         # The spec's own placement rule is for controllers on earlier releases. It would exclude the node of the
         # container being replaced.
         spec = replace(spec, placement=Placement())
-        job = self._jobs.submit(
-            fx, SubmitJob(site.owner, spec, self._wall.unix_s(fx.now), is_replacement=is_replacement)
-        )
+        current = self._jobs.get(state.job)
+        if has_single_writer(spec) or (current is not None and has_single_writer(current.spec)):
+            spec = _as_singleton(spec)
+        return self._submit_job(fx, site, spec, is_replacement=is_replacement)
+
+    def _submit_job(self, fx: Effects, site: Site, spec: JobSpec, *, is_replacement: bool) -> int:
+        submission = SubmitJob(site.owner, spec, self._wall.unix_s(fx.now), is_replacement=is_replacement)
+        job = self._jobs.submit(fx, submission)
         self._by_job[job] = site.key
+        if spec.queueing.singleton:
+            self._timers.set(("site_hold", site.key), fx.now)
         return job
 
     def arm(self, state: SiteState) -> None:
@@ -137,16 +144,37 @@ class SiteReplacement(Component):
     def reject_successor(self, fx: Effects, state: SiteState, reason: str) -> None:
         """Cancel a replacement container that did not become healthy. The site retains its running definition."""
         if state.next_version != state.running_version:
-            state.rejected_version = state.next_version
-            state.reason = f"it stays what it was because the new container is unhealthy: {reason}"
-            state.notify_changed(fx)
+            _reject_version(fx, state, state.next_version, reason)
         self.cancel_successor(fx, state, reason)
+
+    def report_delay(self, fx: Effects, state: SiteState, reason: str) -> None:
+        """Show why a successor cannot start yet."""
+        if state.reason != reason:
+            state.reason = reason
+            state.notify_changed(fx)
+
+    def fall_back(self, fx: Effects, state: SiteState, reason: str) -> bool:
+        """Start the container that was stopped for a failed update again. Return False if there is none."""
+        if state.fallback is None:
+            return False
+        spec, version = state.fallback
+        state.fallback = None
+        failed_job = state.job
+        try:
+            state.job = self._submit_job(fx, state.site, _as_singleton(spec), is_replacement=True)
+        except SchedulerError:
+            return False  # The caller reports the failure of the update.
+        _reject_version(fx, state, state.running_version, reason)
+        state.running_version = version
+        state.attempt = state.ignored_failures = 0
+        self._by_job.pop(failed_job, None)
+        self._jobs.cancel_unfinished(fx, failed_job)
+        return True
 
     def take_over(self, fx: Effects, state: SiteState, id_: AllocationId) -> None:
         """Switch a site to its replacement container, which has become ready, and drain the old container."""
         old = state.job
-        if state.moving:
-            self._record_move(fx, state)
+        self._record_departure(state)
         state.job = state.next_job
         state.attempt = id_.attempt
         state.next_job = 0
@@ -161,14 +189,13 @@ class SiteReplacement(Component):
         state.has_direct_clients = False
         state.notify_changed(fx)
 
-    def _record_move(self, fx: Effects, state: SiteState) -> None:
-        old, new = self._jobs.get(state.job), self._jobs.get(state.next_job)
-        if old is not None and new is not None:
+    def _record_departure(self, state: SiteState) -> None:
+        old = self._jobs.get(state.job)
+        if state.moving and old is not None:
             source = old.task(0).node
             move = state.move
-            reason = move.reason if move is not None and move.successor == new.id else f"{source} was drained"
-            text = f"moved from {source} to {new.task(0).node}: {reason}"
-            state.add_incident(self._wall.unix_s(fx.now), text, moves=1)
+            reason = move.reason if move is not None and move.successor == state.next_job else f"{source} was drained"
+            state.departure = source, reason
 
     def drain(self, fx: Effects, state: SiteState, job: int, report_delay_s: float) -> None:
         """Let a replaced container finish its requests. Gateways report those within `report_delay_s`."""
@@ -178,16 +205,19 @@ class SiteReplacement(Component):
 
     def is_drained(self, fx: Effects, state: SiteState, job: int) -> bool:
         """Return whether no gateway has a request open to a replaced container. If one has, schedule another check."""
-        if not any(job in use.jobs for use in state.open.values()):
+        if not state.has_requests_to(job):
             return True
         self._timers.set(("site_drained", (state.site.key, job)), fx.now + DRAIN_POLL_S)
         return False
 
-    def promote(self, state: SiteState) -> bool:
+    def promote(self, fx: Effects, state: SiteState) -> bool:
         """Switch a site to its replacement container before that is ready, because the old container is gone.
 
         Return whether there is a replacement.
         """
+        if state.next_job:
+            self._record_departure(state)
+            state.replaced_s = fx.now
         state.job = state.next_job
         state.attempt = 0
         state.ignored_failures = 0
@@ -211,9 +241,21 @@ class SiteReplacement(Component):
         self._by_job.pop(job, None)
         state.retired = tuple(job_id for job_id in state.retired if job_id != job)
         self._jobs.cancel_unfinished(fx, job)
+        state.notify_changed(fx)
 
     def stop_all(self, fx: Effects, state: SiteState) -> None:
         """Stop a site's starting replacement container and the old containers that are still draining."""
         self.cancel_successor(fx, state)
         for job in state.retired:
             self.retire(fx, state, job)
+
+
+def _as_singleton(spec: JobSpec) -> JobSpec:
+    """Return a spec whose job waits for the site's other jobs, which have the same owner and name."""
+    return replace(spec, queueing=replace(spec.queueing, singleton=True))
+
+
+def _reject_version(fx: Effects, state: SiteState, version: int, reason: str) -> None:
+    state.rejected_version = version
+    state.reason = f"it stays what it was because the new container is unhealthy: {reason}"
+    state.notify_changed(fx)

@@ -15,6 +15,7 @@ from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.model.actions import SiteChanged
 from scheduler.model.events import CancelJob, SiteUsed, SubmitJob, UpdateJob
+from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.site import (
     APPLICATION_VARIABLE,
@@ -74,6 +75,13 @@ class SiteState:
     """Whether the container must be replaced by one on another node."""
     move: SiteMove | None = None
     """The latest move that was not caused by a drain."""
+    departure: tuple[str, str] | None = None
+    """The node that the site has left and the reason, until its next container is ready."""
+    held_since_s: float | None = None
+    """The time since which gateways hold new requests (see `single_writer.py`)."""
+    next_hold_s: float = 0.0
+    fallback: tuple[JobSpec, int] | None = None
+    """The spec and the version of a container that was stopped for an update, until its successor is ready."""
     replaced_s: float = 0.0
     revision: int = 0
     phase: SitePhase = SitePhase.ASLEEP
@@ -128,6 +136,14 @@ class SiteState:
     def is_moving_its_job(self) -> bool:
         """Whether the latest move concerns the current container."""
         return self.move is not None and self.move.job == self.job
+
+    @property
+    def is_update_rejected(self) -> bool:
+        return self.rejected_version != 0 and self.rejected_version == self.desired_version
+
+    def has_requests_to(self, job: int) -> bool:
+        """Return whether a gateway has reported an open connection to the container of `job`."""
+        return any(job in use.jobs for use in self.open.values())
 
     def add_incident(self, unix_s: float, text: str, *, kills: int = 0, moves: int = 0) -> None:
         history = self.history

@@ -7,8 +7,8 @@ import zlib
 import msgspec
 
 from scheduler.model.config import SchedulerConfig
-from scheduler.model.errors import Overloaded, UnknownSite
-from scheduler.model.site import Site
+from scheduler.model.errors import OperationNotAllowed, Overloaded, UnknownSite
+from scheduler.model.site import Site, has_single_writer
 from scheduler.sites.site_state import UP_PHASES, SiteState, definition_hash
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -75,6 +75,19 @@ class SiteTable(dict[str, SiteState]):
                 f"User {site.owner} has reached the limit of {self._config.sites_per_owner_max:,} sites "
                 "(gateway.sites_per_user_max). Remove some sites first."
             )
+
+    def check_only_writer(self, site: Site) -> None:
+        """Raise OperationNotAllowed if another instance would write the home of a site with a single writer."""
+        if not has_single_writer(site.spec) or not site.spec.files.volumes:
+            return
+        for state in self._by_owner.get(site.owner, {}).values():
+            other = state.site
+            is_same = (other.application, other.spec.files.volumes) == (site.application, site.spec.files.volumes)
+            if is_same and other.key != site.key:
+                raise OperationNotAllowed(
+                    f"Site {other.key} runs {site.application} in the same home directory, but this application has "
+                    "a single writer. Use one instance, or give each its own home directory."
+                )
 
     def check_wake_limit(self, site: Site) -> None:
         running_count = sum(state.phase in UP_PHASES for state in self._by_owner.get(site.owner, {}).values())

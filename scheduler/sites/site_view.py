@@ -14,7 +14,9 @@ FAILURES_REPORTED = 2
 
 def view_of(state: SiteState, jobs: HomeJobs, controller: str, now: float) -> SiteView:
     site = state.site
-    awake = state.phase is SitePhase.AWAKE
+    is_held = state.phase is SitePhase.AWAKE and state.held_since_s is not None
+    phase = SitePhase.STARTING if is_held else state.phase
+    awake = phase is SitePhase.AWAKE
     broken = state.phase is SitePhase.BROKEN
     job = jobs.get(state.job)
     application, port = running_application(job, site)
@@ -23,11 +25,12 @@ def view_of(state: SiteState, jobs: HomeJobs, controller: str, now: float) -> Si
     if is_frozen and job is not None:
         node = job.task(0).node
     reason, unschedulable, failing = _not_ready_reason(state, jobs)
-    is_rejected = state.rejected_version != 0 and state.rejected_version == state.desired_version
+    if is_held:
+        reason = "its container is finishing its requests before it is replaced"
     return SiteView(
         key=site.key,
         owner=site.owner,
-        phase=state.phase,
+        phase=phase,
         keeper=controller,
         hosts=site.hosts,
         application=application,
@@ -46,9 +49,10 @@ def view_of(state: SiteState, jobs: HomeJobs, controller: str, now: float) -> Si
         failing=failing,
         next_application=site.application if site.application != application else "",
         since=site.since,
-        update_failed=bool(state.update_error) or is_rejected,
+        update_failed=bool(state.update_error) or state.is_update_rejected,
         awake_for_s=max(0.0, now - state.awake_s) if awake else 0.0,
         statistics=_statistics(state, job),
+        draining=state.retired,
     )
 
 

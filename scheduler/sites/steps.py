@@ -55,6 +55,7 @@ class SiteSteps(Component):
         state.running_version = definition_hash(site)
         state.rejected_version = 0
         state.moving = False
+        state.fallback = state.departure = None
         if state.phase is SitePhase.BROKEN:
             self.step(fx, state, SiteStep.RECOVER)
         self.step(fx, state, SiteStep.START)
@@ -132,7 +133,13 @@ class SiteSteps(Component):
         self._jobs.cancel_unfinished(fx, state.job)
 
     def open_breaker(self, fx: Effects, state: SiteState, reason: str) -> None:
-        """Open the circuit breaker, so that requests fail immediately. The backoff doubles with each failure."""
+        """Open the circuit breaker, so that requests fail immediately. The backoff doubles with each failure.
+
+        After the update of a site with a single writer, the previous container starts again instead.
+        """
+        if self._replacement.fall_back(fx, state, reason):
+            self.write(fx, state)
+            return
         state.failures += 1
         pause_s = BACKOFF_S * 2.0 ** min(state.failures - 1, 10)
         state.broken_until_s = fx.now + min(pause_s, BACKOFF_S_MAX)

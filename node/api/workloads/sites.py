@@ -64,6 +64,7 @@ class ApplicationDocument(msgspec.Struct, frozen=True, kw_only=True):
     tmp: str = ""
     cron: list[str] = []
     cron_every: str = ""
+    single_writer: bool | None = None
 
 
 @route(
@@ -138,7 +139,7 @@ async def sleep(context: RequestContext, *, sites: SiteDirectory) -> SiteDocumen
 
 @route("POST /v1/sites/{key}/restart")
 async def restart(context: RequestContext, *, sites: SiteDirectory) -> SiteDocument:
-    """Replace a site's container without downtime, using the current image. A frozen container is stopped instead."""
+    """Replace a site's container, using the current image. A frozen container is stopped instead."""
     return await _apply_action(context, sites, lambda sites, key: sites.restart(key))
 
 

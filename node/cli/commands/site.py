@@ -137,8 +137,9 @@ def sleep(keys: tuple[str, ...]) -> None:
 def restart(keys: tuple[str, ...], application: str | None, owner: str | None, at_once: int) -> None:
     """Replace the containers of sites so that they use the current image, for example after a security update.
 
-    Each site's new container starts before the old one stops. A frozen site is stopped, and starts again on its next
-    request. A sleeping site also uses the new image for its scheduled work.
+    Each site's new container starts before the old one stops, unless its application has a single writer. A frozen
+    site is stopped, and starts again on its next request. A sleeping site also uses the new image for its scheduled
+    work.
     """
     if bool(keys) == bool(application):
         raise CommandError("Specify either site keys or --application.")
@@ -172,10 +173,10 @@ def _wait_for_restart(agents: Agents, before: SiteDocument) -> str:
         if time.monotonic() > deadline_s:
             return f"no new container started within {RESTART_S:.0f} s"
         current = agents.get_site(before["key"]).json()
-        if current["job"] != before["job"]:
-            return ""
-        if current.get("update_failed"):
+        if current.get("update_failed") or current["phase"] == "broken":
             return str(current["reason"])
+        if current["job"] != before["job"] and current["phase"] != "starting":
+            return ""
         time.sleep(POLL_INTERVAL_S)
     return ""
 

@@ -79,3 +79,14 @@ def test_catalogue_is_checked_without_agent(fofoca: Callable[..., Any], tmp_path
     result = fofoca("app", "check", str(bad))
     assert result.code == 2
     assert "app.web.ready_path" in result.err
+
+
+def test_check_explains_the_choice_of_a_single_writer(fofoca: Callable[..., Any], tmp_path: Path) -> None:
+    def check(fields: str) -> Any:
+        (tmp_path / "apps.toml").write_text(f'[app.shop]\nimage = "busybox"\nport = 80\n{fields}')
+        return fofoca("app", "check", str(tmp_path / "apps.toml"))
+
+    assert (check("").code, "`single_writer` is not set for shop." in check("").err) == (0, True)
+    assert check("single_writer = false").err == check("single_writer = true").err == ""
+    assert "second container" in check('single_writer = true\ncron = ["true"]').err
+    assert "min_instances" in check("single_writer = true\nmin_instances = 2").err

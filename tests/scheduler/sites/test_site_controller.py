@@ -18,14 +18,16 @@ from scheduler.model.actions import FreezeSiteTask, MoveSite, ProbeSite, SiteCha
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import IllegalTransition, OperationNotAllowed, Overloaded, UnknownSite
 from scheduler.model.events import (
+    AdoptSite,
     EnsureSite,
+    RemoteSitesReported,
     RestartSite,
     SiteOfferEnded,
     SiteReady,
     SiteUnready,
     SiteUsed,
 )
-from scheduler.model.job import JobKind, State
+from scheduler.model.job import JobKind, OnLost, State
 from scheduler.model.resources import Resources
 from scheduler.model.site import (
     PORT_VARIABLE,
@@ -33,11 +35,13 @@ from scheduler.model.site import (
     ControlledSite,
     Site,
     SitePhase,
+    SiteRecord,
     SiteStep,
     SiteUse,
     SiteView,
     next_phase,
 )
+from scheduler.model.spec.files import Files, Volume
 from scheduler.model.task import AllocationId, Endpoint, TaskRecord
 from scheduler.sites.claims import SiteClaim, SiteClaims, loses_to
 from scheduler.sites.rendezvous import controller_of
@@ -605,6 +609,69 @@ def test_hostname_index_tracks_site_changes() -> None:
     harness.call("on_drop", "b:u:shimoo:2")
     assert harness.controller.site_keys_for_host("shimoo.com.br") == []
     assert harness.controller.site_keys_for_host("other.br") == [KEY]
+
+
+def offer_of(harness: SiteHarness) -> SiteRecord:
+    (move,) = harness.pop_actions(MoveSite)
+    assert harness.rows["sites"][KEY] == move.offered_row != move.plain_row
+    return msgspec.msgpack.decode(move.offered_row, type=SiteRecord)
+
+
+def compare(harness: SiteHarness, node: str, other: SiteHarness) -> None:
+    summaries = tuple(other.controller.site_summaries())
+    harness.apply(harness.controller.handover.on_peer_sites, RemoteSitesReported(node, summaries))
+
+
+def test_losing_copy_is_deleted_only_after_the_winner_has_merged_it() -> None:
+    loser = SiteHarness()
+    winner = SiteHarness(now=500.0)
+    old = awake(loser)
+    new = awake(winner)
+    loser.now = 600.0
+    loser.ensure(msgspec.structs.replace(site(weight=7), hosts=("new.br",)))
+    compare(winner, "n9", loser)
+    assert not winner.pop_actions(MoveSite)
+    for is_taken in (False, True):
+        compare(loser, "n9", winner)
+        record = offer_of(loser)
+        assert not loser.jobs[old].record.cancelled
+        winner.apply(winner.controller.handover.on_adopt, AdoptSite(record))
+        loser.apply(loser.controller.handover.on_offer_ended, SiteOfferEnded(KEY, is_taken))
+        assert loser.controller.has(KEY) is not is_taken
+    assert loser.jobs[old].record.cancelled
+    view = winner.controller.view(KEY, winner.now)
+    assert (view.job, view.weight, view.hosts) == (new, 7, ("shimoo.com.br", "new.br"))
+
+
+def test_node_refuses_a_copy_that_it_could_not_keep() -> None:
+    giver = SiteHarness()
+    later = SiteHarness(now=500.0)
+    awake(giver)
+    awake(later)
+    compare(giver, "n9", later)
+    record = offer_of(giver)
+    with pytest.raises(OperationNotAllowed, match="is handing site"):
+        giver.apply(giver.controller.handover.on_adopt, AdoptSite(record))
+    with pytest.raises(OperationNotAllowed, match="has a container"):
+        SiteHarness().controller.handover.check_adoption(record)
+    full = SiteHarness(SchedulerConfig(sites_max=1))
+    full.ensure(site("b:u:shimoo:2"))
+    with pytest.raises(Overloaded):
+        full.controller.handover.check_adoption(SiteRecord(site()))
+
+
+def test_second_instance_of_a_single_writer_needs_another_home() -> None:
+    def instance(number: int, folder: str) -> Site:
+        files = Files(volumes=(Volume(name="homes", target="/home", folder=folder),))
+        spec = msgspec.structs.replace(site().spec, on_lost=OnLost.SINGLE, files=files)
+        return msgspec.structs.replace(site(f"b:u:shimoo:{number}"), spec=spec)
+
+    harness = SiteHarness()
+    harness.ensure(instance(1, "a"))
+    with pytest.raises(OperationNotAllowed, match=f"{KEY} runs"):
+        harness.ensure(instance(2, "a"))
+    assert not harness.ensure(instance(2, "b")).update_failed
+    assert harness.ensure(instance(2, "a")).update_failed
 
 
 site_records = st.builds(ControlledSite, st.just(KEY), st.booleans(), st.sampled_from([0.0, 1.0, 2.0]))

@@ -75,6 +75,7 @@ class App(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cron: Annotated[list[str], msgspec.Meta(max_length=100)] = []
     cron_every: str = "15m"
     home: str = "/home/{user}"
+    single_writer: bool | None = None
     pids: Annotated[int, msgspec.Meta(ge=8, le=1 << 22)] = 256
 
 
@@ -291,6 +292,7 @@ def problems(name: str, app: App) -> list[tuple[str, Any, str]]:
         if path and _PATH.fullmatch(path) is None
     ]
     errors += _check_cron_interval(_fill_defaults(app, app.cron_every))
+    errors += _check_single_writer(app)
     port = _fill_defaults(app, str(app.port))
     if not port.isdecimal() or not 1 <= int(port) <= PORT_MAX:
         errors.append(("port", app.port, "Use a port from 1 to 65535, or a placeholder such as {option}."))
@@ -300,6 +302,15 @@ def problems(name: str, app: App) -> list[tuple[str, Any, str]]:
 def _fill_defaults(app: App, text: str) -> str:
     """Replace each option placeholder in `text` with the option's default value."""
     return _FIELD.sub(lambda match: (app.options.get(match[1]) or ["?"])[0], text)
+
+
+def _check_single_writer(app: App) -> list[tuple[str, Any, str]]:
+    errors: list[tuple[str, Any, str]] = []
+    if app.single_writer and app.cron:
+        errors.append(("cron", app.cron, "It runs in a second container. Remove it, or set single_writer = false."))
+    if app.single_writer and app.min_instances > 1:
+        errors.append(("min_instances", app.min_instances, "Use 0 or 1, or set single_writer = false."))
+    return errors
 
 
 def _check_cron_interval(every: str) -> list[tuple[str, Any, str]]:

@@ -23,7 +23,8 @@ from node.features.gateway.sites.calls import EnsureRequest, SiteKeyRequest, Sit
 from node.features.gateway.sites.use_reports import UseReporter
 from node.peers.method import Method, Request, Response
 from node.peers.rpc import CallNodes, Peers, call_all
-from scheduler.model.site import WILDCARD, Site, SitePhase, SiteView
+from scheduler.model.cluster_version import ActiveVersion
+from scheduler.model.site import SINGLE_WRITER_SINCE, WILDCARD, Site, SitePhase, SiteView, has_single_writer
 from scheduler.model.spec.networking import Publish
 from scheduler.sites.hosts import sites_of_host_owner
 from scheduler.sites.rendezvous import controller_of
@@ -51,6 +52,7 @@ class SiteDirectory:
         peers: Peers,
         controllers: Callable[[], list[str]],
         nursery: trio.Nursery,
+        version: ActiveVersion,
         *,
         candidates: Callable[[], list[str]] | None = None,
         published: bool = False,
@@ -59,6 +61,7 @@ class SiteDirectory:
         self._controllers = controllers
         self._candidates = candidates or controllers
         self._nursery = nursery
+        self._version = version
         self._published = published
         self._cache = SiteCache(controllers)
         self.uses = UseReporter(controllers, self._call)
@@ -75,6 +78,7 @@ class SiteDirectory:
     async def define(self, site: Site) -> SiteView:
         """Create or update a site at its controller without starting it."""
         site = self._reachable(site)
+        self._require_version(site)
         await self._require_free(site)
         request = EnsureRequest(site, wait_s=0.0, wake=False)
         return await self._until_settled(site.key, trio.current_time(), calls.WANT, lambda _: request)
@@ -90,6 +94,7 @@ class SiteDirectory:
         if cached_view is not None:
             return cached_view
         deadline_s = trio.current_time() + wait_s
+        self._require_version(site)
         await self._require_free(site)
         async with self._locks.acquire(site.key, deadline_s):
             cached_view = self._cache.as_requested(site)
@@ -124,6 +129,9 @@ class SiteDirectory:
 
     def cached_phase(self, key: str) -> SitePhase | None:
         return self._cache.cached_phase(key)
+
+    def is_reachable(self, node: str) -> bool:
+        return node not in self._unreachable
 
     async def report_unready(self, key: str, controller: str, reason: str) -> SiteView:
         """Report to the controller that a site accepts no connections, and return the site's current state."""
@@ -172,6 +180,7 @@ class SiteDirectory:
 
     def on_node_returned(self, node: str) -> None:
         self._unreachable.discard(node)
+        self.uses.repeat_for(node)
 
     def on_node_failed(self, node: str) -> None:
         """Handle a failed host. Its containers are gone, so its sites are removed from the cache."""
@@ -268,6 +277,10 @@ class SiteDirectory:
         if all_unresponsive:
             raise PeerUnreachable(all_unresponsive[0], f"it did not respond, and might control site {key}")
         raise UnknownSite(f"Site {key} not found.")
+
+    def _require_version(self, site: Site) -> None:
+        if has_single_writer(site.spec):
+            self._version.require(SINGLE_WRITER_SINCE, "`single_writer`")
 
     async def _require_free(self, site: Site) -> None:
         """Check that the site's declared host names are free.
