@@ -78,12 +78,13 @@ def documented_builder() -> Download:
 
 BUILDER = documented_builder()
 POSTGRES = debian_image("postgres.tar", "bookworm", "postgresql-15,busybox")
+REDIS = debian_image("redis.tar", "bookworm", "redis-server,python3")
 SEAWEEDFS = conda_program("weed", "seaweedfs=4.18")
 RECENT_CADDY = conda_program("caddy", "caddy=2.11.2")
 
 if __name__ == "__main__":
     try:
         with ThreadPoolExecutor() as threads:
-            list(threads.map(Download.build, (BUILDER, POSTGRES, SEAWEEDFS, RECENT_CADDY)))
+            list(threads.map(Download.build, (BUILDER, POSTGRES, REDIS, SEAWEEDFS, RECENT_CADDY)))
     except subprocess.CalledProcessError as error:
         sys.exit(f"{error.stdout[-4000:]}{error.stderr[-4000:]}{error}")
