@@ -147,10 +147,12 @@ class FileExchange:
             return []
 
     async def missing(self, owner: str, digests: Iterable[str]) -> list[str]:
-        """Return the digests that no reachable node has, and postpone the expiry of the others."""
+        """Return the digests that no reachable node has, and protect the others from expiry and eviction."""
         recent_unix_s = time.time() + self.store.keep_s - self._maintenance_interval_s
         stale = [
-            digest for digest in dict.fromkeys(digests) if self.store.expires_unix_s(owner, digest) < recent_unix_s
+            digest
+            for digest in dict.fromkeys(digests)
+            if self.store.expires_unix_s(owner, digest) < recent_unix_s or self.store.is_expendable(owner, digest)
         ]
         located = await self.locate(owner, stale, "renew") if stale else {}
         return [digest for digest in stale if digest not in located]
@@ -339,6 +341,7 @@ class FileExchange:
                 continue
             if query.action == "renew":
                 store.renew(query.owner, digest)
+                store.retain(query.owner, digest)
             if query.action == "expend":
                 store.mark_expendable(query.owner, digest)
             located[digest] = StoredCopy(size_bytes, store.expires_unix_s(query.owner, digest))

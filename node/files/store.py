@@ -118,6 +118,16 @@ class FileStore:
             self.path(owner, digest).chmod(stat.S_IRUSR)
             self._expendable.add((owner, digest))
 
+    def retain(self, owner: str, digest: str) -> None:
+        """Undo `mark_expendable`, because the archive has a new use."""
+        if (owner, digest) in self._expendable:
+            self._expendable.discard((owner, digest))
+            with suppress(FileNotFoundError):
+                self.path(owner, digest).chmod(stat.S_IRUSR | stat.S_IWUSR)
+
+    def is_expendable(self, owner: str, digest: str) -> bool:
+        return (owner, digest) in self._expendable
+
     def expendable(self, owner: str) -> list[str]:
         """Return an owner's expendable archives, with the least recently used one first."""
         digests = [digest for digest in self._sizes.get(owner, ()) if (owner, digest) in self._expendable]

@@ -132,6 +132,15 @@ async def test_download_retries_the_only_reachable_copy(tmp_path, nursery, monke
     assert [chunk async for chunk in stream] == [b"data"]
 
 
+async def test_archive_that_is_uploaded_again_is_no_longer_expendable(tmp_path: Path, nursery: trio.Nursery) -> None:
+    nodes = cluster(tmp_path, Wire(), nursery)
+    digest, _ = await nodes["n1"].add("ana", chunks_of(b"argument"))
+    await nodes["n1"].locate("ana", [digest], "expend")
+    assert await nodes["n1"].missing("ana", [digest]) == []
+    assert not any(node.store.expendable("ana") for node in nodes.values())
+    assert FileStore(tmp_path / "n1", 45_000, 3600).expendable("ana") == []
+
+
 async def test_quota_evicts_the_oldest_expendable_archives_that_no_workload_needs(
     tmp_path: Path, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
