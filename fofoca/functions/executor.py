@@ -5,37 +5,35 @@ from __future__ import annotations
 import atexit
 import concurrent.futures
 import os
-import pickle
 import re
 import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Hashable, Iterable, Mapping
+from collections.abc import Callable, Hashable, Iterable
 from dataclasses import replace
 from functools import cached_property, partial
 from itertools import islice
 from types import TracebackType
-from typing import Any, Literal, NamedTuple, SupportsInt, TypeVar, Unpack, overload
+from typing import Any, Literal, SupportsInt, TypeVar, Unpack, overload
 
 from fofoca.client import Client, Job
-from fofoca.errors import ClientError, DependencyFailed, InvalidArgument, ResultLost
-from fofoca.functions import attaching, map_plan, payload, pickling, reruns
-from fofoca.functions.dispatcher import Call, Dispatcher, is_exiting_after_interrupt, log
+from fofoca.errors import ClientError, InvalidArgument
+from fofoca.functions import attaching, map_plan, pickling, reruns
+from fofoca.functions.dispatcher import Dispatcher, is_exiting_after_interrupt, log
+from fofoca.functions.driver import event, graph
 from fofoca.functions.executor_options import PER_CALL_OPTIONS, PER_TASK_OPTIONS, check_arguments, keep_warm_s
-from fofoca.functions.future import Future, Need, can_resolve, has_own_job, resolve
+from fofoca.functions.future import Future
 from fofoca.functions.jobs import Jobs
-from fofoca.functions.local_modules import Code
-from fofoca.functions.map_jobs import MapJobs
+from fofoca.functions.machine.model import Call, Work
+from fofoca.functions.map_jobs import MapJobs, submit_batches
 from fofoca.functions.map_plan import BATCHES_MAX, Section
-from fofoca.functions.map_results import Batch, Pieces
+from fofoca.functions.map_results import Batch, Pieces, Progress
 from fofoca.functions.map_results import Results as Results
-from fofoca.functions.objects import Blob
-from fofoca.functions.payload import MapShape, Outcome
+from fofoca.functions.payload import MapShape
 from fofoca.functions.pickling import Stored
 from fofoca.functions.task_events import log_levels
-from fofoca.functions.warm_batch import WarmBatch
-from fofoca.functions.warm_pool import WarmCall, WarmPool
+from fofoca.functions.warm_pool import WarmPool
 from fofoca.functions.worker import layout
 from fofoca.job_body import job_body, job_name, merged
 from fofoca.job_options import JobOptions
@@ -49,40 +47,6 @@ BATCHES_PER_SLOT = 2
 
 _executors: weakref.WeakSet[Executor] = weakref.WeakSet()
 _pools: weakref.WeakSet[WarmPool] = weakref.WeakSet()
-
-
-class _Pickled(NamedTuple):
-    """A call of `submit`, without the futures among its arguments."""
-
-    name: str
-    key: Hashable
-    data: bytes
-    blobs: list[Blob]
-    code: Code
-
-
-class _CallReceiver:
-    """Passes the outcome of one call to its future."""
-
-    def __init__(self, future: Future[Any]) -> None:
-        self._future = future
-
-    def mark_started(self) -> None:
-        self._future._is_started = True
-
-    def deliver(self, outcomes: list[Outcome]) -> None:
-        future = self._future
-        position = self._future._position
-        index = position or 0
-        is_ambiguous = position is None and len(outcomes) > 1
-        if is_ambiguous or index >= len(outcomes):
-            expected = f"The job ran {len(outcomes)} calls. Pass the `id` of a call's future."
-            self.fail(InvalidArgument("call", future.id, expected))
-        else:
-            future._finish(outcomes[index])
-
-    def fail(self, error: BaseException | None) -> None:
-        self._future._finish(None if error is None else Outcome([], error))
 
 
 class Executor(concurrent.futures.Executor):
@@ -213,50 +177,30 @@ class Executor(concurrent.futures.Executor):
         with self._lock:
             is_busy = not all(future.done() for future in reversed(self._unfinished))
         code = self._jobs.prepare(references, throttle=is_busy)
-        future = self._submit(_Pickled(_name_of(fn), _key_of(fn), data, list(references.blobs), code), list(needs))
+        work = Work(_name_of(fn), [data], _key_of(fn), list(references.blobs), code)
+        future = self._submit(work, list(needs))
         for shuffle in references.shuffles:
             future.add_done_callback(shuffle.mark_finished)
         return future
 
-    def _submit(self, call: _Pickled, needs: list[Future[Any]], **options: Any) -> Future[Any]:
+    def _submit(self, work: Work, needs: list[Future[Any]], **options: Any) -> Future[Any]:
         if options:
-            return self.with_options(**options)._submit(call, needs)
+            return self.with_options(**options)._submit(work, needs)
         self._require_open()
-        future = Future[Any]()
+        own = work._replace(origin=find_caller(), check_versions=self._jobs.check_versions)
+        call = Call(own, [need._call.value for need in needs])
+        future = Future[Any](call)
         future._needs = needs
         if self._warm is not None:
             workers_max = self.parallelism
-            future._repeat = partial(_repeat_weakly, weakref.ref(self), call)  # A failed future must not hold workers.
-            receiver = _CallReceiver(self._track(future))
-            self._warm.add(
-                WarmCall(
-                    future=future,
-                    receiver=receiver,
-                    sections=[call.data],
-                    needs=needs,
-                    blobs=call.blobs,
-                    code=call.code,
-                    origin=find_caller(),
-                ),
-                workers_max,
-            )
-        else:
-            uploads = self._jobs.store(call.blobs, call.code)
-            future._repeat = partial(self._submit, call)
+            future._repeat = partial(_repeat_weakly, weakref.ref(self), work)  # A failed future must not hold workers.
             self._track(future)
-            self._dispatcher.add(
-                Call(
-                    future=future,
-                    name=call.name,
-                    key=call.key,
-                    data=call.data,
-                    needs=needs,
-                    uploads=uploads,
-                    origin=find_caller(),
-                    code=call.code.digest,
-                    recomputations=self._jobs.retries,
-                )
-            )
+            self._warm.add(call, workers_max)
+        else:
+            self._jobs.store(work.blobs, work.code)
+            future._repeat = partial(self._submit, work)
+            self._track(future)
+            self._dispatcher.add(call)
         return future
 
     def rerun(
@@ -358,70 +302,33 @@ class Executor(concurrent.futures.Executor):
         size = shape.chunksize or -(-len(calls) // min(BATCHES_MAX, BATCHES_PER_SLOT * self.parallelism))
         size = min(size, len(calls))
         if self._warm is None:
-            size = 1 if any(map(self._arguments.get, PER_TASK_OPTIONS)) else self._jobs.permitted_size(size)
+            size = 1 if any(map(self._arguments.get, PER_TASK_OPTIONS)) else min(size, self._jobs.batch_size_max())
         needs = dict[Future[Any], int]()
         data = pickling.dumps((fn, log_levels()), needs, Future, references)
         function = Section(pickling.small(data, references), list(needs), list(references.blobs))
-        size, sections = map_plan.pickle_batches(calls, size, self._jobs.cache_bytes // 4, function, references)
+        bytes_max = self._jobs.cache_bytes // 4
+        size, sections = map_plan.pickle_batches(calls, size, bytes_max, function, references, self._warm is None)
         code = self._jobs.prepare(references, throttle=False)
         shape = shape._replace(chunksize=size)
         pieces = None if is_ordered else Pieces()
-        batches = [Batch(Future(), batch_size, pieces) for batch_size in shape.batch_sizes()]
-        for batch, section in zip(batches, sections, strict=True):
-            batch.future._needs = section.needs
-            batch.is_early = not self._jobs.returned_files
-        if self._warm is None:
-            try:
-                return self._submit_batches(_name_of(fn), shape, function, sections, batches, code), batches
-            except BaseException:  # The caller gets no handle for the jobs that have been submitted.
-                for batch in batches:
-                    batch.future.cancel()
-                raise
-        origin = find_caller()
-        for batch, section in zip(batches, sections, strict=True):
-            receiver = WarmBatch(batch, self._warm, self.parallelism)
-            call = WarmCall(
-                future=self._track(batch.future),
-                receiver=receiver,
+        common = Work(_name_of(fn), code=code, origin=find_caller(), check_versions=self._jobs.check_versions)
+        workers_max = 0 if self._warm is None else self.parallelism
+        batches = []
+        for index, (section, batch_size) in enumerate(zip(sections, shape.batch_sizes(), strict=True)):
+            work = common._replace(
                 sections=[function.data, section.data],
-                needs=section.needs,
                 blobs=section.blobs,
-                code=code,
-                origin=origin,
+                first_item=index * size,
                 keep_going=keep_going,
             )
-            receiver.start(call)
-        return None, batches
-
-    def _submit_batches(
-        self, name: str, shape: MapShape, function: Section, sections: list[Section], batches: list[Batch], code: Code
-    ) -> Job | None:
-        for section in sections:
-            for future in section.needs:
-                future._hurry()
-        ranges = list(map_plan.job_ranges(sections))
-        # With `parallelism`, each job waits for the previous one of its lane.
-        lanes = min(self._parallelism or len(ranges), len(ranges))
-        limit = "" if self._parallelism is None else f"%{self._parallelism // lanes}"
-        fields = {"argv": self._jobs.command(shape), **self._jobs.batch_fields(shape.chunksize)}
-        jobs: list[Job] = []
-        for indices in ranges:
-            try:
-                needs = [_resolve_blocking(sections[index].needs) for index in indices]
-            except (DependencyFailed, ResultLost) as error:
-                for index in indices:
-                    batches[index].fail(error)
-                continue
-            archive = payload.batches_archive(
-                [pickle.dumps((indices[0], needs)), function.data, *(sections[index].data for index in indices)]
-            )
-            fields["array"] = f"{indices[0]}-{indices[-1]}{limit}"
-            if len(jobs) >= lanes:
-                fields["queueing"] = {"after": [{"kind": "afterany", "job": jobs[-lanes].id}]}
-            uploads = self._jobs.store(sections[indices[0]].blobs, code)
-            jobs.append(self._jobs.submit(name, archive, [need for own in needs for need in own], uploads, fields))
-            self._watch_batches(jobs[-1], {index: batches[index] for index in indices}, is_own=True)
-        return MapJobs(jobs) if len(jobs) > 1 else next(iter(jobs), None)
+            batches.append(Batch(Call(work, [need._call.value for need in section.needs], end=batch_size), pieces))
+            self._track(batches[-1].future)
+            if self._warm is not None:
+                self._warm.add(batches[-1].call, workers_max)
+        if self._warm is not None:
+            return None, batches
+        batch_calls = [batch.call for batch in batches]
+        return submit_batches(self._jobs, shape, batch_calls, map_plan.job_ranges(sections), self._parallelism), batches
 
     def attach(self, call_id: str | SupportsInt) -> Future[Any]:
         """Return the future of a call that any process submitted earlier. `call_id` is the `id` of its future."""
@@ -431,8 +338,12 @@ class Executor(concurrent.futures.Executor):
             raise InvalidArgument("call", call_id, "Pass the `id` of a call's future, such as '12001' or '12001:7'.")
         job_id, position = match.groups()
         job = attaching.existing_job(self.client, int(job_id), is_map=False)
-        future = self._track(Future[Any](job, int(position) if position else None), is_own=False)
-        self._jobs.watch(job, _CallReceiver(future))
+        call = Call(job=job, position=int(position) if position else None, is_stored=True)
+        call.value.job_id, call.value.has_own_job = job.id, not position
+        future = self._track(Future[Any](call), is_own=False)
+        with event():
+            graph.add(call)
+        self._jobs.watch(job, Progress(call))
         return future
 
     def attach_map(self, job_id: SupportsInt, *, return_exceptions: bool = False) -> Results[Any]:
@@ -440,12 +351,20 @@ class Executor(concurrent.futures.Executor):
 
         For a job from `rerun(failed=True)`, the values of the other batches come from the earlier jobs.
         """
-        job = attaching.existing_job(self.client, job_id, is_map=True)
+        last_id = job_id.jobs[-1] if isinstance(job_id, MapJobs) else job_id
+        job = attaching.existing_job(self.client, last_id, is_map=True)
         batches: dict[int, Batch] = {}
-        for source, sizes in attaching.batch_sizes_by_job(self.client, job).items():
-            own_batches = {index: Batch(Future(), size) for index, size in sizes.items()}
-            self._watch_batches(source, own_batches, is_own=False)
-            batches |= own_batches
+        parts = attaching.batch_sizes_by_job(self.client, job)
+        for part, sizes in parts.items():
+            calls = {index: Call(Work(origin=find_caller()), end=size, job=part) for index, size in sizes.items()}
+            for index, call in calls.items():
+                batches[index] = Batch(call)
+                self._track(batches[index].future, is_own=False)
+            self._jobs.watch_batches(part, calls)
+        if isinstance(job_id, MapJobs):
+            job = job_id
+        elif parts and job not in parts:
+            job = MapJobs.of(job, sorted(parts, key=int), self._jobs)
         ordered = [batches[index] for index in sorted(batches)]
         return Results(job, ordered, deadline=None, owns_job=False, return_exceptions=return_exceptions)
 
@@ -462,12 +381,12 @@ class Executor(concurrent.futures.Executor):
         for variant in self._variants.values() if cancel_futures or not wait else ():
             variant.shutdown(wait=False, cancel_futures=cancel_futures)
         if cancel_futures and self._warm is not None:
-            self._warm.cancel_waiting(unfinished)
+            self._warm.cancel_waiting([future._call for future in unfinished if future._call.value.is_warm])
         elif cancel_futures:
             self._dispatcher.wait_for_first_job()
-            started_job_ids = {future._job.id for future in unfinished if future._is_started and future._job}
+            started_job_ids = {future._call.job.id for future in unfinished if future.running() and future._call.job}
             for future in reversed(unfinished):
-                job = future._job
+                job = future._call.job
                 if not future.done() and (job is None or (job.id not in started_job_ids and _is_waiting(job))):
                     future.cancel()
         try:
@@ -511,15 +430,15 @@ class Executor(concurrent.futures.Executor):
             own_futures = [future for future, is_own in self._unfinished.items() if is_own and not future.done()]
         for variant in self._variants.values():
             variant._interrupt()
-        jobs = self._dispatcher.stop() | {
-            future._job.id for future in own_futures if future._job and not future._is_warm
-        }
+        calls = [future._call for future in reversed(own_futures)]
+        jobs = self._dispatcher.stop() | {call.job.id for call in calls if call.job and not call.value.is_warm}
         try:
-            for future in reversed(own_futures):
-                if future._is_warm:
-                    future.cancel()
-                else:
-                    future._mark_cancelled()
+            with event():
+                for call in calls:
+                    if call.value.is_warm:
+                        graph.cancel(call)
+                    else:
+                        graph.finish(call, None)
             for job_id in sorted(jobs, reverse=True):  # Dependent jobs come first.
                 self.client.job(job_id).cancel()
                 jobs.remove(job_id)
@@ -540,15 +459,6 @@ class Executor(concurrent.futures.Executor):
     def _require_open(self) -> None:
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
-
-    def _watch_batches(self, job: Job, batches: Mapping[int, Batch], *, is_own: bool) -> None:
-        for batch in batches.values():
-            batch.future._job = job
-            batch.future._stored.set()
-            self._track(batch.future, is_own=is_own)
-        self._jobs.watcher.watch(
-            job.id, {index: self._jobs.observed(job, index, batch) for index, batch in batches.items()}
-        )
 
     def _track(self, future: Future[Value], *, is_own: bool = True) -> Future[Value]:
         with self._lock:
@@ -592,13 +502,11 @@ def _own_executors() -> list[Executor]:
     return [executor for executor in list(_executors) if executor._pid == os.getpid()]
 
 
-def _repeat_weakly(
-    owner: weakref.ref[Executor], call: _Pickled, needs: list[Future[Any]], **options: Any
-) -> Future[Any]:
+def _repeat_weakly(owner: weakref.ref[Executor], work: Work, needs: list[Future[Any]], **options: Any) -> Future[Any]:
     executor = owner()
     if executor is None:
         raise RuntimeError("Cannot repeat the call, because its Executor no longer exists. Submit it again.")
-    return executor._submit(call, needs, **options)
+    return executor._submit(work, needs, **options)
 
 
 def _name_of(function: Callable[..., Any]) -> str:
@@ -616,13 +524,3 @@ def _key_of(function: Any) -> Hashable:
 def _is_waiting(job: Job) -> bool:
     """Return whether no task of the job has been placed on a node."""
     return not any(task.node for task in job.tasks())
-
-
-def _resolve_blocking(needs: list[Future[Any]]) -> list[Need]:
-    """Wait until a job can depend on these futures, and return their job IDs or pickled values."""
-    for future in needs:
-        future._stored.wait()
-    concurrent.futures.wait([future for future in needs if not has_own_job(future)])
-    while not can_resolve(needs):
-        concurrent.futures.wait([future for future in needs if not future.done()], return_when="FIRST_COMPLETED")
-    return resolve(needs)

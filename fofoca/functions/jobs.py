@@ -6,28 +6,32 @@ import math
 import os
 import sys
 import threading
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import cached_property, partial
 from types import MethodType
 from typing import Any
+from weakref import WeakValueDictionary
 
 from fofoca import environments
 from fofoca.archives import Archive, pack_bytes
 from fofoca.client import Client, Job
 from fofoca.errors import ApiProblem, InvalidArgument, InvalidRequest
 from fofoca.files import upload_archive
-from fofoca.functions import payload, pickling
+from fofoca.functions import payload, pickling, sources
 from fofoca.functions.directory_copy import DirectoryCopy
-from fofoca.functions.future import Need, input_jobs
+from fofoca.functions.driver import event, graph
 from fofoca.functions.live import Followed, Follower
 from fofoca.functions.local_modules import Code, LocalModules
 from fofoca.functions.lost_state import LostState
+from fofoca.functions.machine.model import Call, Content, Need, Source, Work
+from fofoca.functions.map_results import Progress
 from fofoca.functions.module_changes import ModuleChanges
 from fofoca.functions.objects import Blob, Objects
 from fofoca.functions.upload_changes import UploadChanges
+from fofoca.functions.versions import VersionCheck
 from fofoca.functions.watcher import Receiver, Watcher
 from fofoca.functions.worker import layout
-from fofoca.functions.worker.supervisor import BACKOFF_S_MAX
+from fofoca.functions.worker.supervisor import START_WINDOW
 from fofoca.job_body import merged
 from fofoca.operations import LogPosition, warn_caller
 from fofoca.requirements import Requirements
@@ -37,11 +41,19 @@ from fofoca.sync_manifest import MANIFEST
 CPU_MILLI_DEFAULT = 1_000
 MEMORY_BYTES_DEFAULT = 256 << 20
 UPLOADS_MAX = 64
+RETRIES_MAX = 1_000
 BACKOFF_S_DEFAULT = 1.0
+CONTINUATION_DELAY_S = 0.01
+START_WINDOW_S_MIN = 20.0
+"""The least time that a batch's task requests in addition to that of one call."""
 CACHE_FRACTION = 0.25
 """The part of a task's memory request that it may use for the values of earlier calls."""
 
 Initializer = tuple[Callable[..., object], tuple[Any, ...]]
+Inputs = list[Need | Content]
+
+_arguments: WeakValueDictionary[str, Source] = WeakValueDictionary()
+"""The uploaded arguments of all executors by digest, so that none is evicted while any of them refers to it."""
 
 
 class Jobs:
@@ -69,6 +81,8 @@ class Jobs:
         variables = {layout.THREADS: threads, layout.CACHE_BYTES: str(self.cache_bytes)}
         if self.returned_files:
             variables[layout.RETURNED_FILES] = "\n".join(self.returned_files)
+        if python:
+            variables[layout.OWN_PYTHON] = "1"
         # Process 1 would ignore the SIGABRT of a failed assertion in a library.
         self._requested = merged({"env": variables, "life": {"init": True}}, body)
         self.retries: int = body.get("retries") or 0
@@ -85,7 +99,7 @@ class Jobs:
         self.initializer_objects: set[str] = set()
         self._is_warm = is_warm
         self._pool_name = os.urandom(8).hex()
-        self.objects = Objects(self._upload, is_direct=is_warm)
+        self.objects = Objects(self._upload_argument, is_direct=is_warm)
 
     @cached_property
     def _body(self) -> dict[str, Any]:
@@ -94,6 +108,11 @@ class Jobs:
     @property
     def _has_image(self) -> bool:
         return self._body.get("image") not in (None, "host")
+
+    @cached_property
+    def check_versions(self) -> VersionCheck | None:
+        """The check for tasks that should have the client's packages, because the user has selected no others."""
+        return None if self._has_image or self._python or self._pip else VersionCheck()
 
     def command(self, shape: payload.MapShape | None = None) -> list[str]:
         return payload.command(self._python, self._has_image, shape)
@@ -111,7 +130,9 @@ class Jobs:
         if self._initializer is not None:
             references = self.references()
             data = pickling.dumps((*self._initializer, _globals_in(self._initializer)), references=references)
-            uploads += map(self.objects.digest_of, references.blobs)
+            for upload in map(self.objects.upload_of, references.blobs):
+                upload.is_disposable = False  # All later jobs need it.
+                uploads.append(upload.digest)
             uploads.append(self._upload(pack_bytes({layout.INITIALIZER: data})))
             self._modules.current(references.modules)
             self.initializer_objects = {blob.name for blob in references.blobs}
@@ -144,13 +165,11 @@ class Jobs:
             )
         return code
 
-    def store(self, blobs: Iterable[Blob], code: Code) -> list[str]:
-        """Upload the objects and the code of a durable call if necessary, and return their digests."""
-        digests = [self.objects.digest_of(blob) for blob in blobs]
+    def store(self, blobs: Iterable[Blob], code: Code) -> list[Source]:
+        """Upload the objects and the code of a durable call if necessary, and return the objects' archives."""
         if code.files:
             code.digest = code.digest or self._upload(pack_bytes(code.files))
-            digests.append(code.digest)
-        return digests
+        return list(map(self.objects.upload_of, blobs))
 
     def references(self) -> pickling.References:
         return pickling.References(self.objects.add)
@@ -162,6 +181,33 @@ class Jobs:
     def _upload(self, archive: Archive) -> str:
         return self.run(self.operations.cluster.transfer(partial(upload_archive, archive=archive)))
 
+    def _upload_argument(self, archive: Archive) -> Source:
+        source = _arguments.get(archive.digest)
+        if source is None:
+            source = self.watcher.sources.new(digest=archive.digest, size_bytes=archive.size_bytes)
+            _arguments[archive.digest] = source
+        if archive.size_bytes >= sources.SMALL_BYTES:  # The upload may need the quota of the dropped archives.
+            self.watcher.sources.report_drops()
+        self._upload(archive)
+        return source
+
+    def provide(self, inputs: Inputs, uploads: dict[Source, None]) -> list[Need]:
+        """Return the locations of a call's inputs, and add those that no job has to `uploads`. Raises ClientError."""
+        needs: list[Need] = []
+        for item in inputs:
+            if not isinstance(item, Content):
+                needs.append(item)
+                continue
+            assert item.source is not None
+            # The runtime, the calls, the user's code and the copy of a directory also need uploads.
+            fits = item.source in uploads or len(self._common_uploads) + len(uploads) < UPLOADS_MAX - 8
+            if fits and item.member.startswith(layout.OBJECTS) and sources.store(item.source):
+                uploads[item.source] = None
+                needs.append(("", item.member))
+            else:
+                needs.append(sources.repickle(item))
+        return needs
+
     # --- Jobs
 
     def capacity(self) -> int:
@@ -170,46 +216,63 @@ class Jobs:
         sizes = (node.allocatable for node in self.client.nodes() if node.state == "alive" and node.accepting)
         return max(1, sum(min(size.cpu_milli // cpu, size.memory_bytes // memory) for size in sizes))
 
+    def batch_size_max(self) -> int:
+        """Return the number of calls for which a task can have enough attempts. See `batch_fields`."""
+        return max(1, (RETRIES_MAX + 1) // (self.retries + 1)) if self._requested.get("time_limit_s") else sys.maxsize
+
     def batch_fields(self, size: int) -> dict[str, Any]:
-        """Return the fields of a job whose workers apply the time limit and the retries to each of `size` calls."""
+        """Return the fields of a job whose workers apply the time limit and the retries to each of `size` calls.
+
+        With a time limit, each try of each call may need an attempt of its own. See `worker/supervisor.py`.
+        """
         limit_s = self._requested.get("time_limit_s") or 0
-        retries = self.retries
         if size == 1:
             return {}
+        if not limit_s:
+            resume = {"files": {"resume": True}} if self.retries else {}
+            return {"env": {layout.CALL_LIMITS: f"0 {self.retries}"}, **resume}
+        total_s = math.ceil(limit_s + max(START_WINDOW_S_MIN, START_WINDOW * limit_s)) + 1
+        if self._objections(total_s) - self._objections(limit_s):
+            total_s = limit_s
         backoff_s = self._requested["life"].get("backoff_s") or BACKOFF_S_DEFAULT
-        # The additional limit covers the start of the task, and calls that run again for lack of memory.
-        total_s = math.ceil(limit_s + size * ((retries + 1) * limit_s + retries * BACKOFF_S_MAX)) if limit_s else 0
-        fields = {"retries": 0, "env": {layout.CALL_LIMITS: f"{limit_s} {retries} {backoff_s} {total_s}"}}
-        return fields | {"time_limit_s": total_s} if limit_s else fields
+        return {
+            "env": {layout.CALL_LIMITS: f"{limit_s} {self.retries} {backoff_s} {total_s}"},
+            "time_limit_s": total_s,
+            "retries": size * (self.retries + 1) - 1,
+            "life": {"backoff_s": CONTINUATION_DELAY_S, "backoff_max_s": CONTINUATION_DELAY_S},
+            "files": {"resume": True},
+        }
 
-    def permitted_size(self, size: int) -> int:
-        """Return a number of calls, up to `size`, whose total time limit the cluster treats like that of one call."""
-        if size == 1 or not self._requested.get("time_limit_s"):
-            return size
-        unavoidable = self._objections(1)
-        while size > 1 and self._objections(size) - unavoidable:
-            size = max(1, size // 4)
-        return size
-
-    def _objections(self, size: int) -> set[str]:
-        body = merged({"argv": self.command(), **self._body, "files": {}}, self.batch_fields(size))
+    def _objections(self, limit_s: float) -> set[str]:
+        """Return the facts of the cluster's response to a time limit that must not differ from those of one call."""
+        body = {"argv": self.command(), **self._body, "files": {}, "time_limit_s": limit_s}
         try:
             forecast = self.run(self.operations.cluster.call(API.submit_job(body, test_only=1))).json()
         except InvalidRequest as problem:
             return {str(problem)}
         return {forecast["partition"], f"never={forecast['never']}"}
 
-    def submit_calls(
-        self, name: str, calls: Sequence[tuple[bytes, list[Need]]], secret: bytes, uploads: Collection[str]
-    ) -> Job:
-        needs = [dependency for _, call_needs in calls for dependency in call_needs]
-        return self.submit(name, payload.calls_archive(calls, secret), needs, uploads, fields={})
+    def submit_calls(self, calls: Sequence[tuple[Call, Work, Inputs]], secret: bytes) -> Job:
+        _, first, _ = calls[0]
+        uploads = dict.fromkeys(self.store([blob for _, work, _ in calls for blob in work.blobs], first.code))
+        resolved = [(work.sections[0], self.provide(inputs, uploads)) for _, work, inputs in calls]
+        needs = [need for _, call_needs in resolved for need in call_needs]
+        archive = payload.calls_archive(resolved, secret)
+        return self.submit([call for call, _, _ in calls], first, archive, needs, list(uploads), {})
 
     def submit(
-        self, name: str, archive: Archive, needs: list[Need], uploads: Collection[str], fields: Mapping[str, Any]
+        self,
+        calls: list[Call],
+        work: Work,
+        archive: Archive,
+        needs: list[Need],
+        uploads: list[Source],
+        fields: Mapping[str, Any],
     ) -> Job:
         """Submit a job that runs the calls in `archive`, and stores their results."""
-        digests = [*self._common_uploads, *uploads, self._runtime, self._upload(archive)]
+        arguments = [*uploads, self._upload_argument(archive)]
+        code = [work.code.digest] if work.code.files else []
+        digests = [*self._common_uploads, *code, self._runtime, *(argument.digest for argument in arguments)]
         if self._directory is not None:
             digests += self._directory.uploads()
         if uploads and len(digests) > UPLOADS_MAX:
@@ -220,20 +283,36 @@ class Jobs:
             "uploads": digests,
             "artifacts": [*artifacts, MANIFEST] if self._directory else artifacts,
         }
-        body = merged({"name": name, "argv": self.command(), **self._body}, fields)
-        jobs = input_jobs(needs)
+        body = merged({"name": work.name, "argv": self.command(), **self._body}, fields)
+        origins = (need[0] if isinstance(need, tuple) else need for need in needs)
+        jobs = list(dict.fromkeys(origin for origin in origins if isinstance(origin, int)))
         if jobs:
             files["inputs"] = [{"job": job_id, "directory": f"{layout.NEEDS}/{job_id}"} for job_id in jobs]
             after = [{"kind": "afterok", "job": job_id} for job_id in jobs]
             after += body.get("queueing", {}).get("after", ())
             body = merged(body, {"queueing": {"after": after, "unmet": "cancel"}})
-        return self.client.job(self.run(self.operations.submit_body(merged(body, {"files": files}))))
+        job_id = self.run(self.operations.submit_body(merged(body, {"files": files})))
+        with event(is_query=True):
+            for call in calls:
+                graph.hold_uploads(call, arguments)
+        return self.client.job(job_id)
+
+    def submit_script(self, name: str, script: str, **fields: Any) -> Job:
+        """Submit a tiny job in this executor's image, partition and account."""
+        inherited: dict[str, Any] = {key: self._body[key] for key in ("image", "constraints") if key in self._body}
+        queueing = self._body.get("queueing", {})
+        inherited["queueing"] = {
+            key: queueing[key] for key in ("partition", "account", "reservation") if key in queueing
+        }
+        limit_s = min(60, self._body.get("time_limit_s") or 60)
+        body = {"name": name, "argv": ["sh", "-c", script], "cpu_milli": 10, "memory_bytes": 32 << 20, **inherited}
+        return self.client.job(self.run(self.operations.submit_body(merged({**body, "time_limit_s": limit_s}, fields))))
 
     def submit_worker(self, blobs: list[Blob]) -> tuple[Job, list[Blob]]:
         """Submit a warm worker with as many of the objects as fit. Return its job and those objects."""
         free_uploads = UPLOADS_MAX - len(self._common_uploads) - 1  # The runtime takes one.
         included = blobs[: max(0, free_uploads)]
-        digests = [*self._common_uploads, *map(self.objects.digest_of, included), self._runtime]
+        digests = [*self._common_uploads, *(self.objects.upload_of(blob).digest for blob in included), self._runtime]
         body = merged({"name": "python-worker", "argv": self.command(), **self._body}, {"files": {"uploads": digests}})
         try:
             job_id = self.run(self.operations.submit_body(merged(body, {"queueing": {"worker_pool": self._pool_name}})))
@@ -245,9 +324,13 @@ class Jobs:
         return self.client.job(job_id), included
 
     def watch(self, job: Job, receiver: Receiver) -> None:
-        self.watcher.watch(job.id, {0: self.observed(job, 0, receiver)})
+        self.watcher.watch(job.id, {0: self._observed(job, 0, receiver)})
 
-    def observed(self, job: Job, index: int, receiver: Receiver) -> Receiver:
+    def watch_batches(self, job: Job, calls: Mapping[int, Call]) -> None:
+        receivers = {index: Progress(call, is_early=not self.returned_files) for index, call in calls.items()}
+        self.watcher.watch(job.id, {index: self._observed(job, index, each) for index, each in receivers.items()})
+
+    def _observed(self, job: Job, index: int, receiver: Receiver) -> Receiver:
         """Return a receiver that also shows a task's live output, and with `sync` downloads its files first."""
         finish = None if self._directory is None else partial(self._directory.receive, job.id, index)
         return Followed(self._follower, job.id, index, receiver, finish)

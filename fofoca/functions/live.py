@@ -15,8 +15,8 @@ from dataclasses import dataclass, field
 from fofoca.client import run_blocking
 from fofoca.documents import ExecBody
 from fofoca.errors import ClientError
-from fofoca.functions.map_results import Batch
-from fofoca.functions.payload import Outcome
+from fofoca.functions.machine.model import Outcome
+from fofoca.functions.map_results import Progress
 from fofoca.functions.task_events import show_live
 from fofoca.functions.watcher import Receiver
 from fofoca.functions.worker import layout
@@ -107,7 +107,7 @@ class Follower:
         cluster = self._operations.cluster
         if not (task.session or task.is_finished):
             task.check_at = time.monotonic() + DELAY_S
-            has_progress = isinstance(task.receiver, Batch) and task.receiver.size > 1
+            has_progress = isinstance(task.receiver, Progress) and task.receiver.call.end > 1
             read_log = self._operations.next_output(task.job_id, LogPosition(task.index, "both"), follow=False)
             if has_progress or run_blocking(cluster, read_log):
                 opened = run_blocking(cluster, cluster.call(API.exec_job(task.job_id, {**_TAIL, "task": task.index})))

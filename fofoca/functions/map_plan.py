@@ -9,12 +9,13 @@ from itertools import chain, repeat
 from typing import Any, NamedTuple
 
 from fofoca.functions import pickling
-from fofoca.functions.future import Future, is_passed_by_job
+from fofoca.functions.future import Future
+from fofoca.functions.machine.job_queue import is_inline
 from fofoca.functions.objects import Blob
 
 BATCHES_MAX = 10_000
-JOB_BYTES_MAX = 2 << 20
-"""The total size of the pickled batches that share a job."""
+JOB_BYTES_MAX = 128 << 20
+"""The total size of the arguments that differ between the batches of one job. Each of its nodes receives them all."""
 HELD_ITERABLES = (list, tuple, range, repeat)
 """The iterables whose items the client would hold in any case."""
 SAMPLE_INTERVAL_MAX = 32
@@ -38,15 +39,7 @@ class Section(NamedTuple):
     @property
     def awaited(self) -> frozenset[Future[Any]]:
         """The futures that can delay or fail the batch, or whose values are large."""
-        return frozenset(future for future in self.needs if not are_inline([future]))
-
-
-def are_inline(needs: list[Future[Any]]) -> bool:
-    """Return whether all dependencies have succeeded, and their values travel with the call."""
-    return all(
-        future.done() and not future.cancelled() and future.exception() is None and not is_passed_by_job(future)
-        for future in needs
-    )
+        return frozenset(future for future in self.needs if not is_inline(future._call.value))
 
 
 def storing_large(items: Iterable[Any], references: pickling.References) -> Iterator[Any]:
@@ -83,7 +76,7 @@ def storing_large(items: Iterable[Any], references: pickling.References) -> Iter
 
 
 def pickle_batches(
-    calls: Calls, size: int, bytes_max: int, function: Section, references: pickling.References
+    calls: Calls, size: int, bytes_max: int, function: Section, references: pickling.References, is_durable: bool
 ) -> tuple[int, list[Section]]:
     """Return the number of calls in a batch, which is at most `size`, and the pickled batches.
 
@@ -109,10 +102,19 @@ def pickle_batches(
         ):
             size = max(size_min, fitting)
             sections.clear()
+    if is_durable and _is_worth_inlining(sections, function, unstored):
+        references = replace(references, objects_max=0)
     for index, section in enumerate(sections):
         if not unstored.isdisjoint(section.blobs):
             sections[index] = _pickle(calls[index * size : (index + 1) * size], function, references)
     return size, sections
+
+
+def _is_worth_inlining(sections: list[Section], function: Section, unstored: set[Blob]) -> bool:
+    """Return whether the batches fit in one job with their large arguments, which as uploads might be too many."""
+    sizes = [blob.size_bytes for section in sections for blob in section.blobs if blob in unstored]
+    total_bytes = sum(sizes) + sum(len(section.data) for section in sections)
+    return len(sizes) + len(function.blobs) > pickling.OBJECTS_MAX and total_bytes <= JOB_BYTES_MAX
 
 
 def _pickle(calls: Calls, function: Section, references: pickling.References) -> Section:
@@ -142,14 +144,14 @@ def _fitting_calls(
 
 def job_ranges(sections: Sequence[Section]) -> Iterator[range]:
     """Yield the indices of the batches of each job. All tasks of a job get the same files and dependencies."""
-    first = total_bytes = 0
-    inputs = None
-    for index, section in enumerate(sections):
-        own_inputs = (frozenset(section.blobs), section.awaited)
-        total_bytes += len(section.data)
-        if index and (own_inputs != inputs or total_bytes > JOB_BYTES_MAX):
+    first = extra_bytes = 0
+    blobs = set(sections[0].blobs)
+    for index, section in enumerate(sections[1:], 1):
+        new = set(section.blobs) - blobs
+        blobs |= new
+        extra_bytes += len(section.data) + sum(blob.size_bytes for blob in new)
+        is_full = extra_bytes > JOB_BYTES_MAX or (new and len(blobs) > pickling.OBJECTS_MAX)
+        if is_full or section.awaited != sections[first].awaited:
             yield range(first, index)
-            first = index
-            total_bytes = len(section.data)
-        inputs = own_inputs
+            first, extra_bytes, blobs = index, 0, set(section.blobs)
     yield range(first, len(sections))

@@ -2,116 +2,119 @@
 
 from __future__ import annotations
 
-import concurrent.futures
 import pickle
 import queue
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
-from typing import Any, NamedTuple, TypeVar
+from dataclasses import dataclass
+from typing import Any, TypeVar
 
 from fofoca.client import Job
-from fofoca.errors import JobFailed, OutOfMemory
+from fofoca.errors import InvalidArgument, JobFailed, OutOfMemory
+from fofoca.functions import sources
+from fofoca.functions.driver import event, graph
 from fofoca.functions.future import Future
-from fofoca.functions.payload import Outcome, decode_results
+from fofoca.functions.machine.model import Call, Content, Outcome, Piece
+from fofoca.functions.payload import decode_results
 from fofoca.functions.worker.supervisor import CRASH, OUT_OF_MEMORY
-from fofoca.operations import find_caller, warnings_from
 
 Value = TypeVar("Value")
-
-
-class Piece(NamedTuple):
-    """The outcome of `calls` consecutive calls, or of an unknown number if it is 0. The first `skip` came earlier."""
-
-    outcome: Outcome
-    calls: int
-    skip: int = 0
-
-    def unpack(self) -> tuple[list[Any], list[BaseException]]:
-        """Return the values, and the exceptions of the calls after them. This downloads a large value."""
-        outcome = self.outcome.loaded()
-        values = outcome.values[:]
-        outcome.values.clear()  # A background thread may still refer to the outcome.
-        if outcome.error is None:
-            return values[self.skip :], []
-        if len(values) == self.calls:  # The calls have returned, but their task has failed.
-            values = []
-        first_failed = max(self.skip, len(values))
-        return values[self.skip :], [outcome.error] * max(1, self.calls - first_failed)
 
 
 Pieces = queue.SimpleQueue[Piece | None]
 """The outcomes of one or more batches. None marks the end of each batch."""
 
 
-class Batch:
-    """The `Receiver` of one batch of a `map`. `size` is the number of calls, or 0 if it is unknown."""
+@dataclass
+class Progress:
+    """The `Receiver` of a task that no queue has submitted: a batch, or a call of `attach`."""
 
-    def __init__(self, future: Future[None], size: int, pieces: Pieces | None = None) -> None:
-        self.future = future
-        self.size = size
-        self.pieces = pieces or Pieces()
-        self.is_early = True
-        """Whether a call's outcome is final before its task has finished."""
-        self.received = 0
-        self._has_ended = False
-        self._origin = find_caller()
-        self._lock = threading.RLock()
-        future.add_done_callback(lambda _: self._end([Outcome([], concurrent.futures.CancelledError())]))
+    call: Call
+    is_early: bool = True
+    """Whether the outcome of a batch's call is final before its task has finished."""
 
     def mark_started(self) -> None:
-        self.future._is_started = True
+        self.call.is_started = True
 
     def deliver_early(self, position: int, record: bytes) -> None:
         """Accept the record of one call while the task runs, unless its value is in a file."""
-        with self._lock:
-            is_next = self.is_early and not self._has_ended and position == self.received < self.size - 1
-            if is_next and not isinstance(pickle.loads(record)[0], str):  # noqa: S301 (the user's own task)
-                (outcome,), _ = decode_results(record)
-                self.add(outcome, position, position + 1)
+        is_next = self.is_early and position == self.call.next < self.call.end - 1
+        if is_next and not isinstance(pickle.loads(record)[0], str):  # noqa: S301 (the user's own task)
+            (outcome,), _ = decode_results(record)
+            with event():
+                graph.deliver(self.call, outcome, position, position + 1)
 
-    def deliver(self, outcomes: list[Outcome], start: int = 0) -> None:
-        self.future._release()
-        self._end(outcomes, start)
-        self.future._leave_needs()
-        with suppress(concurrent.futures.InvalidStateError):  # The future was cancelled in the meantime.
-            self.future.set_result(None)
+    def deliver(self, outcomes: list[Outcome]) -> None:
+        call = self.call
+        index = call.position or 0
+        if call.batch is None and (index >= len(outcomes) or (call.position is None and len(outcomes) > 1)):
+            expected = f"The job ran {len(outcomes)} calls. Pass the `id` of a call's future."
+            outcomes = [Outcome([], InvalidArgument("call", call.job.id, expected))]
+        elif call.batch is None:
+            outcomes = [outcomes[index]]
+        with event():
+            graph.report(call, outcomes)
 
     def fail(self, error: BaseException | None) -> None:
-        if error is None:
-            self.future._mark_cancelled()
-        else:
-            self.deliver([Outcome([], error)])
-
-    def _end(self, outcomes: list[Outcome], start: int = 0) -> None:
-        """Add the remaining outcomes. The last one stands for all calls that have none."""
-        with self._lock:
-            if self._has_ended:
-                return
-            self._has_ended = True
-            for outcome in outcomes:
-                end = start + outcome.events.call_count if outcome is not outcomes[-1] else self.size
-                self.add(outcome, start, end)
-                start = end
-            self.pieces.put(None)
-
-    def add(self, outcome: Outcome, start: int, end: int) -> None:
-        """Pass on the outcome of a range of calls, unless all of them have arrived early."""
-        if self.size and end <= self.received:
-            return
-        with warnings_from(self._origin):
-            outcome.events.publish()
-        error = outcome.error
-        if isinstance(error, ChildProcessError) and error.args[:1] == (CRASH,):
-            job_id = self.future._job.id if self.future._job else 0
-            reason = f"The call left no result ({error.strerror})."
-            if error.strerror == OUT_OF_MEMORY:
-                error = OutOfMemory(job_id, "failed", f"{reason} Pass a larger memory= to the Executor.")
+        with event():
+            if error is None:
+                graph.finish(self.call, None)
             else:
-                error = JobFailed(job_id, "failed", reason)
-        self.pieces.put(Piece(outcome._replace(error=error), max(0, end - start), self.received - start))
-        self.received = end
+                graph.report(self.call, [Outcome([], error)])
+
+
+class Batch:
+    """Queues the outcomes of one batch of a `map` for its iterator."""
+
+    def __init__(self, call: Call, pieces: Pieces | None = None) -> None:
+        self.call = call
+        self.future = Future[None](call)
+        self.pieces = pieces or Pieces()
+        self._early: dict[int, Piece | None] = {}
+        self._count = 0
+        self._lock = threading.Lock()
+        call.batch = self
+
+    def put(self, number: int, piece: Piece | None) -> None:
+        if piece is not None:
+            if piece.large is not None:
+                sources.register(piece.large)
+            # Only `large` may retain a large value's archive, and nothing needs the pickle of small ones.
+            content = Content() if piece.large else Content(source=piece.outcome.content.source)
+            piece = piece._replace(outcome=piece.outcome._replace(error=self._explain(piece), content=content))
+        with self._lock:
+            self._early[number] = piece
+            while self._count in self._early:
+                self.pieces.put(self._early.pop(self._count))
+                self._count += 1
+
+    def _explain(self, piece: Piece) -> BaseException | None:
+        error = piece.outcome.error
+        if not (isinstance(error, ChildProcessError) and error.args[:1] == (CRASH,)):
+            return error
+        job_id = self.call.job.id if self.call.job else 0
+        reason = f"The call left no result ({error.strerror})."
+        if error.strerror == OUT_OF_MEMORY:
+            return OutOfMemory(job_id, "failed", f"{reason} Pass a larger memory= to the Executor.")
+        return JobFailed(job_id, "failed", reason)
+
+
+def _unpack(piece: Piece) -> tuple[list[Any], list[BaseException]]:
+    """Return the values, and the exceptions of the calls after them. This downloads a large value."""
+    values, error = piece.outcome.values[:], piece.outcome.error
+    piece.outcome.values.clear()  # A background thread may still refer to the outcome.
+    if piece.large is not None:
+        try:
+            values = sources.load(piece.large)
+        except Exception as failure:  # noqa: BLE001 (unpickling can raise anything)
+            error = failure
+    if error is None:
+        return values[piece.skip :], []
+    if len(values) == piece.calls:  # The calls have returned, but their task has failed.
+        values = []
+    first_failed = max(piece.skip, len(values))
+    return values[piece.skip :], [error] * max(1, piece.calls - first_failed)
 
 
 class Results(Iterator[Value]):
@@ -175,7 +178,7 @@ class Results(Iterator[Value]):
         if piece is None:
             self._ended_batches += 1
             return
-        values, errors = piece.unpack()
+        values, errors = _unpack(piece)
         if self._returns_exceptions:
             values += errors
         elif errors:
@@ -184,15 +187,16 @@ class Results(Iterator[Value]):
 
     def close(self) -> None:
         """Cancel the calls that have not finished."""
-        batches = [batch for batch in self._batches if not batch._has_ended]
+        batches = [batch for batch in self._batches if not batch.call.is_finished]
         self._batches = []
         self._values = []
         self._error = None
         self._submit_next = None
         if self._owns_job and self.job is not None and batches:
             self.job.cancel()
-        for batch in batches:
-            if batch.future._is_warm:
-                batch.future.cancel()
-            else:
-                batch.future._mark_cancelled()
+        with event():
+            for batch in reversed(batches):
+                if batch.call.value.is_warm:
+                    graph.cancel(batch.call)
+                else:
+                    graph.finish(batch.call, None)

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from weakref import WeakValueDictionary, finalize
 
 from fofoca.archives import Archive, pack_bytes
+from fofoca.functions.machine.model import Source
 from fofoca.functions.worker import layout
 
 HELD_BYTES_MAX = 512 << 20
@@ -23,7 +24,6 @@ HELD_BYTES_MAX = 512 << 20
 RECENT_BYTES_MAX = 64 << 20
 RECENT_MAX = 64
 """The limits on the arguments that are cached after their calls, in case another call has the same ones."""
-UPLOADS_KNOWN_MAX = 1024
 CONFIRMED_S = 30.0
 """The time for which an uploaded object is assumed to exist. It is below the shortest expiry that a node accepts."""
 SAMPLE_BYTES = 1024
@@ -37,8 +37,10 @@ class Blob:
     size_bytes: int
     is_put: bool
     content: bytes | None = field(default=None, repr=False)
-    digest: str = ""
-    """The upload that contains the object, if the client does not have its content."""
+    upload: Source | None = None
+    """The archive that contains the object. It may be evicted once this instance has been garbage-collected."""
+    confirmed_at: float = -math.inf
+    """The time at which the cluster last had `upload`."""
 
     @property
     def path(self) -> str:
@@ -48,15 +50,13 @@ class Blob:
 class Objects:
     """The objects of one executor. With `is_direct`, they stay in the client as far as they fit."""
 
-    def __init__(self, upload: Callable[[Archive], str], *, is_direct: bool) -> None:
+    def __init__(self, upload: Callable[[Archive], Source], *, is_direct: bool) -> None:
         self._upload = upload
         self._is_direct = is_direct
         self._lock = threading.RLock()
         self._live: WeakValueDictionary[object, Blob] = WeakValueDictionary()
         self._held_sizes: dict[str, int] = {}
         self._recent: OrderedDict[Blob, int] = OrderedDict()
-        self._uploads: OrderedDict[str, tuple[str, float]] = OrderedDict()
-        """The digest of each object's archive by name, and the time at which the cluster last had it."""
 
     def add(self, content: memoryview, is_put: bool) -> Blob:
         """Return a snapshot of the content, which is an existing one if possible. This may block for an upload."""
@@ -66,12 +66,13 @@ class Objects:
                 self._remember(blob)
             return blob
 
-    def digest_of(self, blob: Blob) -> str:
-        """Return the digest of an object's archive, and upload it first if necessary."""
-        if blob.content is None:
-            return blob.digest
-        with self._lock:
-            return self._ensure_uploaded(blob.name, memoryview(blob.content))
+    def upload_of(self, blob: Blob) -> Source:
+        """Return the archive of an object, and upload it first if necessary."""
+        if blob.content is not None:
+            with self._lock:
+                self._confirm(blob, memoryview(blob.content))
+        assert blob.upload is not None
+        return blob.upload
 
     def clear_cache(self) -> None:
         with self._lock:
@@ -98,18 +99,14 @@ class Objects:
 
     def _store(self, content: memoryview, is_put: bool) -> Blob:
         name = hashlib.sha256(content).hexdigest()
-        digest = self._ensure_uploaded(name, content)
-        return self._live.setdefault(name, Blob(name, len(content), is_put, digest=digest))
+        blob = self._live.setdefault(name, Blob(name, len(content), is_put))
+        self._confirm(blob, content)
+        return blob
 
-    def _ensure_uploaded(self, name: str, content: memoryview) -> str:
-        digest, confirmed_at = self._uploads.pop(name, ("", -math.inf))
-        if time.monotonic() - confirmed_at > CONFIRMED_S:
-            digest = self._upload(pack_bytes({f"{layout.OBJECTS}/{name}": content}))
-            confirmed_at = time.monotonic()
-        self._uploads[name] = digest, confirmed_at
-        if len(self._uploads) > UPLOADS_KNOWN_MAX:
-            self._uploads.popitem(last=False)
-        return digest
+    def _confirm(self, blob: Blob, content: memoryview) -> None:
+        if time.monotonic() - blob.confirmed_at > CONFIRMED_S:
+            blob.upload = self._upload(pack_bytes({blob.path: content}))
+            blob.confirmed_at = time.monotonic()
 
     def _remember(self, blob: Blob) -> None:
         self._recent[blob] = len(blob.content or b"")

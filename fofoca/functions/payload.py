@@ -14,16 +14,16 @@ from functools import cache
 from importlib.util import MAGIC_NUMBER
 from itertools import accumulate
 from pathlib import Path
-from typing import IO, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import cloudpickle
 
 from fofoca.archives import Archive, pack_bytes
 from fofoca.errors import RemoteError, RemoteTraceback
-from fofoca.functions.large_value import LargeValue, load_values
+from fofoca.functions.machine.model import Content, Outcome, Source
 from fofoca.functions.pickling import load, sent_sources
-from fofoca.functions.sources import Source
 from fofoca.functions.task_events import TaskEvents
+from fofoca.functions.versions import load_values
 from fofoca.functions.worker import budget, layout
 
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
@@ -38,35 +38,8 @@ echo "Cannot find $1. Pass an image that contains Python $4 to the Executor." >&
 exit 127"""
 _PYC_HEADER = MAGIC_NUMBER + bytes(12)
 
-SMALL_BYTES = 64 << 10
-
-Location = IO[bytes] | tuple[Source, str]
-Locate = Callable[[str], Location]
-
-
-class Outcome(NamedTuple):
-    """The values that a batch of calls returned, and the exception that stopped the batch, if any."""
-
-    values: list[Any]
-    error: BaseException | None = None
-    seconds: float | None = None
-    """The duration of the calls, if they started."""
-    small_values: bytes = b""
-    """The pickled values, if they are small enough to be sent along with a dependent call."""
-    events: TaskEvents = TaskEvents()
-    large: LargeValue | None = None
-    """The values, if they are still in the cluster. `values` is then empty."""
-    source: Source | None = None
-    """The stored archive, which is not evicted while a reference to it exists."""
-
-    def loaded(self) -> Outcome:
-        """Return the outcome with its values, or with the reason why they are unavailable. This may download them."""
-        if self.large is None:
-            return self
-        try:
-            return self._replace(values=list(self.large.load()), large=None)
-        except Exception as error:  # noqa: BLE001 (unpickling can raise anything)
-            return self._replace(error=error, large=None)
+Locate = Callable[[str], tuple[Source, str]]
+"""Returns the archive and the member for the path of a large value."""
 
 
 class MapShape(NamedTuple):
@@ -99,13 +72,17 @@ def interpreters(python: str, has_image: bool) -> list[str]:
     return [versioned if has_image else sys.executable, versioned, "python3"]
 
 
+def title(shape: MapShape | None) -> str:
+    return f"{_TITLE} {shape or ''}"
+
+
 def command(python: str, has_image: bool, shape: MapShape | None = None) -> list[str]:
     """Return the command of a task. Without an image, the task sees the client's modules."""
     if has_image:
         paths = []
     else:
         paths = [str(Path(directory).absolute()) for directory in sys.path if Path(directory).is_dir()]
-    script = f"{_TITLE} {shape or ''}\n{_LAUNCHER}"
+    script = f"{title(shape)}\n{_LAUNCHER}"
     return ["sh", "-c", script, "sh", *interpreters(python, has_image), PYTHON_VERSION, *paths]
 
 
@@ -140,20 +117,23 @@ def calls_archive(calls: Sequence[tuple[bytes, list[Any]]], secret: bytes) -> Ar
     return pack_bytes({layout.CALLS: pickle.dumps((secret, list(calls)), pickle.HIGHEST_PROTOCOL)})
 
 
-def decode_results(data: bytes, locate: Locate | None = None) -> tuple[list[Outcome], bool]:
+def decode_results(
+    data: bytes, locate: Locate | None = None, versions: dict[str, str] | None = None
+) -> tuple[list[Outcome], bool]:
     """Return the outcomes in a task's result file, and whether the worker wrote the file to its end.
 
-    `locate` returns the content of a large value's file, or the archive and the file that contain it.
+    `versions` has the package versions from the earlier records of the same process, and receives the new ones.
     """
     file = io.BytesIO(data)
     outcomes = list[Outcome]()
-    versions = dict[str, str]()
+    versions = {} if versions is None else versions
     # A record has the values, exception, traceback, seconds and versions, followed by the fields of `TaskEvents`.
     try:
         while (record := pickle.load(file)) is not None:  # noqa: S301 (the result of the user's own job)
             versions.update(*record[4:5])  # The records of earlier releases have no versions.
-            outcome = _decode_record(record, locate, versions)
-            outcomes.append(outcome._replace(events=TaskEvents(*record[5:])))
+            outcome = _decode_record(record, locate, dict(versions))
+            events = TaskEvents(*record[5:])
+            outcomes.append(outcome._replace(events=events, calls=events.call_count))
     except (EOFError, pickle.UnpicklingError):
         return outcomes, False
     return outcomes, True
@@ -175,17 +155,14 @@ def decode_report(stderr: bytes, secret: bytes) -> tuple[int, list[Outcome]] | N
 def _decode_record(record: Sequence[Any], locate: Locate | None, versions: Mapping[str, str]) -> Outcome:
     values, exception, traceback, seconds = record[:4]
     error = _decode_exception(exception, traceback) if traceback else None
-    if isinstance(values, bytes):
-        location: Location = io.BytesIO(values)
-    elif locate is None:
-        return Outcome([], RemoteError(f"The result is lost, because a later call deleted {values}."), seconds)
-    else:
-        location = locate(values)
-    if isinstance(location, tuple):
-        return Outcome([], error, seconds, large=LargeValue(*location, versions), source=location[0])
-    small_pickle = values if isinstance(values, bytes) and len(values) <= SMALL_BYTES else b""
+    if isinstance(values, str):
+        if locate is None:
+            return Outcome([], RemoteError(f"The result is lost, because a later call deleted {values}."), seconds)
+        source, member = locate(values)
+        source.undelivered.add(member)
+        return Outcome([], error, seconds, Content(b"", source, member, versions))
     try:
-        return Outcome(load_values(location, versions), error, seconds, small_pickle)
+        return Outcome(load_values(io.BytesIO(values), versions), error, seconds, Content(values, versions=versions))
     except Exception as failure:  # noqa: BLE001 (unpickling can raise anything, and only this record is affected)
         return Outcome([], failure, seconds)
 

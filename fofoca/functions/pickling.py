@@ -53,6 +53,7 @@ class References:
     """Descriptions of the variables and caches that functions modify, and that are sent along with them."""
     shuffles: list[ShuffleDirectory] = field(default_factory=list)
     is_put: bool = False
+    objects_max: int = OBJECTS_MAX
 
     def add(self, content: bytes | memoryview) -> str:
         blob = self.store(memoryview(content), self.is_put)
@@ -174,7 +175,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def _buffer_id(self, value: Any, references: References) -> object:
         if id(value) not in self._large:
             view = memoryview(value)
-            if view.nbytes < LARGE_BYTES or not view.contiguous or len(references.blobs) >= OBJECTS_MAX:
+            if view.nbytes < LARGE_BYTES or not view.contiguous or len(references.blobs) >= references.objects_max:
                 return None
             if view.readonly and not isinstance(value, bytes):
                 kind = "read-only"

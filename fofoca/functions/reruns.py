@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any, TypeVar
 
 from fofoca.errors import InvalidArgument
-from fofoca.functions.future import Future, has_own_job
+from fofoca.functions.future import Future
 
 Value = TypeVar("Value")
 
@@ -44,6 +44,6 @@ def _latest(future: Future[Value]) -> Future[Value]:
 
 def _has_failed(future: Future[Any]) -> bool:
     """Return whether a call has failed. The failure of a dependent job can arrive before that of its cause."""
-    if not future.done() and has_own_job(future) and future.job.status().is_finished:
+    if not future.done() and future._call.value.has_own_job and future.job.status().is_finished:
         concurrent.futures.wait([future])
     return future.done() and (future.cancelled() or future.exception() is not None)

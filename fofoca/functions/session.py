@@ -2,28 +2,30 @@
 
 from __future__ import annotations
 
+import logging
 import threading
 import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain
 
 from fofoca import files
-from fofoca.archives import spool
 from fofoca.client import Job
 from fofoca.documents import ExecBody
-from fofoca.errors import AgentUnreachable, ClientError, Unavailable
-from fofoca.functions.future import Need
+from fofoca.errors import AgentUnreachable, ClientError, ResultLost, Unavailable
+from fofoca.functions import sources
+from fofoca.functions.certificate import identity
 from fofoca.functions.jobs import Jobs
 from fofoca.functions.local_modules import Code
+from fofoca.functions.machine.model import Need, Outcome, Source, Work
 from fofoca.functions.objects import Blob
-from fofoca.functions.payload import Location, Outcome, decode_results
-from fofoca.functions.sources import Source
+from fofoca.functions.payload import decode_results
+from fofoca.functions.task_events import show_live
 from fofoca.functions.transfers import WorkerFiles
 from fofoca.functions.worker import layout
-from fofoca.functions.worker.results import HELD_MEMBER
+from fofoca.functions.worker.results import held_member
 from fofoca.functions.worker.warm import encode_message, read_chunks, read_message
 from fofoca.results import FINAL_STATES, Task
 from fofoca.routes import API
@@ -42,12 +44,15 @@ FAILED_HOME_S = 60.0
 PUT_BYTES_MAX = 4 << 30
 """The size of the values of `put` that a worker retains on its disk, in addition to those of its current call."""
 
-Work = tuple[list[Need], list[bytes], bool]
-"""A call's dependencies, its sections, and whether its batch continues after an exception."""
+log = logging.getLogger("fofoca")
 
 
 class WorkerLost(ClientError):
-    """A worker has exited, or its node is unreachable."""
+    """A worker's node is unreachable."""
+
+
+class WorkerExited(ClientError):
+    """The process that runs a worker's calls has exited."""
 
 
 class WorkerYielded(ClientError):
@@ -66,6 +71,7 @@ class Session:
         self._is_call_running = False
         self.is_reusable = True
         """Whether the worker can run another call. See `worker/work_directory.py`."""
+        self.is_disk_low = self.has_held_results = self._has_fetched = False
         self._shortcut: AgentAddress | None = None
         """The address of the worker's own node, which saves forwarding each request."""
         self._has_sought_shortcut = False
@@ -73,8 +79,9 @@ class Session:
         self._objects = {blob.name: weakref.ref(blob) for blob in blobs if blob.name not in jobs.initializer_objects}
         """The objects that the worker has and may delete, in the order of their last use."""
         self.files = WorkerFiles(self._cluster, job.id)
-        self._results: dict[str, weakref.ref[Source]] = {}
-        """The archives of results that the worker has, by name."""
+        self._versions: dict[str, str] = {}
+        self._unreachable: set[tuple[str, int]] = set()
+        """The peers from which the worker could not fetch, for example in the network mode `nat`."""
         self._written = self._read_bytes = self._error_bytes = 0
         self._buffer = bytearray()
         self._errors = b""
@@ -82,22 +89,35 @@ class Session:
         body: ExecBody = {"argv": ["sh", "-c", script, "sh", *jobs.command()], "idle_s": IDLE_S}
         opened = jobs.run(self._cluster.call(API.exec_job(job.id, body)))
         self._id = opened.json()["session"]
+        address = self._address(task)
+        self._write([encode_message((address, identity()))])
+        port, self.time_limit_s = read_message(self._read)
+        self._peer = (address, port) if port else None
 
-    def call(self, work: Work, blobs: list[Blob], code: Code, on_live: Callable[[bytes], object]) -> list[Outcome]:
+    def _address(self, task: Task) -> str:
+        """Return the task's address, preferably of IPv4, or else that of its node."""
+        addresses = [address.partition("/")[0] for address in task.raw.get("addresses", ())]
+        if not addresses:
+            nodes = (node for node in self._jobs.client.nodes() if node.name == task.node)
+            addresses = [node.address.rpartition(":")[0].strip("[]") for node in nodes]
+        return min(addresses, key=lambda address: ":" in address, default="")
+
+    def call(self, work: Work, needs: list[Need], part: object, unused: list[str]) -> Iterator[Outcome]:
         """Run a call or a batch, after sending the objects and the code that the worker lacks. Raises ClientError."""
-        needed = {blob.name: blob for blob in blobs if blob.name not in self._jobs.initializer_objects}
+        needed = {blob.name: blob for blob in work.blobs if blob.name not in self._jobs.initializer_objects}
         added = [blob for name, blob in needed.items() if self._objects.pop(name, None) is None]
-        dropped = self._evict(is_growing=bool(added))
+        dropped = unused + self._evict(is_growing=bool(added))
         self._objects |= {name: weakref.ref(blob) for name, blob in needed.items()}
         if added:
             self._seek_shortcut()
-        module_files = {} if code is self._code else code.files
-        self._code = code
-        request = encode_message((work, module_files, {blob.name: blob.size_bytes for blob in added}, dropped))
+        module_files = {} if work.code is self._code else work.code.files
+        self._code = work.code
+        call = (needs, work.sections, part, work.keep_going)
+        request = encode_message((call, module_files, {blob.name: blob.size_bytes for blob in added}, dropped, None))
         self._write(chain([request], chain.from_iterable(map(self._content, added))))
         self._is_call_running = True
         try:
-            return self._read_response(on_live)
+            yield from self._read_response()
         finally:
             self._is_call_running = False
 
@@ -106,32 +126,49 @@ class Session:
             self._has_sought_shortcut = True
             self._shortcut = self._jobs.run(self._cluster.address_of(self._node))
 
-    def receive(self, source: Source) -> None:
-        """Copy an archive of results to the worker, unless it has one. Raises ResultLost or another ClientError."""
-        if self.files not in source.workers:
-            self._seek_shortcut()
-            self._results[source.name] = weakref.ref(source)
-            with self._kept_alive():
-                source.copy_to(self.files, self._shortcut)
+    def receive(self, source: Source, unused: list[str]) -> bool:
+        """Copy an archive to the worker: from a peer, or else through the agents, or else through this process.
 
-    def move_results(self) -> None:
-        """Preserve the results that only this worker has, before it exits."""
-        for source in self._live_results():
-            self.preserve(source, is_leaving=True)
+        Return False if the worker cannot store it. Raises ResultLost, or another ClientError if the worker has failed.
+        """
+        self.has_held_results = True
+        holders = [worker.session for worker in source.workers]
+        for holder in sorted(holders, key=lambda holder: holder._node != self._node)[:2]:
+            if holder._peer is not None and holder._peer not in self._unreachable:
+                self._request(unused, (source.name, holder._peer))
+                if self._has_fetched:
+                    return True
+                self._unreachable.add(holder._peer)
+        self.free(unused)
+        self._seek_shortcut()
+        with self.kept_alive():
+            try:
+                if holders:
+                    with holders[0].files.reader(source.name) as session:
+                        self.files.receive(source.name, {"session": session}, self._shortcut)
+                elif source.digest:
+                    self.files.receive(source.name, {"digest": source.digest}, self._shortcut)
+                else:
+                    return self._relay(source)
+            except ResultLost:
+                raise
+            except ClientError as error:
+                log.info("Cannot copy a result between nodes, so it passes through this process: %s", error)
+                return self._relay(source)
+        return True
 
-    def preserve(self, source: Source, *, is_leaving: bool = False) -> None:
-        with self._kept_alive():
-            source.preserve(self.files, is_leaving=is_leaving)
-
-    def forget_results(self) -> None:
-        for source in self._live_results():
-            source.forget(self.files)
-
-    def _live_results(self) -> list[Source]:
-        return [source for reference in self._results.values() if (source := reference()) is not None]
+    def _relay(self, source: Source) -> bool:
+        with open(sources.download(source), "rb") as file:
+            try:
+                self.files.write(source.name, iter(partial(file.read, layout.CHUNK_BYTES), b""))
+            except ClientError as error:
+                log.info("Cannot copy a result to the disk of the worker %s: %s", self._job_id, error)
+                self.free([source.name])
+                return False
+        return True
 
     @contextmanager
-    def _kept_alive(self) -> Iterator[None]:
+    def kept_alive(self) -> Iterator[None]:
         """Keep the session from expiring during a transfer."""
         finished = threading.Event()
 
@@ -146,17 +183,19 @@ class Session:
         finally:
             finished.set()
 
-    def free_dropped(self) -> None:
-        """Delete the worker's copies of the objects that the client no longer has. Raises ClientError."""
-        dropped = self._evict(is_growing=False)
-        if dropped:
-            self._write([encode_message((None, {}, {}, dropped))])
-            self._read_response()
+    def free(self, unused: list[str]) -> None:
+        """Delete these archives, and the objects that the client no longer has. Raises ClientError."""
+        if dropped := unused + self._evict(is_growing=False):
+            self._request(dropped, None)
+
+    def _request(self, dropped: list[str], wanted: tuple[str, tuple[str, int]] | None) -> None:
+        self._write([encode_message((None, {}, {}, dropped, wanted))])
+        list(self._read_response())
 
     def _evict(self, *, is_growing: bool) -> list[str]:
         """Forget and return the dropped objects and, before new ones arrive, the oldest ones beyond the limits."""
         spare_bytes = {True: PUT_BYTES_MAX, False: self._jobs.cache_bytes}  # The key is `Blob.is_put`.
-        evicted = self._evict_results()
+        evicted = []
         for name, reference in reversed(list(self._objects.items())):
             blob = reference()
             if blob is not None and (not is_growing or blob.size_bytes <= spare_bytes[blob.is_put]):
@@ -166,52 +205,39 @@ class Session:
                 del self._objects[name]
         return evicted
 
-    def _evict_results(self) -> list[str]:
-        evicted = []
-        for name, reference in list(self._results.items()):
-            source = reference()
-            if source is None or not source.unreleased:
-                evicted.append(name)
-                del self._results[name]
-        return evicted
-
     def _content(self, blob: Blob) -> Iterator[bytes]:
         if blob.content is not None:
             yield blob.content
             return
-        download = partial(files.spool_artifacts, digest=blob.digest, prefix=blob.path)
+        assert blob.upload is not None
+        download = partial(files.spool_artifacts, digest=blob.upload.digest, prefix=blob.path)
         with self._jobs.run(self._cluster.transfer(download))[blob.path] as file:
             yield from read_chunks(file.read, blob.size_bytes)
 
-    def _read_response(self, on_live: Callable[[bytes], object] = len) -> list[Outcome]:
-        while isinstance(response := read_message(self._read), bytes):
-            on_live(response)
-        if response is None:
-            raise WorkerYielded("The worker has yielded.")
-        data, sizes, self.is_reusable = response
-        with ExitStack() as opened:
-            large: dict[str, Location] = {}
-            for path, size_bytes in sizes.items():
-                directory, _, name = path.rpartition("/")
-                if directory == layout.OBJECTS:
-                    source = Source(self._jobs.watcher.sources, name=name, size_bytes=size_bytes)
-                    source.workers.append(self.files)
-                    self._results[name] = weakref.ref(source)
-                    large[path] = source, HELD_MEMBER
-                else:
-                    large[path] = opened.enter_context(spool(read_chunks(self._read, size_bytes)))
-            outcomes, _ = decode_results(data, large.__getitem__)
-            return outcomes
+    def _read_response(self) -> Iterator[Outcome]:
+        while not isinstance(message := read_message(self._read), tuple):
+            if message is None:
+                raise WorkerYielded("The worker has yielded.")
+            if isinstance(message, bytes):
+                show_live(message, None)
+            else:
+                yield self._decode(*message)
+        self.is_reusable, self.is_disk_low, self._has_fetched = message
 
-    @property
-    def has_responded(self) -> bool:
-        return self._read_bytes > 0
+    def _decode(self, record: bytes, size_bytes: int, call_count: int) -> Outcome:
+        def locate(path: str) -> tuple[Source, str]:
+            self.has_held_results = True
+            source = self._jobs.watcher.sources.new(name=path.rpartition("/")[2], size_bytes=size_bytes)
+            return source, held_member(path)
+
+        (outcome,), _ = decode_results(record, locate, self._versions)
+        return outcome._replace(calls=call_count)
 
     def keep_alive(self) -> None:
         """Reset the session's timeout. Raises ClientError if the worker has exited."""
         self._poll(wait_s=0.0)
         if self._buffer:  # An idle worker sends a message only when it yields.
-            self._read_response()
+            list(self._read_response())
 
     def close(self) -> None:
         """End the session, which makes the worker exit."""
@@ -244,7 +270,7 @@ class Session:
         self._read_bytes += stdout_bytes
         self._error_bytes += len(response.body) - stdout_bytes
         if "x-exit-code" in response.headers and not stdout_bytes:
-            raise WorkerLost(f"The worker has exited. {self._errors.decode(errors='replace')}".strip())
+            raise WorkerExited(f"The worker has exited. {self._errors.decode(errors='replace')}".strip())
 
     def _send(self, request: Callable[[Agents], ApiResponse]) -> ApiResponse:
         """Send a request, which offsets make safe to repeat. Raises WorkerLost if the node stays unreachable."""

@@ -58,6 +58,11 @@ class WorkerFiles(NamedTuple):
             request = API.store_session_output(session)._replace(timeout_s=TRANSFER_TIMEOUT_S)
             return run_blocking(self.cluster, self.cluster.call(request, repeatable=False)).json()["digest"]
 
+    def release(self) -> None:
+        """Let a worker exit whose process has crashed. See `worker/guard.py`."""
+        with self._session(f": > {layout.RELEASED}") as session:
+            list(self._output(session))
+
     @contextmanager
     def reader(self, name: str) -> Iterator[str]:
         """Provide the ID of a session whose output is the archive."""

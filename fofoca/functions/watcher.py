@@ -9,8 +9,9 @@ from __future__ import annotations
 import logging
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
@@ -19,21 +20,35 @@ from fofoca import files
 from fofoca.archives import read_first
 from fofoca.client import run_blocking
 from fofoca.documents import PartialResultDocument
-from fofoca.errors import ClientError, DependencyFailed, JobFailed, NotFound, OutOfMemory, PythonMismatch, ResultLost
-from fofoca.functions.payload import Outcome, decode_results
-from fofoca.functions.sources import Source, Sources
+from fofoca.errors import (
+    ClientError,
+    Conflict,
+    DependencyFailed,
+    JobFailed,
+    NotFound,
+    OutOfMemory,
+    PythonMismatch,
+    ResultLost,
+)
+from fofoca.functions.machine.model import Outcome
+from fofoca.functions.payload import MapShape, decode_results
+from fofoca.functions.sources import SMALL_BYTES, Sources
 from fofoca.functions.worker import layout
 from fofoca.functions.worker.start import VERSION_MISMATCH
 from fofoca.operations import EventPosition, Operations
 from fofoca.results import FINAL_STATES, JobStatus, Task
+from fofoca.routes import API
 from fofoca.steps import Operation
 from fofoca.transport.agents import Agents
 
-KINDS = "task.started,task.ended,job.cancelled"
+KINDS = "task.started,task.ended,task.restarted,job.cancelled"
 READERS_MAX = 4
 RESYNC_S = 10.0
 RESYNC_JOBS_PER_S = 50
 RETRY_S = 1.0
+
+SPARE_ATTEMPTS = "_spare"
+"""Marks the token of a map whose tasks have many more retries than they usually need. See `Jobs.batch_fields`."""
 
 _CAUSE = "The future of the failed call has the cause."
 
@@ -71,6 +86,7 @@ class Watcher:
         self.sources = Sources(operations.cluster)
         self._lock = threading.Lock()
         self._state = _State()
+        self._dropped: deque[str] = deque(maxlen=1024)
 
     def watch(self, job_id: int, receivers: dict[int, Receiver]) -> None:
         """Deliver the outcome of each task to the receiver with its index."""
@@ -143,18 +159,33 @@ class Watcher:
 
     def _read(self, job_id: int, receivers: dict[int, Receiver]) -> None:
         status, tasks = run_blocking(self._operations.cluster, self._operations.tasks(job_id))
-        for task in tasks:
-            if task.index in receivers and task.state == "running":
-                receivers[task.index].mark_started()
-            elif task.index in receivers and task.state in FINAL_STATES:
-                outcome = run_blocking(self._operations.cluster, self._outcome(status, task))
+        for task in (task for task in tasks if task.index in receivers):
+            self._drop_checkpoints(status, task)
+            if task.state in FINAL_STATES:
+                failure = _last_failure(status, task) if task.state == "cancelled" else None
+                outcome = run_blocking(self._operations.cluster, self._outcome(status, failure or task))
                 receiver = receivers.pop(task.index)
                 if isinstance(outcome, list):
                     receiver.deliver(outcome)
-                    if self.sources.is_eager:
-                        self.sources.download_all(wait=False)
                 else:
                     receiver.fail(outcome)
+            elif _last_failure(status, task):
+                with suppress(Conflict):  # The task has finished in the meantime.
+                    cancel = API.cancel_job(job_id, tasks=str(task.index))
+                    run_blocking(self._operations.cluster, self._operations.cluster.call(cancel))
+                self._mark_stale([job_id])
+            elif task.state == "running":
+                receivers[task.index].mark_started()
+
+    def _drop_checkpoints(self, job: JobStatus, task: Task) -> None:
+        """Allow the eviction of a batch's earlier checkpoints, because the latest one contains them."""
+        results = [*(attempt["result"] for attempt in task.raw.get("previous", ())), task.raw.get("result")]
+        stored = [result for result in results if result and result.get("artifacts")]
+        for result in stored[:-1] if MapShape.of(job.raw["asked"].get("command", ())) else ():
+            digest = result["artifacts"]
+            if result["exit_code"] == layout.UNFINISHED and digest not in (stored[-1]["artifacts"], *self._dropped):
+                self._dropped.append(digest)
+                self.sources.new(digest=digest, size_bytes=SMALL_BYTES)
 
     def _outcome(self, job: JobStatus, task: Task) -> Operation[list[Outcome] | ClientError | None]:
         if task.state == "cancelled":
@@ -176,18 +207,32 @@ class Watcher:
             return ResultLost(f"The result of job {job.id} has been released, evicted or lost. Submit the call again.")
         if records is None:
             return crash
-        source = Source(self.sources, digest=task.artifacts, size_bytes=len(records) + large_bytes)
+        source = self.sources.new(digest=task.artifacts, size_bytes=len(records) + large_bytes)
         source.job_id = _input_id(job, task)
         artifacts = job.raw["asked"].get("artifacts", ["unknown"])  # Agents before release 0.9 do not list them.
         source.is_disposable = all(path.startswith(layout.RESULT) for path in artifacts)
         outcomes, is_complete = decode_results(records, lambda member: (source, member))
-        outcomes = [outcome._replace(source=source) for outcome in outcomes]
+        outcomes = [outcome._replace(content=outcome.content._replace(source=source)) for outcome in outcomes]
         source.unreleased = max(1, len(outcomes))
         if is_complete and task.state == "failed" and task.exit_code == 0 and not _has_survived_kill(task):
             # The calls returned, but the node failed the task, for example because an artifact is missing.
             failure = JobFailed(job.id, task.state, f"The function returned, but {task.reason}.")
             return [outcome._replace(error=outcome.error or failure) for outcome in outcomes]
         return outcomes if is_complete else [*outcomes, Outcome([], crash)]
+
+
+def _last_failure(job: JobStatus, task: Task) -> Task | None:
+    """Return the attempt at which a batch with spare retries has failed for good, if there is one."""
+    shape = MapShape.of(job.raw["asked"].get("command", ()))
+    for attempt in task.raw.get("previous", ()) if shape and SPARE_ATTEMPTS in shape.token else ():
+        result = attempt["result"]
+        if result is None or result["exit_code"] is None or result["timed_out"] or result["oom_killed"]:
+            continue
+        is_interrupted = result["exit_code"] == layout.UNFINISHED or result["exit_code"] > 128  # by a signal
+        if not is_interrupted and (result["exit_code"] or result["error"]):
+            ended = {"state": "failed", "exit_code": result["exit_code"], "reason": attempt["reason"], "result": result}
+            return Task.from_json(task.raw | ended)  # type: ignore[arg-type]
+    return None
 
 
 def _has_survived_kill(task: Task) -> bool:

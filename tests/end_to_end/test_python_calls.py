@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import logging
 import os
+import select
 import signal
+import warnings
 import weakref
 from concurrent.futures import CancelledError
 from functools import partial
@@ -13,6 +15,7 @@ from pathlib import Path
 import pytest
 
 import fofoca as library
+from fofoca.functions import map_plan
 from fofoca.functions.warm_pool import WarmPool
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.end_to_end.test_python_client import TIMEOUT_S, client, in_empty_directory, pool  # noqa: F401
@@ -21,10 +24,11 @@ pytestmark = pytest.mark.slow
 # ruff: noqa: F811 (the fixtures are imported)
 
 
-def test_map_over_distinct_inputs_isolates_them_and_can_be_attached(pool: library.Executor, tmp_path: Path) -> None:
+def test_map_over_distinct_inputs_isolates_them_and_can_be_attached(pool, tmp_path, monkeypatch) -> None:
     def inspect(data: bytes) -> tuple[int, int]:
         return len(data) + len((tmp_path / "input").read_bytes()), len(os.listdir(".fofoca/objects"))
 
+    monkeypatch.setattr(map_plan, "JOB_BYTES_MAX", 0)
     failed = pool.submit(divmod, 1, 0)
     values = list(pool.map(abs, [pool.submit(int, -1), failed, -3], return_exceptions=True, timeout=TIMEOUT_S))
     assert (values[0], type(values[1]), values[2]) == (1, library.DependencyFailed, 3)
@@ -64,15 +68,72 @@ def test_output_and_values_arrive_while_a_batch_runs(client, tmp_path, capsys, c
     assert (sorted(caplog.messages), capsys.readouterr().err) == ([f"waiting for {name}" for name in "abc"], "")
 
 
-def test_batches_stay_within_the_users_time_limit(client: library.Client, fofoca: CommandLine) -> None:
+def test_short_calls_are_batched_at_the_users_time_limit(client: library.Client, fofoca: CommandLine) -> None:
     setting = f"user/{client.whoami().user}"
     fofoca.ok("settings", "set", setting, "job_time_max=10m")
     try:
-        with library.Executor(client, cpu=0.1, time="100s") as pool:
-            results = pool.map(abs, range(8), chunksize=8, ordered=False, timeout=TIMEOUT_S)
-            assert (sorted(results), len(results.job.tasks())) == (list(range(8)), 4)
+        for time, requested_s in (("10m", 600), ("100s", 121)):
+            with library.Executor(client, cpu=0.1, time=time, parallelism=1) as pool:
+                results = pool.map(abs, range(500), ordered=False, timeout=TIMEOUT_S)
+                assert (sorted(results), len(results.job.tasks())) == (list(range(500)), 2)
+                assert results.job.status().raw["asked"]["time_limit_s"] == requested_s
     finally:
         fofoca.ok("settings", "rm", setting)
+
+
+def test_each_call_of_a_batch_has_its_full_time(client: library.Client, tmp_path: Path, monkeypatch) -> None:
+    def call(number: int) -> int:
+        with open(tmp_path / "runs", "a") as file:
+            file.write(str(number))
+        select.select([], [], [], 999 if number == 1 else 1.6)
+        return number
+
+    monkeypatch.setattr("fofoca.functions.jobs.START_WINDOW_S_MIN", 1)
+    with library.Executor(client, cpu=0.1, time=3) as pool:
+        results = pool.map(call, range(4), chunksize=4, return_exceptions=True, timeout=TIMEOUT_S)
+        assert [getattr(value, "state", value) for value in results] == [0, "failed", 2, 3]
+    assert (results.job.wait().state, (tmp_path / "runs").read_text()) == ("failed", "0123")
+
+
+def test_failed_batch_does_not_use_up_its_spare_attempts(client: library.Client) -> None:
+    with library.Executor(client, cpu=0.1, time="1m") as pool:
+        results = pool.map(lambda n: 1 // n, range(900), chunksize=900, return_exceptions=True, timeout=TIMEOUT_S)
+        expected = [ZeroDivisionError, *[int] * 899]
+        assert list(map(type, results)) == expected
+        assert list(map(type, pool.attach_map(results.job.id, return_exceptions=True))) == expected
+    assert results.job.tasks()[0].attempt < 20
+
+
+@pytest.mark.parametrize("artifacts", [None, ["out-*"]])
+def test_retry_has_a_fresh_directory_and_repeats_no_finished_call(client, tmp_path, artifacts) -> None:
+    def call(number: int) -> int:
+        os.mkdir(f"out-{number}")
+        Path(f"out-{number}/file").touch()
+        with open(tmp_path / "runs", "a") as file:
+            file.write(str(number))
+        if number == 1 and os.environ["FOFOCA_ATTEMPT"] == "1":
+            raise OSError
+        return number
+
+    with library.Executor(client, cpu=0.1, retries=1, artifacts=artifacts) as pool, warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # The files are not returned without `artifacts`.
+        results = pool.map(call, range(3), chunksize=3, timeout=TIMEOUT_S)
+        assert (list(results), (tmp_path / "runs").read_text()) == ([0, 1, 2], "0121")
+    assert sum(path.name == "file" for path in results.job.download("files")) == (3 if artifacts else 0)
+
+
+def test_id_of_a_map_with_several_jobs_stands_for_all_of_them(pool: library.Executor, tmp_path: Path) -> None:
+    os.mkfifo("gate")
+    slow = pool.submit(lambda: len((tmp_path / "gate").read_text()))
+    results = pool.map(lambda n: n + len((tmp_path / "input").read_text()), [slow, 1], return_exceptions=True)
+    whole = pool.client.job(results.job.id)
+    assert (results.job.jobs[-1].wait(TIMEOUT_S).state, whole.state) == ("failed", "pending")
+    Path("input").touch()
+    Path("gate").write_text("")
+    assert whole.wait(TIMEOUT_S).state == "failed"
+    repeated = pool.attach_map(whole.id).job.rerun(failed=True)
+    assert pool.client.job(repeated.id).wait(TIMEOUT_S).state == "succeeded"
+    assert list(pool.attach_map(repeated.id)) == [0, 1]
 
 
 def test_functions_get_their_own_options_and_a_rerun_gets_more_memory(pool: library.Executor, tmp_path: Path) -> None:
@@ -137,9 +198,10 @@ def test_map_does_not_hold_the_large_items_of_a_generator(pool: library.Executor
     assert list(values) == [(1 << 20) + number for number in range(5)]
 
 
-def test_cancelled_map_of_several_jobs_cancels_each_call(pool: library.Executor) -> None:
+def test_cancelled_map_of_several_jobs_cancels_each_call(pool: library.Executor, monkeypatch) -> None:
+    monkeypatch.setattr(map_plan, "JOB_BYTES_MAX", 0)
     inputs = [os.urandom(1 << 20) for _ in range(4)]
     values = pool.map(lambda _: signal.pause(), inputs, chunksize=1, return_exceptions=True, timeout=TIMEOUT_S)
     assert len(values.job.jobs) > pool.parallelism
-    values.job.cancel()
+    pool.client.job(values.job.id).cancel()
     assert list(map(type, values)) == [CancelledError] * 4

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import gc
 import json
 import os
 import pickle
+import signal
 import sys
 from collections.abc import Iterator
 from pathlib import Path
 
+import dask.bag
 import pytest
 import trio
 
 import fofoca as library
-from fofoca.functions.sources import Source
+from fofoca.functions import sources
+from fofoca.functions.session import Session
 from fofoca.functions.transfers import WorkerFiles
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.end_to_end.test_python_client import publish_wheel
@@ -39,8 +43,8 @@ def client(fofoca: CommandLine) -> Iterator[library.Client]:
 def downloads(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     """The names of the archives that this process has downloaded."""
     names = []
-    save = Source._save
-    monkeypatch.setattr(Source, "_save", lambda source, chunks: (save(source, chunks), names.append(source.name)))
+    save = sources._save
+    monkeypatch.setattr(sources, "_save", lambda source, chunks: (save(source, chunks), names.append(source.name)))
     return names
 
 
@@ -110,17 +114,27 @@ def test_release_waits_for_dependent_calls_and_spares_artifacts(client):
                 released.result()
 
 
-def test_only_delivered_and_dropped_results_become_expendable(client, monkeypatch):
-    dropped = []
+def test_only_delivered_results_and_arguments_of_successful_calls_become_expendable(client, monkeypatch):
+    def mark(body):
+        dropped.update(body["digests"])
+        return original(body)
+
+    dropped, original = set(), sources.API.mark_files_expendable
+    monkeypatch.setattr(sources.API, "mark_files_expendable", mark)
     with library.Executor(client, cpu=0.1, fetch_results=False) as pool:
-        monkeypatch.setattr(pool._jobs.watcher.sources, "drop", lambda digest, is_small: dropped.append(digest))
-        futures = {name: pool.submit(bytes, SIZE) for name in ("unread", "read", "passed on")}
+        futures = {name: pool.submit(os.urandom, SIZE) for name in ("unread", "read", "passed on")}
         live = pool.submit(len, futures["passed on"])
         assert (live.result(), len(futures["read"].result())) == (SIZE, SIZE)
-    digests = {name: future.job.tasks()[0].artifacts for name, future in futures.items()}
+        digests = {name: future.job.tasks()[0].artifacts for name, future in futures.items()}
+        for name, function, size in (("failed", abs, 4 << 20), ("succeeded", len, 5 << 20)):
+            futures[name] = pool.submit(function, os.urandom(size))
+            rows = client.request("GET", "/v1/files")
+            (digests[name],) = (row["digest"] for row in rows if 0 < row["size_bytes"] - size < 1 << 16)
     futures.clear()
-    eventually("the results are dropped", lambda: gc.collect() >= 0 and len(dropped) >= 2)
-    assert set(dropped) == {digests["read"], digests["passed on"]}
+    expected = {digests["read"], digests["passed on"], digests["succeeded"]}
+    eventually("the archives are dropped", lambda: gc.collect() >= 0 and dropped >= expected)
+    pool._jobs.watcher.sources.report_drops()
+    assert dropped & set(digests.values()) == expected
 
 
 def test_value_of_a_lost_worker_is_computed_again_from_dropped_inputs(client, monkeypatch):
@@ -130,14 +144,100 @@ def test_value_of_a_lost_worker_is_computed_again_from_dropped_inputs(client, mo
         assert doubled.exception() is None
         doubled.job.cancel()
         doubled.job.wait()
-        assert pool.submit(len, doubled).result() == 2 * SIZE
+        with pytest.warns(library.ClusterWarning, match="finished call of (bytes|lambda) runs again"):
+            assert pool.submit(len, doubled).result() == 2 * SIZE
         assert doubled.result() == bytes(2 * SIZE)
+
+
+@pytest.mark.parametrize("route", ["peers", "agents"])
+def test_values_move_between_workers_without_the_client(client, downloads, monkeypatch, tmp_path, route):
+    fed, receive = [], WorkerFiles.receive
+    monkeypatch.setattr(WorkerFiles, "receive", lambda *arguments: fed.append(receive(*arguments)))
+    if route == "agents":
+        monkeypatch.setattr(Session, "_address", lambda *_: "")
+    with library.Executor(client, cpu=0.75, keep_warm="1m", fetch_results=False) as pool:
+        parts = on_both_workers(pool, tmp_path)
+        assert pool.submit(lambda values: sum(map(sum, values)), parts).result() == SIZE
+        del parts
+    assert (len(fed), downloads) == (route == "agents", [])
+
+
+def test_warm_values_reach_jobs_without_the_client(client, downloads):
+    with library.Executor(client, cpu=0.1, parallelism=1, keep_warm="1m", fetch_results=False) as pool:
+        parts = [pool.submit(lambda n: pickle.PickleBuffer(bytearray([n]) * 3 * SIZE), n) for n in range(3)]
+        durable = pool.with_options(keep_warm=None)
+        assert durable.submit(lambda values: [value[-1] for value in values], parts).result() == [0, 1, 2]
+        assert list(durable.map(len, parts[:2])) == [3 * SIZE] * 2
+    assert not downloads
+
+
+@pytest.mark.parametrize("size", [100 << 10, SIZE])
+def test_changing_a_returned_object_changes_no_later_call(client, size):
+    with library.Executor(client, cpu=0.1, keep_warm="1m") as pool:
+        future = pool.submit(bytearray, size)
+        future.result()[0] = 7
+    for keep_warm in (None, "1m"):
+        with library.Executor(client, cpu=0.1, keep_warm=keep_warm) as pool:
+            assert pool.submit(sum, future).result() == 0
+
+
+@pytest.mark.parametrize("event", ["cancel", "crash", "time limit"])
+def test_finished_call_does_not_run_again_because_of_another_call(client, tmp_path, event):
+    def produce():
+        with open(tmp_path / "runs", "a") as file:
+            file.write(".")
+        return bytes(SIZE)
+
+    def disturb():
+        if not (tmp_path / "disturbed").exists():
+            (tmp_path / "disturbed").touch()
+            os._exit(3) if event == "crash" else signal.pause()
+
+    time = 4 if event == "time limit" else None
+    with library.Executor(client, cpu=0.1, parallelism=1, keep_warm="1m", time=time) as pool:
+        first, other = pool.submit(produce), pool.submit(disturb)
+        eventually("the other call runs", (tmp_path / "disturbed").exists)
+        assert other.cancel() if event == "cancel" else other.exception() is None
+        first.job.wait()
+        assert first.result() == bytes(SIZE)
+    assert (tmp_path / "runs").read_text() == "."
+
+
+def test_crash_in_a_warm_batch_repeats_no_finished_call(client, tmp_path):
+    def call(number):
+        with open(tmp_path / "runs", "a") as file:
+            file.write(str(number))
+        return bytes([number]) * SIZE if number != 2 else os._exit(1)
+
+    with library.Executor(client, cpu=0.1, parallelism=1, keep_warm="1m") as pool:
+        values = list(pool.map(call, range(4), chunksize=4, return_exceptions=True))
+    assert [getattr(value, "state", None) or value[-1] for value in values] == [0, 1, "failed", 3]
+    assert (tmp_path / "runs").read_text() == "012223"
+
+
+@MODES
+def test_dask_shuffle_gives_the_local_answer_or_names_the_setting(client, tmp_path, keep_warm):
+    def group_sizes(scheduler):
+        groups = dask.bag.from_sequence(range(40), npartitions=2).groupby(lambda number: number % 3)
+        return sorted(groups.map(lambda group: (group[0], sum(group[1]))).compute(scheduler=scheduler))
+
+    with library.Executor(client, cpu=0.25, parallelism=2, keep_warm=keep_warm) as pool:
+        with dask.config.set({"dataframe.shuffle.method": "tasks"}):
+            assert group_sizes(pool) == group_sizes("sync")
+        # These tasks share the host's file system, except for their work directories.
+        for directory in (str(tmp_path), "."):
+            with dask.config.set(temporary_directory=directory), contextlib.chdir(tmp_path):
+                try:
+                    assert group_sizes(pool) == group_sizes("sync")
+                except RuntimeError as error:
+                    assert (directory, "dataframe.shuffle.method" in str(error)) == (".", True)  # noqa: PT017
 
 
 def test_values_pass_through_the_client_if_the_agents_cannot_copy_them(client, downloads, monkeypatch, tmp_path):
     def refuse(*_):
         raise library.NotFound(404, {})
 
+    monkeypatch.setattr(Session, "_address", lambda *_: "")
     monkeypatch.setattr(WorkerFiles, "receive", refuse)
     monkeypatch.setattr(WorkerFiles, "store", refuse)
     with library.Executor(client, cpu=0.75, keep_warm="1m", fetch_results=False) as pool:
@@ -207,4 +307,5 @@ def test_lost_result_of_a_job_is_computed_again_only_with_retries(client):
         for lost in (futures[0], pool.attach(futures[0].id)):
             with pytest.raises(library.ResultLost):
                 lost.result()
-        assert futures[1].result() == bytes(2 * SIZE + 2)
+        with pytest.warns(library.ClusterWarning, match="runs again"):
+            assert futures[1].result() == bytes(2 * SIZE + 2)

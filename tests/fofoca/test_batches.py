@@ -20,33 +20,40 @@ import pytest
 
 import fofoca
 from fofoca.archives import extract
-from fofoca.functions import map_plan, payload, pickling, warm_pool
+from fofoca.functions import map_plan, payload, pickling
 from fofoca.functions.future import Future
-from fofoca.functions.map_results import Batch, Pieces, Results
+from fofoca.functions.machine.graph import Graph
+from fofoca.functions.machine.model import Call, Outcome, Worker
+from fofoca.functions.machine.warm_queue import WarmQueue
+from fofoca.functions.map_results import Batch, Pieces, Progress, Results
 from fofoca.functions.objects import Objects
-from fofoca.functions.payload import Outcome
 from fofoca.functions.task_events import log_levels, show_live
+from fofoca.functions.versions import VersionCheck
 from fofoca.functions.watcher import Watcher
 from fofoca.functions.worker import layout, loading
 
 
 def run_task(directory: Path, function: Any, calls: list[tuple[Any, ...]], **env: str) -> tuple[list[Outcome], bytes]:
-    """Run a batch as a task does. Return its outcomes and its live entries."""
-    sections = [pickle.dumps((0, [[]])), pickling.dumps((function, log_levels())), pickling.dumps(calls)]
+    """Run a batch as a task does, including its further attempts. Return its outcomes and its live entries."""
+    sections = [pickle.dumps((0, [(len(calls), [])])), pickling.dumps((function, log_levels())), pickling.dumps(calls)]
     directory.mkdir(exist_ok=True)
     for archive in (payload.runtime_archive(), payload.batches_archive(sections)):
         extract(archive.chunks(), directory)
     command = [sys.executable, "-S", payload.WORKER, payload.PYTHON_VERSION]
     env.setdefault(layout.CALL_LIMITS, "0")
-    subprocess.run(command, cwd=directory, env=env, capture_output=True, timeout=120, check=False)
+    for _ in range(2 * len(calls)):
+        process = subprocess.run(command, cwd=directory, env=env, capture_output=True, timeout=120, check=False)
+        if process.returncode != layout.UNFINISHED:
+            break
     outcomes, is_complete = payload.decode_results((directory / layout.RESULT).read_bytes())
-    assert is_complete
+    assert is_complete, process.stderr
+    assert process.returncode == any(outcome.error for outcome in outcomes)
     return outcomes, (directory / layout.LIVE).read_bytes()
 
 
 def values_of(directory: Path, function: Any, calls: list[tuple[Any, ...]], **env: str) -> list[Any]:
-    batch = Batch(Future(), len(calls))
-    batch.deliver(run_task(directory, function, calls, **env)[0])
+    batch = Batch(Call(end=len(calls)))
+    Progress(batch.call).deliver(run_task(directory, function, calls, **env)[0])
     return list(Results(None, [batch], None, return_exceptions=True))
 
 
@@ -81,11 +88,11 @@ def test_any_batch_size_equals_single_calls(tmp_path: Path, capsys: pytest.Captu
             own_calls = calls[first : first + size]
             limits = {layout.CALL_LIMITS: f"0 {retries} 0"}
             outcomes, live = run_task(tmp_path / f"{size}-{first}", call, own_calls, **limits)
-            batches.append(Batch(Future(), len(own_calls)))
-            show_live(live[: rng.randint(0, len(live))], batches[-1])
-            batches[-1].deliver(outcomes)
+            batches.append(Batch(Call(end=len(own_calls))))
+            show_live(live[: rng.randint(0, len(live))], Progress(batches[-1].call))
+            Progress(batches[-1].call).deliver(outcomes)
         values = list(map(summary, Results(None, batches, None, return_exceptions=True)))
-        observed.append((values, capsys.readouterr().err, Counter(Path(starts).read_text().split())))
+        observed.append((values, sorted(capsys.readouterr().err), Counter(Path(starts).read_text().split())))
     assert observed[0] == observed[1]
     assert values[kinds.index("crash")] is fofoca.JobFailed
     assert values[kinds.index("raise once")] == ([kinds.index("raise once")] if retries else KeyError)
@@ -96,23 +103,21 @@ def test_each_call_is_yielded_once_despite_early_results_and_cancellation(seed: 
     rng = random.Random(seed)
     pieces = Pieces() if seed % 2 else None
     sizes = [rng.randint(1, 6) for _ in range(4)]
-    batches = [Batch(Future(), size, pieces) for size in sizes]
+    batches = [Batch(Call(end=size), pieces) for size in sizes]
     expected: dict[int, list[object]] = {}
     for index in rng.sample(range(4), 4):
-        batch = batches[index]
-        values = [(index, position) for position in range(batch.size)]
-        early = rng.randrange(batch.size)
+        batch = Progress(batches[index].call)
+        values = [(index, position) for position in range(sizes[index])]
+        early = rng.randrange(sizes[index])
         for position in [*range(early), 0][: early * 2]:  # A restarted task repeats its entries.
             batch.deliver_early(position, pickle.dumps((pickle.dumps([values[position]]), b"", "", None)))
         if rng.random() < 0.3:
             batch.fail(None)
-            expected[index] = [*values[:early], *[CancelledError] * (batch.size - early)]
+            expected[index] = [*values[:early], *[CancelledError] * (sizes[index] - early)]
         else:
-            split = rng.randrange(batch.size)
+            split = rng.randrange(sizes[index])
             groups = filter(None, [values[:split], values[split:]])
-            batch.deliver(
-                [Outcome(group, events=Outcome([]).events._replace(call_count=len(group))) for group in groups]
-            )
+            batch.deliver([Outcome(group, calls=len(group)) for group in groups])
             expected[index] = list(values)
     order = expected if pieces else sorted(expected)
     yielded = list(map(summary, Results(None, batches, None, return_exceptions=True)))
@@ -154,7 +159,7 @@ def test_log_records_follow_the_clients_levels(tmp_path: Path, caplog: pytest.Lo
     outcomes, live = run_task(tmp_path, lambda name, level: logging.getLogger(name).log(level, "%d%%", 5), calls)
     show_live(live, None)
     assert caplog.record_tuples == [("model", logging.INFO, "5%")]
-    Batch(Future(), 3).deliver(outcomes)
+    Progress(Batch(Call(end=3)).call).deliver(outcomes)
     assert len(caplog.records) == 1
 
 
@@ -178,15 +183,19 @@ def plan(calls: list[tuple[Any, ...]]) -> tuple[int, list[int], int]:
     uploads: list[str] = []
     objects = Objects(lambda archive: uploads.append(archive.digest) or archive.digest, is_direct=False)
     function = map_plan.Section(b"", [], [])
-    size, sections = map_plan.pickle_batches(calls, 8, 1 << 20, function, pickling.References(objects.add))
+    size, sections = map_plan.pickle_batches(calls, 8, 1 << 20, function, pickling.References(objects.add), True)
     return size, list(map(len, map_plan.job_ranges(sections))), len(uploads)
 
 
-def test_shared_inputs_keep_one_job_and_distinct_ones_split_it() -> None:
+def test_map_is_one_job_unless_its_inputs_are_awaited_or_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
     shared = os.urandom(4 << 20)
     future = Future[int]()
+    future._call.value.call = future._call
     assert plan([(shared, future, number) for number in range(16)]) == (8, [2], 1)
-    assert plan([(os.urandom(1 << 20),) for _ in range(4)]) == (1, [1] * 4, 4)
+    assert plan([(os.urandom(1 << 20),) for _ in range(4)]) == (1, [4], 4)
+    assert plan([(os.urandom(200_000),) for _ in range(80)]) == (5, [16], 0)
+    monkeypatch.setattr(map_plan, "JOB_BYTES_MAX", 3 << 19)
+    assert plan([(os.urandom(1 << 20),) for _ in range(4)]) == (1, [2, 2], 4)
     assert plan([(future,), (0,), (0,), (future,)]) == (1, [1, 2, 1], 0)
 
 
@@ -213,8 +222,8 @@ def test_results_survive_an_earlier_out_of_memory_kill(tmp_path: Path, error: st
     task = SimpleNamespace(state="failed", exit_code=0, reason="out of memory", artifacts="sha256:0", raw=raw)
     with pytest.raises(StopIteration) as stop:
         next(watcher._outcome(SimpleNamespace(id=1, raw={"asked": {"memory_bytes": 0}}), task))
-    batch = Batch(Future(), 2)
-    batch.deliver(stop.value.value)
+    batch = Batch(Call(end=2))
+    Progress(batch.call).deliver(stop.value.value)
     values = list(map(summary, Results(None, [batch], None, return_exceptions=True)))
     assert values == ([fofoca.JobFailed] * 2 if error else [1, 2])
 
@@ -229,12 +238,38 @@ def test_repeated_future_is_loaded_once_for_each_call() -> None:
     assert first is not loading.loads(data, needs)[0]
 
 
-def test_warning_about_leaking_worker_does_not_report_failed_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    unused: Any = SimpleNamespace(id=7)
-    pool = warm_pool.WarmPool(unused, 1)
-    error = fofoca.OutOfMemory(7, "failed", "The call left no result.")
-    monkeypatch.setattr(pool, "_explain", lambda *_, **__: error)
-    pool._recover(warm_pool._Worker(job=unused, has_state=True), OSError())
-    (warning,) = pool._losses
+def test_warning_about_leaking_worker_does_not_report_failed_call() -> None:
+    queue = WarmQueue(Graph(), None, 1)
+    worker = Worker(None, SimpleNamespace(id=7), has_state=True)
+    queue.lost(worker, fofoca.OutOfMemory(7, "failed", "The call left no result."))
+    (warning,) = queue._losses
     assert "It ran out of memory" in warning
     assert "no result" not in warning
+
+
+def test_log_forwarding_is_invisible(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    def call() -> tuple[bool, str]:
+        logger = logging.getLogger("model")
+        has_handlers = logger.hasHandlers()
+        logger.addHandler(logging.FileHandler(tmp_path / "own.log"))
+        logger.warning("own")
+        logging.warning("root")
+        return has_handlers, (tmp_path / "own.log").read_text()
+
+    assert values_of(tmp_path / "task", call, [()]) == [(False, "own\n")]
+    assert caplog.messages == ["own", "root"]
+
+
+def test_clients_packages_precede_those_of_another_interpreter(tmp_path: Path) -> None:
+    (tmp_path / "client").mkdir()
+    (tmp_path / "client/pytest.py").write_text("__version__ = '0.1'")
+    call = pickling.dumps((lambda: __import__("pytest").__version__, (), {}))
+    for archive in (payload.runtime_archive(), payload.calls_archive([(call, [])], b"")):
+        extract(archive.chunks(), tmp_path)
+    command = [sys.executable, payload.WORKER, payload.PYTHON_VERSION, str(tmp_path / "client")]
+    for env, version in (({layout.OWN_PYTHON: "1"}, pytest.__version__), ({}, "0.1")):
+        subprocess.run(command, cwd=tmp_path, env=env, timeout=120, check=True)
+        (outcome,), _ = payload.decode_results((tmp_path / layout.RESULT).read_bytes())
+        assert outcome.values == [version]
+    with pytest.warns(fofoca.ClusterWarning, match=f"pytest is 0.1 in the task and {pytest.__version__} here"):
+        VersionCheck()(outcome.content.versions)

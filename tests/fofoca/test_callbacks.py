@@ -10,8 +10,9 @@ from typing import Any
 import pytest
 
 import fofoca
+from fofoca.functions.driver import event, graph
 from fofoca.functions.future import Future
-from fofoca.functions.payload import Outcome
+from fofoca.functions.machine.model import Outcome
 from tests.waiting import eventually
 
 SCRIPT = """
@@ -36,7 +37,11 @@ def new_executor() -> fofoca.Executor:
 
 
 def finish_in_thread(future: Future[Any]) -> threading.Thread:
-    thread = threading.Thread(target=future._finish, args=(Outcome([7]),), daemon=True)
+    def finish() -> None:
+        with event():
+            graph.finish(future._call, Outcome([7]))
+
+    thread = threading.Thread(target=finish, daemon=True)
     thread.start()
     return thread
 

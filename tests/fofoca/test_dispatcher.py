@@ -20,10 +20,10 @@ import pytest
 import fofoca
 from fofoca.archives import extract
 from fofoca.functions import payload, pickling
-from fofoca.functions.dispatcher import HOLD_S, PROBE_S, PROBES, Call, Dispatcher
+from fofoca.functions.driver import event, graph
 from fofoca.functions.future import Future
-from fofoca.functions.payload import Outcome
-from fofoca.functions.watcher import Receiver
+from fofoca.functions.machine.job_queue import HOLD_S, PROBE_S, PROBES, JobQueue, Shipment, resolve
+from fofoca.functions.machine.model import Call, Content, Outcome, Work
 from fofoca.functions.worker import budget, layout
 
 CAPACITY = 8
@@ -32,63 +32,58 @@ CAPACITY = 8
 class RecordedJob:
     """A job whose progress the test controls."""
 
-    receiver: Receiver
-
-    def __init__(self, job_id: int, calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes) -> None:
+    def __init__(self, job_id: int, queue: JobQueue, shipment: Shipment) -> None:
         self.id = job_id
         self.is_cancelled = False
-        self.stderr = b""
-        self.secret = secret
-        self.numbers = [int(data) for data, _ in calls]
-        self.needs = [needs for _, needs in calls]
+        self.queue = queue
+        self.shipment = shipment
+        self.numbers = [int(call.work.sections[0]) for call in shipment.calls]
+        self.needs = [resolve(call.needs) for call in shipment.calls]
 
     def cancel(self) -> None:
         self.is_cancelled = True
 
+    def deliver(self, outcomes: list[Outcome]) -> None:
+        with event():
+            self.queue.finished(self.shipment, outcomes)
+
     def finish(self, seconds: float = 0.001, count: int | None = None) -> None:
-        self.receiver.deliver([Outcome([number], None, seconds) for number in self.numbers[:count]])
+        self.deliver([Outcome([n], None, seconds, Content(pickling.dumps([n]))) for n in self.numbers[:count]])
 
 
-class Harness(Dispatcher):
+class Harness:
     """A dispatcher without a thread, which records its jobs."""
 
     def __init__(self, *, may_share: bool = True) -> None:
         self.now = 0.0
         self.jobs = list[RecordedJob]()
         self.count = 0
-        super().__init__(self, may_share=may_share, clock=lambda: self.now)
+        self.queue = JobQueue(graph, self, may_share=may_share)
+        self.queue.capacity = CAPACITY
 
-    def _start_thread(self) -> None:
+    def wake(self) -> None:
         pass
 
-    def capacity(self) -> int:
-        return CAPACITY
-
-    def submit_calls(
-        self, name: str, calls: Sequence[tuple[bytes, list[int | bytes]]], secret: bytes, uploads: object
-    ) -> Any:
-        self.jobs.append(RecordedJob(len(self.jobs) + 1, calls, secret))
-        return self.jobs[-1]
-
-    def watch(self, job: Any, receiver: Receiver) -> None:
-        job.receiver = receiver
-
-    def stderr_reader(self, job: Any) -> Callable[[], bytes]:
-        return lambda: job.stderr
+    def add(self, key: str = "f", needs: Sequence[Future[Any]] = (), code: object = None) -> Future[Any]:
+        work = Work(key, [b"%d" % self.count], key, code=code)
+        future = Future[Any](Call(work, [need._call.value for need in needs], self.queue))
+        self.count += 1
+        with event():
+            graph.add(future._call)
+        return future
 
     def submit(self, count: int, key: str = "f", needs: Sequence[Future[Any]] = ()) -> list[Future[Any]]:
-        futures = [Future[Any]() for _ in range(count)]
-        for number, future in enumerate(futures, self.count):
-            self.add(Call(future, key, key, b"%d" % number, list(needs)))
-        self.count += count
+        futures = [self.add(key, needs) for _ in range(count)]
         self.advance(0)
         return futures
 
     def advance(self, seconds: float) -> list[int]:
         """Let time pass, and return the number of calls in each job so far."""
         self.now += seconds
-        while self.step():
-            pass
+        with event():
+            while shipment := self.queue.next_shipment(self.now):
+                self.jobs.append(RecordedJob(len(self.jobs) + 1, self.queue, shipment))
+                self.queue.submitted(shipment, self.jobs[-1])
         return [len(job.numbers) for job in self.jobs]
 
 
@@ -126,8 +121,11 @@ def test_calls_with_per_call_options_get_own_jobs_at_once() -> None:
 def test_calls_behind_slow_call_move_to_own_jobs() -> None:
     harness, futures = with_shared_job(5)
     shared = harness.jobs[-1]
-    shared.receiver.mark_started()
-    shared.stderr = budget.format_report(b"forged", 2, b"") + budget.format_report(shared.secret, 1, b"")
+    stderr = budget.format_report(b"forged", 2, b"") + budget.format_report(b"secret", 1, b"")
+    assert payload.decode_report(stderr, b"secret") == (1, [])
+    with event():
+        harness.queue.started(shared.shipment, 0)
+        harness.queue.settle(shared.shipment, [], 1, is_final=False)
     harness.advance(budget.BUDGET_S)
     assert [job.numbers for job in harness.jobs[3:]] == [[3], [4], [5], [6]]
     assert (futures[0].id, futures[0].running(), futures[1].id) == ("3:0", True, "4")
@@ -170,23 +168,20 @@ def test_cancelled_dependency_fails_call_without_job() -> None:
         _ = dependent.job
 
 
-def test_unreachable_cluster_fails_all_waiting_calls_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unreachable_cluster_fails_all_waiting_calls_at_once() -> None:
     harness = Harness()
-    errors = [fofoca.NoAgent("n1", "connection refused")]
     futures = harness.submit(10)[PROBES:]
-
-    def refuse(*_: object) -> None:
-        raise errors.pop()
-
-    monkeypatch.setattr(harness, "submit_calls", refuse)
-    harness.advance(PROBE_S)
+    with event():
+        shipment = harness.queue.next_shipment(PROBE_S)
+        assert shipment is not None
+        harness.queue.failed(shipment, fofoca.NoAgent("n1", "connection refused"))
     assert {type(future.exception(0)) for future in futures} == {fofoca.NoAgent}
 
 
 def test_calls_with_different_code_do_not_share_a_job() -> None:
     harness, _ = with_shared_job(2)
-    for number, code in enumerate(["old", "old", "new"]):
-        harness.add(Call(Future(), "f", "f", b"%d" % number, [], code=code))
+    for code in ("old", "old", "new"):
+        harness.add(code=code)
     assert harness.advance(0)[-2:] == [2, 1]
 
 
@@ -261,14 +256,15 @@ def test_result_that_cannot_be_unpickled_names_both_versions() -> None:
 
 def test_result_of_an_earlier_release_is_decoded() -> None:
     record = pickle.dumps((pickle.dumps([7]), b"", "", 0.5)) + pickle.dumps(None)
-    assert payload.decode_results(record) == ([Outcome([7], None, 0.5, pickle.dumps([7]))], True)
+    (outcome,), is_complete = payload.decode_results(record)
+    assert (outcome[:4], is_complete) == (([7], None, 0.5, Content(pickle.dumps([7]))), True)
 
 
 def test_call_that_runs_out_of_memory_fails_only_as_the_first_of_its_job() -> None:
     harness, futures = with_shared_job(4)
     for completed in ([Outcome([2], None, 0.001)], []):
         job = harness.jobs[-1]
-        job.receiver.deliver([*completed, Outcome([], fofoca.OutOfMemory(job.id, "failed", ""))])
+        job.deliver([*completed, Outcome([], fofoca.OutOfMemory(job.id, "failed", ""))])
         harness.advance(0)
     harness.jobs[-1].finish()
     assert [job.numbers for job in harness.jobs[PROBES:]] == [[2, 3, 4, 5], [3, 4, 5], [4, 5]]

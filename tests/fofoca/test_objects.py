@@ -18,6 +18,6 @@ def test_objects_beyond_the_limit_are_uploaded_until_others_are_dropped(monkeypa
     monkeypatch.setattr(objects, "HELD_BYTES_MAX", 10)
     store = Objects(lambda archive: archive.digest, is_direct=True)
     blobs = [store.add(memoryview(letter * 5), True) for letter in (b"a", b"b", b"c")]
-    assert [bool(blob.digest) for blob in blobs] == [False, False, True]
+    assert [bool(blob.upload) for blob in blobs] == [False, False, True]
     del blobs[0]
-    assert not store.add(memoryview(b"ddddd"), True).digest
+    assert not store.add(memoryview(b"ddddd"), True).upload

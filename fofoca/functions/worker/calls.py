@@ -9,7 +9,7 @@ import sys
 import time
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 
-from . import modules, results
+from . import modules
 from .budget import Budget
 from .copies import isolated
 from .events import events
@@ -18,7 +18,7 @@ from .layout import BATCHES, CALL_LIMITS, CALLS, CHUNK_BYTES, DIRECTORY, OFFSET_
 from .loading import loads, run_initializer, stored
 from .module_state import module_state
 from .results import describe, dump_value, module_versions
-from .supervisor import CURRENT, FILE_BYTES, HAS_FAILED, IS_FINISHED, IS_LOADED, RECORDED, STARTED_AT, Supervisor
+from .supervisor import CURRENT, LAST_START_AT, STARTED_AT, Supervisor
 from .work_directory import work_directory
 
 TYPE_CHECKING = False
@@ -32,6 +32,11 @@ GROUP_CALLS_MAX = 100
 LIVE_RECORD_BYTES_MAX = 256 << 10
 _DEFERRED = frozenset({CoroutineType, GeneratorType, AsyncGeneratorType})
 _IMMUTABLE = frozenset({int, float, complex, bool, str, bytes, type(None)})
+_reported_modules = 0
+"""The number of imported modules at the last record that had their versions."""
+
+Record = tuple[bytes, bool, int]
+"""A pickled record, whether its calls have succeeded, and their number."""
 
 
 def _load(sections: list[bytes], needs: list[Any]) -> list[Any]:
@@ -59,10 +64,9 @@ def _complete(value: Any) -> object:
     return asyncio.run(value if isinstance(value, CoroutineType) else collect())
 
 
-def _records(
-    values: list[object], error: BaseException | None, seconds: float | None = None, *, has_versions: bool = True
-) -> Iterator[tuple[bytes, bool]]:
-    """Yield the record of consecutive calls that have returned, or of one that has failed, and the success."""
+def _records(values: list[object], error: BaseException | None, seconds: float | None = None) -> Iterator[Record]:
+    """Yield the record of consecutive calls that have returned, or of one that has failed."""
+    global _reported_modules
     call_count = len(values) or 1
     try:
         pickled = dump_value(values, CHUNK_BYTES)
@@ -73,98 +77,76 @@ def _records(
         if isinstance(pickled, str):
             os.unlink(path_of(pickled))
         for value in values:
-            yield from _records([value], None, has_versions=False)
+            yield from _records([value], None)
         return
     work_directory.explain(error)
     exception, traceback_text = (b"", "") if error is None else describe(error)
     module_state.compare()
-    versions = module_versions() if has_versions else {}
+    versions = module_versions() if len(sys.modules) != _reported_modules else {}
+    _reported_modules = len(sys.modules)
     record = (pickled, exception, traceback_text, seconds, versions, *events.take(), call_count)
-    yield pickle.dumps(record, pickle.HIGHEST_PROTOCOL), error is None
+    yield pickle.dumps(record, pickle.HIGHEST_PROTOCOL), error is None, call_count
 
 
 def run_batch(
-    needs: list[Any], sections: list[bytes], keep_going: bool, supervisor: Supervisor | None = None
-) -> Iterator[tuple[bytes, bool]]:
-    """Run the remaining calls of a batch of `map`. Return early if the supervisor must retry one."""
-    supervisor = supervisor or Supervisor()
+    needs: list[Any], sections: list[bytes], part: range, keep_going: bool, may_group: bool, supervisor: Supervisor
+) -> Iterator[Record]:
+    """Run a part of a batch of `map`, for as long as the supervisor permits."""
     shared = supervisor.shared
-    first = int(shared[RECORDED])
     try:
-        (function, log_levels), calls, *part = _load(sections, needs)
+        (function, log_levels), calls = _load(sections, needs)
         events.forward_logs(log_levels)
     except BaseException as error:  # noqa: BLE001 (the client re-raises it)
-        if not supervisor.may_retry(first):
-            yield from _records([], error)
-            shared[IS_FINISHED] = True
+        yield from ((record, False, len(part)) for record, _, _ in _records([], error))
         return
-    shared[IS_LOADED] = True
-    first, end = part[0] if part else (first, len(calls))  # See `warm_batch.py`.
-    shared[RECORDED] = first
-    last = end - 1
-    calls = calls[first:end]
+    supervisor.loaded()
+    calls = calls[part.start : part.stop]
     is_immutable = _IMMUTABLE.issuperset(map(type, itertools.chain.from_iterable(calls)))
     values: list[object] = []
     short_calls = 0
+    last, last_start_at, has_retries = part[-1], shared[LAST_START_AT], supervisor.has_attempts
     began = group_began = time.monotonic()
-    for position, args in enumerate(calls if is_immutable else isolated(calls), first):
+    for position, args in enumerate(calls if is_immutable else isolated(calls), part.start):
         shared[STARTED_AT] = began
         shared[CURRENT] = position
-        failure = supervisor.begin_attempt(position)
+        if has_retries:
+            supervisor.begin_attempt(position)
+        failure = None
         try:
-            if failure is None:
-                value = function(*args)
-                values.append(_complete(value) if type(value) in _DEFERRED else value)
+            value = function(*args)
+            values.append(_complete(value) if type(value) in _DEFERRED else value)
         except BaseException as error:  # noqa: BLE001 (the client re-raises it)
             failure = error
         value = None
         now = time.monotonic()
         short_calls = short_calls + 1 if now - began < GROUP_S else 0
         began = now
-        may_group = short_calls > GROUP_CALLS_MAX > len(values) and now - group_began < GROUP_S
-        if may_group and failure is None and position < last:
+        is_last = position == last or now > last_start_at
+        is_grouped = short_calls > GROUP_CALLS_MAX > len(values) and now - group_began < GROUP_S
+        if is_grouped and may_group and failure is None and not is_last:
             continue
-        work_directory.warn_about_new_files(is_last=position == last)
-        yield from _flush(values, None, shared, first)
-        if failure is not None and supervisor.may_retry(position):
-            describe(failure)  # Writes the traceback to the log.
+        work_directory.warn_about_new_files(is_last=is_last)
+        yield from _records(values, None) if values else ()
+        yield from _records([], failure) if failure is not None else ()
+        values.clear()
+        if is_last or (failure is not None and not keep_going):
             return
-        yield from _flush([], failure, shared, first)
-        if failure is not None and not keep_going:
-            break
         os.chdir(ROOT)
         began = group_began = time.monotonic()
-    shared[IS_FINISHED] = True
 
 
-def _flush(values: list[object], error: BaseException | None, shared: Any, first: int) -> Iterator[tuple[bytes, bool]]:
-    """Yield the records of a batch's next calls. Then report the progress, and drop the values."""
-    if not values and error is None:
-        return
-    position = int(shared[RECORDED])
-    written_bytes = 0
-    for record, has_succeeded in _records(values, error, has_versions=position == first):
-        yield record, has_succeeded
-        written_bytes += len(record)
-        if len(values) <= 1 and len(record) <= LIVE_RECORD_BYTES_MAX:
-            events.send_record(position, record)
-    shared[FILE_BYTES] += written_bytes
-    shared[RECORDED] = position + (len(values) or 1)
-    values.clear()
-
-
-def run_calls(secret: bytes, calls: list[tuple[bytes, list[Any]]]) -> Iterator[tuple[bytes, bool]]:
+def run_calls(secret: bytes, calls: list[tuple[bytes, list[Any]]]) -> Iterator[Record]:
     budget = Budget(secret) if len(calls) > 1 else None
     for call in calls:
         if budget and not budget.start_call():
             return
-        for record, has_succeeded in _run_call(*call, budget, is_first=call is calls[0]):
-            yield record, has_succeeded
+        for record in _run_call(*call, budget, is_first=call is calls[0]):
+            yield record
             if budget:
-                budget.add(record)
+                budget.add(record[0])
 
 
-def _run_call(data: bytes, needs: list[Any], budget: Budget | None, *, is_first: bool) -> Iterator[tuple[bytes, bool]]:
+def _run_call(data: bytes, needs: list[Any], budget: Budget | None, *, is_first: bool) -> Iterator[Record]:
     values = []
     failure = began = None
     try:
@@ -182,7 +164,7 @@ def _run_call(data: bytes, needs: list[Any], budget: Budget | None, *, is_first:
     seconds = None if began is None else time.monotonic() - began
     work_directory.warn_about_new_files(is_last=False)
     try:
-        yield from _records(values, failure, seconds, has_versions=is_first)
+        yield from _records(values, failure, seconds)
     finally:
         failure = None  # Its traceback refers to this frame, and the cycle would retain the arguments.
 
@@ -195,37 +177,45 @@ def _read_section(number: int) -> bytes:
         return file.read(end - start)
 
 
+def _supervise(needs: list[Any], sections: list[bytes], supervisor: Supervisor) -> int:
+    for part in supervisor.parts():  # Only a child gets here.
+        events.write_live_file()
+        position = part.start
+        may_group = not (supervisor.retries and work_directory.returns_files)
+        for record, has_succeeded, call_count in run_batch(needs, sections, part, True, may_group, supervisor):
+            supervisor.append(position, position + call_count, record, has_succeeded)
+            if call_count == 1 and len(record) <= LIVE_RECORD_BYTES_MAX and (has_succeeded or not supervisor.retries):
+                events.send_record(position, record)
+            position += call_count
+        return 0
+    return supervisor.finish()
+
+
 def run_task() -> int:
     """Run the calls of a job, write their results, and return the exit code."""
-    is_batch = not os.path.exists(CALLS)
     limits = os.environ.pop(CALL_LIMITS, "").split()
-    supervisor = Supervisor(*map(float, limits))
-    shared = supervisor.shared
+    if os.path.exists(CALLS):
+        with open(CALLS, "rb") as source:
+            records = run_calls(*pickle.load(source))  # noqa: S301
+    else:
+        first_index, tasks = pickle.loads(_read_section(0))  # noqa: S301
+        offset = int(os.environ.get("FOFOCA_TASK_INDEX", 0)) - first_index
+        size, needs = tasks[offset]
+        sections = [_read_section(1), _read_section(2 + offset)]
+        if limits:
+            return _supervise(needs, sections, Supervisor(size, *map(float, limits)))
+        records = run_batch(needs, sections, range(size), True, True, Supervisor())
+    has_failed = False
     with open(RESULT, "w+b") as file:
-        if is_batch:
-            if limits and not supervisor.run():
-                return int(shared[HAS_FAILED])
-            file.seek(int(shared[FILE_BYTES]))  # An earlier child may have left a partial record.
-            file.truncate()
-            results._result_numbers = itertools.count(supervisor.children << 32)
-            first_index, needs = pickle.loads(_read_section(0))  # noqa: S301
-            offset = int(os.environ.get("FOFOCA_TASK_INDEX", 0)) - first_index
-            records = run_batch(needs[offset], [_read_section(1), _read_section(2 + offset)], True, supervisor)
-        else:
-            with open(CALLS, "rb") as source:
-                records = run_calls(*pickle.load(source))  # noqa: S301
         events.write_live_file()
-        for record, has_succeeded in records:
+        for record, has_succeeded, _ in records:
             file.write(record)
             file.flush()  # The next call may crash the process.
-            if not has_succeeded:
-                shared[HAS_FAILED] = True
-        if is_batch and not shared[IS_FINISHED]:
-            return 1
+            has_failed |= not has_succeeded
         pickle.dump(None, file)  # Marks the file as complete.
         if not os.path.exists(path_of(RESULT)):  # A call has emptied the work directory.
             os.makedirs(path_of(DIRECTORY), exist_ok=True)
             file.seek(0)
             with open(path_of(RESULT), "wb") as copy:
                 copy.write(file.read())
-    return int(shared[HAS_FAILED])
+    return int(has_failed)

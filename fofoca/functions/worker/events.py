@@ -91,23 +91,34 @@ class _Events:
         import logging
 
         if self._handler is None:
-            self._handler = logging.Handler()
-            self._handler.emit = self._add_log_record
-            self._handler.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
-            logging.lastResort = self._handler
-            configure = logging.basicConfig
-
-            def configure_instead(**options: Any) -> None:
-                logging.root.removeHandler(self._handler)  # With a handler, `basicConfig` would have no effect.
-                configure(**options)
-
-            logging.basicConfig = configure_instead
-        has_own_handler = any(handler is not self._handler for handler in logging.root.handlers)
-        if "" in levels and not has_own_handler:
-            logging.root.addHandler(self._handler)
+            self._intercept_logs(logging)
+        has_own_handler = bool(logging.root.handlers)
         for name in (self._log_levels.keys() | levels.keys()) - ({""} if has_own_handler else set()):
             logging.getLogger(name).setLevel(levels.get(name, logging.NOTSET if name else logging.WARNING))
         self._log_levels = levels
+
+    def _intercept_logs(self, logging: Any) -> None:
+        """Forward the records that the client's handlers would receive, without a handler that a call could detect."""
+        self._handler = logging.Handler()
+        self._handler.setFormatter(logging.Formatter(logging.BASIC_FORMAT))
+        call_handlers, configure = logging.Logger.callHandlers, logging.basicConfig
+
+        def call_and_forward(logger: Any, record: Any) -> None:
+            top = logger
+            while top.propagate and top.parent:
+                top = top.parent
+            has_handlers = logger.hasHandlers()
+            if has_handlers:
+                call_handlers(logger, record)
+            if not has_handlers or (top is logging.root and not top.handlers and "" in self._log_levels):
+                self._add_log_record(record)
+
+        def configure_explicitly(**options: Any) -> None:
+            """Ignore the implicit call in `logging.info` and the like, which a configured client would not make."""
+            if "" not in self._log_levels or sys._getframe(1).f_globals is not vars(logging):
+                configure(**options)
+
+        logging.Logger.callHandlers, logging.basicConfig = call_and_forward, configure_explicitly
 
     def _add_log_record(self, record: Any) -> None:
         try:

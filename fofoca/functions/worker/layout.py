@@ -8,8 +8,8 @@ These files are in `.fofoca/`, beside a copy of `start.py`:
 - `module-state`: the pickled digests of those modules' variables in the client.
 - `objects/`: large arguments and the values of `put`, each named after its content.
 - `initializer`: the pickled function that runs before the first call, its arguments, and their names in the script.
-- `batches`, for `map`: a table of offsets, the index of the job's first task with the dependencies of each task, the
-  function with the client's log levels, and a list of argument tuples for each task. All but the table are pickled.
+- `batches`, for `map`: a table of offsets, the index of the job's first task with each task's size and dependencies,
+  the function with the client's log levels, and a list of argument tuples for each task. All but the table are pickled.
 - `live`: written by this program while calls run. See `events.py`.
 - `calls`, for `submit`: a pickled secret, and a pickled list with the pickled (function, args, kwargs) and the
   dependencies of each call. The secret authenticates the report of a slow call, because a call may print untrusted
@@ -19,6 +19,7 @@ These files are in `.fofoca/`, beside a copy of `start.py`:
   A record is (values, exception, traceback, seconds, versions, fields of `TaskEvents`). The first two are pickled
   separately, so that the traceback is available even if the client cannot unpickle the exception. Large values are in
   a file `result.N`, and the record has its path instead. The records of earlier releases lack the last fields.
+- `result.journal`: the records of a batch in the order of their attempts, while some have failed. See `supervisor.py`.
 
 Without `batches` and `calls`, the program is a warm worker, which receives its calls through an exec session.
 """
@@ -30,6 +31,8 @@ BATCHES = DIRECTORY + "/batches"
 LIVE = DIRECTORY + "/live"
 CALLS = DIRECTORY + "/calls"
 RESULT = DIRECTORY + "/result"
+JOURNAL = RESULT + ".journal"
+RELEASED = DIRECTORY + "/released"
 NEEDS = DIRECTORY + "/needs"
 OBJECTS = DIRECTORY + "/objects"
 MODULES = DIRECTORY + "/modules"
@@ -42,13 +45,17 @@ LIBRARY = DIRECTORY + "/lib"
 PACKAGE_NAME = "_fofoca_worker"
 OFFSET_BYTES = 8
 CHUNK_BYTES = 1 << 20
+UNFINISHED = 75
+"""The exit code of a batch that has calls for its next attempt (EX_TEMPFAIL)."""
 
 THREADS = "FOFOCA_THREADS"
 CONNECT = "FOFOCA_CONNECT"
 CACHE_BYTES = "FOFOCA_CACHE_BYTES"
 FRESH_DIRECTORY = "FOFOCA_FRESH_DIRECTORY"
+OWN_PYTHON = "FOFOCA_OWN_PYTHON"
+"""Set if the user has chosen the interpreter, whose packages then take precedence over the client's."""
 CALL_LIMITS = "FOFOCA_CALL_LIMITS"
-"""The arguments of `Supervisor`, separated by spaces. A task with only one call needs none."""
+"""The limits for `Supervisor`, separated by spaces. A task with only one call needs none."""
 RETURNED_FILES = "FOFOCA_RETURNED_FILES"
 """The patterns of the files that the user receives, one on each line."""
 

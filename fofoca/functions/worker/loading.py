@@ -6,6 +6,7 @@ import io
 import os
 import pickle
 import sys
+from itertools import count, takewhile
 
 from .initializer import initializer
 from .layout import CACHE_BYTES, INITIALIZER, NEEDS, OBJECTS, RESULT, path_of
@@ -17,7 +18,10 @@ if TYPE_CHECKING:
     from typing import IO, Any
 
     Need = int | bytes | tuple[int | str, str]
-    """A future's job ID, its pickled values, or the job ID or the archive that has them together with their file."""
+    """A future's job ID, its pickled values, or their file after the job ID or the archive that has it.
+
+    The archive is "" if it was an upload, so that its files have been extracted.
+    """
 
 
 class _StoredValues:
@@ -133,11 +137,16 @@ class Unpickler(pickle.Unpickler):
                 return file.read()
             if kind == "bytearray":
                 return self._bytearrays.setdefault(identity, bytearray(file.read()))
-            import mmap
+        view = _mapped(path_of(f"{OBJECTS}/{name}"))
+        return view.toreadonly() if kind == "read-only" else view
 
-            # The tasks of a node share these pages until they write to them.
-            view = memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
-            return view.toreadonly() if kind == "read-only" else view
+
+def _mapped(path: str) -> memoryview:
+    """Map a file. The tasks of a node share its pages until they write to them."""
+    import mmap
+
+    with open(path, "rb") as file:
+        return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
 
 
 class ValueUnpickler(Unpickler):
@@ -197,6 +206,10 @@ def loads(data: bytes, needs: Sequence[Need]) -> Any:
 def _load_need(need: Need) -> object:
     if isinstance(need, tuple):
         origin, name = need
+        if origin == "":
+            paths = takewhile(os.path.exists, (path_of(f"{name}.{number}") for number in count()))
+            with open(path_of(name), "rb") as file:
+                return ValueUnpickler(file, [], list(map(_mapped, paths))).load()[0]
         is_job = isinstance(origin, int)
         with open(path_of(f"{NEEDS}/{origin}/{name}" if is_job else f"{OBJECTS}/{origin}"), "rb") as file:
             buffers = [] if is_job else seek_member(file, name)

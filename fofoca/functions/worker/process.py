@@ -8,7 +8,7 @@ import sys
 from . import modules
 from .calls import run_task
 from .events import events
-from .layout import BATCHES, CALLS, CONNECT, DIRECTORY, MODULES, PACKAGES, ROOT, THREADS, path_of
+from .layout import BATCHES, CALLS, CONNECT, DIRECTORY, MODULES, OWN_PYTHON, PACKAGES, ROOT, THREADS, path_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -21,16 +21,21 @@ THREAD_VARIABLES = (
 
 
 def _set_up(client_paths: list[str]) -> None:
-    if os.path.isdir(PACKAGES):
-        import site
+    import site
 
+    added = [path for path in dict.fromkeys(client_paths) if path not in sys.path]
+    installed = {*site.getsitepackages(), site.getusersitepackages()} if added and OWN_PYTHON not in os.environ else ()
+    # If the client's interpreter is unreadable, the packages of the node's interpreter must not hide the client's.
+    first = next((index for index, path in enumerate(sys.path) if path in installed), len(sys.path))
+    sys.path[first:first] = added
+    if os.path.isdir(PACKAGES):
         os.environ["PATH"] = f"{path_of(PACKAGES)}/bin:{os.environ.get('PATH', os.defpath)}"
         os.environ["PYTHONPATH"] = ":".join(filter(None, [path_of(PACKAGES), os.environ.get("PYTHONPATH")]))
         sys.path.insert(1, path_of(PACKAGES))
         site.addsitedir(path_of(PACKAGES))
     sys.path.insert(1, ROOT)
     # With api_access, the sent modules include the package `fofoca`, for tasks that lack it.
-    sys.path += [path for path in (*client_paths, path_of(MODULES)) if path not in sys.path]
+    sys.path.append(path_of(MODULES))
     modules.activate()
     if THREADS in os.environ:
         for name in THREAD_VARIABLES:

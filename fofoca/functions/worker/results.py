@@ -3,28 +3,27 @@
 from __future__ import annotations
 
 import io
-import itertools
 import os
 import pickle
 import sys
 
-from .layout import DIRECTORY, OBJECTS, RESULT, path_of
+from .layout import OBJECTS, RESULT, path_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Callable
     from typing import IO, Any
 
-HELD_MEMBER = RESULT + ".0"
-"""The file in the archive of a value that a warm worker holds."""
-FREE_BYTES_MIN = 2 << 30
-"""The free disk space below which a warm worker sends its values to the client instead of holding them."""
 MAPPED_BYTES_MIN = 8 << 20
 """Smaller buffers are copied, because each map needs a file descriptor."""
 _TAR_BLOCK_BYTES = 512
 
-_result_numbers = itertools.count()
 is_warm = False
+
+
+def held_member(path: str) -> str:
+    """Return the pickle's path in the archive of a warm result. It is unique, so that a job can upload many."""
+    return f"{path}-value"
 
 
 class _Output:
@@ -50,12 +49,11 @@ class _Output:
     def _open_file(self) -> None:
         buffered_content = self.content()
         os.makedirs(path_of(OBJECTS), exist_ok=True)
-        disk = os.statvfs(path_of(DIRECTORY))
-        if self._may_hold and disk.f_bavail * disk.f_frsize >= FREE_BYTES_MIN:
+        if self._may_hold:
             self.name = f"{OBJECTS}/{os.urandom(16).hex()}"
             buffered_content = bytes(_TAR_BLOCK_BYTES) + buffered_content
         else:
-            self.name = f"{RESULT}.{next(_result_numbers)}"
+            self.name = f"{RESULT}.{int.from_bytes(os.urandom(7))}"  # Other processes and attempts also write these.
         self.file = open(path_of(self.name), "wb")  # noqa: SIM115 (`_dump_with` closes it)
         self.file.write(buffered_content)
 
@@ -64,8 +62,6 @@ class _Output:
             return True
         if not self.name:
             self._open_file()
-        if not self.name.startswith(OBJECTS):
-            return True
         self._buffers.append(buffer.raw())
         return False
 
@@ -80,10 +76,10 @@ class _Output:
         pickle_bytes = self.file.tell() - _TAR_BLOCK_BYTES
         for number, buffer in enumerate(self._buffers):
             padding = bytes(-self.file.tell() % _TAR_BLOCK_BYTES)
-            self.file.writelines((padding, header(f"{HELD_MEMBER}.{number}", len(buffer)), buffer))
+            self.file.writelines((padding, header(f"{held_member(self.name)}.{number}", len(buffer)), buffer))
         self.file.write(bytes(-self.file.tell() % _TAR_BLOCK_BYTES + 2 * _TAR_BLOCK_BYTES))
         self.file.seek(0)
-        self.file.write(header(HELD_MEMBER, pickle_bytes))
+        self.file.write(header(held_member(self.name), pickle_bytes))
 
     def content(self) -> bytes:
         self.file.seek(0)
@@ -91,7 +87,7 @@ class _Output:
 
 
 def _dump_with(dump: Callable[..., None], value: object, bytes_max: float) -> bytes | str:
-    may_hold = is_warm and isinstance(value, list) and len(value) == 1
+    may_hold = is_warm and bytes_max < float("inf")
     output = _Output(bytes_max, may_hold)
     try:
         dump(value, output, pickle.HIGHEST_PROTOCOL, buffer_callback=output.is_in_band if may_hold else None)
@@ -145,7 +141,7 @@ def describe(error: BaseException) -> tuple[bytes | str, str]:
 
 
 def module_versions() -> dict[str, str]:
-    """Return the versions of the imported packages, with which the client explains a result that it cannot load."""
+    """Return the versions of the imported packages, which the client compares with its own."""
     names = (name for name in list(sys.modules) if "." not in name and name not in sys.stdlib_module_names)
     versions = {name: getattr(sys.modules.get(name), "__dict__", {}).get("__version__") for name in names}
     return {name: str(version) for name, version in versions.items() if isinstance(version, str)}

@@ -1,111 +1,213 @@
 """Give each call of a batch its own limits and retries.
 
-The calls run in a child process. If a call crashes it, exceeds the time limit or must be retried, a new child continues
-the batch. The supervisor loads nothing, so the kernel chooses the child if the task runs out of memory.
+The calls run in a child process. If a call crashes it or exceeds the time limit, a new child continues the batch. The
+supervisor loads nothing, so the kernel chooses the child if the task runs out of memory.
+
+Each attempt of the task tries a call at most once, and starts calls only while they have their full time. If calls
+remain, the task fails, and the scheduler retries it in a fresh directory on any node. The new attempt receives the
+journal as a checkpoint, and skips the calls that are finished.
 """
 
 from __future__ import annotations
 
 import mmap
 import os
+import pickle
 import signal
+import sys
 import time
+
+from .layout import DIRECTORY, JOURNAL, RESULT, UNFINISHED, path_of
+from .results import describe, dump_value
+from .work_directory import work_directory
+
+TYPE_CHECKING = False
+if TYPE_CHECKING:
+    from collections.abc import Iterator
 
 CRASH = "fofoca-crash"
 """The first argument of the ChildProcessError that stands for a crash. The second is the reason."""
 OUT_OF_MEMORY = "out of memory"
 BACKOFF_S_MAX = 60.0
-CURRENT, STARTED_AT, RECORDED, FILE_BYTES, IS_LOADED, IS_FINISHED, HAS_FAILED = _FIELDS = range(7)
-
-
-def needs_new_process(*, is_out_of_memory: bool, has_predecessors: bool) -> bool:
-    """Return whether a killed call must run again as the first call of a new process, without using up a retry.
-
-    Earlier calls of its process may have held the memory. This rule covers batches, shared jobs and warm workers.
-    """
-    return is_out_of_memory and has_predecessors
+START_WINDOW = 0.1
+"""The part of the time limit for which an attempt starts calls, even if the task has only the time of one call."""
+CURRENT, STARTED_AT, LAST_START_AT, IS_LOADED = _FIELDS = range(4)
+_SIGNALS = {signal.SIGCHLD, signal.SIGTERM}
 
 
 class Supervisor:
     """The limits of each call, and the progress of the batch."""
 
     def __init__(
-        self, time_limit_s: float = 0.0, retries: float = 0, backoff_s: float = 0.0, task_limit_s: float = 0.0
+        self, size: int = 0, time_limit_s: float = 0, retries: float = 0, backoff_s: float = 0, task_limit_s: float = 0
     ) -> None:
-        # A rerun with another time limit cannot change these arguments, so only its own limit applies.
-        is_unchanged = float(os.environ.get("FOFOCA_TIME_LIMIT_S", task_limit_s)) == task_limit_s
-        self._time_limit_s = time_limit_s if time_limit_s and is_unchanged else float("inf")
-        self._retries = retries
+        # A rerun with another time limit cannot change these arguments, so its limit also applies to each call.
+        self._task_limit_s = float(os.environ.get("FOFOCA_TIME_LIMIT_S", task_limit_s)) or float("inf")
+        limit_s = time_limit_s if self._task_limit_s == (task_limit_s or float("inf")) else self._task_limit_s
+        self._time_limit_s = limit_s if time_limit_s else float("inf")
+        self.size = size
+        self.retries = retries
+        self.has_attempts = bool(retries or time_limit_s)
         self._backoff_s = backoff_s
+        self._began = time.monotonic()
         self.shared = memoryview(mmap.mmap(-1, 8 * len(_FIELDS))).cast("d")
         """The child's progress, in memory that both processes share."""
-        self._failed_attempts: dict[int, int] = {}
-        self._crashes: dict[int, BaseException] = {}
-        """The exceptions of the calls whose last attempt has crashed, by position."""
-        self.children = 0
+        self._latest: list[tuple[int, int, bool] | None] = [None] * size
+        """For each call, the offset and the end position of its latest journal entry, and its success."""
+        self._failures: dict[int, int] = {}
+        self._read_bytes = self._attempt_offset = self._attempt = 0
+        self._has_killed = False
+        self._files: set[str] = set()
+        """The files of the uploads and of the finished calls."""
 
-    def may_retry(self, position: int) -> bool:
-        return self._failed_attempts.get(position, 0) < self._retries
+    # --- The child
 
-    def begin_attempt(self, position: int) -> BaseException | None:
-        """Prepare the child for a call. Return its exception instead if its last attempt has crashed."""
-        if self._retries:
-            os.environ["FOFOCA_ATTEMPT"] = str(self._failed_attempts.get(position, 0) + 1)
-        return self._crashes.get(position)
+    def loaded(self) -> None:
+        self.shared[IS_LOADED] = True
+        if not self.shared[LAST_START_AT]:
+            spare_s = self._task_limit_s - self._time_limit_s if self._time_limit_s < float("inf") else float("inf")
+            window_s = START_WINDOW * self._time_limit_s
+            self.shared[LAST_START_AT] = max(self._began + spare_s - 1, time.monotonic() + window_s)
+        if self.retries:
+            work_directory.new_returned_paths()
 
-    def run(self) -> bool:
-        """Start children until the batch has finished. Return True in each child, and finally False in the parent."""
-        shared = self.shared
-        signals = {signal.SIGCHLD, signal.SIGTERM}
-        while not shared[IS_FINISHED]:
-            first = shared[CURRENT] = shared[RECORDED]
-            shared[STARTED_AT] = time.monotonic()
-            shared[IS_LOADED] = False
-            mask = signal.pthread_sigmask(signal.SIG_BLOCK, signals)
+    def begin_attempt(self, position: int) -> None:
+        attempt = self._failures.get(position, 0) + 1
+        if attempt != self._attempt:  # Setting a variable takes longer than many calls.
+            self._attempt = attempt
+            os.environ["FOFOCA_ATTEMPT"] = str(attempt)
+
+    def append(self, position: int, end: int, record: bytes, has_succeeded: bool) -> None:
+        """Add the record of a range of calls to the journal."""
+        paths = work_directory.new_returned_paths() if self.retries else []
+        self._journal.write(pickle.dumps((position, end, has_succeeded, paths, record), pickle.HIGHEST_PROTOCOL))
+        self._journal.flush()  # The next call may crash the process.
+
+    # --- The parent
+
+    def parts(self) -> Iterator[range]:
+        """Start a child for each range of calls that must run. Yield the range in the child, which must then exit."""
+        self._journal = open(path_of(JOURNAL), "a+b")  # noqa: SIM115 (the children inherit it)
+        self._read_journal()
+        if self._read_bytes and self.retries:
+            work_directory.remove_returned_paths(kept=self._files)
+        elif self.retries:
+            self.append(0, 0, b"", True)  # Lists the uploads.
+        self._attempt_offset = self._read_bytes
+        position = 0
+        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+        while position < self.size and not 0 < self.shared[LAST_START_AT] < time.monotonic():
+            end = next((end for end in range(position, self.size) if not self._must_run(end)), self.size)
+            if end == position:
+                position += 1
+                continue
+            self.shared[CURRENT], self.shared[STARTED_AT], self.shared[IS_LOADED] = position, time.monotonic(), False
             pid = os.fork()
             if not pid:
-                signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-                return True
-            self.children += 1
-            reason = self._wait(pid, signals)
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-            position = int(shared[CURRENT])
-            is_between_calls = position < shared[RECORDED]
-            is_repeated = needs_new_process(is_out_of_memory=reason == OUT_OF_MEMORY, has_predecessors=position > first)
-            if shared[IS_FINISHED] or is_between_calls or is_repeated:
-                continue
-            if self.may_retry(position):
-                attempts = self._failed_attempts[position] = self._failed_attempts.get(position, 0) + 1
-                time.sleep(min(BACKOFF_S_MAX, self._backoff_s * 2 ** (attempts - 1)))
-            elif shared[IS_LOADED] and position not in self._crashes:
-                self._crashes[position] = ChildProcessError(CRASH, reason)
-            else:  # No call can start. The client reports the task's failure for the remaining ones.
-                raise SystemExit(f"The function or its arguments cannot be loaded ({reason}).")
-        return False
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+                yield range(position, end)
+            reason, is_stopped = self._wait(pid)
+            self._read_journal()
+            self._record_crash(range(position, end), reason, is_stopped)
+            if is_stopped:
+                return
 
-    def _wait(self, pid: int, signals: set[signal.Signals]) -> str:
-        """Wait for a child to exit, and return the reason. Raises SystemExit if the task is being stopped."""
+    def _is_finished(self, position: int) -> bool:
+        entry = self._latest[position]
+        return entry is not None and (entry[2] or self._failures[position] > self.retries)
+
+    def _must_run(self, position: int) -> bool:
+        entry = self._latest[position]
+        return entry is None or (entry[0] < self._attempt_offset and not self._is_finished(position))
+
+    def _read_journal(self) -> None:
+        self._journal.seek(self._read_bytes)
+        while True:
+            try:
+                position, end, has_succeeded, paths, _ = pickle.load(self._journal)  # noqa: S301
+            except (EOFError, pickle.UnpicklingError):  # A killed child may have left a partial entry.
+                self._journal.truncate(self._read_bytes)
+                return
+            self._latest[position:end] = [(self._read_bytes, end, has_succeeded)] * (end - position)
+            for failed in () if has_succeeded else range(position, end):
+                self._failures[failed] = self._failures.get(failed, 0) + 1
+            if has_succeeded or self._is_finished(position):
+                self._files.update(paths)
+            self._read_bytes = self._journal.tell()
+
+    def _record_crash(self, part: range, reason: str, is_stopped: bool) -> None:
+        """Fail the call that a child was running, unless the calls before it may be the cause."""
+        position = int(self.shared[CURRENT])
+        if not self._must_run(position):
+            return
+        if is_stopped:  # The first call of an attempt has had all the time that a task can get.
+            is_at_limit = time.monotonic() - self._began > (1 - START_WINDOW) * self._task_limit_s - 1
+            if not is_at_limit or self._tried_before(position):
+                return
+            reason = f"it exceeded the time limit of {self._task_limit_s:g} s"
+        elif reason == OUT_OF_MEMORY and position > part.start:  # They may have held the memory.
+            return
+        end = position + 1
+        if not self.shared[IS_LOADED]:
+            end, reason = part.stop, f"the function or its arguments cannot be loaded: {reason}"
+        record = (dump_value([]), *describe(ChildProcessError(CRASH, reason)), None)
+        self._journal.write(pickle.dumps((position, end, False, [], pickle.dumps(record))))
+        self._journal.flush()
+        self._read_journal()
+
+    def _tried_before(self, position: int) -> bool:
+        return any(entry is not None and entry[0] >= self._attempt_offset for entry in self._latest[:position])
+
+    def _wait(self, pid: int) -> tuple[str, bool]:
+        """Wait for a child to exit. Return the reason, and whether the task is being stopped."""
         oom_kills = _oom_kills()
         is_stopped = False
-        while True:
-            exited, status = os.waitpid(pid, os.WNOHANG)
-            if exited:
-                break
+        while not (waited := os.waitpid(pid, os.WNOHANG))[0]:
             remaining_s = self.shared[STARTED_AT] + self._time_limit_s - time.monotonic()
-            if remaining_s <= 0 and not is_stopped:
+            if remaining_s <= 0:
                 os.kill(pid, signal.SIGKILL)
                 os.waitpid(pid, 0)
-                return f"it exceeded the time limit of {self._time_limit_s:g} s"
-            received = signal.sigtimedwait(signals, min(max(remaining_s, 0.01), 3600))
+                return f"it exceeded the time limit of {self._time_limit_s:g} s", is_stopped
+            received = signal.sigtimedwait(_SIGNALS, min(remaining_s, 3600))
             if received is not None and received.si_signo == signal.SIGTERM:
                 is_stopped = True
                 os.kill(pid, signal.SIGTERM)
-        if is_stopped:
-            raise SystemExit(128 + signal.SIGTERM)
-        code = os.waitstatus_to_exitcode(status)
-        if code == -signal.SIGKILL and _oom_kills() != oom_kills:
-            return OUT_OF_MEMORY
-        return f"exit code {code}" if code >= 0 else f"signal {-code}"
+        is_stopped |= signal.SIGTERM in signal.sigpending()
+        code = os.waitstatus_to_exitcode(waited[1])
+        has_killed = _oom_kills() != oom_kills
+        self._has_killed |= has_killed
+        if code == -signal.SIGKILL and has_killed:
+            return OUT_OF_MEMORY, is_stopped
+        return f"exit code {code}" if code >= 0 else f"signal {-code}", is_stopped
+
+    def finish(self) -> int:
+        """Write the result file with each call's latest record, and return the task's exit code."""
+        os.makedirs(path_of(DIRECTORY), exist_ok=True)  # A call may have emptied the work directory.
+        with open(path_of(RESULT), "wb") as file:
+            position = 0
+            while position < self.size and (entry := self._latest[position]) is not None:
+                offset, end, has_succeeded = entry
+                self._journal.seek(offset)
+                record = pickle.load(self._journal)[-1]  # noqa: S301
+                file.write(record)
+                if not has_succeeded and offset < self._attempt_offset:  # Users read the log of the last attempt.
+                    print(pickle.loads(record)[2], end="", file=sys.__stderr__)  # noqa: S301
+                # The last record stands for all calls that have none.
+                position = end if has_succeeded or self._latest[-1] == entry else position + 1
+            if position == self.size:
+                pickle.dump(None, file)  # Marks the file as complete.
+        if position == self.size and all(map(self._has_succeeded, self._failures)):
+            if not (self._has_killed or work_directory.returns_files) and os.path.exists(path_of(JOURNAL)):
+                os.unlink(path_of(JOURNAL))  # Otherwise, the node may still fail the task, and retry it.
+            return 0
+        retried = [count for failed, count in self._failures.items() if not self._is_finished(failed)]
+        if retried and self._backoff_s:
+            signal.sigtimedwait([signal.SIGTERM], min(BACKOFF_S_MAX, self._backoff_s * 2 ** (max(retried) - 1)))
+        return UNFINISHED if retried or None in self._latest else 1
+
+    def _has_succeeded(self, position: int) -> bool:
+        entry = self._latest[position]
+        return entry is not None and entry[2]
 
 
 def _oom_kills() -> str:

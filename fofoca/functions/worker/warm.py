@@ -1,14 +1,18 @@
 """Serve the calls that a client sends through an exec session.
 
-A message is a length followed by a pickle. A request is (call, module files, new objects, dropped names), where the
-call is (needs, sections, keep_going) or None. A response is (content of the result file, large values, whether the
-worker can run another call). New objects and large values are sizes by name, and their contents follow the message. A
-large value whose name is that of an object stays in the worker instead. A worker that yields sends None, and exits at
-the end of the session, so that the client can first move these values. Live entries precede a response as bytes.
+A message is a length followed by a pickle. The client first sends the address at which the worker accepts its peers,
+and their certificate. The worker responds with the port and its time limit.
+
+A request is (call, module files, new objects, dropped names, archive to fetch), where the call is (needs, sections,
+part of a batch, keep_going) or None. New objects are sizes by name, and their contents follow the message. The worker
+responds with live entries as bytes, a list with each record and the size of its large value, and finally the tuple
+(whether it can run another call, whether its disk is low, whether the fetch has succeeded). A worker that yields sends
+None, and exits at the end of the session, so that the client can first move its results.
 """
 
 from __future__ import annotations
 
+import mmap
 import os
 import pickle
 import select
@@ -18,12 +22,13 @@ import sys
 import threading
 import time
 
-from . import modules, results
+from . import guard, modules, peers, results
 from .calls import run_batch, run_calls
 from .events import events
 from .initializer import initializer
 from .layout import CHUNK_BYTES, OBJECTS, OFFSET_BYTES, ROOT, SOCKET, path_of
 from .loading import forget_classes, stored
+from .supervisor import Supervisor
 from .work_directory import work_directory
 
 TYPE_CHECKING = False
@@ -33,6 +38,8 @@ if TYPE_CHECKING:
 
 CONNECT_TIMEOUT_S = 60.0
 """The time for which a warm worker waits for its client."""
+FREE_BYTES_MIN = 2 << 30
+"""The free disk space below which a worker gives up its results, unless that is more than half of the disk."""
 YIELD_REQUEST_S = 2.0
 """The time for which a request to yield is valid. The scheduler repeats it every second while it applies."""
 
@@ -53,13 +60,12 @@ def read_chunks(read: Callable[[int], bytes], size_bytes: int) -> Iterator[bytes
 
 
 class _YieldRequests:
-    """Receives the scheduler's signal in a thread, so that it never interrupts a call. Create it before any thread."""
+    """Receives the scheduler's signal in a thread, so that it never interrupts a call. All threads must block it."""
 
     def __init__(self) -> None:
         self._valid_until_s = 0.0
         self._wakeup = os.pipe()
         self._is_awake = False
-        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGWINCH])
         threading.Thread(target=self._receive, daemon=True).start()
 
     def _receive(self) -> None:
@@ -93,8 +99,8 @@ def connect() -> int:
     return 0
 
 
-def _accept() -> list[int]:
-    """Return the input and output of the client's session. The process exits when that session ends."""
+def _accept() -> tuple[socket.socket, list[int]]:
+    """Return a socket that lasts as long as the client's session, and the session's input and output."""
     with socket.socket(socket.AF_UNIX) as listener:
         listener.bind(SOCKET)
         listener.listen()
@@ -104,16 +110,9 @@ def _accept() -> list[int]:
         except TimeoutError:
             sys.exit(f"The Executor did not connect to this worker within {CONNECT_TIMEOUT_S:g} s.")
     _, descriptors, _, _ = socket.recv_fds(connection, 1, 2)  # `connect` sends one byte and two descriptors.
-
-    def exit_without_client() -> None:
-        connection.recv(1)
-        time.sleep(1)  # An idle worker exits normally in the meantime.
-        os._exit(0)
-
-    threading.Thread(target=exit_without_client, daemon=True).start()
     for descriptor in descriptors:
         os.set_inheritable(descriptor, False)
-    return descriptors
+    return connection, descriptors
 
 
 def _update_modules(files: dict[str, bytes]) -> None:
@@ -130,9 +129,7 @@ def _update_modules(files: dict[str, bytes]) -> None:
     forget_classes()
 
 
-def _handle(source: IO[bytes]) -> list[bytes]:
-    """Read one request, and return the records of its calls."""
-    call, module_files, added, dropped = read_message(source.read)
+def _update_files(source: IO[bytes], added: dict[str, int], dropped: list[str]) -> None:
     stored.discard(dropped)
     for name in dropped:
         if os.path.exists(path_of(f"{OBJECTS}/{name}")):  # A call may have emptied the work directory.
@@ -141,53 +138,88 @@ def _handle(source: IO[bytes]) -> list[bytes]:
         os.makedirs(path_of(OBJECTS), exist_ok=True)
         with open(path_of(f"{OBJECTS}/{name}"), "wb") as file:
             file.writelines(read_chunks(source.read, size_bytes))
-    if module_files:
-        _update_modules(module_files)
-    if call is None:
-        return []
-    needs, sections, keep_going = call
-    os.chdir(ROOT)
-    if len(sections) > 1:
-        return [record for record, _ in run_batch(needs, sections, keep_going)]
-    return [record for record, _ in run_calls(b"", [(sections[0], needs)])]
 
 
-def _respond(output: IO[bytes], records: list[bytes]) -> None:
-    names = [values for values, *_ in map(pickle.loads, records) if isinstance(values, str)]
-    sizes = {name: os.path.getsize(path_of(name)) for name in names}
-    content = b"".join((*records, pickle.dumps(None)))
-    is_reusable = work_directory.restore()
-    output.write(encode_message((content, sizes, is_reusable)))
-    for name, size_bytes in sizes.items():
-        if name.startswith(OBJECTS):
-            continue
-        with open(path_of(name), "rb") as file:
-            os.unlink(path_of(name))
-            output.writelines(read_chunks(file.read, size_bytes))
-    output.flush()
+class _Server:
+    """Runs the requests of one session. `has_results` is shared with the parent process."""
+
+    def __init__(self, source: IO[bytes], output: IO[bytes], identity: str, has_results: memoryview) -> None:
+        self._source = source
+        self._output = output
+        self._identity = identity
+        self._has_results = has_results
+
+    def run(self) -> None:
+        yield_requests = _YieldRequests()
+        while yield_requests.wait_for_input(self._source.fileno()):
+            if not self._source.peek(1):  # type: ignore[attr-defined]
+                return
+            events.live = self._send
+            self._handle()
+        self._send(None)
+        while self._source.read(CHUNK_BYTES):  # The client may have sent another call in the meantime.
+            pass
+
+    def _send(self, message: object, *, flush: bool = True) -> None:
+        with events.lock:  # A thread of the call may also print.
+            self._output.write(encode_message(message))
+            if flush:
+                self._output.flush()
+
+    def _handle(self) -> None:
+        call, module_files, added, dropped, wanted = read_message(self._source.read)
+        _update_files(self._source, added, dropped)
+        if module_files:
+            _update_modules(module_files)
+        has_fetched = wanted is not None and peers.fetch(wanted[0], wanted[1], self._identity)
+        self._has_results[0] |= has_fetched
+        if call is not None:
+            self._run_call(*call)
+        with events.lock:
+            events.live = None
+        is_disk_low = False
+        if self._has_results[0] and os.path.isdir(ROOT):
+            disk = os.statvfs(ROOT)
+            is_disk_low = disk.f_bavail * disk.f_frsize < min(FREE_BYTES_MIN, disk.f_blocks * disk.f_frsize // 2)
+        self._send((work_directory.restore(), is_disk_low, has_fetched))
+
+    def _run_call(self, needs: list[Any], sections: list[bytes], part: Any, keep_going: bool) -> None:
+        os.chdir(ROOT)
+        self._has_results[0] |= any(isinstance(need, tuple) for need in needs)  # Their other copies may be gone.
+        if part is None:
+            records = run_calls(b"", [(sections[0], needs)])
+        else:
+            start, end, may_group = part
+            records = run_batch(needs, sections, range(start, end), keep_going, may_group, Supervisor())
+        for record, _, call_count in records:
+            values = pickle.loads(record)[0]  # noqa: S301
+            size_bytes = os.path.getsize(path_of(values)) if isinstance(values, str) else 0
+            self._has_results[0] |= bool(size_bytes)
+            # The next call of a batch may crash the process.
+            self._send([record, size_bytes, call_count], flush=part is not None)
 
 
 def serve() -> int:
     """Run calls until the session ends or the scheduler needs this worker's resources."""
     results.is_warm = True
-    yield_requests = _YieldRequests()
-    input_fd, output_fd = _accept()
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGWINCH])
+    session, (input_fd, output_fd) = _accept()
+    has_results = memoryview(mmap.mmap(-1, 1))
     with open(input_fd, "rb") as source, open(output_fd, "wb") as output:
-
-        def send_live(entry: bytes) -> None:
-            output.write(encode_message(entry))
-            output.flush()
-
-        while yield_requests.wait_for_input(input_fd):
-            if not source.peek(1):
-                return 0
-            events.live = send_live
-            records = _handle(source)
-            with events.lock:  # A thread of the call may still print.
-                events.live = None
-            _respond(output, records)
-        output.write(encode_message(None))
+        address, identity = read_message(source.read)
+        listener = peers.listen(address) if address else None
+        port = listener.getsockname()[1] if listener else 0
+        output.write(encode_message((port, float(os.environ.get("FOFOCA_TIME_LIMIT_S", 0)))))
         output.flush()
-        while source.read(CHUNK_BYTES):  # The client may have sent another call in the meantime.
-            pass
-    return 0
+        signal.pthread_sigmask(signal.SIG_BLOCK, guard.SIGNALS)
+        pid = os.fork()
+        if not pid:
+            signal.pthread_sigmask(signal.SIG_SETMASK, {*mask, signal.SIGWINCH})
+            if listener is not None:
+                listener.close()
+            _Server(source, output, identity, has_results).run()
+            has_results[0] = False  # The client has already moved them.
+            return 0
+    if listener is not None:
+        threading.Thread(target=peers.serve, args=(listener, identity), daemon=True).start()
+    return guard.guard(pid, session, has_results)

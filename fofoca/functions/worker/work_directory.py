@@ -26,6 +26,22 @@ class _WorkDirectory:
         self._returned = os.environ.get(RETURNED_FILES, "").splitlines()
         self._may_warn = not self._is_enabled and "*" not in self._returned
         self._began_ns = self._checked_ns = 0
+        self.returns_files = bool(self._returned)
+        self._known: set[str] = set()
+
+    def new_returned_paths(self) -> list[str]:
+        """Return the relative paths that are new since the previous call, if the user receives any files."""
+        paths = {path.removeprefix(ROOT) for path in _scan(skip_errors=True)} if self._returned else set()
+        new, self._known = paths - self._known, paths
+        return list(new)
+
+    def remove_returned_paths(self, kept: set[str]) -> None:
+        """Delete the files of failed calls, which a retry has received together with those of the finished calls."""
+        for path in sorted(set(self.new_returned_paths()) - kept, reverse=True):
+            if os.path.islink(ROOT + path) or not os.path.isdir(ROOT + path):
+                os.unlink(ROOT + path)
+            elif not os.listdir(ROOT + path):
+                os.rmdir(ROOT + path)
 
     def record(self, *, may_have_changed: bool) -> None:
         """Record the state before a call. It includes the files of imports and the initializer, which run only once."""
@@ -91,13 +107,16 @@ def _matches(name: str, patterns: list[str]) -> bool:
     return any(fnmatchcase(f"{name}/", f"{os.path.normpath(pattern)}/*") or pattern == "." for pattern in patterns)
 
 
-def _scan() -> Entries:
+def _scan(*, skip_errors: bool = False) -> Entries:
     """List the work directory without mounted volumes, the targets of links, bytecode and the worker's own files."""
     excluded = {path_of(DIRECTORY), *_mount_points()}
     entries: Entries = {}
     directories = [ROOT]
     while directories:
-        for entry in list(os.scandir(directories.pop())):
+        directory = directories.pop()
+        if skip_errors and not os.access(directory, os.R_OK | os.X_OK):
+            continue
+        for entry in list(os.scandir(directory)):
             if entry.path in excluded or entry.name == "__pycache__":
                 continue
             status = entry.stat(follow_symlinks=False)
