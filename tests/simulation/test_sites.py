@@ -11,6 +11,7 @@ import trio
 
 from node.base.errors import Busy, Conflict, MissingImage, NodeError, PeerUnreachable, UnknownSite
 from node.features.gateway.sites.calls import SiteResponse
+from scheduler.model.errors import Overloaded
 from scheduler.model.resources import Resources
 from scheduler.model.site import Site, SitePhase, SiteView
 from scheduler.model.spec.networking import Publish
@@ -84,6 +85,31 @@ async def test_controller_failover_leaves_one_container(simulation: Cluster, see
     assert len(cluster.containers()) == 1, "the former keeper remembers the site, and gives it up"
     view = await cluster.nodes[controller].sites.ensure_awake(site(), 10.0)
     assert view.phase is SitePhase.AWAKE
+
+
+@simulated
+async def test_copies_are_merged_although_the_first_handover_fails(simulation: Cluster) -> None:
+    cluster = await start(simulation, 2)
+    simulation.network.partition(["n1"], ["n2"])
+    await trio.sleep(20)
+    refusals = []
+    for node in cluster.alive():
+        await node.sites.ensure_awake(site(always_on=True), 30.0)
+
+        def refuse_at_first(record: object, check=node.machine.check_site_adoption) -> None:
+            if trio.current_time() < refuse_until_s:
+                refusals.append(record)
+                raise Overloaded("Not now.")
+            check(record)
+
+        node.machine.check_site_adoption = refuse_at_first
+    refuse_until_s = trio.current_time() + 40
+    simulation.heal()
+    await trio.sleep(35)
+    assert refusals
+    assert len(cluster.controllers()) == 2
+    await trio.sleep(15)
+    assert (len(cluster.controllers()), len(cluster.containers())) == (1, 1)
 
 
 @simulated

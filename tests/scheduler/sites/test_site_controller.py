@@ -638,6 +638,7 @@ def test_losing_copy_is_deleted_only_after_the_winner_has_merged_it() -> None:
         winner.apply(winner.controller.handover.on_adopt, AdoptSite(record))
         loser.apply(loser.controller.handover.on_offer_ended, SiteOfferEnded(KEY, is_taken))
         assert loser.controller.has(KEY) is not is_taken
+        assert b"offered_to" not in loser.rows["sites"].get(KEY, b"")
     assert loser.jobs[old].record.cancelled
     view = winner.controller.view(KEY, winner.now)
     assert (view.job, view.weight, view.hosts) == (new, 7, ("shimoo.com.br", "new.br"))

@@ -67,10 +67,13 @@ def open_request(shell: Shell):
 
 
 def phases(shell: Shell, seconds: int) -> list[str]:
+    """Return the phase that a gateway has cached in each second. Only the controller's updates change it."""
+    gateway = shell.cluster.hosts[OTHER]
+    shell.call(gateway.call, gateway.parts.sites.directory.wake, KEY, 0.0)
     seen = []
     for _ in range(seconds):
         shell.advance(1)
-        seen.append(show(shell)["phase"])
+        seen.append(gateway.parts.sites.directory.cached_phase(KEY))
     return seen
 
 
