@@ -79,6 +79,7 @@ def documented_builder() -> Download:
 BUILDER = documented_builder()
 POSTGRES = debian_image("postgres.tar", "bookworm", "postgresql-15,busybox")
 REDIS = debian_image("redis.tar", "bookworm", "redis-server,python3")
+DOKUWIKI = debian_image("dokuwiki.tar", "bookworm", "php-cli,dokuwiki")
 SEAWEEDFS = conda_program("weed", "seaweedfs=4.18")
 RECENT_CADDY = conda_program("caddy", "caddy=2.11.2")
 

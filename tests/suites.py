@@ -69,6 +69,7 @@ REAL_PATHS = (
     "end_to_end/test_address_reuse.py",
     "end_to_end/test_container_reuse.py",
     "end_to_end/test_host_left_alone.py",
+    "end_to_end/test_host_volumes_without_idmap.py",
     "end_to_end/test_lxc_",
     "end_to_end/test_network.py",
     "end_to_end/test_process_ids.py",

@@ -19,7 +19,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # tests/suites.py assigns the tests to parts.
 CI_PARTS := test-simulations test-real-paths
 LAB_PARTS := test-end-to-end test-browsers test-alerts test-packages test-older-releases test-benchmarks
-HOST_PARTS := test-one-host test-two-hosts test-three-hosts test-ansible test-selinux test-checkout
+HOST_PARTS := test-one-host test-two-hosts test-three-hosts test-nfs-homes test-ansible test-selinux test-checkout
 RELEASE_PARTS := $(LAB_PARTS) test-models test-overload test-planted-faults test-fresh-seeds test-released $(HOST_PARTS)
 RELEASE_PARTS += test-command-server
 PRIVILEGED_TESTS := tests/end_to_end/test_main_uses.py tests/fofoca/test_sync.py tests/node/cli/test_copying_in.py

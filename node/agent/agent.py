@@ -413,6 +413,7 @@ class Agent:
         nursery.start_soon(parts.meter.run, driver.post)
         if not self._failover_host:
             start_supervised(nursery, parts.hooks.check_health_forever)
+            start_supervised(nursery, base.host_volumes.run, driver.machine)
         return parts
 
     def _connect(self, base: BaseParts, parts: SchedulerParts, identity: HomeIdentity, nursery: trio.Nursery) -> None:

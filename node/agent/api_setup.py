@@ -23,7 +23,7 @@ from node.api.framework.services import AdmissionRules, RequestLimits, Services
 from node.base import lab_hints
 from node.base.config.agent import AgentConfig
 from node.base.host.accounts import account_of
-from node.base.host.mounts.volumes import HOMES, read_roots
+from node.base.host.mounts.volumes import read_roots
 from node.base.security.tokens import Claims
 from node.base.version import version
 from node.driver.recorded_homes import RecordedHomes
@@ -33,6 +33,7 @@ from node.operations.runner import Caller
 from node.peers.events.cluster import ClusterEvents
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.notice import Notice, NoticeKind
+from scheduler.model.spec.files import HOMES
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp

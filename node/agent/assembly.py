@@ -40,6 +40,7 @@ from node.base.config.agent import AgentConfig
 from node.base.errors import Busy, NodeError
 from node.base.host.device_watch import DeviceWatch
 from node.base.host.mounts.secret_files import SecretFiles
+from node.base.host.mounts.volumes import read_roots
 from node.base.security.job_secrets import JobSecrets
 from node.base.security.keys import ClusterKeys
 from node.base.security.secret_box import SecretBox
@@ -101,6 +102,7 @@ from node.store.suspensions import Suspensions
 from node.store.token_registry import TokenRegistry
 from node.version.local import LocalVersion
 from node.version.monitor import VersionMonitor
+from node.volumes.host_volumes import HostVolumes
 from node.volumes.instance_volumes import InstanceVolumes
 from node.volumes.quotas import VolumeQuotas
 from node.volumes.registry import VolumeRegistry
@@ -211,6 +213,7 @@ class Assembly:
         client = RegistryClient(allowed_registries, self._name)
         volumes = self._volumes(store, peers, events.local.emit)
         instance_volumes = InstanceVolumes(volumes)
+        host_volumes = self._host_volumes(events.local.emit)
         box = SecretBox(gossip.key_ring, STORED_SECRETS)
         return BaseParts(
             version=self.version,
@@ -235,9 +238,12 @@ class Assembly:
             operations=Operations(store, SecretBox(gossip.key_ring, OPERATIONS.name), peers.name, hosts.removed()),
             volumes=volumes,
             instance_volumes=instance_volumes,
+            host_volumes=host_volumes,
             volume_transfers=VolumeTransfers(volumes, peers),
             key_rotation=self._key_rotation(gossip.key_ring, peers, members),
-            grants=self._grants(gossip.key_ring, volumes, instance_volumes, mounts="volumes" in runtime.features),
+            grants=self._grants(
+                gossip.key_ring, volumes, instance_volumes, host_volumes, mounts="volumes" in runtime.features
+            ),
             new_work=self._new_work_check(record, reserve),
             backups=self._backups(record),
             protection=self._high_availability(local_etcd, gossip, peers, events.local.emit, hosts),
@@ -338,14 +344,25 @@ class Assembly:
             return None
         return KeyRotation(self._keys, ring, path, peers, members.alive)
 
+    def _host_volumes(self, emit: EventSink) -> HostVolumes:
+        roots = read_roots(self._config.files.volumes)
+        notify = (lambda _: None) if self._failover_host else emit  # The host's own agent reports its volumes.
+        return HostVolumes(self._name, roots, self._directory.host_volumes, notify)
+
     def _grants(
-        self, ring: KeyRing | None, volumes: UserVolumes, instance_volumes: InstanceVolumes, *, mounts: bool
+        self,
+        ring: KeyRing | None,
+        volumes: UserVolumes,
+        instance_volumes: InstanceVolumes,
+        host_volumes: HostVolumes,
+        *,
+        mounts: bool,
     ) -> Grants:
         allowances = read_allowances(
             self._config.files, self._config.security, self._directory.root, self._directory.user_volumes
         )
         if mounts:
-            allowances = allowances.without_unmappable_volumes()
+            allowances = allowances.without_unmappable_user_volumes()
         files = SecretFiles(self._directory.root / "secrets")
         return Grants(
             allowances=allowances,
@@ -354,6 +371,7 @@ class Assembly:
             use_volumes=volumes.prepare,
             volumes_mounted=volumes.mark_created,
             add_instance_volumes=instance_volumes.add,
+            require_host_volumes=host_volumes.require,
         )
 
     def _new_work_check(self, record: HomeRecord, reserve: SpaceReserve) -> NewWorkCheck:

@@ -329,6 +329,12 @@ class NodeContainers:
         step_s = self._config.resources.overcommit_step_s
         period_s = min(PERIOD_S, step_s / SAMPLES_PER_STEP_MIN)
         allowance_labels = cache(partial(base.grants.allowances.labels, runtime.features))
+
+        def volume_labels() -> dict[str, str]:
+            unavailable = frozenset(base.host_volumes.errors)
+            offered = allowance_labels(has_user_volume_quota=base.volumes.are_offered(), unavailable=unavailable)
+            return offered | base.host_volumes.labels()
+
         meter = UsageMeter(
             inventory=base.inventory,
             labels=labels,
@@ -336,7 +342,7 @@ class NodeContainers:
             containers=runtime.meter,
             check_fault=base.new_work.check,
             period_s=period_s,
-            dynamic_labels=lambda: allowance_labels(has_user_volume_quota=base.volumes.are_offered()),
+            dynamic_labels=volume_labels,
             startup_fault=startup_fault,
             has_all_cores=self._config.resources.cpu_milli is None,
         )

@@ -73,6 +73,11 @@ class DataDirectory:
         """The uncommitted reasons for stopping or freezing containers (node.driver.interventions)."""
 
     @property
+    def host_volumes(self) -> Path:
+        """The last known state of the host volumes (node.volumes.host_volumes)."""
+        return self.root / "host_volumes.json"
+
+    @property
     def was_used(self) -> bool:
         """Whether an agent has run in this directory. If so, a missing ledger means that the ledger was lost."""
         return self.boot.exists()

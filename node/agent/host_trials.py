@@ -23,6 +23,7 @@ from node.network.bridges import NetworkError
 from node.network.container_network import ContainerNetwork
 from node.network.local_networks import NetworkSettings
 from node.network.nftables import Nftables
+from node.volumes import host_volumes
 
 CLONE_NEWNET = 0x40000000
 
@@ -84,17 +85,18 @@ def _load_rules_in_new_namespace(settings: NetworkSettings) -> None:
 
 
 def try_volume(host: HostView, configured: Iterable[VolumeRoot] = ()) -> Finding:
-    """Check that user volumes and the configured ones can be mounted with a container's IDs."""
-    user_volumes = DataDirectory(Path(host.data_directory)).user_volumes
-    reasons = {root.name: root.unavailable_reason() or root.mapping_error() for root in configured}
+    """Check that user volumes and the configured ones can be mounted in containers."""
+    directory = DataDirectory(Path(host.data_directory))
+    record = host_volumes.read_record(directory.host_volumes)
+    reasons = {root.name: host_volumes.unavailable_reason(root, record) for root in configured}
     errors: list[str | None] = [f"{name}: {reason}" for name, reason in reasons.items() if reason]
     try:
-        errors.append(idmap_error(host.nearest_existing(str(user_volumes))))
+        errors.append(idmap_error(host.nearest_existing(str(directory.user_volumes))))
     except (MountError, OSError) as error:
         errors.append(str(error))
     state = "; ".join(filter(None, errors))
     meaning = "this node does not offer the volumes there, so their jobs need another node"
-    fix = "use an existing directory on ext4, xfs, btrfs or tmpfs (Linux 6.3), and a kernel with idmapped mounts"
+    fix = "mount or correct the host volumes, and keep the data directory on ext4, xfs, btrfs or tmpfs (Linux 6.3)"
     return finding(
         name="test volume",
         state=state or "mounts",

@@ -48,6 +48,7 @@ from node.store.stored_secrets import StoredSecrets
 from node.store.suspensions import Suspensions
 from node.store.token_registry import TokenRegistry
 from node.version.monitor import VersionMonitor
+from node.volumes.host_volumes import HostVolumes
 from node.volumes.instance_volumes import InstanceVolumes
 from node.volumes.transfers import VolumeTransfers
 from node.volumes.user_volumes import UserVolumes
@@ -79,6 +80,7 @@ class BaseParts:
     credentials: Credentials
     volumes: UserVolumes
     instance_volumes: InstanceVolumes
+    host_volumes: HostVolumes
     volume_transfers: VolumeTransfers
     operations: Operations
     key_rotation: KeyRotation | None

@@ -8,15 +8,18 @@ from itertools import chain
 from msgspec.structs import replace
 
 from node.base.errors import InvalidValue
-from node.base.host.mounts.volumes import NAME, UNAVAILABLE_LABEL
+from node.base.host.mounts.volumes import NAME
 from scheduler.model.job import JobSpec
-from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Volume
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, UNAVAILABLE_LABEL, Volume
 from scheduler.scheduler import Scheduler
 
 
 def resolve_names(machine: Scheduler, spec: JobSpec) -> JobSpec:
-    """Return `spec` with the volumes that no operator defined rewritten as user volumes. May raise InvalidValue."""
-    offered = set(chain.from_iterable(_offers(machine).values()))
+    """Return `spec` with the volumes that no operator defined rewritten as user volumes. May raise InvalidValue.
+
+    A host volume that is unavailable keeps its name, so that its tasks wait for it.
+    """
+    offered = set(chain(*_offers(machine).values(), *_offers(machine, UNAVAILABLE_LABEL).values()))
     if PERSONAL_VOLUMES_ROOT not in offered or all(volume.name in offered for volume in spec.files.volumes):
         return spec
     project = spec.project
@@ -35,15 +38,14 @@ def ambiguous_names(machine: Scheduler, spec: JobSpec, has_user_volume: Callable
         name = volume.name
         own_name = _user_volume_name(volume, spec.project)
         own_path = f"{PERSONAL_VOLUMES_ROOT}/{own_name}"
-        if resolved.name != PERSONAL_VOLUMES_ROOT and has_user_volume(own_name):
+        unavailable = [node for node, names in _offers(machine, UNAVAILABLE_LABEL).items() if name in names]
+        if unavailable and not any(name in names for names in _offers(machine).values()):
+            yield (
+                f"the host volume {name} is unavailable on {min(unavailable)}, and tasks wait for it. Ask an operator "
+                f"to run `fofoca node check` there. To mount your own volume with that name, write {own_path}"
+            )
+        elif resolved.name != PERSONAL_VOLUMES_ROOT and has_user_volume(own_name):
             yield f"{name} refers to a host volume. To mount your own volume with that name, write {own_path}"
-        elif resolved != volume:
-            nodes = [node for node, names in _offers(machine, UNAVAILABLE_LABEL).items() if name in names]
-            if nodes:
-                yield (
-                    f"the host volume {name} is unavailable on {min(nodes)}, so {name} refers to your own volume. "
-                    f"Ask an operator to run `fofoca node check` there, or write {own_path}"
-                )
 
 
 def _offers(machine: Scheduler, label: str = "volumes") -> dict[str, set[str]]:

@@ -25,7 +25,7 @@ from scheduler.model.task_range import occupancy_s
 from scheduler.placement import addresses
 from scheduler.placement.affinity import RUNNING_TAGS, affinity_constraints
 from scheduler.placement.fit import first_unmet, has_headroom, shortage
-from scheduler.placement.requirements import describe_missing, requirements
+from scheduler.placement.requirements import describe_unmet, requirements
 from scheduler.placement.site_room import LOAD_MAX, expected_load
 from scheduler.settings.imposed_constraints import named_exclusions
 
@@ -92,9 +92,10 @@ class Admission(NodePart):
             return self._reporter.disabled_reason, 0, 0
         affinity = affinity_constraints(request.spec, request.job)
         constraints = (*requirements(request.spec), *affinity)
-        constraint = first_unmet(constraints, self._labels(running_tags=bool(affinity)))
+        labels = self._labels(running_tags=bool(affinity))
+        constraint = first_unmet(constraints, labels)
         if constraint is not None:
-            cause = describe_missing(constraint)
+            cause = describe_unmet(constraint, labels)
             return named_exclusions(request.spec).get(cause, cause), 0, 0
         reservation_refusal = self._job_policy.refusal(request.spec, self._me, fx.now)
         if reservation_refusal is not None:

@@ -6,6 +6,7 @@ the report are published under a separate key. Capabilities are moved out first,
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import NamedTuple
 
 import msgspec
@@ -15,9 +16,7 @@ from scheduler.model.gossip import REPORT_BYTES_MAX, Labels, encode_gossip
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.placement.affinity import digest_tags
-from scheduler.placement.requirements import (
-    is_capability_label,
-)
+from scheduler.placement.requirements import is_capability_label, is_volume_state_label
 
 SPARE_BYTES = 200
 """Bytes reserved for fields that grow later: larger numbers, the clock and the node's current fault."""
@@ -34,7 +33,22 @@ class LabelSplit(NamedTuple):
 
 
 def split_labels(report: Report) -> LabelSplit:
-    """Split a report's labels so that the report fits in a packet. Raises InvalidSpec if they are too large."""
+    """Split a report's labels so that the report fits in a packet. Raises InvalidSpec if they are too large.
+
+    The state of a host volume can change at any time, which must not stop the agent. Its labels are therefore omitted
+    if necessary, the longest first. The node still refuses the tasks that they would have kept away.
+    """
+    published = report
+    optional = (label for label in report.labels if is_volume_state_label(label[0]))
+    for longest in sorted(optional, key=lambda label: -len("".join(label))):
+        with suppress(InvalidSpec):
+            return _split(published)._replace(labels=report.labels)
+        others = tuple(label for label in published.labels if label != longest)
+        published = msgspec.structs.replace(published, labels=others)
+    return _split(published)._replace(labels=report.labels)
+
+
+def _split(report: Report) -> LabelSplit:
     # The load is part of SPARE_BYTES. Counting it twice would stop an agent from restarting while tasks are running.
     idle = msgspec.structs.replace(report, committed=Resources(), used=Resources(), containers=0, spare=None)
     bare = msgspec.structs.replace(idle, ends=(), tiers=(), trouble="", failing=None, sites=None)

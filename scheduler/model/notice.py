@@ -65,6 +65,9 @@ class NoticeKind(enum.StrEnum):
     SCHEDULE_REMOVED = "schedule.removed"
     VOLUME_RENAMED = "volume.renamed"  # Moved aside, as another volume has its name.
     VOLUME_MISSING = "volume.missing"  # its directory is absent from its node
+    VOLUME_UNAVAILABLE = "volume.unavailable"  # A node cannot provide a host volume.
+    VOLUME_UNSHARED = "volume.unshared"  # A node's `homes` differs from that of other nodes.
+    VOLUME_AVAILABLE = "volume.available"
     BACKUP_DAMAGED = "backup.damaged"  # A verification found damage, which it may have repaired.
     SETTING_CHANGED = "setting.changed"
     SETTING_REMOVED = "setting.removed"

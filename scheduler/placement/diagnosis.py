@@ -18,7 +18,7 @@ from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import Shortage, first_unmet, fits, shortages
 from scheduler.placement.memory_need import peak_in, required_free
 from scheduler.placement.node import Node
-from scheduler.placement.requirements import FAILOVER_LABEL, describe_missing
+from scheduler.placement.requirements import FAILOVER_LABEL, describe_unmet
 from scheduler.placement.topology import rule_in
 
 CACHE_MAX = 1000
@@ -137,7 +137,7 @@ class Diagnosis:
         if not node.is_plannable and not is_excluded_while_off:
             self._disable(node, *_unavailability(node))
         elif constraint is not None:
-            text = describe_missing(constraint)
+            text = describe_unmet(constraint, node.labels)
             self.excluded[text] = self.excluded.get(text, 0) + 1
         elif node.name in self._reserved:
             self._disable(node, RESERVED, self._reserved[node.name])

@@ -15,8 +15,9 @@ from scheduler.model.job import Constraint, JobSpec, Operator, format_constraint
 from scheduler.model.options import OPTIONS
 from scheduler.model.report import RANGES, Report
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
+from scheduler.model.site import SITE_VARIABLE
 from scheduler.model.spec import files, health, networking, security, user
-from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
+from scheduler.model.spec.files import HOMES, PERSONAL_VOLUMES_ROOT, UNAVAILABLE_LABEL
 from scheduler.model.spec.limits import UNLIMITED, Limits, parse_cpu_list
 from scheduler.model.volume_jobs import pinned_volumes
 from scheduler.placement import affinity
@@ -60,6 +61,12 @@ FAILOVER_LABEL = "stand-in"
 
 Its value is the node that the agent runs on.
 """
+VOLUME_STATE = "volume:"
+"""The prefix of the labels that describe the state of a host volume, as in `volume:NAME:error`."""
+HOMES_DIFFER = "homes-unshared"
+"""The label of a node whose `homes` is not the directory that the other nodes use."""
+HOMES_DIFFERENCE = f"{VOLUME_STATE}{HOMES}:difference"
+"""The label with the reason for HOMES_DIFFER."""
 CORE = "core"
 MEMORY_NODE = "memory-node"
 """The names of the maximums for a node's highest core number and highest NUMA node number."""
@@ -108,7 +115,22 @@ MISSING_GRANTS = {
 def is_capability_label(label: str) -> bool:
     """Return whether a label advertises a node's features, as opposed to being set by an operator for placement."""
     feature_labels = (LIMITS, DISKS, DEVICES, RANGES, CPU_BINDING, PULLS, IMAGES, SERVICES, *MISSING_GRANTS)
-    return label in feature_labels or label.startswith(MAXIMUM)
+    return label in feature_labels or label.startswith((MAXIMUM, VOLUME_STATE))
+
+
+def is_volume_state_label(label: str) -> bool:
+    return label in (UNAVAILABLE_LABEL, HOMES_DIFFER) or label.startswith(VOLUME_STATE)
+
+
+def volume_error_label(name: str) -> str:
+    """Return the label that has the reason why a node cannot provide a host volume."""
+    return f"{VOLUME_STATE}{name}:error"
+
+
+def needs_shared_homes(spec: JobSpec) -> bool:
+    """Return whether a spec is that of a site or its periodic command, and has a home directory."""
+    has_home = any(volume.name == HOMES for volume in spec.files.volumes)
+    return has_home and any(name == SITE_VARIABLE for name, _ in spec.env)
 
 
 def failover_host(report: Report | None) -> str:
@@ -163,6 +185,7 @@ def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
         *_limit_constraints(spec.limits),
         *feature_constraints,
         *maximum_constraints,
+        *((_SHARES_HOMES,) if needs_shared_homes(spec) else ()),
         *affinity_rules,
     )
 
@@ -177,6 +200,7 @@ def with_exclusive_cores(request: Resources, limits: Limits) -> Resources:
     return Resources(request.cpu_milli, request.memory_bytes, tuple(sorted(extra.items())))
 
 
+_SHARES_HOMES = Constraint(HOMES_DIFFER, Operator.ABSENT, ())
 _SCRIPTS = Constraint(user.HOST, Operator.HAS, (user.SCRIPTS,))
 _ANY_SCRIPTS = Constraint(
     user.HOST, Operator.HAS, (user.SCRIPTS,), others=(Constraint(user.HOST, Operator.HAS, (user.PLAIN_SCRIPTS,)),)
@@ -229,6 +253,18 @@ def _describe_missing_grant(label: str, value: str) -> str:
         text += " (to create it, submit again after `fofoca settings set volumes/all size_max=100G`,"
         text += " or add :ro if it is a read-only host volume)"
     return text
+
+
+def describe_unmet(constraint: Constraint, labels: Mapping[str, str]) -> str:
+    """Like `describe_missing`, but prefer the reason that the node with these labels reports."""
+    advice = "see `fofoca events --kind volume`"
+    if constraint == _SHARES_HOMES:
+        return f"the volume {HOMES} is not shared: {labels.get(HOMES_DIFFERENCE, advice)}"
+    if constraint.operator is Operator.HAS and constraint.label in ("volumes", "volumes-writable"):
+        (name,) = constraint.values
+        if name in labels.get(UNAVAILABLE_LABEL, "").split(","):
+            return f"the volume {name} is unavailable: {labels.get(volume_error_label(name), advice)}"
+    return describe_missing(constraint)
 
 
 def describe_missing(constraint: Constraint) -> str:

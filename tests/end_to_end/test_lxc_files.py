@@ -233,7 +233,9 @@ async def test_secrets_are_readable_only_by_their_user_and_not_on_disk(inside: C
     homes.parent.chmod(0o711)
     store = SecretFiles(homes.parent / "secrets")
     try:
-        directory = store.write("1.1.1", {"key": b"hunter2", "other": b"x"}, {"key": BASE, "other": BASE + 1000}, BASE)
+        directory = store.write(
+            "1.1.1", {"key": b"hunter2", "other": b"x"}, {"key": BASE, "other": BASE + 1000}, (BASE, BASE)
+        )
         line = "ls -ln /run/secrets; grep secrets /proc/mounts; echo x > /run/secrets/key; rm -f /run/secrets/key"
         _, output = await inside.run(f"{line}; cat /run/secrets/key", files=FileMounts(secrets=directory))
         listed = {line.split()[-1]: line.split() for line in output.splitlines() if line.startswith("-")}
@@ -257,7 +259,7 @@ async def test_config_files_are_mounted_read_only_at_their_targets(inside: Conta
     try:
         contents = {"0": b"said by 0\n", "1": b"#!/bin/sh\necho said by 1\n"}
         modes = {"0": 0o444, "1": 0o555}
-        directory = store.write("1.1.1+configs", contents, dict.fromkeys(contents, BASE), BASE, modes)
+        directory = store.write("1.1.1+configs", contents, dict.fromkeys(contents, BASE), (BASE, BASE), modes)
         configs = (HostFile(directory / "0", "/etc/passwd"), HostFile(directory / "1", "/new/folder/run"))
         line = "cat /etc/passwd; /new/folder/run; (echo x >/etc/passwd) || rm /etc/passwd || chmod 777 /new/folder/run"
         exit_status, output = await inside.run(f"{line} || ls /run/secrets", files=FileMounts(configs=configs))
@@ -327,7 +329,7 @@ async def test_config_file_is_added_to_image_and_tmpfs_directories(inside: Conta
     homes.parent.chmod(0o711)
     store = SecretFiles(homes.parent / "secrets")
     try:
-        directory = store.write("1.1.1+configs", {"0": b"given "}, {"0": BASE}, BASE, {"0": 0o444})
+        directory = store.write("1.1.1+configs", {"0": b"given "}, {"0": BASE}, (BASE, BASE), {"0": 0o444})
         targets = ("/srv/new", "/tmp/new", "/tmp/a/new")
         files = FileMounts(configs=tuple(HostFile(directory / "0", target) for target in targets))
         exit_status, output = await inside.run(

@@ -10,9 +10,9 @@ from collections.abc import Collection
 
 from node.api.framework.services import Services
 from node.base.errors import InvalidValue
-from node.base.host.mounts.volumes import HOMES, SHARED_HOMES
+from node.base.host.mounts.volumes import SHARED_HOMES
 from scheduler.model.job import JobSpec
-from scheduler.model.spec.files import Volume
+from scheduler.model.spec.files import HOMES, Volume
 
 
 def check_home_directories(

@@ -363,6 +363,7 @@ class FilesSection(
         "Without either option, all users can access all directories, except that a path below `homes` must contain "
         "the user's name. `owners=ana+bob` restricts the root to those users. "
         "`ids=FIRST[-LAST]` sets the ids on disk that appear as 0, 1, ... in containers (default 0-65535). "
+        "`local` declares that the directory is not shared, and disables the checks for a share that is not mounted. "
         "The name `own` is reserved for user volumes.",
         trade_off="With `rw` and id 0 on disk, containers can create setuid-root files. "
         "Such a root is offered only if it is closed to local users (mode 0700) or mounted nosuid.",

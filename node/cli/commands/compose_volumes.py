@@ -38,6 +38,7 @@ def locate(named: Iterable[str], project: str, owner: str | None) -> dict[str, t
     for node in nodes:
         labels = node.get("labels") or {}
         offered.update(labels.get("volumes", "").split(","))
+        offered.update(labels.get("volumes-unavailable", "").split(","))
     offered.discard(OWN)
     locations = {}
     for key, _, text in declared:

@@ -22,7 +22,6 @@ import trio
 from fofoca.sync_manifest import MANIFEST
 from node.base import logs
 from node.base.errors import NodeError
-from node.base.host.user_ranges import HOST_SUFFIX
 from node.containers.allocations.container_spec import (
     NoCommand,
     allocation_of,
@@ -34,6 +33,7 @@ from node.containers.allocations.container_spec import (
 from node.containers.allocations.faults import EXPECTED_ERRORS, is_node_fault
 from node.containers.allocations.freezer import Freezer
 from node.containers.allocations.hooks import NodeHooks
+from node.containers.allocations.host_ids import user_base, volume_owner
 from node.containers.allocations.monitoring.conditions import Conditions
 from node.containers.allocations.monitoring.health import LOOPBACK, HealthChecker
 from node.containers.allocations.ranges.range_runner import RangeRunner
@@ -53,7 +53,6 @@ from scheduler.model.condition import AWAITING_GANG, HealthState
 from scheduler.model.events import ContainerEnded, ContainerEvent, ContainerStarted, ContainerUpdated
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.health import Health
-from scheduler.model.spec.user import HOST_IMAGE
 from scheduler.model.task import NO_ENDPOINT, Allocation, AllocationId, Result
 
 log = logs.get("allocations")
@@ -358,11 +357,12 @@ class AllocationRunner:
         allocation = live.allocation
         host_user = allocation.spec.user
         uid, gid = _command_ids(allocation.spec, image)
-        base = 0 if host_user else await self._user_base(allocation)
+        base = 0 if host_user else await user_base(self._services, allocation)
+        host_ids = await volume_owner(self._services, allocation) or (base + uid, base + gid)
         live.fetching = trio.CancelScope()
         with live.fetching:
             if live.stop_grace_s is None:
-                await self._services.work.fill(allocation, (uid, gid), (base + uid, base + gid))
+                await self._services.work.fill(allocation, (uid, gid), host_ids, root_uid=base if uid else host_ids[0])
 
     def _last_lines(self, name: str) -> str:
         try:
@@ -573,9 +573,11 @@ class AllocationRunner:
             node=services.node,
             offered=services.offered,
             image=image,
-            user_base=await self._user_base(allocation),
+            user_base=await user_base(services, allocation),
             cluster=services.cluster,
         )
+        if owner_ids := await volume_owner(services, allocation):
+            spec = replace(spec, volume_owner=owner_ids)
         spec = await services.host.add(spec, allocation)
         spec = services.limiter.announce_cores(spec, allocation.spec)
         spec = await services.grants.add(spec, allocation, services.runtime.name, services.runtime.features)
@@ -584,21 +586,6 @@ class AllocationRunner:
         spec = await services.limiter.add(spec, allocation.spec.limits)
         spec = without_unsupported(spec, services.runtime.features)
         return await services.host.isolate(spec, allocation, services.devices.assignable())
-
-    async def _user_base(self, allocation: Allocation) -> int:
-        """Return the first host id for a container, from its owner's range.
-
-        A container on the host's file system uses a separate range. The host's files appear in it as owned by its root
-        user, so user code must never run as that root, as it does in the owner's other containers.
-        """
-        ranges = self._services.ranges
-        spec = allocation.spec
-        if spec.user is not None:
-            await ranges.reserve((spec.user.uid, spec.user.gid, *spec.user.groups))
-        owner_base = await ranges.base(allocation.owner)
-        if spec.image != HOST_IMAGE:
-            return owner_base
-        return await ranges.base(allocation.owner + HOST_SUFFIX)
 
     async def _start(self, live: _LiveContainer, spec: ContainerSpec) -> None:
         runtime = self._services.runtime

@@ -66,10 +66,13 @@ class WorkDirectories:
         self._layers: dict[str, tuple[Path, ...]] = {}
         self._contents: dict[str, list[VolumeMount]] = {}
 
-    async def fill(self, allocation: Allocation, ids: tuple[int, int], host_ids: tuple[int, int]) -> None:
+    async def fill(
+        self, allocation: Allocation, ids: tuple[int, int], host_ids: tuple[int, int], root_uid: int
+    ) -> None:
         """Create a task's work directory with its uploads and inputs. Raises NodeError, MountError or OSError.
 
-        `ids` is the task's (uid, gid) in its container, and `host_ids` is the same user on the host.
+        `ids` is the task's (uid, gid) in its container, and `host_ids` is the same user on the host. `root_uid` is
+        the host uid of the container's root.
         """
         requested = allocation.spec.files
         name = str(allocation.id)
@@ -82,9 +85,7 @@ class WorkDirectories:
         self._root.mkdir(mode=0o700, exist_ok=True)
         is_unmapped = self._mounted and await trio.to_thread.run_sync(idmap_error, self._root) is not None
         if requested.contents:
-            container_uid, _ = ids
-            host_uid, _ = host_ids
-            root_id = host_uid - container_uid if is_unmapped else 0
+            root_id = root_uid if is_unmapped else 0
             self._contents[name] = [
                 await self._content_mount(name, owner, content, root_id) for content in requested.contents
             ]

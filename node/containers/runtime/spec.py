@@ -192,6 +192,8 @@ class ContainerSpec:
     """
     user_base: int = 0
     """The first of the 65536 host ids of the user namespace. 0 means no user namespace."""
+    volume_owner: tuple[int, int] | None = None
+    """The host uid and gid of `user`, if it needs ids outside that range for a volume that cannot be idmapped."""
     memory_bytes: int = 0
     """The hard memory limit, excluding swap. 0 means unlimited."""
     cpu_milli: int = 0
@@ -276,7 +278,15 @@ class ContainerSpec:
         """
         session = self.session
         users, groups = ((session.uid,), (session.gid, *session.groups)) if session is not None else ((), ())
-        return range_mapping(self.user_base, USER_RANGE, users, groups)
+        mapping = range_mapping(self.user_base, USER_RANGE, users, groups)
+        return mapping if self.volume_owner is None else mapping.with_host_ids(self.user, self.volume_owner)
+
+    @property
+    def root_host_ids(self) -> tuple[int, int]:
+        """The host uid and gid of the container's root, which owns the files that the node creates for it."""
+        if self.volume_owner is None:
+            return self.user_base, self.user_base
+        return self.ids.host_user(0), self.ids.host_group(0)
 
     @property
     def command_ids(self) -> tuple[int, int]:

@@ -19,6 +19,10 @@ from scheduler.model.spec.transfers import Input
 
 VOLUME_UNAVAILABLE = "volume unavailable"
 """The prefix of the error of an attempt whose node cannot provide one of the owner's volumes."""
+UNAVAILABLE_LABEL = "volumes-unavailable"
+"""The node label that lists the configured host volumes that the node cannot offer."""
+HOMES = "homes"
+"""The name of the host volume that holds the home directories of sites' users."""
 PERSONAL_VOLUMES_ROOT = "own"
 """The name of the volume that contains the users' personal volumes, each as a directory."""
 BUILD_CACHE_VOLUME = "build-cache"

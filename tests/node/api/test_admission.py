@@ -13,7 +13,7 @@ from node.api.app import ROUTES
 from node.api.jobs import admission, admission_checks
 from node.api.jobs.admission import Work, admit
 from node.base.errors import InvalidValue
-from node.base.host.mounts.volumes import HOMES, SHARED_HOMES
+from node.base.host.mounts.volumes import SHARED_HOMES
 from node.base.security.tokens import Principal, Role
 from scheduler.core.clock import WallClock
 from scheduler.model.cluster_version import ActiveVersion, VersionTooLow
@@ -21,7 +21,7 @@ from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import Constraint, JobSpec, Operator
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition
-from scheduler.model.spec.files import Files, Volume
+from scheduler.model.spec.files import HOMES, Files, Volume
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.spec.user import HostUser
 from scheduler.settings.job_policy import JobPolicy

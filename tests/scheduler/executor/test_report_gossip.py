@@ -167,6 +167,14 @@ def test_space_for_labels_does_not_depend_on_running_tasks():
     assert split_labels(busy) == split_labels(idle)
 
 
+def test_state_of_host_volumes_never_exceeds_the_space_for_labels():
+    flag, reason = ("homes-unshared", ""), ("volume:data:error", "x" * 600)
+    labels = (*OPERATOR_LABELS, ("services", "x" * 400), flag, reason)
+    split = split_labels(Report("n1", 1, 5, 20, CAPACITY, CAPACITY, labels=labels))
+    assert split.labels == labels
+    assert {*split.inline, *split.overflow} == set(labels) - {reason}
+
+
 def test_labels_from_earlier_boot_are_ignored():
     other = GossipingNode(8)
     other.handle(GossipReceived("n1", "labels", encode_gossip(OverflowLabels(4, (("services", "instances"),)))))

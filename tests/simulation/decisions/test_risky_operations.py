@@ -284,7 +284,7 @@ def test_name_of_both_a_host_volume_and_a_user_volume_gives_a_warning(shell: She
     assert not warnings("own/absent")
     for name in roots:
         options = "--plan", "--image", "busybox", "--volume", f"{name}:/d:ro"
-        assert f"write own/{name}" in shell.ok("service", "deploy", name, *options, "--", "sleep", "1000").err
+        assert f"write own/{name}" in shell("service", "deploy", name, *options, "--", "sleep", "1000").err
 
 
 @with_shell

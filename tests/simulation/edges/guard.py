@@ -16,6 +16,8 @@ FORBIDDEN = frozenset({
 })  # fmt: skip
 FILE_EVENTS = frozenset({"open", "os.rename", "os.remove", "os.rmdir", "os.mkdir", "os.truncate", "os.utime"})
 WATCHED = FORBIDDEN | FILE_EVENTS
+SHARED_DIRECTORIES: tuple[str, ...] = ()
+"""The directories outside the hosts' disks that agents may write to. A test sets them to simulate a file server."""
 
 
 class MissingSubstitute(RuntimeError):
@@ -44,7 +46,7 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
         return
     name = os.fsdecode(arguments[0])
     if not name.startswith(str(disk.root)):
-        if name.startswith("/") and not name.startswith(("/proc/self/fd/", os.devnull)):
+        if name.startswith("/") and not name.startswith(("/proc/self/fd/", os.devnull, *SHARED_DIRECTORIES)):
             raise MissingSubstitute(event, arguments)
         return
     path = Path(name)

@@ -30,6 +30,7 @@ __all__ = [
     "IdMaps",
     "IdmappedMounts",
     "MountError",
+    "can_idmap",
     "idmap_error",
     "is_mounted",
     "range_mapping",
@@ -71,6 +72,13 @@ class IdMapping(msgspec.Struct, frozen=True):
     def on_disk(self, first_id: int, count: int) -> IdMapping:
         """Return the mapping for a disk that stores the ids 0, 1, ... as `count` ids starting at `first_id`."""
         return IdMapping(_shift_on_disk(self.users, first_id, count), _shift_on_disk(self.groups, first_id, count))
+
+    def with_host_ids(self, ids: tuple[int, int], host_ids: tuple[int, int]) -> IdMapping:
+        """Return a mapping in which the (uid, gid) `ids` has other ids on the host."""
+        uid, gid = ids
+        host_uid, host_gid = host_ids
+        users = (*_without(self.users, uid), IdMap(uid, host_uid, 1))
+        return IdMapping(users, (*_without(self.groups, gid), IdMap(gid, host_gid, 1)))
 
     def renumbered(self, ids: tuple[int, int], stored: tuple[int, int]) -> IdMapping:
         """Return the mapping for a disk that stores the (uid, gid) `ids` as `stored`."""
@@ -276,11 +284,17 @@ def idmap_error(directory: Path) -> str | None:
 
     The first call for a directory blocks for a few milliseconds. Raises OSError or MountError if it cannot try.
     """
-    return _idmap_error(directory.stat().st_dev, directory)
+    # The device number of a file system without a disk is reused after it is unmounted.
+    return _idmap_error((directory.stat().st_dev, os.statvfs(directory).f_fsid), directory)
+
+
+def can_idmap(descriptor: int) -> bool:
+    """Return whether the file system of an open directory or file can be idmapped. Raises OSError or MountError."""
+    return idmap_error(Path(f"/proc/self/fd/{descriptor}")) is None
 
 
 @lru_cache(maxsize=CACHE_SIZE_MAX)
-def _idmap_error(_device: int, directory: Path) -> str | None:
+def _idmap_error(_file_system: tuple[int, int], directory: Path) -> str | None:
     with closing_fd(_user_namespace(range_mapping(NOBODY, 1))) as namespace:
         try:
             mount_calls.require_idmap(directory, namespace)

@@ -22,7 +22,7 @@ class MountPointError(HostError):
     """A mount point cannot be created, because its path already has a different type of file."""
 
 
-def make_mount_points(layer: Path, images: Sequence[Path], targets: Iterable[str], owner: int) -> None:
+def make_mount_points(layer: Path, images: Sequence[Path], targets: Iterable[str], owner: tuple[int, int]) -> None:
     """Create each target directory in `layer`, unless an image already has it.
 
     Targets are absolute paths in the container. `images` lists the id-mapped image directories on the host, topmost
@@ -32,7 +32,7 @@ def make_mount_points(layer: Path, images: Sequence[Path], targets: Iterable[str
         _make_directory(layer, images, target, owner)
 
 
-def make_world_writable(layer: Path, images: Sequence[Path], target: str, owner: int) -> None:
+def make_world_writable(layer: Path, images: Sequence[Path], target: str, owner: tuple[int, int]) -> None:
     """Give a top-level directory the mode 1777 in the layer, unless it already has that mode in the container.
 
     Raises MountPointError, OSError.
@@ -44,7 +44,9 @@ def make_world_writable(layer: Path, images: Sequence[Path], target: str, owner:
         (layer / name).chmod(WORLD_WRITABLE)
 
 
-def make_file_points(layer: Path, images: Sequence[Path], mounts: Iterable[tuple[Path, str]], owner: int) -> None:
+def make_file_points(
+    layer: Path, images: Sequence[Path], mounts: Iterable[tuple[Path, str]], owner: tuple[int, int]
+) -> None:
     """Create a missing mount point for each (host path, target) pair.
 
     The mount point is a directory if the host path is a directory, and otherwise an empty file. Raises MountPointError
@@ -61,12 +63,14 @@ def make_file_points(layer: Path, images: Sequence[Path], mounts: Iterable[tuple
         if status is None:
             _make_directory(layer, images, directory, owner, force=True)
             point.touch(0o644, exist_ok=False)
-            os.chown(point, owner, owner)
+            os.chown(point, *owner)
         elif not stat.S_ISREG(status.st_mode):
             raise MountPointError(f"Cannot mount a file at {target}: in the image, that path is not a regular file.")
 
 
-def _make_directory(layer: Path, images: Sequence[Path], target: str, owner: int, *, force: bool = False) -> None:
+def _make_directory(
+    layer: Path, images: Sequence[Path], target: str, owner: tuple[int, int], *, force: bool = False
+) -> None:
     """Create a directory and its parents in `layer`.
 
     If `force` is true, it is created even if an image has it. The image's files in it remain visible.
@@ -84,7 +88,9 @@ def _make_directory(layer: Path, images: Sequence[Path], target: str, owner: int
         _make(layer, chain, in_images, owner)
 
 
-def _make(layer: Path, chain: Sequence[str], in_images: Sequence[os.stat_result | None], owner: int) -> None:
+def _make(
+    layer: Path, chain: Sequence[str], in_images: Sequence[os.stat_result | None], owner: tuple[int, int]
+) -> None:
     for path, status in zip(chain, in_images, strict=True):
         directory = layer / path
         if directory.exists():
@@ -94,7 +100,7 @@ def _make(layer: Path, chain: Sequence[str], in_images: Sequence[os.stat_result 
         if status:
             os.chown(directory, status.st_uid, status.st_gid)
         else:
-            os.chown(directory, owner, owner)
+            os.chown(directory, *owner)
 
 
 def _lstat_in_images(images: Sequence[Path], path: str) -> os.stat_result | None:

@@ -29,7 +29,7 @@ class SecretFiles:
         container: str,
         contents: Mapping[str, bytes],
         owners: Mapping[str, int],
-        first_id: int,
+        root_ids: tuple[int, int],
         modes: Mapping[str, int] = _NO_MODES,
         groups: Mapping[str, int] = _NO_MODES,
     ) -> Path:
@@ -42,7 +42,7 @@ class SecretFiles:
         directory = self._directory / container
         directory.mkdir(mode=0o755)
         directory.chmod(0o755)  # override the umask
-        os.chown(directory, first_id, first_id)
+        os.chown(directory, *root_ids)
         for name, content in contents.items():
             flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
             with closing_fd(os.open(directory / name, flags, MODE)) as descriptor:

@@ -24,7 +24,7 @@ from typing import BinaryIO
 from node.base.host.durable_file import closing_fd
 from node.base.host.mounts import mount_calls
 from node.base.host.mounts.host_files import WRITABLE, HostMounts, attach_tree
-from node.base.host.mounts.idmap import IdMapping, IdMaps, MountError
+from node.base.host.mounts.idmap import IdMapping, IdMaps, MountError, can_idmap
 from node.base.host.mounts.mount_points import make_mount_points
 from node.base.host.mounts.volumes import VolumeRoot, open_directory, open_file
 from node.base.host.selinux import in_own_domain
@@ -54,12 +54,13 @@ class StagedMounts:
         owner: str,
         directory: str,
         writable: bool,
-        ids: IdMapping | None,
+        ids: IdMapping,
         owner_ids: tuple[int, int] = (0, 0),
     ) -> Path:
-        """Mount a volume directory with the mapping `ids`. Raises VolumeError or MountError."""
+        """Mount a volume directory with the mapping `ids`, if it supports one. Raises VolumeError or MountError."""
         with closing_fd(open_directory(root, owner, directory, owner_ids)) as descriptor:
-            return self._attach_volume(descriptor, root, self._new_mount_point(container), writable, ids)
+            mapping = ids if can_idmap(descriptor) else None
+            return self._attach_volume(descriptor, root, self._new_mount_point(container), writable, mapping)
 
     def root_volume(self, container: str, root: VolumeRoot, owner: str, directory: str, ids: IdMapping) -> Path:
         """Mount a volume that holds an overlay's writable layer. Raises VolumeError or MountError.
@@ -73,11 +74,12 @@ class StagedMounts:
             )
 
     def volume_file(
-        self, container: str, root: VolumeRoot, owner: str, path: str, writable: bool, ids: IdMapping | None
+        self, container: str, root: VolumeRoot, owner: str, path: str, writable: bool, ids: IdMapping
     ) -> Path:
-        """Mount a single file of a volume with the mapping `ids`. Raises VolumeError or MountError."""
+        """Mount a single file of a volume like `volume`. Raises VolumeError or MountError."""
         with closing_fd(open_file(root, owner, path)) as descriptor:
-            return self._attach_volume(descriptor, root, self._new_mount_point(container, is_file=True), writable, ids)
+            mount_point = self._new_mount_point(container, is_file=True)
+            return self._attach_volume(descriptor, root, mount_point, writable, ids if can_idmap(descriptor) else None)
 
     def _attach_volume(
         self,
@@ -101,7 +103,7 @@ class StagedMounts:
         container: str,
         size_bytes: int,
         lower: Sequence[Path],
-        owner: int,
+        owner: tuple[int, int],
         directories: Sequence[str],
         options: str = "",
     ) -> Path:
@@ -115,7 +117,7 @@ class StagedMounts:
         work = mount_point / "work"
         work.mkdir()
         upper.mkdir()
-        os.chown(upper, owner, owner)
+        os.chown(upper, *owner)
         upper.chmod(0o1777)
         make_mount_points(upper, lower, directories, owner)
         if not lower:

@@ -11,8 +11,9 @@ import errno
 import os
 import re
 import stat
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
+from functools import partial
 from pathlib import Path
 
 import msgspec
@@ -21,9 +22,10 @@ from node.base.errors import InvalidConfig
 from node.base.host.durable_file import closing_fd
 from node.base.host.errors import HostError
 from node.base.host.mounts import remote_mounts
+from node.base.host.mounts.acting_as import Ids, acting_as, as_owner_if_denied, open_private
 from node.base.host.mounts.idmap import IdMapping, MountError, idmap_error
-from node.base.host.mounts.mount_calls import mount_types, open_beneath
-from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
+from node.base.host.mounts.mount_calls import mount_types
+from scheduler.model.spec.files import HOMES, PERSONAL_VOLUMES_ROOT
 
 NAME = re.compile(r"[a-z0-9]([a-z0-9_-]{0,30}[a-z0-9])?")
 IDS = re.compile(r"(\d{1,10})(?:-(\d{1,10}))?", re.ASCII)
@@ -32,10 +34,6 @@ IDS_MAX = 65_536
 LARGE_ID_ON_DISK = 65_533
 """The id under which a volume of container ids stores the files of a host user whose uid or gid exceeds 16 bits."""
 PARTS_MAX = 16
-UNAVAILABLE_LABEL = "volumes-unavailable"
-"""The node label that lists the configured roots that the node cannot offer."""
-HOMES = "homes"
-"""The name of the root that holds the home directories of sites' users."""
 SHARED_HOMES = f"{HOMES}:shared"
 """A marker that a node advertises with its volume names if HOMES is not partitioned by owner.
 
@@ -43,7 +41,7 @@ No volume can have this name.
 """
 EXPECTED = (
     "Use PATH[:OPTION,...] with an absolute path. The options are rw, create, by-owner, owner-at=N, "
-    "owners=NAME+NAME and ids=FIRST[-LAST]."
+    "owners=NAME+NAME, ids=FIRST[-LAST] and local."
 )
 
 
@@ -68,6 +66,8 @@ class VolumeRoot(msgspec.Struct, frozen=True):
     """The position (starting at 1) of the path component that names a directory's owner, or 0 if there is none."""
     shares_root_limit: bool = False
     """Whether writes count towards the size limit of the container's root file system, as for a work directory."""
+    is_local: bool = False
+    """Whether the operator has declared that the directory is not shared with other hosts."""
 
     @property
     def is_per_owner(self) -> bool:
@@ -126,17 +126,6 @@ class VolumeRoot(msgspec.Struct, frozen=True):
     def _unresponsive_reason(self) -> str:
         return remote_mounts.unavailable((str(self.path),), mount_types()).get(str(self.path), "")
 
-    def mapping_error(self) -> str | None:
-        """Return why no container can mount a directory of this root, or None. This call blocks and needs root."""
-        path_prefix = os.path.join(self.path.resolve(), "")
-        mounts = mount_types()
-        if mounts.get(str(self.path)) == "autofs" or any(point.startswith(path_prefix) for point in mounts):
-            return None  # Its directories may be on other file systems.
-        try:
-            return idmap_error(self.path)
-        except (OSError, MountError) as error:
-            return str(error)
-
     def unavailable_reason(self) -> str | None:
         """Return the reason why this root cannot be offered, worded for an operator, or None if it can."""
         if reason := self._unresponsive_reason():
@@ -147,12 +136,18 @@ class VolumeRoot(msgspec.Struct, frozen=True):
             return f"{self.path}: {error.strerror}"
         if not stat.S_ISDIR(status.st_mode):
             return f"{self.path} is not a directory"
-        if self.writable and self.first_id == 0 and not (_is_private(self.path) or _nosuid(self.path)):
+        if status.st_uid == os.geteuid() and not os.access(self.path, os.X_OK):
+            return f"the file server denies root access to {self.path} (run `chmod 0711` on the server's directory)"
+        if not self.writable or self.first_id or _is_private(self.path) or _nosuid(self.path):
+            return None
+        if not _lacks_idmap(self.path):
             return (
                 f"containers could create setuid-root files that local users can run (run `chmod 0700 {self.path}`, "
                 "mount it nosuid, or give it separate ids with ids=FIRST-LAST)"
             )
-        return None
+        if self.is_per_owner:  # A container gets only the ids of its owner's directory, and never those of root.
+            return None
+        return f"containers could create setuid files for other users (mount {self.path} with nosuid)"
 
 
 def read_roots(table: Mapping[str, str]) -> dict[str, VolumeRoot]:
@@ -169,7 +164,7 @@ def _read_root(name: str, text: str) -> VolumeRoot:
     if rest:
         for option in rest.split(","):
             key, equals, value = option.partition("=")
-            valid_keys = ("owners", "ids", "owner-at") if equals else ("rw", "create", "by-owner")
+            valid_keys = ("owners", "ids", "owner-at") if equals else ("rw", "create", "by-owner", "local")
             if key not in valid_keys:
                 raise InvalidConfig(field, text, EXPECTED)
             options[key] = value
@@ -196,6 +191,7 @@ def _read_root(name: str, text: str) -> VolumeRoot:
         first_id=first_id,
         last_id=last_id,
         owner_at=int(owner_at),
+        is_local="local" in options,
     )
 
 
@@ -220,26 +216,90 @@ def _is_private(path: Path) -> bool:
     return any(not directory.stat().st_mode & stat.S_IXOTH for directory in (real, *real.parents))
 
 
+def _lacks_idmap(path: Path) -> bool:
+    """Return whether it is certain that no container can get an idmapped mount of a directory below `path`."""
+    prefix = os.path.join(path.resolve(), "")
+    if os.geteuid() != 0 or any(point.startswith(prefix) for point in mount_types()):
+        return False
+    try:
+        return idmap_error(path) is not None
+    except MountError:  # The trial needs a user namespace.
+        return False
+
+
 def _nosuid(path: Path) -> bool:
     return bool(os.statvfs(path).f_flag & os.ST_NOSUID)
 
 
-def open_directory(root: VolumeRoot, owner: str, directory: str, owner_ids: tuple[int, int] = (0, 0)) -> int:
+def open_directory(root: VolumeRoot, owner: str, directory: str, owner_ids: Ids = (0, 0)) -> int:
     """Open a directory below a root and return an O_PATH descriptor, which the caller must close.
 
     If the root allows it, missing directories are created with the container-side (uid, gid) in `owner_ids`. Raises
     VolumeError on failure.
     """
+    uid, gid = (root.first_id + owner_id for owner_id in owner_ids)
+
+    def create(parent: int, name: str, _is_owners: bool) -> None:
+        _make_as_root(parent, name, 0o700, (uid, gid))
+
+    descriptor, _ = _walk(root, owner, directory, create if root.create else None)
+    return descriptor
+
+
+def create_directory(root: VolumeRoot, owner: str, directory: str, ids: Ids) -> None:
+    """Create the missing directories of a path on a file system that cannot be idmapped. Raises VolumeError."""
+
+    def create(parent: int, name: str, is_owners: bool) -> None:
+        mode = 0o700 if is_owners else 0o711  # Other users pass through it as themselves.
+        try:
+            with acting_as(ids):  # With root_squash, root could not change the owner afterwards.
+                os.mkdir(name, mode, dir_fd=parent)
+        except PermissionError:
+            _make_as_root(parent, name, mode, ids)
+
+    descriptor, _ = _walk(root, owner, directory, create)
+    os.close(descriptor)
+
+
+def open_nearest(root: VolumeRoot, owner: str, directory: str) -> tuple[int, bool]:
+    """Open the last directory of a path that exists. Also return whether `owner` may mount it. Raises VolumeError."""
+    return _walk(root, owner, directory, None, is_partial=True)
+
+
+def _walk(
+    root: VolumeRoot,
+    owner: str,
+    directory: str,
+    create: Callable[[int, str, bool], None] | None,
+    *,
+    is_partial: bool = False,
+) -> tuple[int, bool]:
+    """Open each directory of a path. Return the last one, and whether it is at or below the owner's directory."""
     owner_directory, rest = root.split_owner_directory(owner, directory)
+    is_owners = not owner_directory
     try:
-        with closing_fd(os.open(root.path, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as base_fd:
-            if not owner_directory:
-                return _open_below(root, base_fd, rest, owner_ids)
-            if root.create:
-                _make_all(root, base_fd, owner_directory, owner_ids)
-            # From here on, symlinks cannot escape the owner's directory.
-            with closing_fd(open_beneath(base_fd, owner_directory, follow=False)) as owner_fd:
-                return _open_below(root, owner_fd, rest, owner_ids)
+        with ExitStack() as descriptors:
+            current = descriptors.enter_context(closing_fd(os.open(root.path, os.O_PATH | os.O_DIRECTORY)))
+            # Symlinks cannot lead to the owner's directory, and cannot escape it.
+            for path, follow in ((owner_directory, False), (rest, True)):
+                base = current
+                names = path.split("/") if path else []
+                for depth, name in enumerate(names, 1):
+                    open_next = partial(open_private, base, "/".join(names[:depth]), follow=follow)
+                    is_next_owners = follow or depth == len(names)
+                    try:
+                        descriptor = open_next()
+                    except FileNotFoundError:
+                        if is_partial:
+                            return os.dup(current), is_owners
+                        if create is None:
+                            raise
+                        with suppress(FileExistsError):
+                            create(current, name, is_next_owners)
+                        descriptor = open_next()
+                    current = descriptors.enter_context(closing_fd(descriptor))
+                    is_owners = is_next_owners
+            return os.dup(current), is_owners
     except OSError as error:
         raise VolumeError(
             f"Cannot open directory {directory or '.'} of volume {root.name}: {_reason(error)}."
@@ -254,7 +314,8 @@ def open_file(root: VolumeRoot, owner: str, path: str) -> int:
     directory, _, name = path.rpartition("/")
     with closing_fd(open_directory(root, owner, directory)) as parent:
         try:
-            file = os.open(name, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=parent)
+            flags = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+            file = as_owner_if_denied(parent, lambda: os.open(name, flags, dir_fd=parent))
         except OSError as error:
             raise VolumeError(f"Cannot open file {path} of volume {root.name}: {error.strerror}.") from None
     if not stat.S_ISREG(os.fstat(file).st_mode):
@@ -263,27 +324,12 @@ def open_file(root: VolumeRoot, owner: str, path: str) -> int:
     return file
 
 
-def _open_below(root: VolumeRoot, base_fd: int, directory: str, owner_ids: tuple[int, int]) -> int:
-    if directory and root.create:
-        _make_all(root, base_fd, directory, owner_ids)
-    return open_beneath(base_fd, directory or ".")
-
-
-def _make_all(root: VolumeRoot, base_fd: int, path: str, owner_ids: tuple[int, int]) -> None:
-    parts = path.split("/")
-    for depth in range(len(parts)):
-        _make(root, base_fd, "/".join(parts[: depth + 1]), owner_ids)
-
-
-def _make(root: VolumeRoot, base_fd: int, path: str, owner_ids: tuple[int, int]) -> None:
-    """Create one directory if it is missing."""
-    parent_path, _, name = path.rpartition("/")
-    with closing_fd(open_beneath(base_fd, parent_path or ".")) as parent, suppress(FileExistsError):
-        os.mkdir(name, 0o700, dir_fd=parent)
-        with closing_fd(open_beneath(parent, name, follow=False)) as created:
-            # Change the owner only of the directory just created. Another one may have been renamed to this path.
-            if os.fstat(created).st_uid == os.geteuid():
-                os.chown(f"/proc/self/fd/{created}", *(root.first_id + owner_id for owner_id in owner_ids))
+def _make_as_root(parent: int, name: str, mode: int, ids: Ids) -> None:
+    os.mkdir(name, mode, dir_fd=parent)
+    with closing_fd(open_private(parent, name, follow=False)) as created:
+        # Change the owner only of the directory just created. Another one may have been renamed to this path.
+        if os.fstat(created).st_uid == os.geteuid():
+            os.chown(f"/proc/self/fd/{created}", *ids)
 
 
 def _reason(error: OSError) -> str:
@@ -292,5 +338,6 @@ def _reason(error: OSError) -> str:
         errno.ELOOP: "the path contains a symlink where none is allowed",
         errno.ENOENT: "it does not exist",
         errno.ENOTDIR: "it is not a directory",
+        errno.EACCES: "permission denied (with root_squash, create it on the file server for a regular user)",
     }
     return messages.get(error.errno or 0, error.strerror or str(error))

@@ -18,11 +18,12 @@ from node.base import logs
 from node.base.config.sections import FilesSection as FilesSettings
 from node.base.config.sections import SecuritySection as SecuritySettings
 from node.base.errors import DiskFull, InvalidConfig, NodeError
+from node.base.host.mounts.idmap import MountError, idmap_error
 from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
-from node.base.host.mounts.volumes import SHARED_HOMES, UNAVAILABLE_LABEL, VolumeRoot, read_roots
+from node.base.host.mounts.volumes import SHARED_HOMES, VolumeRoot, read_roots
 from node.containers.runtime.spec import ROOT_MOUNT, Feature, FileMounts, Privileges, VolumeMount
 from scheduler.model.formatting import format_size
-from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, ROOT_TARGET
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, ROOT_TARGET, UNAVAILABLE_LABEL
 from scheduler.model.spec.security import CAPABILITIES_DEFAULT, capabilities
 from scheduler.model.spec.transfers import TRANSFERS
 from scheduler.model.task import Allocation
@@ -54,7 +55,7 @@ class Allowances(msgspec.Struct, frozen=True):
     own_by_settings: bool = False
     """Whether user volumes are offered only if the cluster's settings give them a quota."""
     configured_volumes: tuple[str, ...] = ()
-    """The names in `files.volumes`, including those that are not usable."""
+    """The names in `files.volumes`. `HostVolumes` checks which of them are available."""
 
     def files(self, allocation: Allocation, secrets: Path | None) -> FileMounts:
         """Return a container's mounts other than its root file system. Raises NotAllowed for a forbidden volume."""
@@ -123,17 +124,22 @@ class Allowances(msgspec.Struct, frozen=True):
             return None
         return self.selinux_context
 
-    def labels(self, features: frozenset[Feature], *, has_user_volume_quota: bool = False) -> dict[str, str]:
+    def labels(
+        self,
+        features: frozenset[Feature],
+        *,
+        has_user_volume_quota: bool = False,
+        unavailable: frozenset[str] = frozenset(),
+    ) -> dict[str, str]:
         """Return the labels to advertise, each a comma-separated list. Empty labels are omitted."""
+        hidden = set(unavailable)
         if self.own_by_settings and not has_user_volume_quota:
-            hidden = PERSONAL_VOLUMES_ROOT
-        else:
-            hidden = ""
-        roots = {name: root for name, root in self.volumes.items() if name != hidden and "volumes" in features}
+            hidden.add(PERSONAL_VOLUMES_ROOT)
+        roots = {name: root for name, root in self.volumes.items() if name not in hidden and "volumes" in features}
         supported: dict[str, Iterator[str]] = {
             "volumes": chain(roots, (SHARED_HOMES for root in roots.values() if root.shares_homes)),
             "volumes-writable": (name for name, root in roots.items() if root.writable),
-            UNAVAILABLE_LABEL: (name for name in self.configured_volumes if name not in self.volumes),
+            UNAVAILABLE_LABEL: (name for name in self.configured_volumes if name not in roots),
             "files": _file_abilities(features),
             "seccomp": (name for name in self.seccomp if "seccomp" in features),
             "capabilities": (name for name in self.capabilities - CAPABILITIES_DEFAULT if "capabilities" in features),
@@ -143,15 +149,20 @@ class Allowances(msgspec.Struct, frozen=True):
         labels = {label: ",".join(sorted(names)) for label, names in supported.items()}
         return {label: text for label, text in labels.items() if text}
 
-    def without_unmappable_volumes(self) -> Allowances:
-        """Omit the volumes that containers cannot mount here, so that their jobs go to other nodes."""
-        usable = {}
-        for name, root in self.volumes.items():
-            if reason := root.mapping_error():
-                log.warning("this node does not offer a volume; run `fofoca node check`", volume=name, why=reason)
-            else:
-                usable[name] = root
-        return msgspec.structs.replace(self, volumes=usable)
+    def without_unmappable_user_volumes(self) -> Allowances:
+        """Omit the user volumes if they cannot be idmapped, so that their jobs go to other nodes."""
+        root = self.volumes.get(PERSONAL_VOLUMES_ROOT)
+        if root is None or root.name in self.configured_volumes:
+            return self
+        try:
+            reason = idmap_error(root.path)
+        except (OSError, MountError) as error:
+            reason = str(error)
+        if reason is None:
+            return self
+        log.warning("this node does not offer user volumes; run `fofoca node check`", why=reason)
+        others = {name: other for name, other in self.volumes.items() if other is not root}
+        return msgspec.structs.replace(self, volumes=others)
 
     def _root(self, name: str, owner: str, writable: bool) -> VolumeRoot:
         root = self.volumes.get(name)
@@ -165,10 +176,9 @@ class Allowances(msgspec.Struct, frozen=True):
 def read_allowances(
     files: FilesSettings, security: SecuritySettings, disk: Path = Path("/"), user_volumes: Path | None = None
 ) -> Allowances:
-    """Return the allowances that are configured and available on this host.
+    """Return the allowances that are configured on this host.
 
-    A volume root that cannot be offered is logged and omitted. `user_volumes` is the directory for user volumes. Raises
-    InvalidConfig for invalid settings.
+    `user_volumes` is the directory for user volumes. Raises InvalidConfig for invalid settings.
     """
     roots = read_roots(files.volumes)
     if conflict := files.name_conflict():
@@ -177,19 +187,12 @@ def read_allowances(
     unconfigured = PERSONAL_VOLUMES_ROOT not in roots and not files.own_volumes_bytes
     if user_volumes is not None:
         user_volumes.mkdir(mode=0o700, exist_ok=True)
-        roots = {
-            PERSONAL_VOLUMES_ROOT: VolumeRoot(
-                PERSONAL_VOLUMES_ROOT, user_volumes, writable=True, create=True, by_owner=True
-            ),
-            **roots,
-        }
-    usable = {}
-    for name, root in roots.items():
-        reason = root.unavailable_reason()
+        own = VolumeRoot(PERSONAL_VOLUMES_ROOT, user_volumes, writable=True, create=True, by_owner=True)
+        reason = own.unavailable_reason()
         if reason is None:
-            usable[name] = root
-        elif not (name == PERSONAL_VOLUMES_ROOT and unconfigured):
-            log.warning("ignoring a configured volume", volume=name, why=reason)
+            roots = {own.name: own, **roots}
+        elif not unconfigured:
+            log.warning("this node does not offer user volumes", why=reason)
     if security.selinux_context is not None and not SELINUX.exists():
         raise InvalidConfig(
             "security.selinux_context",
@@ -197,7 +200,7 @@ def read_allowances(
             "SELinux is not active on this host. Remove the setting.",
         )
     return Allowances(
-        volumes=usable,
+        volumes=roots,
         configured_volumes=tuple(files.volumes),
         seccomp=_profiles(security.seccomp_directory),
         capabilities=CAPABILITIES_DEFAULT | frozenset(security.capabilities),

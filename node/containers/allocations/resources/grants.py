@@ -12,13 +12,15 @@ import msgspec
 import trio
 
 from node.base.host.devices.cdi import HostFile
+from node.base.host.mounts.acting_as import Ids
 from node.base.host.mounts.secret_files import SecretFiles
 from node.base.security.job_secrets import JobSecrets
 from node.containers.allocations.resources.allowances import Allowances
+from node.containers.allocations.resources.volume_owner import prepare_volumes
 from node.containers.runtime.errors import UnsupportedError
 from node.containers.runtime.spec import SYSTEMD_HALT, SYSTEMD_REBOOT, ContainerSpec, Feature
 from scheduler.model.job import JobSpec
-from scheduler.model.spec.files import Config
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Config
 from scheduler.model.system_container import POWEROFF_EXIT_CODE
 from scheduler.model.task import Allocation
 
@@ -40,6 +42,10 @@ async def no_user_volumes(owner: str, spec: JobSpec) -> None:
     """Do nothing. This is the `use_volumes` hook for nodes without user volumes."""
 
 
+async def no_host_volumes(spec: JobSpec) -> None:
+    """Do nothing. This is the `require_host_volumes` hook for nodes without host volumes."""
+
+
 async def no_instance_volumes(allocation: Allocation) -> Allocation:
     return allocation
 
@@ -55,6 +61,20 @@ class Grants(msgspec.Struct, frozen=True):
     volumes_mounted: Callable[[str, JobSpec], Awaitable[None]] = no_user_volumes
     """Called once such a task has started."""
     add_instance_volumes: Callable[[Allocation], Awaitable[Allocation]] = no_instance_volumes
+    require_host_volumes: Callable[[JobSpec], Awaitable[None]] = no_host_volumes
+    """Raises VolumeUnavailable if a task must not use a host volume on this node now."""
+
+    async def volume_owner(self, allocation: Allocation, features: frozenset[Feature]) -> Ids | None:
+        """Check a task's host volumes, and return its `ContainerSpec.volume_owner`. Raises NodeError or HostError."""
+        job = allocation.spec
+        if "volumes" not in features or all(volume.name == PERSONAL_VOLUMES_ROOT for volume in job.files.volumes):
+            return None
+        await self.require_host_volumes(job)
+        volumes = self.allowances.files(allocation, None).volumes
+        mounts = [mount for mount in volumes if mount.root.name != PERSONAL_VOLUMES_ROOT]
+        account = (job.user.uid, job.user.gid) if job.user is not None else None
+        ids = await trio.to_thread.run_sync(prepare_volumes, mounts, account, abandon_on_cancel=True)
+        return None if account else ids
 
     async def add(
         self, spec: ContainerSpec, allocation: Allocation, runtime: str, features: frozenset[Feature]
@@ -87,7 +107,7 @@ class Grants(msgspec.Struct, frozen=True):
             }
             modes = {secret.name: secret.mode for secret in secrets}
             directory = await trio.to_thread.run_sync(
-                self.files.write, spec.name, contents, owners, spec.user_base, modes, groups
+                self.files.write, spec.name, contents, owners, spec.root_host_ids, modes, groups
             )
         files = self.allowances.files(allocation, directory)
         privileges = self.allowances.privileges(allocation)
@@ -113,7 +133,7 @@ class Grants(msgspec.Struct, frozen=True):
         owners = dict.fromkeys(contents, spec.ids.host_user(0))
         name = f"{spec.name}{CONFIGS_SUFFIX}"
         self.files.discard(name)
-        directory = await trio.to_thread.run_sync(self.files.write, name, contents, owners, spec.user_base, modes)
+        directory = await trio.to_thread.run_sync(self.files.write, name, contents, owners, spec.root_host_ids, modes)
         return tuple(HostFile(directory / str(index), config.target) for index, config in enumerate(configs))
 
     def forget(self, name: str) -> None:

@@ -17,7 +17,6 @@ from node.base.host.cgroups import PIVOT, Cgroups
 from node.base.host.devices.cdi import HostFile
 from node.base.host.mounts import new_volumes
 from node.base.host.mounts.host_files import HostMounts, remote_mounts_with
-from node.base.host.mounts.idmap import idmap_error
 from node.base.host.mounts.image_layers import ShiftedCopies
 from node.base.host.mounts.layered_directory import mount_layers
 from node.base.host.mounts.mount_points import make_file_points, make_mount_points, make_world_writable
@@ -38,7 +37,7 @@ from node.containers.runtime.lxc.masked_paths import MaskedPaths
 from node.containers.runtime.lxc.mounts import MountPlan
 from node.containers.runtime.lxc.paths import CONTAINER_GROUP, PROGRAM, LxcPaths
 from node.containers.runtime.lxc.shared_files import SharedFiles, image_layers, root_options
-from node.containers.runtime.lxc.supplementary_groups import groups_prefix
+from node.containers.runtime.lxc.supplementary_groups import enters_workdir_itself, groups_prefix
 from node.containers.runtime.spec import ContainerSpec, HostFolders, VolumeMount
 from node.images.stack import merged_directories
 from node.network import rates
@@ -100,10 +99,10 @@ class ContainerFilesystems:
         file_mounts += tuple(
             (self._volume(spec, mount), target) for mount, target in zip(volume_files, plan.volume_files, strict=True)
         )
-        make_file_points(paths.delta, lowers, file_mounts, spec.user_base)
+        make_file_points(paths.delta, lowers, file_mounts, spec.root_host_ids)
         if spec.host_files and spec.rootfs is not None:
-            library_cache.add_libraries(paths.delta, lowers, spec.host_files, spec.user_base)
-            library_cache.add_directories(paths.delta, lowers, spec.host_files, spec.user_base)
+            library_cache.add_libraries(paths.delta, lowers, spec.host_files, spec.root_host_ids)
+            library_cache.add_directories(paths.delta, lowers, spec.host_files, spec.root_host_ids)
         if spec.session is not None or spec.script:
             host_user.write_job_files(paths.delta, spec, self._shared.launcher)
         # Sort by the depth of the target, so that parents are mounted before their children.
@@ -134,9 +133,9 @@ class ContainerFilesystems:
     def _plan(self, spec: ContainerSpec, paths: LxcPaths) -> MountPlan:
         """Plan the container's mounts and create missing mount points. The plan is cached if none was missing."""
         plan = mounts.plan(spec)
-        make_mount_points(paths.delta, paths.lowers, plan.points, spec.user_base)
+        make_mount_points(paths.delta, paths.lowers, plan.points, spec.root_host_ids)
         if plan.tmp_in_root:
-            make_world_writable(paths.delta, paths.lowers, mounts.TEMPORARY, spec.user_base)
+            make_world_writable(paths.delta, paths.lowers, mounts.TEMPORARY, spec.root_host_ids)
         created = os.listdir(paths.delta) != ["etc"] or any(point.startswith("/etc") for point in plan.points)
         if not created and spec.host_folders is None:
             if len(self._plans) >= PLANS_MAX:
@@ -194,8 +193,7 @@ class ContainerFilesystems:
         work = next(
             (volume.root.path / volume.folder for volume in spec.files.volumes if volume.root.shares_root_limit), None
         )
-        root_ids = (spec.user_base, spec.user_base)
-        layer = self.staging.scratch(spec.name, image, spec.files.root_bytes, root_ids, work) / "delta"
+        layer = self.staging.scratch(spec.name, image, spec.files.root_bytes, spec.root_host_ids, work) / "delta"
         self._sized_layers[spec.name] = layer
         return layer
 
@@ -218,7 +216,7 @@ class ContainerFilesystems:
             raise StartError(spec.name, "host users cannot run in an image on this node (install gcc or musl-tools)")
         network.write_etc(paths.delta, spec, paths.lowers)
         if spec.session is not None and spec.rootfs is not None:
-            name_service.add_account(paths.delta, (spec.rootfs, *spec.bases), spec.session, spec.user_base)
+            name_service.add_account(paths.delta, (spec.rootfs, *spec.bases), spec.session, spec.root_host_ids)
         if requested is None:
             return paths
         staged = _host_tree(spec.name)
@@ -246,7 +244,7 @@ class ContainerFilesystems:
             host.require(_known_paths(spec))
             shutil.rmtree(paths.delta / "etc")
             host_mounts = [
-                (tree / path[1:], path) for path in host_user.make_root_skeleton(paths.delta, spec.user_base)
+                (tree / path[1:], path) for path in host_user.make_root_skeleton(paths.delta, spec.root_host_ids)
             ]
             for directory in name_service.socket_directories(host_network=spec.host_network):
                 host_mounts.append((self.staging.read_only(staged, Path(directory), spec.ids), directory))
@@ -259,7 +257,7 @@ class ContainerFilesystems:
             host_mounts.append((self.staging.read_only(staged, Path("/sys")), "/sys"))
         host_mounts += agent_mounts
         targets = [target for _, target in host_mounts]
-        make_mount_points(paths.delta, paths.lowers, targets, spec.user_base)
+        make_mount_points(paths.delta, paths.lowers, targets, spec.root_host_ids)
         return replace(paths, host_folders=tuple(host_mounts), mounts=tuple(etc_mounts))
 
     def _stage(
@@ -270,17 +268,17 @@ class ContainerFilesystems:
         `file_mounts` lists the single-file mounts.
         """
         requested = spec.files
-        base = spec.user_base
+        root_ids = spec.root_host_ids
         name = spec.name
         stage = self.staging
 
         def make_file_points_in(source: Path, target: str) -> None:
             inside = [(path, to.removeprefix(target)) for path, to in file_mounts if to.startswith(f"{target}/")]
-            make_file_points(source, (), inside, base)
+            make_file_points(source, (), inside, root_ids)
 
         for target, size_bytes in plan.over_image:
             covered = merged_directories(lowers, target)
-            source = stage.memory(name, size_bytes, covered, base, plan.within(target), selinux.mount_options(spec))
+            source = stage.memory(name, size_bytes, covered, root_ids, plan.within(target), selinux.mount_options(spec))
             if target in plan.root_only:
                 source.chmod(0o755)
             make_file_points_in(source, target)
@@ -303,7 +301,7 @@ class ContainerFilesystems:
             selinux.label(spec, source)
             if target in WORLD_WRITABLE:
                 source.chmod(0o1777)
-            make_mount_points(source, (), plan.within(target), base)
+            make_mount_points(source, (), plan.within(target), root_ids)
             make_file_points_in(source, target)
             yield source, target
         if requested.secrets is not None:
@@ -326,9 +324,7 @@ class ContainerFilesystems:
         if volume.layers:
             merged = mount_layers(volume.root.path / volume.folder, volume.layers)
             return self.staging.host_directory(spec.name, str(merged))
-        # The agent's own directories have no owner. If they cannot be idmapped, their files already have host ids.
-        is_unmapped = not volume.owner and idmap_error(volume.root.path) is not None
-        ids = None if is_unmapped else volume.root.mapping(spec.ids, spec.command_ids)
+        ids = volume.root.mapping(spec.ids, spec.command_ids)
         arguments = (spec.name, volume.root, volume.owner, volume.folder, volume.writable, ids)
         if volume.is_file:
             return self.staging.volume_file(*arguments)
@@ -358,6 +354,11 @@ class ContainerFilesystems:
             raise StartError(spec.name, f"image directory {root} does not exist")
         if not spec.user_base:
             return root
+        if spec.volume_owner is not None:  # The mounts that an id range shares would not match this mapping.
+            if not self.has_idmapped_layers:
+                reason = "a volume that cannot be idmapped needs overlayfs on idmapped mounts (Linux 5.19 or later)"
+                raise StartError(spec.name, reason)
+            return self.staging.read_only(_host_tree(spec.name), root, spec.ids)
         with nullcontext() if is_known else self._mounting:
             return self.images.ensure(root, spec.user_base, spec.name)
 
@@ -366,7 +367,8 @@ class ContainerFilesystems:
         masked_files, masked_directories = self._masked.files_and_directories(spec.privileges.masked_paths)
         overlay_options = self._root_options if spec.user_base else ""
         own_limits = () if joins else tuple(self._cgroups.inner_writes(spec.name, group_limits(spec)))
-        program = shared.launcher if groups_prefix(spec) or spec.argv[0] == PROGRAM else None
+        needs_launcher = groups_prefix(spec) or enters_workdir_itself(spec) or spec.argv[0] == PROGRAM
+        program = shared.launcher if needs_launcher else None
         return LxcPaths(
             masked_files=masked_files,
             masked_directories=masked_directories,
@@ -388,7 +390,7 @@ class ContainerFilesystems:
 
 def _plan_key(spec: ContainerSpec) -> object:
     """Return the cache key for a container's mount plan, or None for a container with host directories."""
-    image = (spec.rootfs, spec.bases, spec.user_base)
+    image = (spec.rootfs, spec.bases, spec.user_base, spec.volume_owner)
     requested = (spec.files, spec.host_files, spec.tmpfs_bytes, spec.memory_bytes, spec.workdir, spec.systemd)
     kind = (spec.session is None, spec.script == "", spec.reuse == "")
     if spec.host_folders is not None:

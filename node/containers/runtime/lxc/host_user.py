@@ -23,12 +23,12 @@ from node.containers.runtime.spec import ContainerSpec, Session
 STEPS_MODE = 0o600
 
 
-def make_root_skeleton(delta: Path, owner: int) -> tuple[str, ...]:
+def make_root_skeleton(delta: Path, owner: tuple[int, int]) -> tuple[str, ...]:
     """Create an empty root file system, and return the host directories to mount in it."""
     directories, links = host_files.top_level_entries()
     for path, target in links.items():
         os.symlink(target, delta / path[1:])
-        os.chown(delta / path[1:], owner, owner, follow_symlinks=False)
+        os.chown(delta / path[1:], *owner, follow_symlinks=False)
     for name, mode in (("tmp", 0o1777), ("run", 0o755)):
         make_directory(delta / name, mode, owner)
     return tuple(directories)
@@ -37,7 +37,7 @@ def make_root_skeleton(delta: Path, owner: int) -> tuple[str, ...]:
 def write_job_files(delta: Path, spec: ContainerSpec, program: Path | None) -> None:
     """Write the job's script and the launcher's files to the job directory, which must exist."""
     directory = delta / launcher.JOB_DIRECTORY[1:]
-    owner = spec.user_base
+    owner = spec.root_host_ids
     if spec.script:
         write_file(directory / Path(launcher.SCRIPT).name, spec.script.encode(), 0o555, owner)
         os.symlink(Path(launcher.SCRIPT).name, directory / launcher.SCRIPT_ALIAS)
@@ -53,8 +53,7 @@ def write_job_files(delta: Path, spec: ContainerSpec, program: Path | None) -> N
 
 
 def _create_step_list(path: Path, session: Session) -> None:
-    write_file(path, b"", STEPS_MODE, session.uid)
-    os.chown(path, session.uid, session.gid)
+    write_file(path, b"", STEPS_MODE, (session.uid, session.gid))
 
 
 def replace_job_files(delta: Path, spec: ContainerSpec) -> None:
@@ -93,10 +92,10 @@ def etc_mounts(directory: Path, delta: Path, spec: ContainerSpec) -> list[tuple[
         with suppress(OSError):
             target = os.path.normpath(os.path.join("/etc", os.readlink(target)))
         if target.startswith("/run/"):
-            _make_parents(delta, target, spec.user_base)
-            write_file(delta / target[1:], text.encode(), 0o644, spec.user_base)
+            _make_parents(delta, target, spec.root_host_ids)
+            write_file(delta / target[1:], text.encode(), 0o644, spec.root_host_ids)
         elif os.path.exists(target):  # /etc is read-only, so a file that the host lacks has no mount point
-            write_file(directory / name, text.encode(errors="surrogateescape"), mode=0o644, owner=0)
+            write_file(directory / name, text.encode(errors="surrogateescape"), mode=0o644, owner=(0, 0))
             mounts.append((directory / name, target))
     return mounts
 
@@ -143,19 +142,19 @@ def _other_hosts(spec: ContainerSpec) -> str:
     return "".join(f"{entry}\n" for entry in entries if excluded_names.isdisjoint(entry.split()))
 
 
-def _make_parents(delta: Path, target: str, owner: int) -> None:
+def _make_parents(delta: Path, target: str, owner: tuple[int, int]) -> None:
     for parent in reversed(Path(target[1:]).parents):
         if not (delta / parent).exists():
             make_directory(delta / parent, 0o755, owner)
 
 
-def make_directory(path: Path, mode: int, owner: int) -> None:
+def make_directory(path: Path, mode: int, owner: tuple[int, int]) -> None:
     path.mkdir(exist_ok=True)
     path.chmod(mode)  # override the umask
-    os.chown(path, owner, owner)
+    os.chown(path, *owner)
 
 
-def write_file(path: Path, content: bytes, mode: int, owner: int) -> None:
+def write_file(path: Path, content: bytes, mode: int, owner: tuple[int, int]) -> None:
     path.write_bytes(content)
     path.chmod(mode)
-    os.chown(path, owner, owner)
+    os.chown(path, *owner)

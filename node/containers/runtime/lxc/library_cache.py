@@ -48,7 +48,7 @@ class _Entry(NamedTuple):
     cpu_features: int = 0
 
 
-def add_libraries(delta: Path, images: tuple[Path, ...], files: Iterable[HostFile], owner: int) -> None:
+def add_libraries(delta: Path, images: tuple[Path, ...], files: Iterable[HostFile], owner: tuple[int, int]) -> None:
     """Write the images' cache to the layer `delta`, with the libraries among `files`. Raises OSError on failure."""
     candidates = ((file.target, _flags(file.path)) for file in files if is_library(file.target))
     libraries = [(target, flags) for target, flags in candidates if flags]
@@ -60,7 +60,7 @@ def add_libraries(delta: Path, images: tuple[Path, ...], files: Iterable[HostFil
         log.warning("cannot add the driver to an image's library cache", image=str(images[0]), why=str(error))
 
 
-def add_directories(delta: Path, lowers: tuple[Path, ...], files: Iterable[HostFile], owner: int) -> None:
+def add_directories(delta: Path, lowers: tuple[Path, ...], files: Iterable[HostFile], owner: tuple[int, int]) -> None:
     """List the libraries' directories, so that they stay in the cache when the container runs ldconfig."""
     directories = dict.fromkeys(os.path.dirname(file.target) for file in files if is_library(file.target))
     if not directories or not merged_directories(lowers, os.path.dirname(CONFIGURATION)):

@@ -77,7 +77,7 @@ def device_rules(spec: ContainerSpec) -> list[str]:
     return rules
 
 
-def make_nodes(name: str, devices: Sequence[Device], directory: Path, user_base: int) -> None:
+def make_nodes(name: str, devices: Sequence[Device], directory: Path, owner: tuple[int, int]) -> None:
     """Create the container's device files with the host's modes, owned by its root user.
 
     Raises StartError or OSError.
@@ -93,7 +93,7 @@ def make_nodes(name: str, devices: Sequence[Device], directory: Path, user_base:
         node = directory / device.file_name
         os.mknod(node, stat.S_IFMT(status.st_mode) | 0o600, status.st_rdev)
         node.chmod(stat.S_IMODE(status.st_mode) | (0o666 if device.open else 0))
-        os.chown(node, user_base, user_base)
+        os.chown(node, *owner)
 
 
 def _target(device: Device) -> str:

@@ -39,10 +39,10 @@ def make_directories(delta: Path, session: Session, *, host_network: bool) -> No
     """Create the container's /tmp and /run in its layer. Raises OSError on failure."""
     private = (RUN, HOST_RUN, SESSIONS, OWN_QUEUES, launcher.JOB_DIRECTORY, launcher.AGENT_DIRECTORY)
     for path in (*private, _DATA, _MODULES):
-        host_user.make_directory(delta / path[1:], mode=0o755, owner=0)
-    host_user.make_directory(delta / TEMPORARY[1:], mode=0o1777, owner=0)
+        host_user.make_directory(delta / path[1:], mode=0o755, owner=(0, 0))
+    host_user.make_directory(delta / TEMPORARY[1:], mode=0o1777, owner=(0, 0))
     user_directory = delta / SESSIONS[1:] / str(session.uid)
-    host_user.make_directory(user_directory, mode=0o700, owner=0)
+    host_user.make_directory(user_directory, mode=0o700, owner=(0, 0))
     os.chown(user_directory, session.uid, session.gid)
     hidden = set(private)
     if not host_network:
@@ -54,11 +54,11 @@ def make_directories(delta: Path, session: Session, *, host_network: bool) -> No
 
 def etc_mounts(directory: Path, spec: ContainerSpec) -> Iterator[tuple[Path, str]]:
     """Write the files that replace those in the host's /etc, and yield each with its target."""
-    host_user.make_directory(directory, mode=0o755, owner=0)
+    host_user.make_directory(directory, mode=0o755, owner=(0, 0))
     for name, text in host_user.etc_overrides(spec).items():
         target = os.path.realpath(f"/etc/{name}")
         if os.path.exists(target):
-            host_user.write_file(directory / name, text.encode(errors="surrogateescape"), mode=0o644, owner=0)
+            host_user.write_file(directory / name, text.encode(errors="surrogateescape"), mode=0o644, owner=(0, 0))
             yield directory / name, target
 
 

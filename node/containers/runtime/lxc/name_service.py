@@ -48,14 +48,14 @@ def host_passwd(session: Session) -> dict[str, str]:
     return {"passwd": _with_entry(text, entry)} if entry else {}
 
 
-def add_account(delta: Path, images: tuple[Path, ...], session: Session, owner: int) -> None:
+def add_account(delta: Path, images: tuple[Path, ...], session: Session, owner: tuple[int, int]) -> None:
     """Write the images' /etc/passwd and /etc/group to the layer `delta`, with the job's user and primary group."""
     for name, entry in (("passwd", _passwd_entry(session, images)), ("group", _group_entry(session.gid))):
         if entry:
             path = delta / "etc" / name
             path.write_text(_with_entry(_read_in_images(images, f"/etc/{name}"), entry), errors="surrogateescape")
             path.chmod(0o644)
-            os.chown(path, owner, owner)
+            os.chown(path, *owner)
 
 
 def _passwd_entry(session: Session, images: tuple[Path, ...]) -> Sequence[str]:

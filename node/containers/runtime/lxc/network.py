@@ -102,10 +102,11 @@ def write_etc(delta: Path, spec: ContainerSpec, images: Sequence[Path] = ()) -> 
     Modes are set explicitly, because these directories are the container's / and /etc. Any existing files come from a
     reused layer that has no other changes (see directory_pool.py).
     """
-    owner = (spec.user_base, spec.user_base)
+    owner = spec.root_host_ids
+    root_uid, _ = owner
     files = etc_files(spec)
     with suppress(FileNotFoundError):
-        if delta.parent.stat().st_uid != spec.user_base:
+        if delta.parent.stat().st_uid != root_uid:
             # The kernel empties the work directory as the container's owner. If that fails, it mounts the overlay
             # read-only.
             shutil.rmtree(delta.with_name("work"))
@@ -114,6 +115,8 @@ def write_etc(delta: Path, spec: ContainerSpec, images: Sequence[Path] = ()) -> 
             os.mkdir(directory)
         os.chmod(directory, DIRECTORY_MODE)
         os.chown(directory, *owner)
+    if spec.volume_owner is not None:  # Local users must not reach a set-user-ID program of that host account.
+        delta.parent.chmod(0o700)
     if any(os.path.lexists(f"{image}/etc/{MTAB}") for image in images):
         links = set()
     else:

@@ -296,7 +296,7 @@ class LxcRuntime(Runtime):
                 self._make_groups(spec)
             paths = self._filesystems.make(spec, joins=self._joiner.applies_to(spec))
             paths = replace(paths, network_of=self._shared_networks.enter(spec))
-            make_nodes(spec.name, spec.limits.devices, paths.devices, spec.user_base)
+            make_nodes(spec.name, spec.limits.devices, paths.devices, spec.root_host_ids)
             selinux.label(spec, paths.devices)
         except (MountError, CgroupError, HostError, NetworkError) as error:
             raise StartError(spec.name, str(error)) from error

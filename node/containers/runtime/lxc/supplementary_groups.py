@@ -49,12 +49,21 @@ def groups_prefix(spec: ContainerSpec) -> tuple[str, ...]:
     return PROGRAM, "as", str(uid), str(gid), ",".join(map(str, groups))
 
 
+def enters_workdir_itself(spec: ContainerSpec) -> bool:
+    """Return whether the launcher must change the directory. LXC does so as root, which a file server may refuse."""
+    uid, _ = spec.user
+    in_volume = any(f"{spec.workdir}/".startswith(f"{volume.target}/") for volume in spec.files.volumes)
+    return spec.volume_owner is not None and uid != 0 and in_volume
+
+
 def with_groups_launcher(spec: ContainerSpec) -> ContainerSpec:
     """Return the spec for LXC to start, with root's ids and the launcher before the command.
 
     The launcher loses its extra capabilities when it switches to a non-root user, and no program can regain them.
     Raises StartError if the groups cannot be set.
     """
+    if enters_workdir_itself(spec):
+        spec = replace(spec, argv=(PROGRAM, "in", spec.workdir, *spec.argv), workdir="/")
     prefix = groups_prefix(spec)
     if not prefix:
         return spec

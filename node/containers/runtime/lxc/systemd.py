@@ -53,5 +53,6 @@ def lines(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> Iterator[Lin
         # Disable the io controller. No ancestor limits io.prio.class, so the container could use it to take priority on
         # the disks.
         steps.append("echo -io >../cgroup.subtree_control")
-    steps.append(f"/bin/chown {spec.user_base}:{spec.user_base} . {' '.join(DELEGATED)}")
+    uid, gid = spec.root_host_ids
+    steps.append(f"/bin/chown {uid}:{gid} . {' '.join(DELEGATED)}")
     yield "lxc.hook.start-host", f'/bin/sh -c "{" && ".join(steps)}"'

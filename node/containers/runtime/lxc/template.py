@@ -53,6 +53,7 @@ def unsupported_reason(spec: ContainerSpec) -> str:
         "a host account or host files": spec.session is not None or spec.host_folders is not None or spec.host_files,
         "the node's limit on the root file system": spec.files.root_bytes,
         "systemd": spec.systemd,
+        "a volume that cannot be idmapped": spec.volume_owner is not None,
         "a tmpfs with initial content": mounts.plan(spec).over_image,
     }
     for reason, applies in needs.items():

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 import msgspec
 
 from node.base.errors import InvalidConfig, InvalidValue
-from node.base.host.mounts.volumes import HOMES
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
 from node.features.gateway.proxy.catalogue import ANY_NUMBER, App, Catalogue, ChosenApp
 from node.features.gateway.proxy.site_request import SiteRequest, is_host
@@ -18,7 +17,7 @@ from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobSpec, OnLost
 from scheduler.model.resources import Resources
 from scheduler.model.site import PORT_VARIABLE, SITE_VARIABLE, Site
-from scheduler.model.spec.files import Files, Scratch, Volume
+from scheduler.model.spec.files import HOMES, Files, Scratch, Volume
 from scheduler.model.spec.health import Health, HttpCheck
 from scheduler.model.spec.life import Life
 from scheduler.model.spec.networking import Networking

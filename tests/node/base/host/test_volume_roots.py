@@ -153,7 +153,8 @@ def layers(tmp_path: Path) -> Callable[..., Path]:
     (tmp_path / "image" / "run").symlink_to("/etc")
     (tmp_path / "image" / "file").write_text("")
     return lambda *targets: (
-        make_mount_points(tmp_path / "layer", [tmp_path / "image"], targets, os.getuid()) or tmp_path / "layer"
+        make_mount_points(tmp_path / "layer", [tmp_path / "image"], targets, (os.getuid(), os.getgid()))
+        or tmp_path / "layer"
     )
 
 
@@ -173,7 +174,7 @@ def test_symlink_or_file_in_image_cannot_be_mount_point(layers: Callable[..., Pa
 def test_file_mount_point_is_created_only_if_image_lacks_it(layers: Callable[..., Path], tmp_path: Path) -> None:
     (tmp_path / "image/var/lib/old").write_text("")
     file_mounts = [(tmp_path / "image/file", target) for target in ("/var/lib/new", "/var/lib/old", "/srv/new")]
-    make_file_points(layers(), [tmp_path / "image"], file_mounts, os.getuid())
+    make_file_points(layers(), [tmp_path / "image"], file_mounts, (os.getuid(), os.getgid()))
     made = {str(path.relative_to(tmp_path / "layer")) for path in (tmp_path / "layer").rglob("*") if path.is_file()}
     assert made == {"var/lib/new", "srv/new"}, "what the image has needs nothing"
     assert (tmp_path / "layer/var").stat().st_mode & 0o777 == 0o750

@@ -5,6 +5,8 @@ node allows.
 from __future__ import annotations
 
 import os
+import subprocess
+import tempfile
 from pathlib import Path
 from typing import Any
 
@@ -18,6 +20,7 @@ from node.base.config.sections import SecuritySection as SecuritySettings
 from node.base.errors import DiskFull, InvalidConfig, InvalidValue
 from node.base.host.mounts import mount_calls
 from node.base.host.mounts.secret_files import SecretFiles
+from node.base.host.mounts.volumes import read_roots
 from node.base.security.job_secrets import JobSecrets, SecretUnreadable
 from node.containers.allocations.faults import is_node_fault
 from node.containers.allocations.resources.allowances import Allowances, NotAllowed, read_allowances
@@ -117,8 +120,9 @@ def make_allowances(tmp_path: Path, **volumes: str) -> Allowances:
 
 def test_node_advertises_allowed_volumes_and_security_options_as_labels(tmp_path: Path) -> None:
     labels = make_allowances(tmp_path, homes=f"{tmp_path}:rw", data=f"{tmp_path}", gone="/not/there").labels(
-        ALL_FEATURES
+        ALL_FEATURES, unavailable=frozenset({"gone"})
     )
+    assert labels["volumes-unavailable"] == "gone"
     assert labels["volumes"] == "data,homes,homes:shared"
     assert labels["volumes-writable"] == "homes"
     assert (labels["seccomp"], labels["capabilities"]) == ("strict", "net_raw")
@@ -231,17 +235,27 @@ def test_insufficient_free_disk_is_node_fault_so_other_nodes_are_tried(tmp_path:
 
 
 @pytest.mark.root
-def test_volume_without_idmapped_mounts_is_not_offered(tmp_path: Path) -> None:
-    memory = tmp_path / "memory"
-    disk = tmp_path / "disk"
-    memory.mkdir()
-    disk.mkdir()
-    mount_calls.mount("ramfs", memory)
+def test_only_host_volumes_are_offered_without_idmapped_mounts(tmp_path: Path) -> None:
+    mount_calls.mount("ramfs", tmp_path)
     try:
-        allowances = make_allowances(tmp_path, memory=str(memory), disk=str(disk)).without_unmappable_volumes()
+        files = FilesSettings(volumes={"data": str(tmp_path)}, own_volumes_bytes=1 << 30)
+        allowances = read_allowances(files, SecuritySettings(), user_volumes=tmp_path / "own")
+        assert allowances.labels(ALL_FEATURES)["volumes"] == "data,own"
+        assert allowances.without_unmappable_user_volumes().labels(ALL_FEATURES)["volumes"] == "data"
     finally:
-        mount_calls.detach(memory)
-    assert allowances.labels(ALL_FEATURES)["volumes"] == "disk"
+        mount_calls.detach(tmp_path)
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(("options", "is_offered"), [("rw,by-owner", True), ("rw", False), ("rw,ids=5000", True)])
+def test_open_volume_without_idmapped_mounts_needs_nosuid(options: str, is_offered: bool) -> None:
+    with tempfile.TemporaryDirectory() as directory:
+        subprocess.run(["mount", "-t", "ramfs", "-o", "mode=755", "none", directory], check=True)
+        try:
+            reason = read_roots({"data": f"{directory}:{options}"})["data"].unavailable_reason()
+        finally:
+            mount_calls.detach(Path(directory))
+    assert reason is None if is_offered else "with nosuid" in reason
 
 
 def test_system_containers_are_offered_only_with_idmapped_layers() -> None:

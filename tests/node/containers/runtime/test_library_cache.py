@@ -39,7 +39,7 @@ def test_cache_matches_that_of_ldconfig(tmp_path: Path, image: Path, form: str, 
         build_library(image, target)
     ldconfig("-r", image, "-c", form, "/lib")
     driver = [build_library(image, f"/driver/{name}") for name in ("libcuda.so.10", "libcuda.so", "libEGL.so.0")]
-    add_libraries(tmp_path, (image,), driver, 0)
+    add_libraries(tmp_path, (image,), driver, (0, 0))
     ldconfig("-r", image, "/lib", "/driver")
     listed = ldconfig("-p", "-C", tmp_path / "etc/ld.so.cache")
     assert len(listed) >= 6
@@ -49,5 +49,5 @@ def test_cache_matches_that_of_ldconfig(tmp_path: Path, image: Path, form: str, 
 @pytest.mark.parametrize("cache", [b"text", HEADER.pack(MAGIC, 1 << 30, 0, 0, 0), HEADER.pack(MAGIC, 0, 0, 0, 999)])
 def test_damaged_cache_is_left_unchanged(tmp_path: Path, image: Path, cache: bytes) -> None:
     (image / "etc/ld.so.cache").write_bytes(cache)
-    add_libraries(tmp_path, (image,), [build_library(image, "/driver/libcuda.so.1")], 0)
+    add_libraries(tmp_path, (image,), [build_library(image, "/driver/libcuda.so.1")], (0, 0))
     assert not (tmp_path / "etc/ld.so.cache").exists()

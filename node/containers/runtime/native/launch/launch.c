@@ -7,6 +7,8 @@
  *       Execute another command with the user, directory and environment in FILE.
  *   launch as UID GID GROUPS COMMAND...
  *       Execute COMMAND as a user of the container.
+ *   launch in DIRECTORY COMMAND...
+ *       Execute COMMAND in DIRECTORY.
  *   launch write UID GID GROUPS JOIN COMMAND...
  *       Execute COMMAND with its output piped through a writer process.
  *   launch listen PATH COMMAND...
@@ -106,6 +108,15 @@ static int run_apart(char **command) {
     return NOT_EXECUTED;
 }
 
+static int run_in(const char *directory, char **command) {
+    if (chdir(directory) < 0) {
+        die(NOT_EXECUTED, directory);
+    }
+    execvp(*command, command);
+    die(NOT_EXECUTED, *command);
+    return NOT_EXECUTED;
+}
+
 int main(int count, char **arguments) {
     if (count == 3 && !strcmp(arguments[1], "run")) {
         return run(arguments[2], NULL);
@@ -115,6 +126,9 @@ int main(int count, char **arguments) {
     }
     if (count > 5 && !strcmp(arguments[1], "as")) {
         return run_as(arguments + 2);
+    }
+    if (count > 3 && !strcmp(arguments[1], "in")) {
+        return run_in(arguments[2], arguments + 3);
     }
     if (count > 6 && !strcmp(arguments[1], "write")) {
         return with_writer(arguments + 2);

@@ -1,0 +1,32 @@
+"""Choose the ids that a container's processes have on the host."""
+
+from __future__ import annotations
+
+from node.base.host.user_ranges import HOST_SUFFIX
+from node.containers.allocations.services import RunnerServices
+from scheduler.model.spec.user import HOST_IMAGE
+from scheduler.model.task import Allocation
+
+
+async def volume_owner(services: RunnerServices, allocation: Allocation) -> tuple[int, int] | None:
+    """Return a task's `ContainerSpec.volume_owner`, and keep these ids out of the ranges of all owners."""
+    ids = await services.grants.volume_owner(allocation, services.runtime.features)
+    if ids is not None:
+        await services.ranges.reserve(ids)
+    return ids
+
+
+async def user_base(services: RunnerServices, allocation: Allocation) -> int:
+    """Return the first host id for a container, from its owner's range.
+
+    A container on the host's file system uses a separate range. The host's files appear in it as owned by its root
+    user, so user code must never run as that root, as it does in the owner's other containers.
+    """
+    ranges = services.ranges
+    spec = allocation.spec
+    if spec.user is not None:
+        await ranges.reserve((spec.user.uid, spec.user.gid, *spec.user.groups))
+    owner_base = await ranges.base(allocation.owner)
+    if spec.image != HOST_IMAGE:
+        return owner_base
+    return await ranges.base(allocation.owner + HOST_SUFFIX)

@@ -1,0 +1,252 @@
+"""Check repeatedly which of the configured host volumes this node can provide.
+
+A share that is not mounted leaves an ordinary directory behind, in which jobs would start without their data. The node
+therefore remembers the file system on which it last found each volume, and compares its `homes` with the other hosts'.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import secrets
+import zlib
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from node.base import logs
+from node.base.errors import VolumeUnavailable
+from node.base.host.durable_file import read_text_or_empty, write_durably
+from node.base.host.mounts.mount_calls import mount_types
+from node.base.host.mounts.remote_mounts import is_remote
+from node.base.host.mounts.volumes import VolumeRoot
+from node.volumes import shared_homes
+from node.volumes.shared_homes import Difference, Directory
+from scheduler.model.job import JobSpec
+from scheduler.model.notice import Notice, NoticeKind
+from scheduler.model.spec.files import HOMES
+from scheduler.placement.requirements import (
+    FAILOVER_LABEL,
+    HOMES_DIFFER,
+    HOMES_DIFFERENCE,
+    needs_shared_homes,
+    volume_error_label,
+)
+from scheduler.scheduler import Scheduler
+
+PERIOD_S = 5.0
+TIMEOUT_S = 30.0
+"""The limit for a check, in case a file server hangs right after it has responded to the probe."""
+MARKER = ".fofoca-volume"
+ADVICE = re.compile(r" \([^()]*\)$")
+"""The advice at the end of a reason. It is meant for operators, and too long for a label."""
+NOT_DATA = frozenset({MARKER, "lost+found"})
+
+log = logs.get("volumes")
+
+
+class Mount(msgspec.Struct, frozen=True):
+    """The file system that contains a volume."""
+
+    point: str
+    kind: str
+
+
+class Record(msgspec.Struct, frozen=True):
+    """The facts about host volumes that must survive a restart."""
+
+    mounts: dict[str, Mount] = msgspec.field(default_factory=dict)
+    """The file system on which each volume was last available, by the volume's path."""
+    empty_homes_inode: int | None = None
+    """The local `homes` that was empty while other hosts had files. Files that jobs add later do not make it valid."""
+
+
+def read_record(path: Path) -> Record:
+    try:
+        return msgspec.json.decode(read_text_or_empty(path) or "{}", type=Record)
+    except msgspec.MsgspecError as error:
+        log.warning("ignoring a damaged file", path=str(path), why=str(error))
+        return Record()
+
+
+def unavailable_reason(root: VolumeRoot, record: Record) -> str | None:
+    """Return why a root cannot be offered, or None. This call blocks."""
+    former = None if root.is_local else record.mounts.get(str(root.path))
+    reason = root.unavailable_reason()
+    if former is None or mount_types().get(former.point, "autofs") != "autofs":
+        return reason
+    if reason or is_remote(former.kind) or not _has_files(root.path):
+        return f"{former.point} ({former.kind}) is not mounted (mount it, or give the volume the option `local`)"
+    return None
+
+
+def _mount_of(path: Path) -> Mount:
+    kinds = mount_types()
+    real = path.resolve()
+    point = next((str(parent) for parent in (real, *real.parents) if str(parent) in kinds), "/")
+    return Mount(point, kinds.get(point, ""))
+
+
+def _has_files(path: Path) -> bool:
+    try:
+        with os.scandir(path) as entries:
+            return any(entry.name not in NOT_DATA for entry in entries)
+    except PermissionError:  # Only a file server denies root, and it does so to hide the names of its users.
+        return True
+
+
+def _describe(root: VolumeRoot, mount: Mount, record: Record) -> Directory:
+    """Return the identity of a root's directory. An empty one gets no marker, because it may be a mount point."""
+    inode = root.path.stat().st_ino
+    is_on_server = is_remote(mount.kind)
+    has_files = _has_files(root.path) and (is_on_server or inode != record.empty_homes_inode)
+    marker = root.path / MARKER
+    content = b""
+    with suppress(OSError):  # Without a marker, hosts compare the inode number.
+        if has_files and root.writable and not os.path.lexists(marker):
+            with marker.open("x") as file:
+                os.fchmod(file.fileno(), 0o444)
+                file.write(secrets.token_hex(8))
+        with open(os.open(marker, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as stored:
+            content = stored.read(64)
+    return Directory(f"{zlib.crc32(content):x}" if content else "", inode, is_on_server, has_files)
+
+
+class HostVolumes:
+    """The state of one node's host volumes. `path` is the file of its `Record`. The constructor blocks."""
+
+    def __init__(
+        self, node: str, roots: Mapping[str, VolumeRoot], path: Path, notify: Callable[[Sequence[Notice]], None]
+    ) -> None:
+        self._node = node
+        self._roots = roots
+        self._path = path
+        self._notify = notify
+        self._record = self._saved = read_record(path)
+        self._machine: Scheduler | None = None
+        self._locks = {name: trio.Lock() for name in roots}
+        self._saving = trio.Lock()
+        self._homes: Directory | None = None
+        self._other_homes: dict[str, Directory] = {}
+        self._difference = Difference()
+        self.errors: dict[str, str] = {}
+        """The reason why each unavailable volume is not offered."""
+        for name, root in roots.items():
+            self._set_error(name, unavailable_reason(root, self._record))
+
+    def labels(self) -> dict[str, str]:
+        labels = {volume_error_label(name): ADVICE.sub("", reason) for name, reason in self.errors.items()}
+        if self._homes is not None and self._machine is not None and self._machine.version.allows(shared_homes.SINCE):
+            labels[shared_homes.LABEL] = self._homes.to_label()
+        if self._difference.excludes_sites:
+            labels |= {HOMES_DIFFER: "", HOMES_DIFFERENCE: self._difference.reason}
+        return labels
+
+    async def run(self, machine: Scheduler) -> None:
+        """Check the volumes until cancelled. A file server that hangs delays only its own volumes."""
+        self._machine = machine
+
+        async def watch(name: str) -> None:
+            while True:
+                await self._check(name)
+                await trio.sleep(PERIOD_S)
+
+        async with trio.open_nursery() as nursery:
+            for name in self._roots:
+                nursery.start_soon(watch, name)
+
+    async def require(self, spec: JobSpec) -> None:
+        """Check the host volumes of a task that is about to start. Raises VolumeUnavailable."""
+        for name in sorted(self._roots.keys() & {volume.name for volume in spec.files.volumes}):
+            await self._check(name)
+            if name in self.errors:
+                raise VolumeUnavailable(f"cannot use volume {name}: {self.errors[name]}")
+        if self._difference.excludes_sites and needs_shared_homes(spec):
+            raise VolumeUnavailable(f"cannot use volume {HOMES}: {self._difference.reason}")
+
+    async def _check(self, name: str) -> None:
+        root = self._roots[name]
+        async with self._locks[name]:
+            if name == HOMES:  # Read the reports first, so that none is newer than this host's own view.
+                self._read_reports()
+            try:
+                with trio.fail_after(TIMEOUT_S):
+                    reason, mount, homes = await trio.to_thread.run_sync(self._inspect, root, abandon_on_cancel=True)
+            except trio.TooSlowError:
+                reason, mount, homes = f"{root.path}: it has not responded for {TIMEOUT_S:g} s", None, None
+            except OSError as error:
+                reason, mount, homes = f"{root.path}: {error.strerror}", None, None
+            self._set_error(name, reason)
+            if mount is not None:
+                self._remember_mount(root, mount)
+            if homes is not None:
+                self._compare(homes)
+        await self._save()
+
+    def _inspect(self, root: VolumeRoot) -> tuple[str | None, Mount | None, Directory | None]:
+        if reason := unavailable_reason(root, self._record):
+            return reason, None, None
+        is_compared = root.name == HOMES and not root.is_local
+        mount = _mount_of(root.path)
+        return None, mount, _describe(root, mount, self._record) if is_compared else None
+
+    def _remember_mount(self, root: VolumeRoot, mount: Mount) -> None:
+        mounts = {path: other for path, other in self._record.mounts.items() if path != str(root.path)}
+        # The root file system cannot be absent, and an automounter mounts its directories on demand.
+        if mount.point != "/" and mount.kind != "autofs":
+            mounts[str(root.path)] = mount
+        self._record = replace(self._record, mounts=mounts)
+
+    def _compare(self, homes: Directory) -> None:
+        self._homes = homes
+        self._set_difference(shared_homes.compare(homes, self._other_homes))
+        is_empty = self._difference.excludes_sites and not homes.has_files and not homes.is_remote
+        if self._other_homes:  # After a restart, the other hosts' reports may not have arrived yet.
+            self._record = replace(self._record, empty_homes_inode=homes.inode if is_empty else None)
+
+    async def _save(self) -> None:
+        async with self._saving:
+            if self._record == self._saved:
+                return
+            self._saved = self._record
+            try:
+                await trio.to_thread.run_sync(write_durably, self._path, msgspec.json.encode(self._saved))
+            except OSError as error:  # The volumes themselves are usable.
+                log.warning("cannot record the state of the host volumes", why=str(error))
+
+    def _read_reports(self) -> None:
+        """Update the other hosts' directories. That of a failed host still counts, because its files still exist."""
+        directories = {}
+        for node in self._machine.nodes() if self._machine is not None else ():
+            labels = dict(node.report.labels) if node.report is not None else None
+            if labels is None or FAILOVER_LABEL in labels:
+                directories[node.name] = self._other_homes.get(node.name)
+            elif shared_homes.LABEL in labels and node.name != self._node:
+                directories[node.name] = Directory.from_label(labels[shared_homes.LABEL])
+        self._other_homes = {node: directory for node, directory in directories.items() if directory is not None}
+
+    def _set_error(self, name: str, reason: str | None) -> None:
+        if reason and reason != self.errors.get(name):
+            self._report(NoticeKind.VOLUME_UNAVAILABLE, f"host volume {name} is unavailable: {reason}")
+            self.errors[name] = reason
+        elif not reason and name in self.errors:
+            del self.errors[name]
+            self._report(NoticeKind.VOLUME_AVAILABLE, f"host volume {name} is available again")
+
+    def _set_difference(self, difference: Difference) -> None:
+        former, self._difference = self._difference, difference
+        if difference.reason and difference != former:
+            effect = "gets no sites" if difference.excludes_sites else "serves sites from other files"
+            advice = "Mount the shared file system, or give the volume the option `local`"
+            text = f"host volume {HOMES} is not shared, so this node {effect}: {difference.reason}. {advice}"
+            self._report(NoticeKind.VOLUME_UNSHARED, text)
+        elif former.reason and not difference.reason:
+            self._report(NoticeKind.VOLUME_AVAILABLE, f"host volume {HOMES} no longer differs from the other hosts'")
+
+    def _report(self, kind: NoticeKind, text: str) -> None:
+        (log.info if kind is NoticeKind.VOLUME_AVAILABLE else log.warning)(text)
+        self._notify([Notice(kind, text, node=self._node)])
