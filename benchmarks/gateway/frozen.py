@@ -7,6 +7,16 @@ how much more of the host's memory the other sites take. This includes the kerne
 cache. Run it on an otherwise idle host, with and without zram.
 
 Requires root, LXC and mmdebstrap. The benchmark cleans up after itself.
+
+To run it on an emulated host, which cannot download packages, build the image first:
+
+    mmdebstrap --variant=essential --include=php-cli bookworm /tmp/php.tar
+    python -m tests.hosts up
+    tar -c benchmarks -C /tmp php.tar | python -m tests.hosts run n1 tar -x
+    python -m tests.hosts run n1
+    systemctl stop fofoca nfs-server slapd sssd autofs
+    modprobe zram && echo 3G >/sys/block/zram0/disksize && mkswap /dev/zram0 && swapon /dev/zram0
+    DENSITY_ROOTFS=/root/php.tar /usr/lib/fofoca/bin/python3 -m benchmarks.gateway.frozen
 """
 
 from __future__ import annotations
