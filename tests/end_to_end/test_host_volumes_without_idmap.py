@@ -16,7 +16,7 @@ import pytest
 from tests.end_to_end.command_line import CommandLine, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
-RUN = ("run", "--image", "busybox", "--cpu", "50m", "--memory", "32M")
+RUN = ("run", "--image", "busybox", "--cpu", "50m", "--memory", "32M", "--attempts", "1")
 OWNER = 1_234_600_001
 ACCOUNT = pwd.getpwnam("daemon").pw_uid
 
