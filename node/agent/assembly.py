@@ -372,6 +372,7 @@ class Assembly:
             volumes_mounted=volumes.mark_created,
             add_instance_volumes=instance_volumes.add,
             require_host_volumes=host_volumes.require,
+            volume_devices=host_volumes.devices,
         )
 
     def _new_work_check(self, record: HomeRecord, reserve: SpaceReserve) -> NewWorkCheck:

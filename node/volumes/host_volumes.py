@@ -65,6 +65,12 @@ class Record(msgspec.Struct, frozen=True):
     """The local `homes` that was empty while other hosts had files. Files that jobs add later do not make it valid."""
 
 
+class _Found(msgspec.Struct, frozen=True):
+    device: int
+    mount: Mount
+    homes: Directory | None
+
+
 def read_record(path: Path) -> Record:
     try:
         return msgspec.json.decode(read_text_or_empty(path) or "{}", type=Record)
@@ -75,13 +81,17 @@ def read_record(path: Path) -> Record:
 
 def unavailable_reason(root: VolumeRoot, record: Record) -> str | None:
     """Return why a root cannot be offered, or None. This call blocks."""
-    former = None if root.is_local else record.mounts.get(str(root.path))
     reason = root.unavailable_reason()
+    return _unmounted_reason(root, record, is_usable=reason is None) or reason
+
+
+def _unmounted_reason(root: VolumeRoot, record: Record, *, is_usable: bool = True) -> str | None:
+    former = None if root.is_local else record.mounts.get(str(root.path))
     if former is None or mount_types().get(former.point, "autofs") != "autofs":
-        return reason
-    if reason or is_remote(former.kind) or not _has_files(root.path):
-        return f"{former.point} ({former.kind}) is not mounted (mount it, or give the volume the option `local`)"
-    return None
+        return None
+    if is_usable and not is_remote(former.kind) and _has_files(root.path):
+        return None  # The operator has moved the files off that disk.
+    return f"{former.point} ({former.kind}) is not mounted (mount it, or give the volume the option `local`)"
 
 
 def _mount_of(path: Path) -> Mount:
@@ -135,6 +145,8 @@ class HostVolumes:
         self._difference = Difference()
         self.errors: dict[str, str] = {}
         """The reason why each unavailable volume is not offered."""
+        self.devices: dict[str, int] = {}
+        """The `VolumeRoot.device` of each volume at its last successful check."""
         for name, root in roots.items():
             self._set_error(name, unavailable_reason(root, self._record))
 
@@ -175,24 +187,29 @@ class HostVolumes:
                 self._read_reports()
             try:
                 with trio.fail_after(TIMEOUT_S):
-                    reason, mount, homes = await trio.to_thread.run_sync(self._inspect, root, abandon_on_cancel=True)
+                    found = await trio.to_thread.run_sync(self._inspect, root, abandon_on_cancel=True)
             except trio.TooSlowError:
-                reason, mount, homes = f"{root.path}: it has not responded for {TIMEOUT_S:g} s", None, None
+                found = f"{root.path}: it has not responded for {TIMEOUT_S:g} s"
             except OSError as error:
-                reason, mount, homes = f"{root.path}: {error.strerror}", None, None
-            self._set_error(name, reason)
-            if mount is not None:
-                self._remember_mount(root, mount)
-            if homes is not None:
-                self._compare(homes)
+                found = f"{root.path}: {error.strerror}"
+            if isinstance(found, str):
+                self._set_error(name, found)
+                return
+            self._set_error(name, None)
+            self.devices[name] = found.device
+            self._remember_mount(root, found.mount)
+            if found.homes is not None:
+                self._compare(found.homes)
         await self._save()
 
-    def _inspect(self, root: VolumeRoot) -> tuple[str | None, Mount | None, Directory | None]:
+    def _inspect(self, root: VolumeRoot) -> _Found | str:
+        """Return the state of a root, or the reason why it is unavailable."""
         if reason := unavailable_reason(root, self._record):
-            return reason, None, None
-        is_compared = root.name == HOMES and not root.is_local
+            return reason
+        device = root.path.stat().st_dev
         mount = _mount_of(root.path)
-        return None, mount, _describe(root, mount, self._record) if is_compared else None
+        homes = _describe(root, mount, self._record) if root.name == HOMES and not root.is_local else None
+        return _unmounted_reason(root, self._record) or _Found(device, mount, homes)  # It may be unmounted by now.
 
     def _remember_mount(self, root: VolumeRoot, mount: Mount) -> None:
         mounts = {path: other for path, other in self._record.mounts.items() if path != str(root.path)}

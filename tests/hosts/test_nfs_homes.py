@@ -152,7 +152,7 @@ def test_new_home_is_usable_on_both_hosts(hosts: list[Host], export: str) -> Non
 
 def test_host_without_the_share_gets_no_sites(hosts: list[Host], export: str) -> None:
     first, second = hosts
-    first.run("fofoca site sleep b:u:ana:1 && fofoca node drain n1")
+    first.run("fofoca site sleep b:u:ana:1 b:u:bob:1 && fofoca node drain n1")
     second.run("umount --lazy /srv/homes")
     try:
         for _ in ("while the agent runs", "when it starts"):
@@ -170,5 +170,5 @@ def test_host_without_the_share_gets_no_sites(hosts: list[Host], export: str) ->
 
 def test_host_account_writes_to_a_volume_as_itself(hosts: list[Host]) -> None:
     first = hosts[0]
-    first.run(f"{RUN} --volume data:/d -- touch /d/from-ana", user=USER)
-    assert first.run("stat -c %U /export/data/from-ana") == f"{USER}\n"
+    first.run("fofoca run --cpu 100m --memory 64M --volume data:/mnt -- touch /mnt/own-file", user=USER)
+    assert first.run("stat -c %U /export/data/own-file") == f"{USER}\n"

@@ -68,6 +68,8 @@ class VolumeRoot(msgspec.Struct, frozen=True):
     """Whether writes count towards the size limit of the container's root file system, as for a work directory."""
     is_local: bool = False
     """Whether the operator has declared that the directory is not shared with other hosts."""
+    device: int | None = None
+    """The file system on which the node has checked the directory. Another one at its path must not be used."""
 
     @property
     def is_per_owner(self) -> bool:
@@ -280,6 +282,8 @@ def _walk(
     try:
         with ExitStack() as descriptors:
             current = descriptors.enter_context(closing_fd(os.open(root.path, os.O_PATH | os.O_DIRECTORY)))
+            if root.device not in (None, os.fstat(current).st_dev):
+                raise remote_mounts.MountUnavailable(f"cannot use volume {root.name}: it was just unmounted")
             # Symlinks cannot lead to the owner's directory, and cannot escape it.
             for path, follow in ((owner_directory, False), (rest, True)):
                 base = current

@@ -32,6 +32,7 @@ from scheduler.placement.requirements import PROCESSES
 PROFILE_BYTES_MAX = 256 << 10
 SELINUX = Path("/sys/fs/selinux/enforce")
 APPARMOR = Path("/sys/kernel/security/apparmor/profiles")
+_NO_DEVICES: Mapping[str, int] = {}
 
 log = logs.get("allowances")
 
@@ -57,7 +58,9 @@ class Allowances(msgspec.Struct, frozen=True):
     configured_volumes: tuple[str, ...] = ()
     """The names in `files.volumes`. `HostVolumes` checks which of them are available."""
 
-    def files(self, allocation: Allocation, secrets: Path | None) -> FileMounts:
+    def files(
+        self, allocation: Allocation, secrets: Path | None, devices: Mapping[str, int] = _NO_DEVICES
+    ) -> FileMounts:
         """Return a container's mounts other than its root file system. Raises NotAllowed for a forbidden volume."""
         requested = allocation.spec.files
         owner = allocation.owner
@@ -67,7 +70,7 @@ class Allowances(msgspec.Struct, frozen=True):
             writable = not volume.read_only
             target = ROOT_MOUNT if volume.target == ROOT_TARGET else volume.target
             mount = VolumeMount(
-                root=self._root(volume.name, owner, writable),
+                root=msgspec.structs.replace(self._root(volume.name, owner, writable), device=devices.get(volume.name)),
                 owner=owner,
                 folder=volume.folder,
                 target=target,

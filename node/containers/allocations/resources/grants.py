@@ -5,7 +5,7 @@ The secret files exist from before a container starts until it exits.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 
 import msgspec
@@ -63,6 +63,8 @@ class Grants(msgspec.Struct, frozen=True):
     add_instance_volumes: Callable[[Allocation], Awaitable[Allocation]] = no_instance_volumes
     require_host_volumes: Callable[[JobSpec], Awaitable[None]] = no_host_volumes
     """Raises VolumeUnavailable if a task must not use a host volume on this node now."""
+    volume_devices: Mapping[str, int] = msgspec.field(default_factory=dict)
+    """The file system on which that check has found each host volume."""
 
     async def volume_owner(self, allocation: Allocation, features: frozenset[Feature]) -> Ids | None:
         """Check a task's host volumes, and return its `ContainerSpec.volume_owner`. Raises NodeError or HostError."""
@@ -70,7 +72,7 @@ class Grants(msgspec.Struct, frozen=True):
         if "volumes" not in features or all(volume.name == PERSONAL_VOLUMES_ROOT for volume in job.files.volumes):
             return None
         await self.require_host_volumes(job)
-        volumes = self.allowances.files(allocation, None).volumes
+        volumes = self.allowances.files(allocation, None, self.volume_devices).volumes
         mounts = [mount for mount in volumes if mount.root.name != PERSONAL_VOLUMES_ROOT]
         account = (job.user.uid, job.user.gid) if job.user is not None else None
         ids = await trio.to_thread.run_sync(prepare_volumes, mounts, account, abandon_on_cancel=True)
@@ -109,7 +111,7 @@ class Grants(msgspec.Struct, frozen=True):
             directory = await trio.to_thread.run_sync(
                 self.files.write, spec.name, contents, owners, spec.root_host_ids, modes, groups
             )
-        files = self.allowances.files(allocation, directory)
+        files = self.allowances.files(allocation, directory, self.volume_devices)
         privileges = self.allowances.privileges(allocation)
         if spec.systemd and allocation.spec.files.root_volume and allocation.spec.service is not None:
             configs = (*configs, POWEROFF_CONFIG, HALT_CONFIG)

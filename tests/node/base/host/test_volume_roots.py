@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 
 from node.base.errors import InvalidConfig
 from node.base.host.mounts.mount_points import MountPointError, make_file_points, make_mount_points
+from node.base.host.mounts.remote_mounts import MountUnavailable
 from node.base.host.mounts.volumes import VolumeError, VolumeRoot, open_directory, read_roots
 
 
@@ -178,3 +179,10 @@ def test_file_mount_point_is_created_only_if_image_lacks_it(layers: Callable[...
     made = {str(path.relative_to(tmp_path / "layer")) for path in (tmp_path / "layer").rglob("*") if path.is_file()}
     assert made == {"var/lib/new", "srv/new"}, "what the image has needs nothing"
     assert (tmp_path / "layer/var").stat().st_mode & 0o777 == 0o750
+
+
+def test_nothing_is_created_in_a_root_that_was_unmounted_after_its_check(tmp_path: Path) -> None:
+    root = VolumeRoot("x", tmp_path, writable=True, create=True, device=tmp_path.stat().st_dev + 1)
+    with pytest.raises(MountUnavailable, match="unmounted"):
+        open_directory(root, "ana", "ana/home")
+    assert not list(tmp_path.iterdir())
