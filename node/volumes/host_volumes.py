@@ -7,12 +7,12 @@ therefore remembers the file system on which it last found each volume, and comp
 from __future__ import annotations
 
 import os
-import re
 import secrets
 import zlib
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
+from textwrap import shorten
 
 import msgspec
 import trio
@@ -42,8 +42,8 @@ PERIOD_S = 5.0
 TIMEOUT_S = 30.0
 """The limit for a check, in case a file server hangs right after it has responded to the probe."""
 MARKER = ".fofoca-volume"
-ADVICE = re.compile(r" \([^()]*\)$")
-"""The advice at the end of a reason. It is meant for operators, and too long for a label."""
+REASON_CHARS_MAX = 100
+"""The length of a reason in a label. Events have the whole text."""
 NOT_DATA = frozenset({MARKER, "lost+found"})
 
 log = logs.get("volumes")
@@ -151,7 +151,7 @@ class HostVolumes:
             self._set_error(name, unavailable_reason(root, self._record))
 
     def labels(self) -> dict[str, str]:
-        labels = {volume_error_label(name): ADVICE.sub("", reason) for name, reason in self.errors.items()}
+        labels = {volume_error_label(name): shorten(reason, REASON_CHARS_MAX) for name, reason in self.errors.items()}
         if self._homes is not None and self._machine is not None and self._machine.version.allows(shared_homes.SINCE):
             labels[shared_homes.LABEL] = self._homes.to_label()
         if self._difference.excludes_sites:
