@@ -34,13 +34,15 @@ from fofoca.sync_manifest import (
     parents_of,
     walk,
 )
-from fofoca.sync_selection import RULES_FILE, DirectoryTooLarge, Selection, abbreviate
+from fofoca.sync_selection import BUILD_FILES, RULES_FILE, DirectoryTooLarge, Selection, abbreviate
 from fofoca.transport.agents import Agents
 
 REUSED_ARCHIVES_MAX = 24
 NEW_ARCHIVES = 8
 """New files are split into about this many archives, because deleting a file makes its archive useless."""
 ARCHIVE_BYTES_MIN = 1 << 20
+OUTDATED_UNIX_S = 315_619_200
+"""The modification time of an outdated result. It is in 1980, which ZIP files can still store."""
 DEPENDENCIES_MAX = 1000
 """The number of a job's dependencies whose directories are looked up."""
 
@@ -273,7 +275,33 @@ def _select(root: Path, copy: Copy, uploaded: Listing, known: SyncCache, warn: W
             warn(f"{path} is outside the directory that the job gets. To send it, {advice} in the command")
     for text in selection.warnings():
         warn(text)
+    if outdated := _outdate_results(selection, known):
+        warn(
+            f"these results were made without files that are now sent, so make will repeat them: {abbreviate(outdated)}"
+        )
     return selection.entries
+
+
+def _outdate_results(selection: Selection, known: SyncCache) -> list[str]:
+    """Backdate the results of jobs that lacked an input which the copy now has, and return their names.
+
+    Such results are newer than that input, so make would never correct them.
+    """
+    entries = selection.entries
+    outputs = {*known.results, *(parent for name in known.results for parent in parents_of(name))}
+    added = [since_ns for name, since_ns in known.omitted_since_ns.items() if name in entries and name not in outputs]
+    omitted = (label.removesuffix("/") for label in selection.omitted)
+    known.omitted_since_ns = {name: known.omitted_since_ns.get(name, time.time_ns()) for name in omitted}
+    if not added or entries.keys().isdisjoint(BUILD_FILES):
+        return []
+    outdated = []
+    for name in sorted(known.results.keys() & entries.keys()):
+        path, status, link = entries[name]
+        if not link and status.st_ctime_ns >= min(added) and content_of(fingerprint(path)) == known.results[name]:
+            os.utime(path, (OUTDATED_UNIX_S, OUTDATED_UNIX_S))
+            entries[name] = Entry(path, path.lstat())
+            outdated.append(name)
+    return outdated
 
 
 def _send(

@@ -52,10 +52,12 @@ class SyncCache:
             stored = json.loads(self._path.read_bytes())
             self.archives = [SentArchive(*archive) for archive in stored["archives"]]
             self.results: dict[str, str] = dict(stored["results"])
+            self.omitted_since_ns: dict[str, int] = dict(stored.get("omitted", {}))
             self._hashes: dict[str, list[str]] = dict(stored.get("hashes", {}))
         except (OSError, ValueError, TypeError, KeyError):
             self.archives = []
             self.results = {}
+            self.omitted_since_ns = {}
             self._hashes = {}
 
     def hash_of(self, key: str, statuses: Sequence[os.stat_result], compute: Callable[[], str]) -> str:
@@ -68,6 +70,7 @@ class SyncCache:
 
     def save(self) -> None:
         stored = {"archives": self.archives, "results": self.results, "hashes": self._used_hashes or self._hashes}
+        stored["omitted"] = self.omitted_since_ns
         with suppress(OSError):  # The cache is only an optimization.
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with tempfile.NamedTemporaryFile("w", dir=self._path.parent, delete=False) as file:

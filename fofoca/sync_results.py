@@ -30,12 +30,11 @@ from fofoca.sync_manifest import (
     stamp,
     walk,
 )
-from fofoca.sync_selection import abbreviate, followed, project_rules
+from fofoca.sync_selection import BUILD_FILES, abbreviate, followed, project_rules
 from fofoca.tar.extraction import temporary_beside
 
 CLOCK_SKEW_MAX_NS = 900 * 10**9
 """A result that is less far in the future comes from a node with a fast clock. It would look newer than later edits."""
-BUILD_FILES = ("Makefile", "makefile", "GNUmakefile", "Snakefile")
 NOTES = {
     DELETED: "the job deleted or renamed these paths, but they stay here until you delete them",
     HARD_LINKED: "these hard links arrive as separate files",

@@ -18,6 +18,7 @@ RULES_FILE = ".fofocaignore"
 BYTES_MAX = 1 << 30
 FILES_MAX = 100_000
 NAMED_MAX = 8
+BUILD_FILES = ("Makefile", "makefile", "GNUmakefile", "Snakefile")
 _ASIDE = re.compile(r"fofoca-\d+(-old)?")
 _UNIMPORTANT = re.compile(r"\.\w+_cache|\.ipynb_checkpoints|\.DS_Store|\.idea|\.vscode|.*(\.pyc|\.swp|~)")
 """Matches the files of editors and other tools, which no warning names."""
@@ -65,7 +66,7 @@ class Selection:
         self.entries: dict[str, Entry] = {}
         self._root = root
         self._results = results
-        self._omitted: dict[str, str] = {}
+        self.omitted: dict[str, str] = {}
         """The rule that would include each omitted path."""
         self._private: list[str] = []
         self._oversized: list[str] = []
@@ -94,7 +95,7 @@ class Selection:
                 label = f"{name}/" if is_directory else name
                 if not (is_wanted or (is_directory and gitignore.may_include_below(rules, path))):
                     if scope.is_included is None and name not in uploaded and not _UNIMPORTANT.fullmatch(child):
-                        self._omitted[label] = scope.advice
+                        self.omitted[label] = scope.advice
                     continue
                 if scope == _Scope() and name not in required and not _UNIMPORTANT.fullmatch(child):
                     match = gitignore.last_match(private_rules, path, is_directory=is_directory)
@@ -105,7 +106,7 @@ class Selection:
                 if is_directory:
                     pending.append((label, ignore_rules, scope))
                 elif entry.link and _leads_outside(root, name, entry):
-                    self._omitted[f"the target of {name}"] = "/" + gitignore.escape(name)
+                    self.omitted[f"the target of {name}"] = "/" + gitignore.escape(name)
         self._omit_large_results()
         self.check_size()
 
@@ -113,7 +114,7 @@ class Selection:
         """Select a file and its parents, even if they are ignored."""
         for path in (name, *parents_of(name)):
             self.entries[path] = self._entry(path, self._root / path)
-        self._omitted.pop(name, None)
+        self.omitted.pop(name, None)
 
     def remove_link(self, name: str) -> None:
         if name in self.entries and self.entries[name].link:
@@ -173,10 +174,10 @@ class Selection:
 
     def warnings(self) -> Iterator[str]:
         """Describe how the copy differs from the directory."""
-        if self._omitted:
-            rules = [f"`!{rule}`" for rule in dict.fromkeys(self._omitted.values())]
+        if self.omitted:
+            rules = [f"`!{rule}`" for rule in dict.fromkeys(self.omitted.values())]
             yield (
-                f"the copy omits {abbreviate(list(self._omitted))}. To send such paths, add these lines to "
+                f"the copy omits {abbreviate(list(self.omitted))}. To send such paths, add these lines to "
                 f"{RULES_FILE}: {abbreviate(rules, 3 * NAMED_MAX)}. Without its !, a line omits them silently"
             )
         if self._oversized:

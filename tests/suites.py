@@ -88,6 +88,7 @@ REAL_PATHS = (
     "end_to_end/test_files_and_workflows.py",
     "end_to_end/test_job_reuse.py",
     "end_to_end/test_python_results.py",
+    "end_to_end/test_shared_files_lab.py",
     "end_to_end/test_task_ranges.py",
     "end_to_end/test_twin_directories.py",
     # Slurm

@@ -89,6 +89,7 @@ def _admission_rules(config: AgentConfig, base: BaseParts, parts: SchedulerParts
         admin_account=admin_account,
         has_containers=parts.home.image_required,
         uses_nat=parts.home.image_required and config.network.mode == "nat",
+        shares_files=lab_hints.SHARED_FILES_VARIABLE in os.environ,
         is_lab=lab_hints.AGENT_VARIABLE in os.environ,
         homes_by_owner=homes is not None and homes.is_per_owner,
         check_notify=parts.notifier.check,

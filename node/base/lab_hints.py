@@ -9,6 +9,8 @@ AGENT_VARIABLE = "FOFOCA_LAB_AGENT"
 """Set for the agents of every lab."""
 NETWORK_VARIABLE = "FOFOCA_LAB_NETWORK"
 """Set to `SEALED` or `ONLINE` for the agents of a lab whose nodes have network namespaces."""
+SHARED_FILES_VARIABLE = "FOFOCA_LAB_SHARED_FILES"
+"""Set for the agents of a lab with containers and `--shared-files`."""
 SEALED = "sealed"
 ONLINE = "online"
 

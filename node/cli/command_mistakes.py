@@ -25,6 +25,11 @@ INTERPRETERS = {
     ".sh": "sh", ".bash": "bash", ".sbatch": "bash", ".slurm": "bash", ".py": "python3", ".R": "Rscript",
     ".pl": "perl", ".rb": "ruby", ".jl": "julia", ".js": "node",
 }  # fmt: skip
+IMAGES = {
+    "python": "python:3", "Rscript": "r-base", "R": "r-base", "make": "gcc", "gcc": "gcc", "g++": "gcc",
+    "bash": "debian", "perl": "perl", "ruby": "ruby", "julia": "julia", "node": "node",
+}  # fmt: skip
+"""The official Docker images of common programs."""
 NAMED_MAX = 8
 ASSIGNMENT = re.compile(r"[A-Za-z_]\w*=")
 
@@ -60,43 +65,57 @@ def missing_image(command: Sequence[str], body: Mapping[str, Any]) -> CommandErr
     text = f"Cannot run {command[0]} without an image. Only a regular user on a node can use the nodes' own software."
     if command[0].endswith(".toml"):
         return CommandError(f"To submit {command[0]} as a workflow, run `fofoca submit --file {command[0]}`.")
-    try:
-        images = sorted(connect.agents().list_images().json(), key=lambda image: -image["size_bytes"])
-    except ApiProblem:
-        images = []
-    names = list(dict.fromkeys(f"{image['name']}:{image['tag']}" for image in images if image["name"]))
-    names = [name.removesuffix(":latest") for name in names]
-    image = _likely_image(command, body, names)
+    needed = _needed_programs(command, body)
+    names = _image_names(needed)
+    image = names[0] if names else _python_image(needed)
     options = ["--image", image or "IMAGE"]
     is_project = Path.cwd() not in (Path.home(), Path("/"))
     if is_project and "every" not in body and not any(map(click.get_current_context().params.get, ("sync", "upload"))):
         options.append("--sync")
-    corrected = _command_line(command, command, options)
     if not image:
+        program = needed[-1]
+        suitable = IMAGES.get(re.sub(r"[\d.]+$", "", os.path.basename(program)), "IMAGE")
+        options[1] = suitable
         is_admin = connect.agents().get_identity().json()["role"] == "admin"
-        step = "Add one" if is_admin else "Ask an administrator to add one"
-        text += f" No image seems to have this program. {step} with `fofoca image import NAME FILE`."
-    elif others := [name for name in names if name != image]:
-        text += f" Other images are {abbreviate_list(others, NAMED_MAX)}."
+        step = "You need" if is_admin else "Ask an administrator"
+        importing = f"docker pull {suitable} && docker save {suitable} | fofoca image import {suitable} -"
+        text += f" No image seems to have {', '.join(needed)}."
+        text += f" {step} to run `{importing}`, or `fofoca registry allow docker.io`."
+    elif names[1:]:
+        text += f" Other suitable images are {abbreviate_list(names[1:], NAMED_MAX)}."
+    corrected = _command_line(command, command, options)
     action = "To run it in an image, with a copy of this directory" if "--sync" in options else "To run it in an image"
     return CommandError(f"{text} {action}: `{corrected}`")
 
 
-def _likely_image(command: Sequence[str], body: Mapping[str, Any], names: Sequence[str]) -> str:
-    """Return the image that most likely has a command's programs, or "". `names` starts with the largest image."""
+def _needed_programs(command: Sequence[str], body: Mapping[str, Any]) -> list[str]:
+    """Return the programs that an image needs for a command. A shell's keywords and the user's files are not needed."""
     first_line = body.get("script", {}).get("text", "").partition("\n")[0]
     started = programs(re.sub(r"^#!\s*(\S*/env\b)?", "", first_line).split() or command)
-    stems = {re.sub(r"[\d.]+$", "", os.path.basename(program)) for program in started}
-    for name in names:
-        if stems.intersection(re.split(r"[^a-z]+", name.partition(":")[0])):
-            return name
-    if "python" in stems:
-        default_image = f"python:{sys.version_info.major}.{sys.version_info.minor}"
+    needed = [*started[:1], *filter(shutil.which, started[1:])]
+    return [name for name in dict.fromkeys(needed) if os.path.isabs(name) or "/" not in name][:NAMED_MAX] or ["sh"]
+
+
+def _image_names(needed: Sequence[str]) -> list[str]:
+    """Return the images that have all these programs, the largest first."""
+    agents = connect.agents()
+    try:
+        can_search = agents.get_cluster_version().json()["active"] >= 10
+        images = agents.list_images(programs=",".join(needed)).json() if can_search else []
+    except ApiProblem:  # The error is useful without a suggestion.
+        return []
+    named = (image for image in sorted(images, key=lambda image: -image["size_bytes"]) if image["name"])
+    return list(dict.fromkeys(f"{image['name']}:{image['tag']}".removesuffix(":latest") for image in named))
+
+
+def _python_image(needed: Sequence[str]) -> str:
+    """Return the registry's Python image, if the cluster may pull it and it has the programs. Otherwise return ""."""
+    image = f"python:{sys.version_info.major}.{sys.version_info.minor}"
+    if set(needed) - {"sh", "bash"} in ({"python"}, {"python3"}):
         with suppress(ApiProblem):  # The cluster may allow no registry.
-            connect.agents().submit_job({"image": default_image, "argv": ["true"]}, test_only=1)
-            return default_image
-    needs_interpreter = not stems.isdisjoint(("python", "bash", "Rscript", "perl", "ruby", "julia", "node"))
-    return next((name for name in names if name != "busybox" or not needs_interpreter), "")
+            connect.agents().submit_job({"image": image, "argv": ["true"]}, test_only=1)
+            return image
+    return ""
 
 
 def _command_line(command: Sequence[str], replacement: Sequence[str], options: Sequence[str] = ()) -> str:

@@ -169,7 +169,17 @@ def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[
     else:
         body = _with_script(file, command[1:], options)
     reject_empty_values(context, options)
+    _warn_about_shared_output(body)
     return body
+
+
+def _warn_about_shared_output(body: Mapping[str, Any]) -> None:
+    script = body.get("script", {})
+    if body.keys().isdisjoint(("array", "rows")) or script.get("append"):
+        return
+    for option, path in (("--output", script.get("stdout")), ("--error", script.get("stderr"))):
+        if path and not path.startswith("/dev/") and not re.search(r"%\d*[ajJ]", path):
+            print_warning(f"all tasks overwrite {path}. To keep each task's output, put %a in the name of {option}")
 
 
 @contextlib.contextmanager
@@ -234,9 +244,9 @@ def body_of(command: tuple[str, ...], options: Mapping[str, Any]) -> dict[str, A
     body = fields_of(_with_gpus(options), OPTIONS)
     if variables := environment.variables(options.get("env_file") or (), options.get("env") or ()):
         body["env"] = variables
-    _adjust_dependent_fields(options, body)
     if command:
         body["arguments" if options["args"] else "argv"] = list(command)
+    _adjust_dependent_fields(options, body)
     if not body.get("name"):
         body.pop("name", None)
         if command and not options["args"]:
@@ -302,7 +312,7 @@ def _adjust_dependent_fields(options: Mapping[str, Any], body: dict[str, Any]) -
     if "rows" in body:
         from node.cli.options.rows import check_options
 
-        check_options(options, body["rows"]["columns"])
+        check_options(options, body["rows"]["columns"], " ".join(body.get("argv", ())))
     if "script" in body:
         body["script"] = {"directory": os.getcwd(), "umask": current_umask(), **body["script"]}
 

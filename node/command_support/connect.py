@@ -89,6 +89,13 @@ def lab_runtime() -> str:
     return "" if lab is None else lab.runtime
 
 
+def lab_shares_files() -> bool:
+    """Return whether the selected cluster is the current user's lab, and has containers and `--shared-files`."""
+    from node.lab import layout
+
+    return bool(os.environ.get(IN_LAB) or lab_runtime()) and layout.shared_files_marker().exists()
+
+
 def login_override() -> str:
     """Return the setting that selects a cluster instead of the current login, or "" if there is none."""
     for variable in ("FOFOCA_API", CONTEXT):

@@ -49,6 +49,11 @@ class ImageStack(msgspec.Struct, frozen=True):
         """Resolve group names or numbers to IDs. This call blocks. Raises ImageError if the image has no such group."""
         return tuple(_id(f"Group {name!r}", _group(self.roots, name)) for name in wanted)
 
+    def has_program(self, program: str) -> bool:
+        """Return whether an absolute path exists, or a name is in the image's PATH. This call blocks."""
+        directories = dict(self.config.env).get("PATH", "/usr/local/bin:/usr/bin:/usr/sbin:/bin:/sbin").split(":")
+        return any(locate(self.roots, os.path.join(directory, program)) for directory in directories)
+
     def is_systemd(self, command: str) -> bool:
         """Return whether a command is systemd, or an `init` that links to it (unlike busybox's). This call blocks."""
         if os.path.basename(command) == "init":

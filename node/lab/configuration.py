@@ -10,6 +10,7 @@ import contextlib
 import json
 import os
 import socket
+import tomllib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -123,7 +124,9 @@ def write(
     # In a large lab, the first three nodes could not serve all joins with their share of the CPU.
     first_candidate = max(0, node.number - JOINS_PER_SEED) // SEEDS_MAX
     candidates = all_endpoints[first_candidate:]
-    seeds = [f"{other.host}:{other.gossip_port}" for other in candidates if other != endpoint][:SEEDS_MAX]
+    seeds = [f"{other.host}:{other.gossip_port}" for other in dict.fromkeys(candidates) if other != endpoint][
+        :SEEDS_MAX
+    ]
     sections: dict[str, dict[str, Any]] = {
         "node": {"name": node.name, "number": node.number, "address": endpoint.host, "data_dir": node.data},
         "cluster": {"name": "lab", "key_file": str(key), "seeds": seeds},
@@ -171,6 +174,15 @@ def write(
         sections["files.volumes"] = {"homes": f"{homes}:rw,create"}
     first_start(node).touch()
     Path(node.config).write_text("\n".join(_table(name, values) for name, values in sections.items()))
+
+
+def shape_of(node: LabNode) -> NodeShape:
+    """Return the shape that a node's configuration file has. Raises OSError, ValueError or KeyError."""
+    sections = tomllib.loads(Path(node.config).read_text())
+    resources = sections["resources"]
+    ratios = (resources.get("overcommit_cpu"), resources.get("overcommit_memory"))
+    catalogue = sections["door"].get("catalogue")
+    return NodeShape(resources["cpu_milli"], resources["memory_bytes"], *ratios, catalogue, "power" in sections)
 
 
 def _probe_timing(count: int) -> dict[str, float]:

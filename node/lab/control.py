@@ -6,7 +6,9 @@ LabFailure with a one-line message for the user.
 
 from __future__ import annotations
 
+import ctypes
 import os
+import re
 import shutil
 import signal
 import time
@@ -73,6 +75,41 @@ def down(progress: Progress) -> bool:
         progress("removing containers, namespaces and files")
         _clean()
         return True
+
+
+def add_node(progress: Progress) -> state.LabNode:
+    """Add a node with the size of the first one, and wait until it has joined."""
+    with locked():
+        lab = running()
+        first = lab.nodes[0]
+        number = len(lab.nodes) + 1
+        try:
+            shape = configuration.shape_of(first)
+        except (OSError, ValueError, KeyError) as error:
+            raise LabFailure(f"Cannot copy the size of {first.name} from {first.config}: {error!r}") from None
+        nodes_max = layout.LARGE_POOLS_MAX if shape.cpu_milli >= layout.LARGE_NODE_CPU_MILLI else layout.NODES_MAX
+        peers = [node for node in lab.nodes if agent_pid(node)]
+        if number == nodes_max + 1 or number > layout.NODES_MAX or not peers:
+            reason = "the lab has no addresses left" if peers else "no agent is running. Run `fofoca lab start n1`"
+            raise LabMisuse(f"Cannot add a node, because {reason}.")
+        endpoint = configuration.endpoints(number, lab.isolated)[-1]
+        node = hosts.describe_node(number, endpoint, lab.isolated)
+        if lab.isolated and first.loopback:
+            node = node._replace(loopback=f"{first.loopback.rpartition('.')[0]}.{number}")
+        lab = lab._replace(nodes=(*lab.nodes, node))
+        state.store(lab)
+        if lab.isolated:
+            configuration.write_hosts(lab.nodes)
+        seeds = [configuration.NodeEndpoint(peer.host, peer.api_port, peer.gossip_port, 0, 0) for peer in peers]
+        # The list's length is the lab's size, which determines the timeouts.
+        endpoints = [seeds[position % len(seeds)] for position in range(number - 1)]
+        configuration.write(node, endpoint, [*endpoints, endpoint], shape, lab.runtime, layout.key_path())
+    node = power_on(node.name)
+    if len(peers) == number - 1:
+        wait_until_joined(running(), JOIN_TIMEOUT_S, progress)
+    elif not wait_until_responsive(running(), node, START_TIMEOUT_S):
+        raise LabFailure(f"{node.name} does not respond. Run `fofoca lab logs {node.name}` to see its log.")
+    return node
 
 
 def kill_agent(name: str) -> None:
@@ -187,6 +224,9 @@ def _build(plan: LabPlan, progress: Progress) -> Lab:
     isolated = privileges.probe().can_isolate
     lab, endpoints = hosts.describe(plan, isolated)
     state.store(lab)
+    if plan.shared_files and lab.runtime == "lxc":
+        _require_set_id_filter()
+        layout.shared_files_marker().touch()
     progress(f"creating {plan.nodes} nodes")
     if isolated:
         network.make_fabric()
@@ -215,6 +255,15 @@ def _build(plan: LabPlan, progress: Progress) -> Lab:
         progress(f"importing the image {IMAGE}")
         import_busybox(lab)
     return lab
+
+
+def _require_set_id_filter() -> None:
+    """Raise LabFailure if tasks could create set-user-ID files, because LXC skips the calls that it cannot name."""
+    kernel = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
+    if kernel >= (6, 6) and ctypes.CDLL("libseccomp.so.2").seccomp_syscall_resolve_name(b"fchmodat2") < 0:
+        raise LabFailure(
+            "Cannot use --shared-files as root, because libseccomp is too old for this kernel. Upgrade it."
+        )
 
 
 def _protect(lab: Lab) -> None:

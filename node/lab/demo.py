@@ -23,7 +23,6 @@ from rich.text import Text
 
 from fofoca.documents import TaskDocument
 from node.base.errors import ClientError
-from node.base.host.public_programs import is_public
 from node.lab import cleanup, control, status
 from node.lab.errors import LabFailure
 
@@ -89,15 +88,10 @@ class Tour:
     def _start_lab(self, runtime: str) -> None:
         self._step("Start a cluster of three nodes on this machine")
         selected_runtime = "" if runtime == "auto" else f" --runtime {runtime}"
-        self._type(f"fofoca lab up --overcommit 2 --no-ha{selected_runtime}")
+        self._type(f"fofoca lab up --shared-files --overcommit 2 --no-ha{selected_runtime}")
 
     def _run_program(self) -> None:
         self._step("Run a program on its data")
-        pythons = filter(None, (shutil.which("python3", path=directory) for directory in os.get_exec_path()))
-        is_plain_process = status.running().runtime == "process"
-        if not any(is_plain_process or is_public(python) for python in pythons):
-            self._note("This step is skipped, because PATH has no python3 that jobs may use.")
-            return
         for name, text in FILES.items():
             (self._directory / name).write_text(text)
         self._type("fofoca run python3 analyze.py data.csv")
@@ -136,7 +130,7 @@ class Tour:
         if (scripts / "fofoca").exists() and not shutil.which("fofoca"):
             directory = "$PWD/.venv/bin" if scripts == Path.cwd() / ".venv/bin" else shlex.quote(str(scripts))
             self._print(f"    export PATH={directory}:$PATH", "green")
-        self._print("    fofoca lab up", "green")
+        self._print("    fofoca lab up --shared-files", "green")
         self._print("    fofoca run YOUR_COMMAND", "green")
         self._print("\nThe quick start, docs/quickstart.md, continues from there.")
 

@@ -36,32 +36,33 @@ class LabPlan:
     image: bool = True
     protected: bool = False
     online: bool = False
+    shared_files: bool = False
 
 
 def describe(plan: LabPlan, isolated: bool) -> tuple[Lab, list[configuration.NodeEndpoint]]:
     endpoints = configuration.endpoints(plan.nodes, isolated)
-    nodes = []
-    for number, endpoint in enumerate(endpoints, start=1):
-        name = layout.node_name(number)
-        directory = layout.data_directory() / name
-        nodes.append(
-            LabNode(
-                name=name,
-                number=number,
-                host=endpoint.host,
-                api_port=endpoint.api_port,
-                gossip_port=endpoint.gossip_port,
-                api_socket=str(directory / "run" / "api.sock"),
-                data=str(directory),
-                config=str(layout.state_directory() / f"{name}.toml"),
-                log=str(layout.state_directory() / f"{name}.log"),
-                netns=layout.namespace(name) if isolated else "",
-                door_port=endpoint.gateway_port,
-                loopback="" if isolated else endpoint.host,
-            )
-        )
+    nodes = [describe_node(number, endpoint, isolated) for number, endpoint in enumerate(endpoints, start=1)]
     lab = Lab(_runtime(plan, isolated), isolated, token="", nodes=tuple(nodes), owner_uid=os.geteuid())
     return lab, endpoints
+
+
+def describe_node(number: int, endpoint: configuration.NodeEndpoint, isolated: bool) -> LabNode:
+    name = layout.node_name(number)
+    directory = layout.data_directory() / name
+    return LabNode(
+        name=name,
+        number=number,
+        host=endpoint.host,
+        api_port=endpoint.api_port,
+        gossip_port=endpoint.gossip_port,
+        api_socket=str(directory / "run" / "api.sock"),
+        data=str(directory),
+        config=str(layout.config_path(number)),
+        log=str(layout.state_directory() / f"{name}.log"),
+        netns=layout.namespace(name) if isolated else "",
+        door_port=endpoint.gateway_port,
+        loopback="" if isolated else endpoint.host,
+    )
 
 
 def _runtime(plan: LabPlan, isolated: bool) -> str:
@@ -184,6 +185,9 @@ def _environment() -> dict[str, str]:
     lab = state.load()
     if lab is not None and lab.isolated:
         environment[lab_hints.NETWORK_VARIABLE] = lab_hints.ONLINE if layout.has_uplink() else lab_hints.SEALED
+    environment.pop(lab_hints.SHARED_FILES_VARIABLE, None)
+    if layout.shared_files_marker().exists():
+        environment[lab_hints.SHARED_FILES_VARIABLE] = "1"
     return environment
 
 

@@ -51,6 +51,10 @@ def state_directory() -> Path:
     return user_directory(resource_name())
 
 
+def config_path(number: int) -> Path:
+    return state_directory() / f"{node_name(number)}.toml"
+
+
 def key_path() -> Path:
     """Return the path of the cluster's key file, which all nodes share."""
     return state_directory() / "cluster.key"
@@ -79,6 +83,11 @@ def resolv_conf() -> Path:
 
 def has_uplink() -> bool:
     return resolv_conf().exists()
+
+
+def shared_files_marker() -> Path:
+    """Return the path of the file that exists only in a lab with containers and `--shared-files`."""
+    return state_directory() / "shared-files"
 
 
 def homes_directory() -> Path:

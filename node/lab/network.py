@@ -59,10 +59,8 @@ def make_node(number: int, node_count: int) -> None:
     """
     name = layout.namespace(layout.node_name(number))
     port = layout.fabric_port(number)
-    address_option = ""
     neighbours = []
     if node_count > ARP_NODES_MAX:
-        address_option = f"address {_hardware_address(number)} "
         neighbours = [
             f"neigh add {layout.underlay_address(other)} lladdr {_hardware_address(other)} dev up0 nud permanent"
             for other in range(1, node_count + 1)
@@ -73,7 +71,7 @@ def make_node(number: int, node_count: int) -> None:
         name,
         [
             "link set lo up",
-            f"link add up0 {address_option}type veth peer name {port} netns {layout.fabric()}",
+            f"link add up0 address {_hardware_address(number)} type veth peer name {port} netns {layout.fabric()}",
             f"addr add {layout.underlay_address(number)}/24 dev up0",
             "link set up0 up",
             *neighbours,

@@ -136,12 +136,17 @@ class PublishedPorts:
 
 
 async def _serve(prefix: str, listeners: Listeners) -> None:
-    nodes = {number: Node(number) for number, _ in listeners}
+    nodes: list[Node] = []
     async with trio.open_nursery() as nursery:
-        for (number, port), listener in listeners.items():
-            nursery.start_soon(Forwarder(Port(port), [nodes[number]]).serve, listener, nursery)
-        published = PublishedPorts(prefix, list(nodes.values()), nursery)
+        published = PublishedPorts(prefix, nodes, nursery)
         while True:
+            # `lab add` creates a node's configuration file.
+            while (number := len(nodes) + 1, PORTS[0]) in listeners or layout.config_path(number).exists():
+                nodes.append(Node(number))
+                for port in PORTS:
+                    with suppress(OSError):  # The node stays reachable through `lab exec`.
+                        listener = listeners.get((number, port)) or _listen(f"{prefix}.{number}", Port(port))
+                        nursery.start_soon(Forwarder(Port(port), nodes[-1:]).serve, listener, nursery)
             published.reconcile()
             await trio.sleep(POLL_S + POLL_PER_NODE_S * len(nodes))
 

@@ -22,7 +22,7 @@ def test_quick_start_works_as_documented(fofoca: CommandLine, tmp_path: Path, ru
     def run(line: str) -> str:
         if line.startswith("cd "):
             return ""
-        if line == "fofoca lab up":
+        if line == "fofoca lab up --shared-files":
             line += f" --runtime {runtime}"
         if line.startswith("fofoca lab kill"):
             assert run_transcript("examples/parameter-sweep/README.md", run, lambda name, text: None) == 2

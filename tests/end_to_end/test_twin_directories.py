@@ -128,6 +128,16 @@ def compare_twins(tmp_path: Path, monkeypatch, run_job: RunJob, seed: int) -> No
             shutil.copytree(synced, local, symlinks=True)
 
 
+def test_following_the_warning_corrects_the_result(fofoca: CommandLine, client: library.Client) -> None:
+    run_locally(Path(), r"mkdir data; echo 1 >data/a; printf 'data\nsum' >.gitignore")
+    Path("Makefile").write_text("sum: $(wildcard data/*)\n\tcat /dev/null $^ >$@; echo run >>log\n")
+    (rule,) = re.findall("`(!.*?)`", fofoca.ok("run", "--sync", "make").err)
+    Path(".fofocaignore").write_text(rule)
+    for _ in range(2):
+        fofoca.ok("run", "--sync", "make")
+    assert (Path("sum").read_text(), Path("log").read_text()) == ("1\n", "run\nrun\n")
+
+
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_commands(fofoca: CommandLine, client: library.Client, tmp_path: Path, monkeypatch, seed: int) -> None:
     def run_job(command: str) -> str:

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from node.api.framework import host_accounts
 from node.api.framework.request import RequestContext
 from node.api.jobs.admission_checks import Request, run_checks
-from node.api.jobs.admission_context import Submitter, with_context, with_service_image
+from node.api.jobs.admission_context import Submitter, with_context, with_service_context
 from node.api.jobs.admission_rule import with_submit_rule
 from node.api.jobs.partitions import admit_partitions
 from node.api.jobs.plain_processes import image_warnings
@@ -87,7 +87,9 @@ async def admit(
                 change = replace(change, new=spec)
                 warnings += context_warnings
             elif change.source is Source.DEFINITION and kind is Work.SERVICE:
-                change = replace(change, new=with_service_image(context, change.new))
+                spec, context_warnings = with_service_context(context, change.new, submitter)
+                change = replace(change, new=spec)
+                warnings += context_warnings
             spec, spec_warnings = await _admit_change(context, kind, request, change)
         changes.append(replace(change, new=spec))
         warnings += spec_warnings
@@ -195,7 +197,7 @@ def _with_host_user(context: RequestContext, spec: JobSpec) -> JobSpec:
         spec = replace(spec, user=account)
         if context.principal.is_sandboxed and context.services.policy.inherit_sandbox:
             spec = replace(spec, security=replace(spec.security, sandbox=True))
-    elif spec.image == HOST_IMAGE and context.principal.admin and not writes_output_file:
+    elif spec.image == HOST_IMAGE and context.principal.admin and (rules.shares_files or not writes_output_file):
         # The admin account cannot write a script's output file into the submitter's directory.
         spec = replace(spec, user=rules.admin_account)
     return spec

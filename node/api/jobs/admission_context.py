@@ -23,6 +23,7 @@ from node.api.framework.request import RequestContext
 from node.api.jobs.plain_processes import ignored_in_lab
 from node.api.schema.job_schema import JobBody, decode, job_spec, read_submission
 from node.base.errors import Conflict
+from node.base.host.mounts import shared_directory
 from node.base.notation.output_paths import private_directory
 from node.images import busybox
 from scheduler.model.errors import InvalidSpec
@@ -89,42 +90,57 @@ def with_context(context: RequestContext, spec: JobSpec, submitter: Submitter | 
     if rules.is_lab and not rules.has_containers:
         return _as_plain_process(context, spec, submitter)
     has_account = caller.account is not None and caller.account.uid != 0
+    if shared := _in_shared_directory(context, spec, submitter):
+        return shared
     if rules.is_lab and caller.admin and not has_account and spec.image == HOST_IMAGE and spec.is_batch_script:
         return _as_script_of_nobody(context, spec, submitter, may_sync=may_sync)
     if spec.image or submitter is None or not rules.has_containers:
         return spec, []
 
     may_sync = may_sync and spec.script is None
-    on_host = replace(spec, image=HOST_IMAGE)
     if has_account:
         if may_sync and private_directory(submitter.directory):
             raise _sync_required(submitter)
-        return _inheriting(on_host, submitter), []
+        return _inheriting(replace(spec, image=HOST_IMAGE), submitter), []
     command = submitter.command or spec.argv
     if rules.is_lab and _runs_in_busybox(spec, command, submitter if caller.admin else None):
         if may_sync and caller.admin and uses_directory(command, submitter.directory):
             raise _sync_required(submitter)
         expanded = (name for name in shell_variables(command) if not IMAGE_VARIABLES.fullmatch(name))
         env = {name: submitter.env[name] for name in expanded if name in submitter.env} | dict(spec.env)
-        return replace(spec, image=LAB_IMAGE, env=tuple(sorted(env.items()))), []
+        warnings = [] if spec.files.has_work_directory else [_without_directory(context, submitter)]
+        return replace(spec, image=LAB_IMAGE, env=tuple(sorted(env.items()))), warnings
     if not caller.admin or rules.admin_account is None:
         return spec, []  # The home node refuses a job without an image.
     if may_sync:
         raise _sync_required(submitter)
+    return _as_admin_account(context, spec, submitter, rules.admin_account.name)
+
+
+def _as_admin_account(context: RequestContext, spec: JobSpec, submitter: Submitter, account: str) -> Decision:
+    """Return the spec for an administrator's command on the host's file system."""
+    rules = context.services.admission
+    command = submitter.command or spec.argv
     env = {name: value for name, value in submitter.env.items() if not ACCOUNT_VARIABLES.fullmatch(name)}
-    account = rules.admin_account.name
     warnings = list(_private_programs(context, command, submitter, account)) if rules.is_lab else []
+    if rules.shares_files and (reason := shared_directory.unavailable_reason(Path(submitter.directory))):
+        warnings.append(JobWarning(f"the lab cannot share {submitter.directory}, because {reason}", ""))
     if not spec.files.has_work_directory:
         warnings.append(JobWarning(f"the command runs as the user {account}, who needs access to its files", ""))
         if rules.is_lab:
             warnings += _closed_directory(context, spec.script.directory if spec.script else submitter.directory)
-    return _inheriting(on_host, replace(submitter, env=env)), warnings
+    return _inheriting(replace(spec, image=HOST_IMAGE), replace(submitter, env=env)), warnings
 
 
-def with_service_image(context: RequestContext, spec: JobSpec) -> JobSpec:
-    """Return a service's spec with the lab's image, if it needs one."""
+def with_service_context(context: RequestContext, spec: JobSpec, submitter: Submitter | None) -> Decision:
+    """Return a service's spec with the shared directory or the image of a lab, if it needs one, and warnings."""
     rules = context.services.admission
-    return replace(spec, image=LAB_IMAGE) if rules.is_lab and rules.has_containers and not spec.image else spec
+    if spec.image or not (rules.is_lab and rules.has_containers):
+        return spec, []
+    if shared := _in_shared_directory(context, spec, submitter):
+        on_host, warnings = shared
+        return replace(on_host, user=rules.admin_account), warnings
+    return replace(spec, image=LAB_IMAGE), [_without_directory(context, submitter)]
 
 
 def _inheriting(spec: JobSpec, submitter: Submitter) -> JobSpec:
@@ -144,6 +160,39 @@ def _sync_required(submitter: Submitter) -> InvalidSpec:
 
 
 # --- Labs. Their agents run on the submitter's machine, so they can inspect its files and programs.
+
+
+def _in_shared_directory(context: RequestContext, spec: JobSpec, submitter: Submitter | None) -> Decision | None:
+    """Return the spec for work of the owner of a lab with `--shared-files`, or None if the option does not apply."""
+    caller = context.principal
+    is_owner = caller.admin and (caller.account is None or caller.account.uid == 0)
+    is_script = spec.image == HOST_IMAGE and spec.is_batch_script
+    if not (context.services.admission.shares_files and is_owner and (is_script or (submitter and not spec.image))):
+        return None
+    if submitter is not None and not is_script:
+        env = {name: value for name, value in submitter.env.items() if not name.startswith("XDG_")}
+        env["XDG_CACHE_HOME"] = "/tmp/.cache"  # noqa: S108 (private to the job, whose home is read-only)
+        spec = _inheriting(replace(spec, image=HOST_IMAGE), replace(submitter, env=env))
+    if spec.script is None or not spec.script.directory or spec.files.has_work_directory:
+        return spec, []
+    directory = Path(spec.script.directory).resolve()
+    if shared_directory.unavailable_reason(directory):
+        return None
+    spec = replace(spec, script=replace(spec.script, directory=str(directory)))
+    if not shared_directory.is_protected(directory):
+        return spec, []
+    text = f"the job can only read {directory}, because it could otherwise gain root. To write files, use a project's "
+    return spec, [JobWarning(f"{text}own directory", "")]
+
+
+def _without_directory(context: RequestContext, submitter: Submitter | None) -> JobWarning:
+    text = f"the command runs in the image {LAB_IMAGE}, without your directory"
+    if not context.principal.admin:
+        return JobWarning(f"{text}. To send a copy of it with a job, add --sync", "")
+    if not context.services.admission.shares_files:
+        return JobWarning(f"{text}. To use your files and programs, start the lab with --shared-files", "")
+    reason = submitter and shared_directory.unavailable_reason(Path(submitter.directory))
+    return JobWarning(f"{text}, because {reason}" if reason else text, "")
 
 
 def _as_plain_process(context: RequestContext, spec: JobSpec, submitter: Submitter | None) -> Decision:
@@ -193,6 +242,7 @@ def _closed_directory(context: RequestContext, directory: str, *, may_sync: bool
         create = f"cp -rT {shlex.quote(directory)} {target}" if is_project else f"mkdir -p {target}"
         advice = f"Run `{create} && chown -R nobody {target} && cd {target}`, and submit it there"
         advice += "" if is_project else " with its files"
+        advice += "" if context.services.admission.shares_files else ", or start the lab with --shared-files"
     yield JobWarning(f"the job {problem} {directory}, because it runs as the user nobody. {advice}", "")
 
 
@@ -239,10 +289,14 @@ def _private_programs(
 ) -> Iterator[JobWarning]:
     """Warn about the submitter's programs that another account cannot start, such as a Python below /root."""
     for program in programs(command):
-        path = shutil.which(program, path=submitter.env.get("PATH", os.defpath))
-        if path is not None and not _is_open(context, os.path.dirname(os.path.realpath(path)), for_writing=False):
+        located = os.path.join(submitter.directory, program) if "/" in program else program
+        path = shutil.which(located, path=submitter.env.get("PATH", os.defpath))
+        real_directory = os.path.dirname(os.path.realpath(path or "/"))
+        is_copied = not os.path.isabs(program) and "/" in program and real_directory.startswith(submitter.directory)
+        if path is not None and not is_copied and not _is_open(context, real_directory, for_writing=False):
             text = f"the job runs as the user {account}, who cannot access {path}"
-            yield JobWarning(text if "/" in program else f"{text}. It uses the next {program} in PATH", "")
+            text += "" if "/" in program else f". It uses the next {program} in PATH"
+            yield JobWarning(f"{text}. To use yours, start the lab with --shared-files", "")
 
 
 def _runs_in_busybox(spec: JobSpec, command: tuple[str, ...], submitter: Submitter | None) -> bool:

@@ -86,7 +86,8 @@ def ineffective_options(services: Services, spec: JobSpec) -> Iterator[JobWarnin
     for rule in spec.deploy.ingress_rules:
         if problem := host_name_problem(rule.host):
             yield JobWarning(f"the ingress cannot serve {rule.host}, because {problem}. Check its spelling", "")
-    yield from _lost_files(spec)
+    if not (services.admission.shares_files and spec.user == services.admission.admin_account):
+        yield from _lost_files(spec)
     # Local accounts have a higher limit, and a default is not the user's choice.
     if spec.user is None and spec.script is None and spec.pids_max > max(DEFAULT_PIDS_MAX, services.admission.pids_max):
         limit = f"this node allows {services.admission.pids_max} processes per task"

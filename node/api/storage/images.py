@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Collection
 from functools import partial
 
 import msgspec
+import trio
 from starlette.responses import Response, StreamingResponse
 
 from node.api.framework.forward import collect_from_all, fan_out
@@ -27,10 +28,11 @@ from node.api.schema.image_documents import (
     PruneDocument,
 )
 from node.api.schema.render import to_document
-from node.base.errors import Conflict, NotFound, NotPermitted, UnknownImage
+from node.base.errors import Conflict, InvalidValue, NodeError, NotFound, NotPermitted, UnknownImage
 from node.images.build import BuildRequest, parse_build_request
 from node.images.exchange import ImageExchange
 from node.images.reference import parse_image_name
+from node.images.stack import ImageStack
 from node.images.store import Image
 from node.images.user_names import REGISTRY, is_foreign, namespace, owned_name
 from scheduler.model.formatting import did_you_mean, format_size
@@ -43,26 +45,47 @@ USER_IMAGES_MAX = 200
 KEEP_LAST_MAX = 10_000
 DIGEST_START = re.compile(r"sha256:[0-9a-f]{8,64}")
 UNUSED_FOR_S_MAX = 10 * 366 * 86_400
+PROGRAMS_MAX = 20
+_PROGRAMS = Parameter(
+    "programs", "string", f"list only the images with all these programs, up to {PROGRAMS_MAX}, separated by commas"
+)
 
 
-@route("GET /v1/images", CACHE, headers=MISSING)
+@route("GET /v1/images", CACHE, _PROGRAMS, headers=MISSING)
 async def list_images(context: RequestContext, *, images: ImageExchange) -> list[ImageDocument]:
     """List all images and the nodes that have them. Users see only their own tasks among an image's users."""
-    return await list_cluster_images(context, images)
+    if programs := context.text("programs"):
+        context.services.jobs.machine.version.require(10, "the parameter programs")
+        if programs.count(",") >= PROGRAMS_MAX or not programs.isprintable():
+            raise InvalidValue("programs", programs[:80], f"List at most {PROGRAMS_MAX} names.")
+    return await list_cluster_images(context, images, programs)
 
 
-async def list_cluster_images(context: RequestContext, images: ImageExchange) -> list[ImageDocument]:
+def _has_programs(images: ImageExchange, image: Image, programs: str) -> bool:
+    try:
+        stack = ImageStack((images.store.rootfs(image.digest),), image.config)
+        return all(map(stack.has_program, programs.split(",")))
+    except (NodeError, OSError):  # The image is being fetched or removed, or a name is too long.
+        return False
+
+
+async def list_cluster_images(
+    context: RequestContext, images: ImageExchange, programs: str = ""
+) -> list[ImageDocument]:
     principal = context.principal
     local_tasks = context.services.jobs.machine.held_tasks()
     if principal.operator:
         visible_jobs = None
     else:
         visible_jobs = {str(task.job) for task in local_tasks if task.owner == principal.name}
-    listed = (image for image in images.list() if _is_visible(context, image.name))
+    listed = [image for image in images.list() if _is_visible(context, image.name)]
+    if programs:
+        listed = [image for image in listed if await trio.to_thread.run_sync(_has_programs, images, image, programs)]
     local_images = [_document(context, image, visible_jobs) for image in listed]
     if context.forwarded:
         return local_images
-    return _merged([*local_images, *await collect_from_all(context, ImageDocument, get=PATH, from_disk=True)])
+    others = await collect_from_all(context, ImageDocument, get=None if programs else PATH, from_disk=True)
+    return _merged([*local_images, *others])
 
 
 def _is_visible(context: RequestContext, name: str) -> bool:

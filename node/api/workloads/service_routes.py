@@ -20,6 +20,7 @@ from node.api.framework.parameters import OF_USER, OWNER, PINS, WAIT, YES, Param
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.jobs.admission import Work, admit
+from node.api.jobs.admission_context import Submitter
 from node.api.jobs.plain_processes import has_no_containers, host_addresses, ignored_image
 from node.api.schema.documents import InstanceDocument, ServiceDocument, ServiceVersionDocument
 from node.api.schema.job_schema import JobBody, job_spec
@@ -61,6 +62,7 @@ class ServiceBody(JobBody, frozen=True, kw_only=True, forbid_unknown_fields=True
     kind: JobKind = JobKind.SERVICE
     replicas: int | None = None
     at_once: int | None = None
+    submitter: Submitter | None = None
 
 
 class ScaleBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -228,7 +230,7 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
             change = _deployment(context, key, requested, body.replicas)
             if change.old is None:  # A clone inherits what an operator has granted its original.
                 change = Change(requested, old)
-            view, warnings = await admit(context, Work.SERVICE, change, commit, owner=owner)
+            view, warnings = await admit(context, Work.SERVICE, change, commit, owner=owner, submitter=body.submitter)
         fields = {"warnings": msgspec.UNSET} | warning_fields([*view.warnings, *warnings])
         if is_plan and lookup.resolved and services.machine.version.allows(9):
             fields["pins"] = join_stack(list(dict.fromkeys(lookup.resolved)))

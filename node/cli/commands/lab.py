@@ -84,6 +84,10 @@ def lab() -> None:
     help="Give nodes and containers this machine's outside access and DNS, and allow images from Docker Hub.",
 )  # fmt: skip
 @click.option("--power", is_flag=True, help="Let the agents switch nodes off and on, as `fofoca node sleep` does.")
+@click.option(
+    "--shared-files", is_flag=True,
+    help="Run work without an image in your real directory, with your programs. A lab without root always does that.",
+)  # fmt: skip
 def up(
     nodes: int,
     cpu: str,
@@ -95,6 +99,7 @@ def up(
     protected: bool,
     online: bool,
     power: bool,
+    shared_files: bool,
 ) -> None:
     """Start a lab and wait until all nodes can reach each other."""
     from node.features.gateway.proxy.catalogue import read_catalogue
@@ -114,12 +119,23 @@ def up(
         catalogue = str(Path(catalogue).resolve())
     shape = NodeShape(parse_cpu(cpu, "cpu"), parse_size(memory, "memory"), overcommit, overcommit, catalogue, power)
     with progress_line(SLOW_S) as progress:
-        started_lab = control.up(LabPlan(nodes, runtime, shape, protected=protected, online=online), progress)
+        plan = LabPlan(nodes, runtime, shape, protected=protected, online=online, shared_files=shared_files)
+        started_lab = control.up(plan, progress)
     count = "1 node is up" if nodes == 1 else f"{nodes} nodes are up"
     ha_note = "The lab is highly available. " if protected else ""
     print(f"{count}. {description(started_lab)} {ha_note}Try: fofoca node ls")
     if ha is None and not protected and nodes >= HOSTS_MIN:
         print("The lab is not highly available, because etcd is not installed (on Debian: etcd-server).")
+
+
+@lab.command(short_help="Add a node to the running lab.")
+def add() -> None:
+    """Add a node with the size of the first one, and wait until it has joined the lab."""
+    from node.lab import control
+
+    with progress_line(SLOW_S) as progress:
+        node = control.add_node(progress)
+    print(f"Added {node.name}.")
 
 
 @lab.command(short_help="Stop the lab and remove all its data.")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+import stat
 import sys
 import threading
 import time
@@ -26,6 +27,7 @@ from node.cli.output import print_warnings
 from node.cli.task_output import POLL_INTERVAL_S, Stream, follow_all
 from node.command_support import connect
 from node.command_support.exit_codes import INCOMPLETE, INTERRUPTED, PIPE_CLOSED, TASK_FAILED
+from node.command_support.risk_prompt import print_warning
 from node.command_support.task_pages import fetch_all_ranks, is_open_ended, with_all_tasks
 from node.command_support.waiting import RETRY_S, is_retryable, wait_for
 from node.operations.job_outcome import describe_outcome, memory_advice
@@ -63,7 +65,7 @@ def run(
     """Run a job, stream its output, and return its exit code.
 
     Without --image, the command runs as you, in the current directory, with your environment and a node's software.
-    If the nodes do not have this directory, add --sync.
+    If the nodes do not have this directory, add --sync. In a lab that root starts, they have it with --shared-files.
 
     If the job has several tasks, each line is prefixed with its task index, and the exit code is the highest of all
     tasks. A task that was killed by a signal counts as 128 plus the signal number. A task that never ran counts as 1.
@@ -86,10 +88,13 @@ def run(
     if interactive or tty:
         _with_terminal(command, given, interactive=interactive, tty=tty)
     accepted = job_body.submit_job(command, given, pip=pip, attached=1)
+    has_warned = quiet or _warn_about_input()
     try:
         code = follow_output(accepted, quiet=quiet)
     except click.exceptions.Exit as interruption:  # The job is cancelled, and may have written files.
         code = interruption.exit_code
+    if not has_warned:  # The writer of a pipe may have been slow.
+        _warn_about_input()
     _receive_results(accepted["id"], quiet=quiet)
     may_be_image = not given["image"] and not click.get_current_context().meta[job.DASHES]
     if code == COMMAND_NOT_FOUND and may_be_image and not quiet and not os.path.isfile(command[0]):
@@ -98,6 +103,25 @@ def run(
             hint = f"This lab looks for programs in the image busybox and on this machine. {hint}"
         print(f"fofoca: {hint}", file=sys.stderr)
     raise click.exceptions.Exit(code)
+
+
+def _warn_about_input() -> bool:
+    """Warn and return True if standard input has data. It stays unread, because a calling loop may need it."""
+    try:
+        descriptor = sys.stdin.fileno()
+        status = os.fstat(descriptor)
+        if stat.S_ISFIFO(status.st_mode):
+            import fcntl
+            import termios
+
+            has_data = any(fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4)))
+        else:
+            has_data = stat.S_ISREG(status.st_mode) and os.lseek(descriptor, 0, os.SEEK_CUR) < status.st_size
+    except (AttributeError, ImportError, OSError, ValueError):  # Standard input is closed, or cannot be inspected.
+        return False
+    if has_data:
+        print_warning("the job does not receive your standard input. To forward it, add -i")
+    return has_data
 
 
 def _receive_results(job_id: int, *, quiet: bool) -> None:

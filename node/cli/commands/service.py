@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from fofoca.documents import InstanceDocument, ServiceDocument
+from fofoca.submitter import with_submitter
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.plain_text import printable
@@ -286,6 +287,8 @@ def _deployment(context: click.Context) -> Deployment:
         body.setdefault("networking", {})["segments"] = list(given["segments"])
     if given["isolated"] is not None:
         body.setdefault("networking", {})["isolated"] = given["isolated"]
+    if "argv" in body and not body.get("image") and connect.lab_shares_files():
+        body["submitter"] = with_submitter(body)["submitter"]
     return Deployment(
         context=context,
         name=name,

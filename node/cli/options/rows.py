@@ -12,6 +12,7 @@ from typing import Any
 
 from node.base.errors import InvalidValue
 from node.command_support.exit_codes import CommandError
+from node.command_support.risk_prompt import print_warning
 from scheduler.model.row_limits import ROW_BYTES_MAX, ROWS_MAX, TABLE_BYTES_MAX, row_bytes, variable_name
 from scheduler.text_encoding import BadText, decode_text
 
@@ -66,7 +67,7 @@ def _collect(rows: Iterable[NumberedRow]) -> list[list[str]]:
         values.append(row)
         total_bytes += size_bytes
         if len(values) > ROWS_MAX or total_bytes > TABLE_BYTES_MAX:
-            raise BadText(TOO_LARGE)
+            raise BadText(f"{TOO_LARGE} before line {number:,}")
     if not values:
         raise BadText("has no rows, so there is nothing to run")
     return values
@@ -126,13 +127,19 @@ def _records(text: str) -> Iterator[NumberedRow]:
         raise BadText(f"line {number} is not valid CSV ({error}); check its quotes") from None
 
 
-def check_options(options: Mapping[str, Any], columns: Iterable[str]) -> None:
+def check_options(options: Mapping[str, Any], columns: Iterable[str], command: str) -> None:
     """Raise InvalidValue for options that conflict with a table, or whose placeholders nothing would fill in."""
     if options.get("each_line") and options.get("each_row"):
         raise InvalidValue("each-row", options["each_row"], "Use either --each-line or --each-row.")
     variables = {f"{{{column}}}": variable_name(column) for column in columns}
     if len(variables) == 1:
-        (variables["{}"],) = variables.values()
+        (named,) = variables
+        variables["{}"] = variables[named]
+        if options.get("each_row") and "{}" in command and named not in command:
+            print_warning(
+                f"the first line, {named[1:-1]}, is the column's name and gets no task. If it is an entry, use "
+                f"--each-line. Otherwise write {named} instead of {{}}"
+            )
     for name, given in options.items():
         for value in given if isinstance(given, tuple) and name != "command" else (given,):
             for placeholder, variable in variables.items():

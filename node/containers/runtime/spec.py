@@ -107,6 +107,8 @@ class HostFolders:
     """The directory with the agent's socket for host users, or "" if there is none."""
     remote_writable: bool = False
     """Whether network and automounted file systems are writable too."""
+    shared: tuple[str, ...] = ()
+    """In a lab with `--shared-files`, the directory of its owner's job or "", followed by the active environments."""
 
 
 @dataclass(frozen=True, slots=True)

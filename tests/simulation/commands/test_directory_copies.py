@@ -217,7 +217,9 @@ def test_upload_gets_the_directory_only_if_it_omits_the_program(shell: Shell) ->
     ("words", "advice"),
     [
         ("MYV=3 python3 a.py", "--env MYV=3 python3 a.py`"),
-        ("a.R", "Ask an administrator"),
+        ("a.R", "fofoca image import r-base -`"),
+        ("--image busybox --each-row list -- echo {}", "the first line, a.fq, is the column's name"),
+        ("--image busybox --array 1-2 --output out true", "all tasks overwrite out"),
         ("--image busybox --memory 64M --retry-memory 32M true", "32M"),
         ("--image busybox --each-row i.xlsx true", "save it as CSV"),
         ("--image busybox --each-row rates.csv -- echo {rtae}", "The placeholders are {rate}"),
@@ -228,6 +230,7 @@ def test_mistake_gets_advice(shell: Shell, words: str, advice: str) -> None:
     shell.start_cluster([HostSpec()])
     user = shell.with_token("ben")
     (user.home / "rates.csv").write_text("rate\n0,5\n1\n")
+    (user.home / "list").write_text("a.fq\nb.fq\n")
     (user.home / "a.R").write_text("#!/usr/bin/env Rscript\n")
     with zipfile.ZipFile(user.home / "i.xlsx", "w") as workbook:  # The order of openpyxl.
         workbook.writestr("docProps/app.xml", " " * 600)

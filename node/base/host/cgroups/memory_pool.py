@@ -26,6 +26,7 @@ from node.base.host.durable_file import closing_fd
 from node.base.host.pidfds import open_pidfd
 from node.base.host.swap import read_swap
 
+MONITOR_BYTES = 4 << 20
 PAGE_BYTES = 4096
 RECLAIM_V2 = "memory.reclaim"
 SWAP_V2 = "memory.swap.max"
@@ -56,8 +57,12 @@ class MemoryPool:
         self._root = hierarchy.mount / cgroups.root
 
     def set_total_limit(self, size_bytes: int) -> None:
-        """Limit the total memory of all containers."""
-        write(self._root / (MEMORY_V2 if self._unified else MEMORY_V1), _page_aligned(size_bytes))
+        """Limit the total memory of all containers.
+
+        The limit leaves room for LXC's monitor. A task that requests all memory then reaches its own limit first, and
+        fails as out of memory instead of counting as a victim of its node.
+        """
+        write(self._root / (MEMORY_V2 if self._unified else MEMORY_V1), _page_aligned(size_bytes + MONITOR_BYTES))
 
     def used_bytes(self) -> int:
         """Return the containers' memory that cannot be reclaimed immediately, including their compressed pages."""

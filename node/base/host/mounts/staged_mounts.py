@@ -195,6 +195,13 @@ class StagedMounts:
         mounts.attach(mount_point, agent, partial(self._attach_as, ids), remote_writable=remote_writable)
         return mount_point
 
+    def attach_as_owner(
+        self, ids: IdMapping, user: tuple[int, int], source: int, label: str, target: Path, attributes: int
+    ) -> None:
+        """Mount a directory so that the files of its owner belong to the container's (uid, gid) `user`."""
+        status = os.fstat(source)
+        self._attach_as(ids.renumbered(user, (status.st_uid, status.st_gid)), source, label, target, attributes)
+
     def host_directory(self, container: str, directory: str) -> Path:
         """Mount a directory of the host for writing, with its present and future submounts. Raises MountError."""
         mount_point = self._new_mount_point(container)

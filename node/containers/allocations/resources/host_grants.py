@@ -14,11 +14,13 @@ from dataclasses import replace
 import msgspec
 import trio
 
+from node.base import lab_hints
 from node.base.config.host import HOME_DIRECTORIES, LOGIN, SANDBOX, HostSection
 from node.base.host.accounts import Accounts, with_primary_group
 from node.base.host.devices.cdi import Device
 from node.base.host.devices.login_devices import EVERY_DEVICE, rules_without
 from node.base.host.devices.shared_devices import shared_devices
+from node.base.host.mounts.shared_directory import ENVIRONMENT_VARIABLES
 from node.base.host.public_programs import PROGRAMS_DIRECTORY
 from node.containers.allocations.resources.allowances import NotAllowed
 from node.containers.allocations.slurm_variables import default_output, file_values
@@ -96,6 +98,11 @@ class HostGrants(msgspec.Struct, frozen=True):
             self.allow_devices([device.rule for device in devices])
         default_hostname = self.node if uses_host_image else spec.hostname
         directories = HOME_DIRECTORIES if writable is None else writable
+        folders = HostFolders(uses_host_image, directories, self.agent, remote_writable=writable is None)
+        is_of_administrator = user.uid == self.settings.admin_uid and user.name != allocation.owner
+        if uses_host_image and is_of_administrator and lab_hints.SHARED_FILES_VARIABLE in os.environ:
+            environments = (value for name, value in spec.env if name in ENVIRONMENT_VARIABLES)
+            folders = replace(folders, shared=(script.directory, *environments))
         return replace(
             spec,
             env=self._environment(spec, allocation),
@@ -105,7 +112,7 @@ class HostGrants(msgspec.Struct, frozen=True):
             host_network=uses_host_network,
             script=text,
             workdir=script.directory or user.home,
-            host_folders=HostFolders(uses_host_image, directories, self.agent, remote_writable=writable is None),
+            host_folders=folders,
             session=self.session(allocation),
             tmpfs_bytes=0,
             limits=replace(spec.limits, devices=devices),

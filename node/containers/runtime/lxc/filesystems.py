@@ -11,11 +11,12 @@ import threading
 from collections.abc import Iterator, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from node.base.host.cgroups import PIVOT, Cgroups
 from node.base.host.devices.cdi import HostFile
-from node.base.host.mounts import new_volumes
+from node.base.host.mounts import new_volumes, shared_directory
 from node.base.host.mounts.host_files import HostMounts, remote_mounts_with
 from node.base.host.mounts.image_layers import ShiftedCopies
 from node.base.host.mounts.layered_directory import mount_layers
@@ -246,6 +247,11 @@ class ContainerFilesystems:
             host_mounts = [
                 (tree / path[1:], path) for path in host_user.make_root_skeleton(paths.delta, spec.root_host_ids)
             ]
+            if requested.shared:
+                attach = partial(self.staging.attach_as_owner, spec.ids, spec.command_ids)
+                shared_directory.attach(tree.resolve(), paths.delta / "tmp", requested.shared, attach)
+                if shared_directory.uses_temporary(requested.shared):
+                    host_mounts.append((tree / "tmp", mounts.TEMPORARY))
             for directory in name_service.socket_directories(host_network=spec.host_network):
                 host_mounts.append((self.staging.read_only(staged, Path(directory), spec.ids), directory))
             etc_mounts = host_user.etc_mounts(self._root / spec.name / "etc", paths.delta, spec)

@@ -10,6 +10,9 @@ programs with a fallback continue. ENOSYS makes C libraries use the older equiva
 
 from __future__ import annotations
 
+import os
+import stat
+
 HOST = (
     "acct",
     "adjtimex",
@@ -130,6 +133,20 @@ def profile(allowed: frozenset[str] = frozenset()) -> str:
         lines += [f"{call} errno 1 [0,{bit},SCMP_CMP_MASKED_EQ,{bit}]" for bit in _bits(denied_flags)]
     lines += [f"socket errno {NO_SUCH_FAMILY} [0,{family},SCMP_CMP_EQ]" for family in SOCKETS.values()]
     lines += [f"{call} errno 38" for call in ENOSYS_CALLS]
+    return "\n".join(lines) + "\n"
+
+
+def without_set_id() -> str:
+    """Return further lines for a filter file, which prevent set-user-ID and set-group-ID files."""
+    mode_arguments = {"chmod": 1, "fchmod": 1, "fchmodat": 2, "fchmodat2": 2, "creat": 1, "mknod": 1, "mknodat": 2}
+    lines = ["openat2 errno 38"]  # A filter cannot read its mode.
+    for bit in (stat.S_ISUID, stat.S_ISGID):
+        has_bit = f"{bit},SCMP_CMP_MASKED_EQ,{bit}"
+        lines += [f"{call} errno 1 [{position},{has_bit}]" for call, position in mode_arguments.items()]
+        for call, position in (("open", 1), ("openat", 2)):
+            for flag in (os.O_CREAT, os.O_TMPFILE):
+                creates = f"[{position},{flag},SCMP_CMP_MASKED_EQ,{flag}]"
+                lines.append(f"{call} errno 1 {creates} [{position + 1},{has_bit}]")
     return "\n".join(lines) + "\n"
 
 

@@ -44,6 +44,8 @@ class SharedFiles:
         ensure_content(self.seccomp_devices, seccomp.profile(allowed | seccomp.MEMORY_POLICY))
         self.seccomp_host_users = root / "seccomp.users"
         ensure_content(self.seccomp_host_users, seccomp.profile(seccomp.HOST_USER_CALLS))
+        self.seccomp_shared_files = root / "seccomp.shared"
+        ensure_content(self.seccomp_shared_files, seccomp.profile(seccomp.HOST_USER_CALLS) + seccomp.without_set_id())
         self.seccomp_nesting = root / "seccomp.nesting"
         ensure_content(self.seccomp_nesting, seccomp.profile(seccomp.NESTING))
         self.apparmor = root / "apparmor"
@@ -63,6 +65,8 @@ class SharedFiles:
         A container with CAP_SYS_PTRACE gets the strictest filter. It could otherwise trace an attaching process before
         that process has dropped its host privileges.
         """
+        if spec.host_folders is not None and spec.host_folders.shared:
+            return self.seccomp_shared_files
         if spec.session is not None:
             return self.seccomp_host_users
         if spec.privileges.nesting:

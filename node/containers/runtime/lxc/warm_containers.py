@@ -22,6 +22,7 @@ from typing import Any, Protocol
 import trio
 
 from node.base import logs
+from node.base.host.mounts.shared_directory import uses_temporary
 from node.base.host.process_tree import only_child
 from node.containers.runtime import launcher
 from node.containers.runtime.access import ProcessAccess
@@ -433,7 +434,9 @@ def can_share(spec: ContainerSpec) -> bool:
     if plan.over_image or any(map(plan.within, directories)):
         return False
     if spec.session is not None:
-        return spec.host_folders is not None and spec.host_folders.system and spec.host_network
+        folders = spec.host_folders
+        # The cleanup between tasks empties /tmp, which would delete a shared directory below it.
+        return folders is not None and folders.system and spec.host_network and not uses_temporary(folders.shared)
     return mounts.TEMPORARY in directories and not (spec.host_folders or spec.host_network or spec.script)
 
 
