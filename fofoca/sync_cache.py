@@ -41,7 +41,11 @@ def version_of(statuses: Sequence[os.stat_result], read_ns: float = math.inf) ->
 
 
 class SyncCache:
-    """The archives that were sent from a directory, the results that arrived in it, and the hashes of its files."""
+    """The archives that were sent from a directory, the results that arrived in it, and the hashes of its files.
+
+    `omitted_since_ns` has the time from which copies have lacked each path. `lineages` has the versions that a result's
+    job received from other jobs, followed by the result itself.
+    """
 
     def __init__(self, directory: Path) -> None:
         root = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
@@ -53,11 +57,13 @@ class SyncCache:
             self.archives = [SentArchive(*archive) for archive in stored["archives"]]
             self.results: dict[str, str] = dict(stored["results"])
             self.omitted_since_ns: dict[str, int] = dict(stored.get("omitted", {}))
+            self.lineages: dict[str, list[str]] = dict(stored.get("lineages", {}))
             self._hashes: dict[str, list[str]] = dict(stored.get("hashes", {}))
         except (OSError, ValueError, TypeError, KeyError):
             self.archives = []
             self.results = {}
             self.omitted_since_ns = {}
+            self.lineages = {}
             self._hashes = {}
 
     def hash_of(self, key: str, statuses: Sequence[os.stat_result], compute: Callable[[], str]) -> str:
@@ -71,6 +77,7 @@ class SyncCache:
     def save(self) -> None:
         stored = {"archives": self.archives, "results": self.results, "hashes": self._used_hashes or self._hashes}
         stored["omitted"] = self.omitted_since_ns
+        stored["lineages"] = {name: versions for name, versions in self.lineages.items() if name in self.results}
         with suppress(OSError):  # The cache is only an optimization.
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with tempfile.NamedTemporaryFile("w", dir=self._path.parent, delete=False) as file:

@@ -121,9 +121,11 @@ class _Merge:
         if path is None or existing == DIRECTORY:
             return self._set_aside(name, written, "would replace a directory, or are below a link or a file")
         if existing not in replaceable and not is_earlier_result:
-            if original:
-                return self._set_aside(name, written, "would replace files that have changed here")
-            return self._set_aside(name, written, "would replace ignored or new files, which the job did not receive")
+            lineage = self.cache.lineages.get(name, [])
+            if lineage[-1:] == [existing] and content_of(value) in lineage:
+                return []  # A job that depends on this one has already returned a later version.
+            kind = "files that have changed here" if original else "ignored or new files, which the job did not receive"
+            return self._set_aside(name, written, f"would replace {kind}")
         status = source.lstat()
         before = path.lstat() if existing.startswith("f:") else None
         if existing not in replaceable:
@@ -136,6 +138,8 @@ class _Merge:
             self._messages["each task had its own copy of these equal results, and only one was kept"].append(name)
         if written:
             self.cache.results[name] = content_of(value)
+        if self._report.get(name):
+            self.cache.lineages[name] = [*self._report[name], content_of(value)]
         return [self._directory / name]
 
     def _content(self, path: Path, name: str) -> str:

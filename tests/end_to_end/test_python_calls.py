@@ -155,7 +155,8 @@ def test_sync_runs_calls_in_the_users_directory(client: library.Client, pool: li
     synced = pool.with_options(sync=True)
     synced.submit(double, "a", "b").result(TIMEOUT_S)
     list(synced.map(double, "bb", "cd", timeout=TIMEOUT_S))
-    assert {path.name: path.read_text() for path in Path().iterdir()} == {"a": "x", "b": "xx", "c": "xxxx", "d": "xxxx"}
+    synced.submit(lambda _: double("c", "d"), synced.submit(double, "a", "c")).result(TIMEOUT_S)
+    assert {path.name: path.read_text() for path in Path().iterdir()} == {"a": "x", "b": "xx", "c": "xx", "d": "xxxx"}
 
 
 @pytest.mark.filterwarnings("ignore::fofoca.errors.ClusterWarning")  # The state of the workers is lost.

@@ -89,7 +89,37 @@ def test_chain_of_dependent_jobs_passes_results_on(shell: Shell) -> None:
     assert [(directory / name).read_text() for name in ("log", "settings", "new/file")] == ["012", "edited", "1"]
     append(directory / "log", "3")
     assert receive(shell, third) == ""
+    assert shell.ok("job", "download", second).err == ""
     assert (shell.home / "log").read_text() == "0123"
+    warnings = []
+    body = {"queueing": {"after": [{"kind": "afterok", "job": third}]}}
+    assert not sync.inherited_inputs(shell.api(), body, shell.home / "new", warnings.append, can_inherit=True)
+    assert len(warnings) == 1
+
+
+@with_shell
+def test_touched_file_returns_only_its_time(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    for name in ("stamp", "edited"):
+        (shell.home / name).write_text("old")
+    job, directory = start(shell)
+    (shell.home / "edited").write_text("new")
+    for name in ("stamp", "edited"):
+        os.utime(directory / name, (5, 5))
+    assert receive(shell, job) == ""
+    assert ((shell.home / "stamp").stat().st_mtime, (shell.home / "edited").read_text()) == (5, "new")
+
+
+@with_shell
+def test_unchanged_file_is_not_packed_again(shell: Shell, monkeypatch) -> None:
+    shell.start_cluster([HostSpec()])
+    (shell.home / "data").write_text("1")
+    start(shell)
+    (shell.home / "code").write_text("1")
+    packed = []
+    monkeypatch.setattr(sync, "pack_entries", lambda entries: packed.extend(entries) or pack_entries(entries))
+    start(shell)
+    assert ("code" in packed, "data" in packed) == (True, False)
 
 
 @with_shell
