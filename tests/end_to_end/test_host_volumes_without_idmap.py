@@ -71,7 +71,18 @@ def test_command_owns_the_directory_and_its_container(lab: CommandLine, share: P
 def test_command_starts_in_the_directory(lab: CommandLine, share: Path) -> None:
     make_directory(share / "homes/lab/start", OWNER, OWNER)
     options = ("--user", "1000", "--group-add", "20", "--workdir", "/h", "--volume", "homes/lab/start:/h")
-    assert lab.ok(*RUN, *options, "--", "sh", "-c", "pwd; id -u").out == "/h\n1000\n"
+    assert lab.ok(*RUN, *options, "--", "sh", "-c", "pwd; id -u; touch file").out == "/h\n1000\n"
+    assert owner_of(share / "homes/lab/start/file") == (OWNER, OWNER)
+
+
+def test_other_user_can_enter_the_container(lab: CommandLine, share: Path) -> None:
+    make_directory(share / "homes/lab/entered", OWNER, OWNER)
+    job = lab.submit(*RUN[1:], "--volume", "homes/lab/entered:/h", "--", "sleep", "600")
+    try:
+        eventually("the job to start", lambda: lab("exec", job, "--", "touch", "/h/file").code == 0)
+        assert lab.ok("exec", "--user", "1000", job, "--", "sh", "-c", "id -u >/dev/stdout").out == "1000\n"
+    finally:
+        lab("cancel", job)
 
 
 @pytest.mark.parametrize(("uid", "gid"), [(0, 0), (OWNER, 0)])

@@ -577,7 +577,7 @@ class AllocationRunner:
             cluster=services.cluster,
         )
         if owner_ids := await volume_owner(services, allocation):
-            spec = replace(spec, volume_owner=owner_ids)
+            spec = replace(spec, volume_owner=owner_ids, volume_user=spec.user)
         spec = await services.host.add(spec, allocation)
         spec = services.limiter.announce_cores(spec, allocation.spec)
         spec = await services.grants.add(spec, allocation, services.runtime.name, services.runtime.features)

@@ -195,7 +195,9 @@ class ContainerSpec:
     user_base: int = 0
     """The first of the 65536 host ids of the user namespace. 0 means no user namespace."""
     volume_owner: tuple[int, int] | None = None
-    """The host uid and gid of `user`, if it needs ids outside that range for a volume that cannot be idmapped."""
+    """The host uid and gid of `volume_user`, if a volume that cannot be idmapped needs ids outside that range."""
+    volume_user: tuple[int, int] = (0, 0)
+    """The command's ids. Unlike `user`, they stay the same for the launcher and for other users who enter."""
     memory_bytes: int = 0
     """The hard memory limit, excluding swap. 0 means unlimited."""
     cpu_milli: int = 0
@@ -281,7 +283,7 @@ class ContainerSpec:
         session = self.session
         users, groups = ((session.uid,), (session.gid, *session.groups)) if session is not None else ((), ())
         mapping = range_mapping(self.user_base, USER_RANGE, users, groups)
-        return mapping if self.volume_owner is None else mapping.with_host_ids(self.user, self.volume_owner)
+        return mapping if self.volume_owner is None else mapping.with_host_ids(self.volume_user, self.volume_owner)
 
     @property
     def root_host_ids(self) -> tuple[int, int]:
