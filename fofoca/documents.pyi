@@ -85,6 +85,7 @@ class ApplicationDocument(TypedDict):
     cron: list[str]
     cron_every: str
     single_writer: bool | None
+    stop_timeout: str
 
 class AskedDocument(TypedDict):
     kind: NotRequired[str]

@@ -7,8 +7,10 @@ from collections.abc import Callable
 import trio
 
 from node.base import logs
+from node.base.aligned_sleep import aligned_sleep
 from node.base.config.addresses import split_address
 from node.base.config.agent import AgentConfig
+from node.base.errors import NodeError
 from node.base.security.tokens import Principal
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.runtime.protocol import Usage
@@ -16,7 +18,7 @@ from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
 from node.driver.host_views import Homes
 from node.features.gateway.proxy.busy_endpoint import BusyEndpoint, open_busy_endpoint
-from node.features.gateway.proxy.catalogue import Catalogue, read_catalogue, reload_on_change
+from node.features.gateway.proxy.catalogue import POLL_INTERVAL_S, Catalogue, read_catalogue, reload_on_change
 from node.features.gateway.proxy.metrics import GatewayMetrics
 from node.features.gateway.sites.call_handlers import SiteCallHandlers
 from node.features.gateway.sites.directory import SiteDirectory
@@ -25,8 +27,13 @@ from node.features.gateway.sites.ownership import SiteOwnership
 from node.ledger.home_record import HomeRecord
 from node.network.container_network import ContainerNetwork
 from node.peers.rpc import Peers
+from scheduler.model.errors import SchedulerError
 from scheduler.model.events import Event, MemberDown, MemberFailed, MemberForgotten, MemberLeft, MemberUp
+from scheduler.model.site import SINGLE_WRITER_SINCE, has_single_writer
 from scheduler.model.task import AllocationId
+
+RECHECK_S = 60.0
+"""The interval at which `single_writer` is applied to sites that have arrived, or that could not be changed before."""
 
 log = logs.get("door")
 
@@ -71,12 +78,37 @@ class NodeSites:
             driver.machine.alive_nodes,
             nursery,
             driver.machine.version,
+            absent=lambda: homes.others().unreachable,
             candidates=driver.machine.site_controllers,
             published=published,
         )
         self._post = driver.post
         nursery.start_soon(self.directory.uses.run)
         nursery.start_soon(reload_on_change, self.catalogue, config.door.catalogue)
+        self._scheduler = driver.machine
+        if config.door.catalogue is not None:
+            nursery.start_soon(self._apply_single_writers)
+
+    async def _apply_single_writers(self) -> None:
+        """Apply the catalogue's `single_writer` to the stored sites, which may never get a new specification."""
+        checked_revision = 0
+        due_s = 0.0
+        while True:
+            await aligned_sleep(POLL_INTERVAL_S)
+            is_due = self.catalogue.revision != checked_revision or trio.current_time() >= due_s
+            if is_due and self._scheduler.version.allows(SINGLE_WRITER_SINCE):
+                checked_revision = self.catalogue.revision
+                due_s = trio.current_time() + RECHECK_S
+                await self._set_single_writers()
+
+    async def _set_single_writers(self) -> None:
+        sites = [self._scheduler.site_spec(summary.key) for summary in self._scheduler.site_claims()]
+        for site in sites:
+            if not has_single_writer(site.spec) and self.catalogue.has_single_writer(site.application):
+                try:
+                    await self.call_handlers.set_single_writer(site.key)
+                except (NodeError, SchedulerError) as error:
+                    log.warning("cannot give a site a single writer", site=site.key, why=str(error))
 
     def on_member_event(self, event: Event) -> None:
         """Pass a membership event to the scheduler and to the site directory.

@@ -44,7 +44,7 @@ from scheduler.sites.single_writer import SingleWriter
 from scheduler.sites.site_cron import SiteCron
 from scheduler.sites.site_state import UP_PHASES, HomeJobs, SiteState, runs_definition
 from scheduler.sites.site_table import SiteTable
-from scheduler.sites.site_view import FAILURES_REPORTED, view_of
+from scheduler.sites.site_view import FAILURES_REPORTED, describe_absence, view_of
 from scheduler.sites.steps import SiteSteps
 
 OUTDATED = -1
@@ -177,7 +177,7 @@ class SiteController(Component):
         existed = state is not None
         if state is None:
             self._sites.check_site_limits(site)
-            self._sites.check_only_writer(site)
+            self._single_writer.check_only_writer(site)
             site = with_claims(site, None, unix_s)
             state = SiteState(site, revision=self._steps.initial_revision(fx))
         elif state.site.owner != site.owner:
@@ -198,8 +198,9 @@ class SiteController(Component):
         if changed and existed:
             self._sites.drop_hosts(state.site)
         state.site = site
-        state.used_s = fx.now
-        state.update_error = f"it stays what it was: {event.stale_reason}" if event.stale_reason else ""
+        if event.wake or not event.stale_reason:  # A refused update is retried, and must not keep the site awake.
+            state.used_s = fx.now
+        state.update_error = f"the update was not applied: {event.stale_reason}" if event.stale_reason else ""
         if changed:
             state.changed_unix_s = unix_s
             old_version = state.desired_version
@@ -220,7 +221,7 @@ class SiteController(Component):
     def _refusal(self, fx: Effects, site: Site, state: SiteState) -> str:
         """Return why the settings would refuse the container of a new definition, or ""."""
         try:
-            self._sites.check_only_writer(site)
+            self._single_writer.check_only_writer(site)
             spec = self._needs.container_spec(fx.now, site, state)
             self._check(SubmitJob(site.owner, spec, self._wall.unix_s(fx.now)))
         except SchedulerError as error:
@@ -309,7 +310,9 @@ class SiteController(Component):
 
     def on_drop(self, fx: Effects, key: str) -> None:
         """Remove a site and stop its container. May raise UnknownSite."""
-        self._steps.drop(fx, self._sites.require(key))
+        state = self._sites.require(key)
+        self._single_writer.on_removed(state)
+        self._steps.drop(fx, state)
 
     # --- Container events
 
@@ -354,7 +357,8 @@ class SiteController(Component):
                 self._replacement.reject_successor(fx, state, event.reason)
                 self._steps.write(fx, state)
             elif event.id.job == state.job and state.phase is SitePhase.STARTING:
-                self._steps.open_breaker(fx, state, event.reason)
+                absence = describe_absence(self._jobs, state.job, fx.now)
+                self._steps.open_breaker(fx, state, absence or event.reason)
         self._steps.arm(state)
 
     def on_frozen(self, fx: Effects, key: str, job: int, succeeded: bool, use: SiteUse | None = None) -> None:
@@ -525,7 +529,8 @@ class SiteController(Component):
             failure_count = job.task(0).tries - state.ignored_failures
         else:
             failure_count = 0
-        if failure_count >= START_FAILURES_MAX:
+        # Requests fail once failures are reported, so the previous container must start again by then.
+        if failure_count >= (START_FAILURES_MAX if state.fallback is None else FAILURES_REPORTED):
             self._steps.open_breaker(fx, state, job.task(0).reason or "its container keeps exiting")
         elif failure_count >= FAILURES_REPORTED:
             state.notify_changed(fx)
@@ -553,6 +558,7 @@ class SiteController(Component):
 
     def _on_job_finished(self, fx: Effects, state: SiteState, job: Job | None) -> None:
         self._sites.by_job.pop(state.job, None)
+        state.stopped_job = state.job
         if state.phase is not SitePhase.LEAVING and self._replacement.promote(fx, state):
             if state.phase is not SitePhase.STARTING:
                 self._steps.step(fx, state, SiteStep.LOSE)

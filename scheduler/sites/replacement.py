@@ -257,5 +257,5 @@ def _as_singleton(spec: JobSpec) -> JobSpec:
 
 def _reject_version(fx: Effects, state: SiteState, version: int, reason: str) -> None:
     state.rejected_version = version
-    state.reason = f"it stays what it was because the new container is unhealthy: {reason}"
+    state.reason = f"the update was not applied, because the new container is unhealthy: {reason}"
     state.notify_changed(fx)

@@ -16,7 +16,7 @@ from scheduler.model.errors import SchedulerError
 from scheduler.model.events import SubmitJob
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
-from scheduler.model.site import APPLICATION_VARIABLE, Site
+from scheduler.model.site import APPLICATION_VARIABLE, Site, has_single_writer
 from scheduler.model.spec.life import Life
 from scheduler.model.spec.placement import Placement
 from scheduler.settings.shared import Component, Shared
@@ -36,7 +36,7 @@ class SiteCron(Component):
     def arm(self, fx: Effects, site: Site) -> None:
         """Set the timer for a site's next run, or cancel it if the site has no cron command."""
         key = ("site_cron", site.key)
-        if site.cron:
+        if site.cron and not has_single_writer(site.spec):  # An earlier definition can have both.
             unix_s = self._wall.unix_s(fx.now)
             site_offset_s = zlib.crc32(site.key.encode())
             since_last_run_s = (unix_s - site_offset_s) % site.cron_s

@@ -80,6 +80,8 @@ class SiteState:
     held_since_s: float | None = None
     """The time since which gateways hold new requests (see `single_writer.py`)."""
     next_hold_s: float = 0.0
+    stopped_job: int = 0
+    """The latest finished job, whose container can still be in its grace period."""
     fallback: tuple[JobSpec, int] | None = None
     """The spec and the version of a container that was stopped for an update, until its successor is ready."""
     replaced_s: float = 0.0
@@ -217,7 +219,9 @@ def runs_definition(job: Job, site: Site) -> bool:
 
     A stored `definition_hash` cannot tell that after an upgrade, because it depends on the encoding of the spec.
     """
-    essentials = attrgetter("argv", "env", "image", "files", "life", "networking", "pids_max", "limit", "on_lost")
+    essentials = attrgetter(
+        "argv", "env", "image", "files", "life", "networking", "pids_max", "limit", "on_lost", "stop_grace_s"
+    )
     return bool(essentials(job.spec) == essentials(site.container))
 
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import zlib
+from collections.abc import Iterable
 
 import msgspec
 
 from scheduler.model.config import SchedulerConfig
-from scheduler.model.errors import OperationNotAllowed, Overloaded, UnknownSite
-from scheduler.model.site import Site, has_single_writer
+from scheduler.model.errors import Overloaded, UnknownSite
+from scheduler.model.site import Site
 from scheduler.sites.site_state import UP_PHASES, SiteState, definition_hash
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -76,21 +77,11 @@ class SiteTable(dict[str, SiteState]):
                 "(gateway.sites_per_user_max). Remove some sites first."
             )
 
-    def check_only_writer(self, site: Site) -> None:
-        """Raise OperationNotAllowed if another instance would write the home of a site with a single writer."""
-        if not has_single_writer(site.spec) or not site.spec.files.volumes:
-            return
-        for state in self._by_owner.get(site.owner, {}).values():
-            other = state.site
-            is_same = (other.application, other.spec.files.volumes) == (site.application, site.spec.files.volumes)
-            if is_same and other.key != site.key:
-                raise OperationNotAllowed(
-                    f"Site {other.key} runs {site.application} in the same home directory, but this application has "
-                    "a single writer. Use one instance, or give each its own home directory."
-                )
+    def of_owner(self, owner: str) -> Iterable[SiteState]:
+        return self._by_owner.get(owner, {}).values()
 
     def check_wake_limit(self, site: Site) -> None:
-        running_count = sum(state.phase in UP_PHASES for state in self._by_owner.get(site.owner, {}).values())
+        running_count = sum(state.phase in UP_PHASES for state in self.of_owner(site.owner))
         if running_count >= self._config.sites_up_per_owner_max:
             raise Overloaded(
                 f"User {site.owner} has reached the limit of {self._config.sites_up_per_owner_max:,} running sites "

@@ -24,7 +24,7 @@ def view_of(state: SiteState, jobs: HomeJobs, controller: str, now: float) -> Si
     is_frozen = state.phase in (SitePhase.FREEZING, SitePhase.FROZEN, SitePhase.THAWING)
     if is_frozen and job is not None:
         node = job.task(0).node
-    reason, unschedulable, failing = _not_ready_reason(state, jobs)
+    reason, unschedulable, failing = _not_ready_reason(state, jobs, now)
     if is_held:
         reason = "its container is finishing its requests before it is replaced"
     return SiteView(
@@ -69,12 +69,24 @@ def _statistics(state: SiteState, job: Job | None) -> SiteStatistics:
     )
 
 
-def _not_ready_reason(state: SiteState, jobs: HomeJobs) -> tuple[str, bool, bool]:
+def describe_absence(jobs: HomeJobs, job_id: int, now: float) -> str:
+    """Return why the node of a job's container does not respond, or "" if it does."""
+    job = jobs.get(job_id)
+    if job is None or not job.live:
+        return ""
+    node = job.task(0).node
+    absence = jobs.absence(job, node, now)
+    return f"its node {node} {absence}" if absence else ""
+
+
+def _not_ready_reason(state: SiteState, jobs: HomeJobs, now: float) -> tuple[str, bool, bool]:
     """Return why a starting site is not ready, whether it is unschedulable, and whether its container keeps failing."""
     job = jobs.get(state.job) if state.phase is SitePhase.STARTING else None
     if job is None:
         return "", False, False
     task = job.task(0)
+    if absence := describe_absence(jobs, job.id, now):
+        return absence, False, False
     if phase_of(task) is Phase.RUNNING:
         _, port = running_application(job, state.site)
         return f"its container is running on {task.node}, but port {port} is not responding yet", False, False
@@ -83,6 +95,8 @@ def _not_ready_reason(state: SiteState, jobs: HomeJobs) -> tuple[str, bool, bool
         return f"its container exited {exit_count} times, most recently with: {task.reason}", False, True
     if job.waiting:
         explanation = jobs.explain(job.id)
+        if any(block.kind == "dependency" for block in explanation.blocks):
+            return "waiting until its previous container has exited, or has lost its lease", False, False
         too_small_nodes = max((dimension.never for dimension in explanation.short), default=0)
         excluded_nodes = sum(count for _, count in explanation.constraints)
         is_unschedulable = 0 < explanation.nodes <= too_small_nodes + excluded_nodes

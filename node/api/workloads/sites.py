@@ -20,7 +20,7 @@ from node.api.framework.routes import MISSING, ResponseType, route
 from node.api.jobs.admission import Work, admit
 from node.api.schema.documents import SiteDocument, SiteIncidentDocument, SiteStatisticsDocument
 from node.api.schema.render import to_document
-from node.base.errors import NotPermitted, UnknownSite
+from node.base.errors import NotPermitted, PeerUnreachable, UnknownSite
 from node.base.security.tokens import Role
 from node.features.gateway.proxy.catalogue import Catalogue
 from node.features.gateway.proxy.site_builder import build_site
@@ -65,6 +65,7 @@ class ApplicationDocument(msgspec.Struct, frozen=True, kw_only=True):
     cron: list[str] = []
     cron_every: str = ""
     single_writer: bool | None = None
+    stop_timeout: str = ""
 
 
 @route(
@@ -94,7 +95,10 @@ async def want(context: RequestContext, body: SiteRequest, *, sites: SiteDirecto
     else:
         claim = time.time()
     site = with_declared_hosts(build_site(body, catalogue), claim)
-    existing_site = await _find_site(sites, body.backend)
+    try:
+        existing_site = await _find_site(sites, body.backend)
+    except PeerUnreachable:  # The controller decides whether the site can be created nevertheless.
+        existing_site = None
 
     async def commit(specs: list[JobSpec]) -> SiteView:
         check_total_size(specs[0], SERVICE_BYTES_MAX, "A site")

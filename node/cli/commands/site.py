@@ -120,7 +120,7 @@ def wake(keys: tuple[str, ...], wait_s: float) -> None:
 @click.argument("keys", nargs=-1, required=True, type=SITE, metavar=f"{KEY}...")
 @connect.connection_options
 def sleep(keys: tuple[str, ...]) -> None:
-    """Stop the containers of sites now. The next request starts them again."""
+    """Stop the containers of sites now, without waiting for open requests. The next request starts them again."""
     agents = connect.agents()
     for key in keys:
         agents.sleep_site(key)
@@ -129,7 +129,7 @@ def sleep(keys: tuple[str, ...]) -> None:
 @site.command("restart", short_help="Replace site containers, a few at a time.")
 @click.argument("keys", nargs=-1, type=SITE, metavar=f"[{KEY}...]")
 @click.option("--application", metavar="NAME", help="Restart all sites that run this application, with any options.")
-@click.option("--owner", metavar="NAME", help="Restart only this user's sites.")
+@click.option("--owner", metavar="NAME", help="With --application, restart only this user's sites.")
 @click.option(
     "--at-once", default=2, show_default=True, type=click.IntRange(1, 100), help="Number of sites to restart at a time."
 )

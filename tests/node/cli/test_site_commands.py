@@ -88,5 +88,6 @@ def test_check_explains_the_choice_of_a_single_writer(fofoca: Callable[..., Any]
 
     assert (check("").code, "`single_writer` is not set for shop." in check("").err) == (0, True)
     assert check("single_writer = false").err == check("single_writer = true").err == ""
+    assert "app.shop.stop_timeout" in check('stop_timeout = "2h"').err
     assert "second container" in check('single_writer = true\ncron = ["true"]').err
     assert "min_instances" in check("single_writer = true\nmin_instances = 2").err

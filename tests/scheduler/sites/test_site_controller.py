@@ -526,7 +526,7 @@ def test_site_keeps_old_version_if_successor_is_unhealthy() -> None:
     (bad,) = set(harness.jobs) - {old}
     harness.start_container(bad, attempt=3, tries=2)
     assert harness.jobs[bad].record.cancelled
-    assert "stays what it was" in harness.controller.view(KEY, harness.now).reason
+    assert "was not applied" in harness.controller.view(KEY, harness.now).reason
     harness.ensure(as_version(2))
     harness.advance(60)
     assert (harness.phase(), len(harness.jobs)) == (SitePhase.AWAKE, 2)
@@ -669,10 +669,18 @@ def test_second_instance_of_a_single_writer_needs_another_home() -> None:
 
     harness = SiteHarness()
     harness.ensure(instance(1, "a"))
-    with pytest.raises(OperationNotAllowed, match=f"{KEY} runs"):
+    with pytest.raises(OperationNotAllowed, match=f"{KEY} still"):
         harness.ensure(instance(2, "a"))
     assert not harness.ensure(instance(2, "b")).update_failed
     assert harness.ensure(instance(2, "a")).update_failed
+    first = harness.controller.view(KEY, harness.now).job
+    harness.make_ready(first)
+    for leave_home in (lambda: harness.ensure(instance(1, "c")), lambda: harness.call("on_drop", KEY)):
+        leave_home()
+        with pytest.raises(OperationNotAllowed, match=f"{KEY} still"):
+            harness.ensure(instance(3, "a"))
+    harness.stop_container(first)
+    assert not harness.ensure(instance(3, "a")).update_failed
 
 
 site_records = st.builds(ControlledSite, st.just(KEY), st.booleans(), st.sampled_from([0.0, 1.0, 2.0]))

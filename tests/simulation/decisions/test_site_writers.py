@@ -6,7 +6,9 @@ import math
 from itertools import pairwise
 
 import pytest
+from msgspec.structs import replace
 
+from node.base.errors import PeerUnreachable
 from scheduler.sites.rendezvous import controller_of
 from tests.simulation.cluster import HostSpec, Run
 from tests.simulation.commands.shell import Shell, with_shell
@@ -200,3 +202,49 @@ def test_site_is_not_recreated_without_ha_while_its_controller_is_unreachable(sh
     assert f"{CONTROLLER}: it is unreachable and might run site {KEY}" in response.text
     assert request(shell, "blog", user="bob")["phase"] == "awake"
     assert len(containers(shell)) == 1
+
+
+@with_shell
+def test_stored_site_follows_the_catalogue(shell: Shell) -> None:
+    start_on(shell, OTHER, application="blog")
+    catalogue = shell.cluster.hosts[CONTROLLER].parts.sites.catalogue
+    catalogue.replace_apps({"blog": replace(catalogue.get("blog"), single_writer=True)})
+    shell.advance(15)
+    shell.ok("site", "restart", KEY)
+    assert [run.allocation.spec.on_lost for run in containers(shell)] == ["requeue", "single", "single"]
+
+
+@with_shell
+def test_copy_does_not_become_a_single_writer_during_a_partition(shell: Shell) -> None:
+    start_on(shell, CONTROLLER, ha=False, application="blog")
+    shell = shell.at(THIRD)
+    shell.cluster.network.partition([CONTROLLER], [OTHER, THIRD])
+    shell.advance(30)
+    request(shell, "blog")
+    site = request(shell)
+    assert (site["update_failed"], site["next_application"]) == (True, "")
+    assert f"{CONTROLLER}: it is unreachable" in site["reason"]
+
+
+@with_shell
+def test_site_of_an_unreachable_controller_is_not_reported_as_missing(shell: Shell) -> None:
+    start_on(shell, OTHER, ha=False, domains=["ana.example"])
+    shell.cluster.hosts[CONTROLLER].crash()
+    gateway = shell.cluster.hosts[THIRD]
+    for _ in range(2):  # before and after the failure is detected
+        with pytest.raises(PeerUnreachable):
+            shell.call(gateway.call, gateway.parts.sites.directory.find, "ana.example")
+        assert shell.call(shell.cluster.request, THIRD, "DELETE", f"/v1/sites/{KEY}").status_code == 503
+        shell.advance(30)
+
+
+@with_shell
+def test_update_that_exits_falls_back_before_requests_fail(shell: Shell) -> None:
+    start_on(shell, OTHER)
+    request(shell, "database;mode=unhealthy")
+    for _ in range(2):
+        while not (runs := [run for run in containers(shell)[1:] if run.ended_unix_s is None]):
+            shell.advance(0.01)
+        shell.finish(runs[0].job, 1)
+    shell.advance(5)
+    assert [run.spec.argv[0] for run in containers(shell)] == ["serve", "unhealthy", "unhealthy", "serve"]

@@ -76,6 +76,7 @@ class App(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cron_every: str = "15m"
     home: str = "/home/{user}"
     single_writer: bool | None = None
+    stop_timeout: str = ""
     pids: Annotated[int, msgspec.Meta(ge=8, le=1 << 22)] = 256
 
 
@@ -146,6 +147,11 @@ class Catalogue:
         if app is not None and app.answer_timeout:
             return parse_duration(app.answer_timeout)
         return default_s
+
+    def has_single_writer(self, application: str) -> bool:
+        """Return whether an application, whose name may include options, has a single writer."""
+        app = self._apps.get(application.partition(";")[0].strip())
+        return app is not None and bool(app.single_writer)
 
     def names(self) -> list[str]:
         return sorted(self._apps)
@@ -278,11 +284,12 @@ def problems(name: str, app: App) -> list[tuple[str, Any, str]]:
         ("ready_timeout", parse_duration),
         ("health_interval", parse_duration),
         ("answer_timeout", parse_duration),
+        ("stop_timeout", parse_duration),
         ("tmp", parse_size),
     ):
         try:
             text = getattr(app, field)
-            if text or field not in ("answer_timeout", "tmp"):
+            if text or field not in ("answer_timeout", "stop_timeout", "tmp"):
                 parse(text, field)
         except InvalidValue as error:
             errors.append((field, error.value, error.expected))

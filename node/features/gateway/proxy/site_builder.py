@@ -99,7 +99,7 @@ def _fault(name: str, application: str, app: App) -> InvalidConfig | None:
         check_reference(spec.image)
         validate(spec)
     except (InvalidValue, InvalidSpec) as error:
-        field = "home" if error.field == "files.volumes.target" else error.field
+        field = {"files.volumes.target": "home", "stop_grace_s": "stop_timeout"}.get(error.field, error.field)
         return InvalidConfig(f"app.{name}.{field}", error.value, error.expected)
     except ImageError as error:
         return InvalidConfig(f"app.{name}.image", app.image, str(error))
@@ -123,7 +123,7 @@ def _spec(request: SiteRequest, chosen: ChosenApp) -> JobSpec:
         SITE_VARIABLE: request.backend,
         PORT_VARIABLE: str(chosen.port),
     }
-    return JobSpec(
+    spec = JobSpec(
         name=f"site-{short_name(request.user)}-{request.number}",
         argv=tuple(chosen.fill(word) for word in app.command),
         request=Resources(max(1, request_milli), memory_bytes),
@@ -139,6 +139,7 @@ def _spec(request: SiteRequest, chosen: ChosenApp) -> JobSpec:
         life=_life(chosen),
         placement=_placement(request, chosen),
     )
+    return msgspec.structs.replace(spec, stop_grace_s=parse_duration(app.stop_timeout)) if app.stop_timeout else spec
 
 
 def _min_instances(request: SiteRequest, chosen: ChosenApp) -> int:

@@ -38,6 +38,7 @@ class _CachedSite(msgspec.Struct):
 class _CachedHost(msgspec.Struct):
     keys: set[str]
     until_s: float
+    silent: list[str]
 
 
 def host_lock(host: str) -> str:
@@ -143,16 +144,20 @@ class SiteCache:
             return None
         return tuple(cached.view for cached in map(self._sites.get, sorted(entry.keys)) if cached is not None)
 
-    def store_host(self, host: str, views: list[SiteView], *, complete: bool) -> tuple[SiteView, ...]:
-        """Cache and return the sites that serve a host name. `complete` is whether all controllers responded."""
+    def silent_controllers(self, host: str) -> list[str]:
+        """Return the controllers that did not respond to the latest query for a host name."""
+        return self._hosts[host].silent if host in self._hosts else []
+
+    def store_host(self, host: str, views: list[SiteView], silent: list[str]) -> tuple[SiteView, ...]:
+        """Cache and return the sites that serve a host name. The `silent` controllers did not respond."""
         for view in views:
             self.store(view)
         views = views + self._orphans(host)
-        if not complete:
+        if silent:
             ttl_s = PARTIAL_TTL_S
         else:
             ttl_s = HOST_TTL_S if views else NEGATIVE_TTL_S
-        self._hosts[host] = _CachedHost({view.key for view in views}, trio.current_time() + ttl_s)
+        self._hosts[host] = _CachedHost({view.key for view in views}, trio.current_time() + ttl_s, silent)
         self._hosts.move_to_end(host)
         if len(self._hosts) > HOSTS_MAX:
             self._hosts.popitem(last=False)

@@ -40,8 +40,8 @@ from scheduler.model.events import (
     SleepSite,
     WakeSiteTask,
 )
-from scheduler.model.job import JobSpec
-from scheduler.model.site import Site, SitePhase, SiteUse, SiteView
+from scheduler.model.job import JobSpec, OnLost
+from scheduler.model.site import Site, SitePhase, SiteUse, SiteView, has_single_writer
 from scheduler.model.task import AllocationId
 from scheduler.sites.site_state import UP_PHASES
 
@@ -117,6 +117,15 @@ class SiteCallHandlers:
                 await self._change(site.key, event)
                 return ""
 
+    async def set_single_writer(self, key: str) -> None:
+        """Give a stored site a single writer. Raises NodeError or SchedulerError."""
+        site = self._scheduler.site_spec(key)
+        spec = msgspec.structs.replace(site.spec, on_lost=OnLost.SINGLE)
+        event = await self._resolve(msgspec.structs.replace(site, spec=spec))
+        await self._local_sites.wait_for_handover(key)
+        if self._scheduler.site_spec(key) == site:  # Otherwise a request has changed it meanwhile.
+            await self._driver.request(msgspec.structs.replace(event, wake=False))
+
     async def _create(self, site: Site, *, wake: bool) -> str:
         event = msgspec.structs.replace(await self._resolve(site), wake=wake)
         async with self._ownership.claim(site) as controller:
@@ -154,6 +163,11 @@ class SiteCallHandlers:
             existing = self._scheduler.site_spec(site.key)
         else:
             existing = None
+        if existing is not None and has_single_writer(site.spec) and not has_single_writer(existing.spec):
+            try:
+                await self._ownership.require_only_controller(site.key)
+            except PeerUnreachable as error:
+                return EnsureSite(site.with_container_of(existing), stale_reason=str(error))
         if existing is not None:
             spec = msgspec.structs.replace(site.spec, image_digest=existing.spec.image_digest)
             if self._scheduler.site(site.key, 0.0).phase in UP_PHASES and spec == existing.spec:

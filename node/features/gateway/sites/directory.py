@@ -44,7 +44,8 @@ class SiteDirectory:
     """Access to all sites of the cluster, for the gateway and the API. All errors are from node.base.errors.
 
     `controllers` returns the nodes that can currently control sites, and `candidates` those that may get new ones.
-    `published` means that other nodes reach containers only through published ports.
+    `absent` returns the unreachable nodes that may have sites. `published` means that other nodes reach containers
+    only through published ports.
     """
 
     def __init__(
@@ -54,6 +55,7 @@ class SiteDirectory:
         nursery: trio.Nursery,
         version: ActiveVersion,
         *,
+        absent: Callable[[], list[str]],
         candidates: Callable[[], list[str]] | None = None,
         published: bool = False,
     ) -> None:
@@ -61,6 +63,7 @@ class SiteDirectory:
         self._controllers = controllers
         self._candidates = candidates or controllers
         self._nursery = nursery
+        self._absent = absent
         self._version = version
         self._published = published
         self._cache = SiteCache(controllers)
@@ -123,8 +126,9 @@ class SiteDirectory:
                 views = self._cache.sites_of(host)
                 if views is None:
                     views = await self._find(host)
-        if not views and self._unreachable:
-            raise PeerUnreachable(min(self._unreachable), f"it is unreachable and might control a site for {host}")
+        silent = () if views else (*self._unreachable, *self._cache.silent_controllers(host))
+        if silent:
+            raise PeerUnreachable(min(silent), f"it is unreachable and might control a site for {host}")
         return sites_of_host_owner(host, views)
 
     def cached_phase(self, key: str) -> SitePhase | None:
@@ -274,8 +278,8 @@ class SiteDirectory:
             for node, response in sorted(responses.items()):
                 if response.view is not None:
                     return node
-        if all_unresponsive:
-            raise PeerUnreachable(all_unresponsive[0], f"it did not respond, and might control site {key}")
+        for node in (*all_unresponsive, *self._absent()):
+            raise PeerUnreachable(node, f"it did not respond, and might control site {key}")
         raise UnknownSite(f"Site {key} not found.")
 
     def _require_version(self, site: Site) -> None:
@@ -322,7 +326,7 @@ class SiteDirectory:
     async def _find(self, host: str) -> tuple[SiteView, ...]:
         responses, unresponsive = await self._call_all(calls.FIND, host)
         views = [view for response in responses.values() for view in response]
-        return self._cache.store_host(host, views, complete=not unresponsive)
+        return self._cache.store_host(host, views, unresponsive)
 
     async def _call_all(
         self,
@@ -359,7 +363,9 @@ class SiteDirectory:
                 return await self._peers.call(node, method, request, timeout_s)
         except PeerRefused as error:
             if error.error_code == PeerUnreachable.error_code:  # The controller needs a third node.
-                raise PeerUnreachable(node, error.why) from None
+                unreachable = PeerUnreachable(node, error.why)
+                unreachable.args = (error.why,)  # The reason already names that node.
+                raise unreachable from None
             raise
         finally:
             scopes.discard(scope)

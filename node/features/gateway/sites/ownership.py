@@ -80,19 +80,27 @@ class SiteOwnership:
         controller = self._claims.resolve(site.key, claims)
         if controller != self._peers.name:
             return controller
-        homes = self._other_homes()
-        silent = [home for home in (*homes.reachable, *homes.unreachable) if home not in claims]
-        search = await self._search_ledgers(site.key, silent)
+        search = await self._search_silent_homes(site.key, claims)
         for home in search.with_row:
             if home in self._scheduler.alive_nodes():
                 return home
         doubtful = [*search.with_row, *search.undecided]
         if doubtful and has_single_writer(site.spec):
-            reason = f"it is unreachable and might run site {site.key}, which has a single writer"
-            raise PeerUnreachable(doubtful[0], reason)
+            raise _may_run_elsewhere(doubtful[0], site.key)
         for home in doubtful:
             self.compare_soon(home, COMPARE_AGAIN_S)
         return ""
+
+    async def require_only_controller(self, key: str) -> None:
+        """Raise PeerUnreachable if an unreachable node may be running a copy of one of this node's sites."""
+        search = await self._search_silent_homes(key, await self._collect_claims(key))
+        for home in (*search.with_row, *search.undecided):
+            raise _may_run_elsewhere(home, key)
+
+    async def _search_silent_homes(self, key: str, claims: dict[str, SiteClaim]) -> RowSearch:
+        homes = self._other_homes()
+        silent = [home for home in (*homes.reachable, *homes.unreachable) if home not in claims]
+        return await self._search_ledgers(key, silent)
 
     async def _collect_claims(self, key: str) -> dict[str, SiteClaim]:
         async def query(node: str) -> SiteClaim | None:
@@ -211,3 +219,7 @@ class SiteOwnership:
     async def _on_copies(self, node: str, sites: tuple[ControlledSite, ...]) -> tuple[ControlledSite, ...]:
         outcome = self._driver.apply(RemoteSitesReported(node, sites))
         return cast("tuple[ControlledSite, ...]", outcome.answer)
+
+
+def _may_run_elsewhere(home: str, key: str) -> PeerUnreachable:
+    return PeerUnreachable(home, f"it is unreachable and might run site {key}, which has a single writer")
