@@ -202,21 +202,24 @@ class SiteController(Component):
             state.used_s = fx.now
         state.update_error = f"the update was not applied: {event.stale_reason}" if event.stale_reason else ""
         if changed:
-            state.changed_unix_s = unix_s
-            old_version = state.desired_version
-            self._sites.put(state)
-            state.desired_since_s = fx.now if state.desired_version != old_version else state.desired_since_s
-            self._cron.arm(fx, site)
+            self._on_redefined(fx, state)
         if wake and state.phase is SitePhase.FROZEN:
             self._steps.thaw(fx, state)
         elif wake and state.phase in (SitePhase.FREEZING, SitePhase.LEAVING):
             state.wake_pending = True
         if changed or can_wake:
             self._steps.write(fx, state)
-        if changed:
-            state.notify_changed(fx, everywhere=True)
         self._steps.arm(state)
         return self.view(site.key, fx.now)
+
+    def _on_redefined(self, fx: Effects, state: SiteState) -> None:
+        old_version = state.desired_version
+        self._sites.put(state)
+        if state.desired_version != old_version:
+            state.desired_since_s = fx.now
+        state.changed_unix_s = self._wall.unix_s(fx.now)
+        self._cron.arm(fx, state.site)
+        state.notify_changed(fx, everywhere=True)
 
     def _refusal(self, fx: Effects, site: Site, state: SiteState) -> str:
         """Return why the settings would refuse the container of a new definition, or ""."""
