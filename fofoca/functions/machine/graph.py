@@ -183,7 +183,7 @@ class Graph:
             self._free_if_unused(need)
         call.value.call = call.future = call.batch = call.outcome = call.queue = None
         call.work = call.work._replace(sections=(), blobs=(), code=None)
-        call.needs = call.siblings = ()
+        call.needs = ()
         call.uploads = []
         call.awaited = set()
         call.is_waiting = False

@@ -167,8 +167,8 @@ class Call:
     deliveries: int = 0
     losses: int = 0
     """The number of workers that were lost while they ran the call at `next`."""
-    siblings: Sequence[Value] = ()
-    """The inputs of a call that needs this one. They should be computed on the same warm worker."""
+    claims: set[int] = field(default_factory=set)
+    """The jobs of the warm workers that have begun to compute its inputs, or theirs."""
     queued_at: float | None = None
     is_urgent: bool = False
     """Whether something waits for the call's job, so that it is submitted at once and alone."""

@@ -7,6 +7,7 @@ the worker stops for any reason that leaves time for that. Only the loss of the 
 from __future__ import annotations
 
 from collections import Counter, OrderedDict
+from collections.abc import Iterator
 from itertools import islice
 from typing import Any
 from weakref import ref
@@ -21,6 +22,8 @@ LOOKAHEAD = 256
 """The number of waiting calls among which a worker looks for one whose inputs it has."""
 SIBLINGS_MAX = 16
 """The largest number of inputs of one call that are preferably computed on one worker."""
+GENERATIONS = 2
+"""The number of levels in a tree of calls that influence the choice of a worker for a leaf."""
 TRANSFER_BYTES_PER_S = 200 << 20
 """The assumed speed between workers. A worker stays idle for as long as a transfer would take before it starts one."""
 
@@ -51,9 +54,8 @@ class WarmQueue:
             self.workers_max = workers_max
         call.queue = self
         call.value.is_warm = True
-        for need in call.needs if len(call.needs) <= SIBLINGS_MAX else ():
-            if need.call is not None:
-                need.call.siblings = need.call.siblings or call.needs
+        for need in call.needs:
+            call.claims |= {need.job_id} if need.job_id or need.call is None else need.call.claims
         self._graph.add(call)
         self._graph.hurry(call.needs)
 
@@ -155,18 +157,18 @@ class WarmQueue:
 
     def _choose(self, worker: Worker) -> tuple[Call, float]:
         """Return the best waiting call for a worker, and the time for which it should be left to another worker."""
-        if not self._has_large_values:
+        if worker.has_state and not self._has_large_values:  # A first call may have the first large value.
             return next(iter(self.backlog)), 0.0
 
-        def rank(call: Call) -> tuple[int, bool, int]:
+        def rank(call: Call) -> tuple[int, bool, list[int]]:
             held_bytes = Counter[Worker]()
             for need in call.needs:
                 if (source := need.content.large_source) is not None:
                     held_bytes.update(dict.fromkeys(source.workers, source.size_bytes))
             disadvantage_bytes = max(held_bytes.values(), default=0) - held_bytes[worker]
-            job_ids = {sibling.job_id for sibling in call.siblings if sibling.job_id}
+            rivals = [-1 if worker.job.id in each.claims else len(each.claims) for each in _consumers(call)]
             # A call with inputs comes first, because it may free them.
-            return disadvantage_bytes, not held_bytes, -1 if worker.job.id in job_ids else len(job_ids)
+            return disadvantage_bytes, not held_bytes, rivals + [0] * (GENERATIONS - len(rivals))
 
         best = min(islice(self.backlog, LOOKAHEAD), key=rank)
         return best, rank(best)[0] / TRANSFER_BYTES_PER_S
@@ -181,6 +183,8 @@ class WarmQueue:
         worker.idle_since = worker.declined_at = None
         call.job = worker.job
         call.value.job_id = worker.job.id
+        for consumer in _consumers(call):
+            consumer.claims.add(worker.job.id)
         call.is_waiting = False
         call.is_stored = call.is_started = True
         return True
@@ -315,6 +319,16 @@ class WarmQueue:
         call, worker.first_call = worker.first_call, None
         if call is not None:
             self._graph.requeue(call)
+
+
+def _consumers(call: Call) -> Iterator[Call]:
+    """Yield a call that needs this one, and then one that needs that."""
+    for _ in range(GENERATIONS):
+        consumer = next(iter(call.value.dependents), None)
+        if consumer is None or len(consumer.needs) > SIBLINGS_MAX:
+            return
+        yield consumer
+        call = consumer
 
 
 def remove_copy(worker: Worker, source: Source | None) -> None:

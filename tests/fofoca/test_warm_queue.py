@@ -1,0 +1,72 @@
+"""The choices of the warm queue that the simulation does not judge, because they only affect speed and resources."""
+
+from collections import deque
+from types import SimpleNamespace
+
+import pytest
+
+from fofoca.errors import JobFailed
+from fofoca.functions.machine.graph import DEPTH_MAX, Graph
+from fofoca.functions.machine.model import Call, Content, Outcome, Preserve, Source, Work
+from fofoca.functions.machine.warm_queue import ATTEMPTS_MAX, WarmQueue
+
+
+def add(queue, needs=(), workers_max=3):
+    call = Call(Work("f"), [need.value for need in needs])
+    queue.add(call, workers_max)
+    for number, worker in enumerate(queue.workers, 1):
+        worker.job = worker.job or SimpleNamespace(id=number)
+    return call
+
+
+def finish(queue, worker):
+    source = Source(SimpleNamespace(drop=id), str(id(worker.call)), size_bytes=100 << 20)
+    queue.received(worker, Outcome([], content=Content(b"", source, "value")))
+    queue.finished(worker)
+    return source
+
+
+def test_tree_of_large_values_needs_few_transfers():
+    queue = WarmQueue(Graph(), None, 60.0)
+    calls = [add(queue) for _ in range(48)]
+    while len(calls) > 1:
+        calls = [add(queue, calls[start : start + 4]) for start in range(0, len(calls), 4)]
+    workers, transfers, now = deque(queue.workers), 0, 0.0
+    while not calls[0].is_finished:
+        workers.rotate()
+        now += 0.02
+        if workers[0].call is not None:
+            finish(queue, workers[0])
+        if isinstance(call := queue.next_step(workers[0], now), Call):
+            transfers += sum(workers[0] not in need.content.source.workers for need in call.needs)
+    assert transfers == 2
+
+
+def test_long_chain_stores_a_value_instead_of_a_longer_recipe():
+    queue = WarmQueue(graph := Graph(), None, 60.0)
+    calls, sources = [], []
+    for _ in range(DEPTH_MAX + 1):
+        calls.append(add(queue, calls[-1:], workers_max=1))
+        (worker,) = queue.workers
+        queue.next_step(worker, 0.0)
+        sources.append(finish(queue, worker))
+    assert [action.source for action in graph.actions if isinstance(action, Preserve)] == [sources[DEPTH_MAX - 1]]
+
+
+@pytest.mark.parametrize("is_permanent", [False, True])
+def test_waiting_calls_fail_when_no_worker_can_start(is_permanent):
+    queue = WarmQueue(Graph(), None, 60.0)
+    call, starts = add(queue), 0
+    while queue.workers:
+        starts += 1
+        queue.failed_to_start(next(iter(queue.workers)), JobFailed(1, "failed", ""), is_permanent=is_permanent)
+    assert (starts, type(call.value.error)) == (1 if is_permanent else ATTEMPTS_MAX, JobFailed)
+
+
+def test_idle_worker_stops_after_its_time():
+    queue = WarmQueue(Graph(), None, 60.0)
+    add(queue)
+    (worker,) = queue.workers
+    queue.next_step(worker, 0.0)
+    finish(queue, worker)
+    assert [queue.next_step(worker, now) for now in (10.0, 69.0, 70.0)] == [60.0, 1.0, None]
