@@ -86,6 +86,8 @@ class Jobs:
         # Process 1 would ignore the SIGABRT of a failed assertion in a library.
         self._requested = merged({"env": variables, "life": {"init": True}}, body)
         self.retries: int = body.get("retries") or 0
+        self.has_oom_group = bool(body.get("limits", {}).get("oom_group"))
+        """Whether a call that runs out of memory kills all processes of its task."""
         self._directory = DirectoryCopy(client, self._requested) if sync else None
         self._python = python
         self._pip = pip

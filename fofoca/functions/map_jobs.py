@@ -129,7 +129,8 @@ class MapJobs(Job):
             files={"artifacts": [_SUCCESS]},
             queueing={"after": [{"kind": "afterok", "job": job_id} for job_id in ids], "unmet": "cancel"},
         )
-        failure = f"echo A part of this map has not succeeded. See the dependencies of job {verdict.id}. >&2; exit 1"
+        advice = "To repeat it, call attach_map(ID).job.rerun(failed=True) of an Executor."
+        failure = f"echo 'A part of this map has not succeeded. {advice}' >&2; exit 1"
         whole = self._owner.submit_script(
             self._name,
             f"{title(self._shape)}\ntest -e {_SUCCESS} || {{ {failure}; }}",

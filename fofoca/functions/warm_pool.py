@@ -140,7 +140,9 @@ class WarmPool:
         margin_s = min(PRESERVE_S_MAX, PRESERVE_S_MIN + limit_s / 2)
         timer = threading.Timer(max(0.0, limit_s - margin_s), self._expire, [worker])
         timer.daemon = True
-        if limit_s:
+        if self._jobs.has_oom_group:
+            self._expire(worker)
+        elif limit_s:
             timer.start()
         has_yielded = False
         try:

@@ -48,6 +48,7 @@ def run_task(directory: Path, function: Any, calls: list[tuple[Any, ...]], **env
     outcomes, is_complete = payload.decode_results((directory / layout.RESULT).read_bytes())
     assert is_complete, process.stderr
     assert process.returncode == any(outcome.error for outcome in outcomes)
+    assert (directory / layout.JOURNAL).exists() == bool(process.returncode or layout.RETURNED_FILES in env)
     return outcomes, (directory / layout.LIVE).read_bytes()
 
 

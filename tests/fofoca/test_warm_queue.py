@@ -7,7 +7,7 @@ import pytest
 
 from fofoca.errors import JobFailed
 from fofoca.functions.machine.graph import DEPTH_MAX, Graph
-from fofoca.functions.machine.model import Call, Content, Outcome, Preserve, Source, Work
+from fofoca.functions.machine.model import Call, Content, Outcome, Preserve, Source, Warn, Work
 from fofoca.functions.machine.warm_queue import ATTEMPTS_MAX, WarmQueue
 
 
@@ -70,3 +70,16 @@ def test_idle_worker_stops_after_its_time():
     queue.next_step(worker, 0.0)
     finish(queue, worker)
     assert [queue.next_step(worker, now) for now in (10.0, 69.0, 70.0)] == [60.0, 1.0, None]
+
+
+def test_call_after_a_yield_warns_about_the_lost_state():
+    queue = WarmQueue(graph := Graph(), None, 60.0)
+    for _ in range(2):
+        add(queue)
+        (worker,) = queue.workers
+        queue.next_step(worker, 0.0)
+        finish(queue, worker)
+        queue.stopping(worker, has_yielded=True)
+        queue.left(worker)
+    (warning,) = (action.text for action in graph.actions if isinstance(action, Warn))
+    assert "It yielded" in warning
