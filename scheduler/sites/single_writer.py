@@ -32,7 +32,7 @@ REPORT_S = 1.5
 HOLD_S_MAX = 4.0
 """How long a hold waits for open requests. Browsers get a waiting page after five seconds."""
 PAUSE_S_MIN = 10.0
-NO_CAPACITY = "no node has capacity for its next container"
+NO_CAPACITY = "no node has capacity and a usable home directory for its next container"
 
 
 class SingleWriter(Component):
