@@ -6,6 +6,7 @@ It loads nothing, so the kernel chooses the child if the task runs out of memory
 from __future__ import annotations
 
 import os
+import resource
 import signal
 import socket
 import threading
@@ -45,6 +46,12 @@ def guard(pid: int, session: socket.socket, has_results: memoryview) -> int:
     if has_results[0] and not is_stopped:
         _linger()
     code = os.waitstatus_to_exitcode(waited[1])
+    if code < 0:  # The task's result names the signal only if this process dies by it too.
+        resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+        if code != -signal.SIGKILL:
+            signal.signal(-code, signal.SIG_DFL)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, [-code])
+        signal.raise_signal(-code)
     return code if code >= 0 else 128 - code
 
 

@@ -32,7 +32,6 @@ BACKOFF_S_MAX = 60.0
 START_WINDOW = 0.1
 """The part of the time limit for which an attempt starts calls, even if the task has only the time of one call."""
 CURRENT, STARTED_AT, LAST_START_AT, IS_LOADED = _FIELDS = range(4)
-_SIGNALS = {signal.SIGCHLD, signal.SIGTERM}
 
 
 class Supervisor:
@@ -56,6 +55,7 @@ class Supervisor:
         """For each call, the offset and the end position of its latest journal entry, and its success."""
         self._failures: dict[int, int] = {}
         self._read_bytes = self._attempt_offset = self._attempt = 0
+        self._signals = {signal.SIGCHLD, signal.SIGTERM}  # The client imports this module, also on Windows.
         self._has_killed = False
         self._files: set[str] = set()
         """The files of the uploads and of the finished calls."""
@@ -95,7 +95,7 @@ class Supervisor:
             self.append(0, 0, b"", True)  # Lists the uploads.
         self._attempt_offset = self._read_bytes
         position = 0
-        signal.pthread_sigmask(signal.SIG_BLOCK, _SIGNALS)
+        signal.pthread_sigmask(signal.SIG_BLOCK, self._signals)
         while position < self.size and not 0 < self.shared[LAST_START_AT] < time.monotonic():
             end = next((end for end in range(position, self.size) if not self._must_run(end)), self.size)
             if end == position:
@@ -104,7 +104,7 @@ class Supervisor:
             self.shared[CURRENT], self.shared[STARTED_AT], self.shared[IS_LOADED] = position, time.monotonic(), False
             pid = os.fork()
             if not pid:
-                signal.pthread_sigmask(signal.SIG_UNBLOCK, _SIGNALS)
+                signal.pthread_sigmask(signal.SIG_UNBLOCK, self._signals)
                 yield range(position, end)
             reason, is_stopped = self._wait(pid)
             self._read_journal()
@@ -168,7 +168,7 @@ class Supervisor:
                 os.kill(pid, signal.SIGKILL)
                 os.waitpid(pid, 0)
                 return f"it exceeded the time limit of {self._time_limit_s:g} s", is_stopped
-            received = signal.sigtimedwait(_SIGNALS, min(remaining_s, 3600))
+            received = signal.sigtimedwait(self._signals, min(remaining_s, 3600))
             if received is not None and received.si_signo == signal.SIGTERM:
                 is_stopped = True
                 os.kill(pid, signal.SIGTERM)

@@ -22,7 +22,7 @@ import sys
 import threading
 import time
 
-from . import guard, modules, peers, results
+from . import modules, peers, results
 from .calls import run_batch, run_calls
 from .events import events
 from .initializer import initializer
@@ -201,6 +201,8 @@ class _Server:
 
 def serve() -> int:
     """Run calls until the session ends or the scheduler needs this worker's resources."""
+    from . import guard  # The client also imports this module, and its system may lack these signals.
+
     results.is_warm = True
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGWINCH])
     session, (input_fd, output_fd) = _accept()
