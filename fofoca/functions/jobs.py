@@ -43,6 +43,8 @@ MEMORY_BYTES_DEFAULT = 256 << 20
 UPLOADS_MAX = 64
 RETRIES_MAX = 1_000
 BACKOFF_S_DEFAULT = 1.0
+SPARE_ATTEMPTS_MAX = 8
+"""Below cluster version 10, a batch with a failed call uses up all its attempts, so it gets only this many."""
 CONTINUATION_DELAY_S = 0.01
 START_WINDOW_S_MIN = 20.0
 """The least time that a batch's task requests in addition to that of one call."""
@@ -220,7 +222,15 @@ class Jobs:
 
     def batch_size_max(self) -> int:
         """Return the number of calls for which a task can have enough attempts. See `batch_fields`."""
-        return max(1, (RETRIES_MAX + 1) // (self.retries + 1)) if self._requested.get("time_limit_s") else sys.maxsize
+        if not self._requested.get("time_limit_s"):
+            return sys.maxsize
+        attempts_max = RETRIES_MAX + 1 if self._has_retry_exit_code else SPARE_ATTEMPTS_MAX
+        return max(1, attempts_max // (self.retries + 1))
+
+    @cached_property
+    def _has_retry_exit_code(self) -> bool:
+        version = self.run(self.operations.cluster.call(API.get_cluster_version())).json()
+        return bool(version["active"] >= 10)
 
     def batch_fields(self, size: int) -> dict[str, Any]:
         """Return the fields of a job whose workers apply the time limit and the retries to each of `size` calls.
@@ -237,11 +247,14 @@ class Jobs:
         if self._objections(total_s) - self._objections(limit_s):
             total_s = limit_s
         backoff_s = self._requested["life"].get("backoff_s") or BACKOFF_S_DEFAULT
+        life: dict[str, float] = {"backoff_s": CONTINUATION_DELAY_S, "backoff_max_s": CONTINUATION_DELAY_S}
+        if self._has_retry_exit_code:
+            life["retry_exit_code"] = layout.UNFINISHED
         return {
             "env": {layout.CALL_LIMITS: f"{limit_s} {self.retries} {backoff_s} {total_s}"},
             "time_limit_s": total_s,
             "retries": size * (self.retries + 1) - 1,
-            "life": {"backoff_s": CONTINUATION_DELAY_S, "backoff_max_s": CONTINUATION_DELAY_S},
+            "life": life,
             "files": {"resume": True},
         }
 

@@ -19,12 +19,9 @@ from fofoca.functions.jobs import Inputs, Jobs
 from fofoca.functions.machine.job_queue import can_resolve, resolve
 from fofoca.functions.machine.model import Call, Outcome
 from fofoca.functions.payload import MapShape, batches_archive, title
-from fofoca.functions.watcher import SPARE_ATTEMPTS
 from fofoca.operations import Stream
 from fofoca.results import JobStatus, Task
 
-SPARE_ATTEMPTS_MAX = 8
-"""The number of needless attempts for which a failed batch may wait. With more, the watcher cancels its task."""
 _SUCCESS = "succeeded"
 """The file through which the first of the two jobs that join a map's parts passes their success to the second."""
 
@@ -45,8 +42,6 @@ def submit_batches(
         lanes = min(parallelism or len(ranges), len(ranges))
         limit = "" if parallelism is None else f"%{parallelism // lanes}"
         fields = jobs.batch_fields(shape.chunksize)
-        if fields.get("retries", 0) > SPARE_ATTEMPTS_MAX:
-            shape = shape._replace(token=SPARE_ATTEMPTS + shape.token)
         fields["argv"] = jobs.command(shape)
         for indices in ranges:
             fields["array"] = f"{indices[0]}-{indices[-1]}{limit}"

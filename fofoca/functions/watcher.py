@@ -11,7 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
@@ -22,7 +22,6 @@ from fofoca.client import run_blocking
 from fofoca.documents import PartialResultDocument
 from fofoca.errors import (
     ClientError,
-    Conflict,
     DependencyFailed,
     JobFailed,
     NotFound,
@@ -37,7 +36,6 @@ from fofoca.functions.worker import layout
 from fofoca.functions.worker.start import VERSION_MISMATCH
 from fofoca.operations import EventPosition, Operations
 from fofoca.results import FINAL_STATES, JobStatus, Task
-from fofoca.routes import API
 from fofoca.steps import Operation
 from fofoca.transport.agents import Agents
 
@@ -46,9 +44,6 @@ READERS_MAX = 4
 RESYNC_S = 10.0
 RESYNC_JOBS_PER_S = 50
 RETRY_S = 1.0
-
-SPARE_ATTEMPTS = "_spare"
-"""Marks the token of a map whose tasks have many more retries than they usually need. See `Jobs.batch_fields`."""
 
 _CAUSE = "The future of the failed call has the cause."
 
@@ -162,18 +157,12 @@ class Watcher:
         for task in (task for task in tasks if task.index in receivers):
             self._drop_checkpoints(status, task)
             if task.state in FINAL_STATES:
-                failure = _last_failure(status, task) if task.state == "cancelled" else None
-                outcome = run_blocking(self._operations.cluster, self._outcome(status, failure or task))
+                outcome = run_blocking(self._operations.cluster, self._outcome(status, task))
                 receiver = receivers.pop(task.index)
                 if isinstance(outcome, list):
                     receiver.deliver(outcome)
                 else:
                     receiver.fail(outcome)
-            elif _last_failure(status, task):
-                with suppress(Conflict):  # The task has finished in the meantime.
-                    cancel = API.cancel_job(job_id, tasks=str(task.index))
-                    run_blocking(self._operations.cluster, self._operations.cluster.call(cancel))
-                self._mark_stale([job_id])
             elif task.state == "running":
                 receivers[task.index].mark_started()
 
@@ -219,20 +208,6 @@ class Watcher:
             failure = JobFailed(job.id, task.state, f"The function returned, but {task.reason}.")
             return [outcome._replace(error=outcome.error or failure) for outcome in outcomes]
         return outcomes if is_complete else [*outcomes, Outcome([], crash)]
-
-
-def _last_failure(job: JobStatus, task: Task) -> Task | None:
-    """Return the attempt at which a batch with spare retries has failed for good, if there is one."""
-    shape = MapShape.of(job.raw["asked"].get("command", ()))
-    for attempt in task.raw.get("previous", ()) if shape and SPARE_ATTEMPTS in shape.token else ():
-        result = attempt["result"]
-        if result is None or result["exit_code"] is None or result["timed_out"] or result["oom_killed"]:
-            continue
-        is_interrupted = result["exit_code"] == layout.UNFINISHED or result["exit_code"] > 128  # by a signal
-        if not is_interrupted and (result["exit_code"] or result["error"]):
-            ended = {"state": "failed", "exit_code": result["exit_code"], "reason": attempt["reason"], "result": result}
-            return Task.from_json(task.raw | ended)  # type: ignore[arg-type]
-    return None
 
 
 def _has_survived_kill(task: Task) -> bool:

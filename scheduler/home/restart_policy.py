@@ -115,6 +115,10 @@ def workload_kind(spec: JobSpec, result: Result) -> WorkloadKind:
     return WorkloadKind.FINAL_SERVICE
 
 
+def _is_retryable(spec: JobSpec, result: Result) -> bool:
+    return result.timed_out or result.oom_killed or spec.life.should_retry(result.exit_code)
+
+
 def _quick_exits(record: TaskRecord, result: Result) -> int:
     """Return the number of a service's attempts since the last stable one, or all tries if the history has none."""
     newest_first = (result, *(attempt.result for attempt in reversed(record.previous)))
@@ -186,7 +190,7 @@ class RestartPolicy(HomeComponent):
                 self._restart_after_backoff(fx, job, index, result, _quick_exits(record, result))
             case NextStep.RETRY if self._may_repeat(job, index, result):
                 self._restart_after_backoff(fx, job, index, result, record.tries)
-            case NextStep.RETRY_COMMAND if record.retried < job.spec.retries:
+            case NextStep.RETRY_COMMAND if record.retried < job.spec.retries and _is_retryable(job.spec, result):
                 job.put(index, msgspec.structs.replace(record, retried=record.retried + 1))
                 self._restart_after_backoff(fx, job, index, result, record.tries)
             case NextStep.SUCCEED:

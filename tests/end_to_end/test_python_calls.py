@@ -101,7 +101,7 @@ def test_failed_batch_does_not_use_up_its_spare_attempts(client: library.Client)
         expected = [ZeroDivisionError, *[int] * 899]
         assert list(map(type, results)) == expected
         assert list(map(type, pool.attach_map(results.job.id, return_exceptions=True))) == expected
-    assert results.job.tasks()[0].attempt < 20
+    assert (results.job.wait().state, results.job.tasks()[0].attempt) == ("failed", 1)
 
 
 @pytest.mark.parametrize("artifacts", [None, ["out-*"]])

@@ -72,6 +72,7 @@ OPTION_EXAMPLES: list[Body] = [
         for variable in ("SLURM_GPUS", "SLURM_GPUS_PER_TASK", "SLURM_THREADS_PER_CORE")  # as released clients send
     ),
     {"retry_memory_bytes": 1 << 30},
+    {"retries": 2, "life": {"retry_exit_code": 75}},
     {"rows": {"columns": ["rate"], "values": [["3"], ["5"]]}},
     {"array": "0-3", "network": "none", "reuse": True},
     {"cpu_milli": 1000, "limits": {"exclusive_cores": 1}},

@@ -48,6 +48,12 @@ class Life(Part, frozen=True):
     image_health: ImageHealth | None = None
     systemd: bool = False
     """Whether the command executes systemd although it has a different name."""
+    retry_exit_code: int = 0
+    """The only exit code for which `retries` applies, or 0 for all. A task that was killed is always retried."""
+
+    def should_retry(self, exit_code: int | None) -> bool:
+        """Return whether `retries` applies to a command that has exited by itself. Codes above 128 are signals."""
+        return not self.retry_exit_code or exit_code in (None, self.retry_exit_code) or (exit_code or 0) > 128
 
     def should_restart(self, success: bool) -> bool:
         """Return whether the restart policy restarts a service whose process exited, successfully or not."""
@@ -76,6 +82,7 @@ def check(life: Life) -> None:
         # The spec does not contain the image's check, so validate the overrides on a placeholder.
         placeholder = Health(command=("true",))
         health.check(life.image_health.apply_to(placeholder))
+    require(0 <= life.retry_exit_code <= 128, "life.retry_exit_code", life.retry_exit_code, "Use 1 to 128, or 0.")
     _check_signals(life)
 
 
