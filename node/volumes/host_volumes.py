@@ -63,12 +63,15 @@ class Record(msgspec.Struct, frozen=True):
     """The file system on which each volume was last available, by the volume's path."""
     empty_homes_inode: int | None = None
     """The local `homes` that was empty while other hosts had files. Files that jobs add later do not make it valid."""
+    filled_homes: str = ""
+    """The real path at which `homes` last had files."""
 
 
 class _Found(msgspec.Struct, frozen=True):
     device: int
     mount: Mount
     homes: Directory | None
+    real_path: str
 
 
 def read_record(path: Path) -> Record:
@@ -82,7 +85,20 @@ def read_record(path: Path) -> Record:
 def unavailable_reason(root: VolumeRoot, record: Record) -> str | None:
     """Return why a root cannot be offered, or None. This call blocks."""
     reason = root.unavailable_reason()
-    return _unmounted_reason(root, record, is_usable=reason is None) or reason
+    return _unmounted_reason(root, record, is_usable=reason is None) or reason or _emptied_reason(root, record)
+
+
+def _emptied_reason(root: VolumeRoot, record: Record) -> str | None:
+    """Detect a new, empty `homes`. Comparing hosts cannot, if all of them have the same mistake."""
+    if root.name != HOMES or root.is_local or record.filled_homes in ("", os.path.realpath(root.path)):
+        return None
+    try:
+        if _has_files(root.path):
+            return None
+    except OSError as error:
+        return f"{root.path}: {error.strerror}"
+    advice = "mount or move the files, or create any file in it to start without them"
+    return f"{root.path} is empty, but {record.filled_homes} had files ({advice})"
 
 
 def _unmounted_reason(root: VolumeRoot, record: Record, *, is_usable: bool = True) -> str | None:
@@ -115,15 +131,23 @@ def _describe(root: VolumeRoot, mount: Mount, record: Record) -> Directory:
     is_on_server = is_remote(mount.kind)
     has_files = _has_files(root.path) and (is_on_server or inode != record.empty_homes_inode)
     marker = root.path / MARKER
-    content = b""
+    identity = ""
     with suppress(OSError):  # Without a marker, hosts compare the inode number.
         if has_files and root.writable and not os.path.lexists(marker):
             with marker.open("x") as file:
                 os.fchmod(file.fileno(), 0o444)
-                file.write(secrets.token_hex(8))
+                file.write(f"{secrets.token_hex(8)} {os.fstat(file.fileno()).st_ino}")
         with open(os.open(marker, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as stored:
-            content = stored.read(64)
-    return Directory(f"{zlib.crc32(content):x}" if content else "", inode, is_on_server, has_files)
+            identity = _identity(stored.read(64), os.fstat(stored.fileno()).st_ino)
+    return Directory(identity, inode, is_on_server, has_files)
+
+
+def _identity(content: bytes, inode: int) -> str:
+    """Return `Directory.marker`. A marker contains its inode number, which all clients see and a copy does not keep."""
+    if not content:
+        return ""
+    suffix = "" if content.endswith(b" %d" % inode) else f"+{inode:x}"
+    return f"{zlib.crc32(content):x}{suffix}"
 
 
 class HostVolumes:
@@ -200,6 +224,8 @@ class HostVolumes:
             self._remember_mount(root, found.mount)
             if found.homes is not None:
                 self._compare(found.homes)
+                if found.homes.has_files:
+                    self._record = replace(self._record, filled_homes=found.real_path)
         await self._save()
 
     def _inspect(self, root: VolumeRoot) -> _Found | str:
@@ -209,7 +235,8 @@ class HostVolumes:
         device = root.path.stat().st_dev
         mount = _mount_of(root.path)
         homes = _describe(root, mount, self._record) if root.name == HOMES and not root.is_local else None
-        return _unmounted_reason(root, self._record) or _Found(device, mount, homes)  # It may be unmounted by now.
+        found = _Found(device, mount, homes, os.path.realpath(root.path))
+        return _unmounted_reason(root, self._record) or found  # It may be unmounted by now.
 
     def _remember_mount(self, root: VolumeRoot, mount: Mount) -> None:
         mounts = {path: other for path, other in self._record.mounts.items() if path != str(root.path)}

@@ -41,8 +41,9 @@ def ambiguous_names(machine: Scheduler, spec: JobSpec, has_user_volume: Callable
         unavailable = [node for node, names in _offers(machine, UNAVAILABLE_LABEL).items() if name in names]
         if unavailable and not any(name in names for names in _offers(machine).values()):
             yield (
-                f"the host volume {name} is unavailable on {min(unavailable)}, and tasks wait for it. Ask an operator "
-                f"to run `fofoca node check` there. To mount your own volume with that name, write {own_path}"
+                f"the host volume {name} is unavailable on {min(unavailable)}. Jobs wait for it, but a service's "
+                "deployment fails and must be repeated. Ask an operator to run `fofoca node check` there. "
+                f"To mount your own volume with that name, write {own_path}"
             )
         elif resolved.name != PERSONAL_VOLUMES_ROOT and has_user_volume(own_name):
             yield f"{name} refers to a host volume. To mount your own volume with that name, write {own_path}"

@@ -1,12 +1,13 @@
 """Decide whether a host's `homes` is the same directory as that of the other hosts.
 
 Each host publishes a `Directory`. If they differ, the hosts with the most plausible one keep running sites. Directories
-that are equally plausible, such as a local copy on each host, exclude no host.
+that are equally plausible, such as a separate one on each host, exclude no host.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from operator import itemgetter
 from typing import NamedTuple
 
 LABEL = "volume:homes"
@@ -17,7 +18,7 @@ class Directory(NamedTuple):
     """One host's view of the directory."""
 
     marker: str
-    """A digest of its random marker file, or "" if no host could write one."""
+    """A digest of its random marker file, or "" if no host could write one. A copy has the suffix +INODE."""
     inode: int
     is_remote: bool
     has_files: bool
@@ -53,14 +54,18 @@ def compare(mine: Directory, others: Mapping[str, Directory]) -> Difference:
     for node, other in sorted(different.items()):
         groups.setdefault(other.marker or (other.inode if other.is_remote else node), []).append(node)
 
-    def plausibility(nodes: list[str]) -> tuple[int, bool]:
-        return len(nodes), any(different[node].is_remote for node in nodes)
+    markers = {directory.marker for directory in (mine, *others.values())}
 
-    best = max(groups.values(), key=plausibility)
+    def plausibility(views: list[Directory]) -> tuple[int, bool, bool]:
+        original, is_copy, _ = views[0].marker.partition("+")
+        return len(views), any(view.is_remote for view in views), not (is_copy and original in markers)
+
+    best_plausibility, best = max(
+        ((plausibility([different[node] for node in nodes]), nodes) for nodes in groups.values()), key=itemgetter(0)
+    )
     if not mine.has_files:
         return Difference(f"it was empty, but has files on {best[0]}", excludes_sites=True)
-    same = [mine, *filter(mine.is_same, others.values())]
-    own_plausibility = (len(same), any(directory.is_remote for directory in same))
-    if own_plausibility > plausibility(best):
+    own_plausibility = plausibility([mine, *filter(mine.is_same, others.values())])
+    if own_plausibility > best_plausibility:
         return Difference()  # The other hosts report the difference.
-    return Difference(f"it is not the same directory as on {best[0]}", own_plausibility < plausibility(best))
+    return Difference(f"it is not the same directory as on {best[0]}", own_plausibility < best_plausibility)

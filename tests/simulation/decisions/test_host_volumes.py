@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -129,3 +130,40 @@ def test_hosts_with_their_own_homes_keep_running_sites(
     wake_site(shell)
     assert site_node(shell) == "n1"
     assert ("serves sites from other files" in events(shell, "volume.unshared")) == is_reported
+
+
+def restart_with(shell: Shell, homes: Path) -> None:
+    first = shell.cluster.hosts["n1"]
+    first.stop()
+    shell.advance(CHECKED_S)
+    first.spec = host(homes)
+    first.config = first._configuration()
+    shell.start_hosts("n1")
+    shell.advance(CHECKED_S)
+
+
+@with_shell
+def test_host_with_a_copy_of_the_shared_homes_gets_no_sites(shell: Shell, tmp_path: Path) -> None:
+    shared = directory(tmp_path / "shared", "ana")
+    shell.start_cluster([host(shared)] * 2)
+    shell.advance(CHECKED_S)
+    assert "homes-unshared" not in shell.ok("nodes").out
+    restart_with(shell, shutil.copytree(shared, tmp_path / "copy"))
+    assert "gets no sites" in events(shell, "volume.unshared")
+    wake_site(shell)
+    assert site_node(shell) == "n2"
+
+
+@with_shell
+def test_homes_at_a_new_path_is_used_only_once_it_has_files(shell: Shell, tmp_path: Path) -> None:
+    old, new = directory(tmp_path / "old", "ana"), directory(tmp_path / "new")
+    shell.start_cluster([host(old)])
+    shell.advance(CHECKED_S)
+    restart_with(shell, new)
+    wake_site(shell)
+    assert site_node(shell) == ""
+    assert f"is empty, but {old} had files" in events(shell, "volume.unavailable")
+    shutil.copytree(old, new, dirs_exist_ok=True)
+    shell.advance(CHECKED_S)
+    wake_site(shell)
+    assert site_node(shell) == "n1"
