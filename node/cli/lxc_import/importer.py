@@ -35,6 +35,7 @@ from node.operations.containers import INIT, check_names
 from node.operations.volumes import DeleteVolume
 from node.volumes import archive_worker
 from scheduler.model.formatting import abbreviate_list, format_size
+from scheduler.model.options import OPTIONS
 from scheduler.model.system_container import EMPTY_IMAGE, ROOT_LAYER, root_volume_name
 
 REQUEST_BYTES = 32 << 20
@@ -122,7 +123,9 @@ class LxcImport:
         evaluate(check_names(self._name, None, [*self._sources, *root_volumes]))
         warnings = self._translation.warnings
         if not self.options["memory"]:
-            warnings = [*warnings, "The configuration has no memory limit, so the default applies. Add --memory SIZE."]
+            default = next(option.default for option in OPTIONS if option.name == "memory")
+            text = f"The configuration has no memory limit, so the default of {default} applies. Add --memory SIZE."
+            warnings = [*warnings, text]
         if self._is_running:
             warnings = [*warnings, "The LXC container is running, so the copy may be inconsistent. Stop it first."]
         for warning in warnings:

@@ -77,6 +77,13 @@ def properties(text: str) -> dict[str, str]:
     return {"volume": ""} | {name if equals else "volume": value if equals else name for name, equals, value in items}
 
 
+def mount_options(text: str, applied: Sequence[str]) -> list[str]:
+    """Return the mount options of a disk, and its properties other than the volume, `ro` and those in `applied`."""
+    found = properties(text)
+    options = found.pop("mountoptions", "").split(";")
+    return [f"{name}={value}" for name, value in found.items() if name not in ("volume", "ro", *applied)] + options
+
+
 def _mounted_root(config: Path) -> Path:
     """Return the root of the extracted backup that contains `config`, or the directory that `pct mount` uses."""
     config = config.absolute()

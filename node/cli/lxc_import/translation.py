@@ -20,7 +20,7 @@ from node.cli.lxc_import.config_file import locate
 from node.cli.lxc_import.file_owners import IdRange
 from node.cli.lxc_import.line import Line
 from node.cli.lxc_import.mounts import Mounts
-from node.cli.lxc_import.proxmox import properties
+from node.cli.lxc_import.proxmox import mount_options, properties
 from node.cli.lxc_import.values import Unsupported, format_bytes, parse_bytes, parse_count
 from scheduler.model.spec.files import USER_ID_MAX
 from scheduler.model.spec.limits import RLIMITS
@@ -40,7 +40,7 @@ SINGLE_KEYS = re.compile(
 PROVIDED = re.compile(
     r"(arch=(amd64|x86_64|linux64)|autodev=1|kmsg=0|start\.auto=0|mount\.auto=((proc|sys|cgroup)(:(mixed|ro))? *)+"
     r"|net\.0\.(type=veth|flags=up|name=eth0)|rootfs\.backend=.*|pivotdir=.*|no_new_privs=0"
-    r"|proxmox\.((ostype|parent|description|digest)=.*|unprivileged=1|(protection|template|debug)=0)"
+    r"|proxmox\.((ostype|parent|description|digest)=.*|unprivileged=1|lock=mounted|(protection|template|debug)=0)"
     r"|apparmor\.(allow_nesting=0|profile=generated)|ephemeral=0|cgroup2?\.devices\.deny=a"
     r"|cgroup2?\.devices\.allow=c (1:[35789]|5:[012]|136:\*) \w+)"
 )
@@ -231,11 +231,13 @@ class _Translator:
         self._options["chdir"] = os.path.join("/", line.value)
 
     def _root_options(self, line: Line) -> None:
-        options = line.value.split(",")
+        self._mount_root(line.value.split(","))
+
+    def _mount_root(self, options: Sequence[str]) -> None:
         if "ro" in options:
             self._options["read_only_root"] = True
-        if others := [option for option in options if option not in ("ro", "rw", "defaults", "idmap=container")]:
-            raise Unsupported(f"the root file system cannot have the option {others[0]}")
+        if others := [option for option in options if option not in ("", "ro", "rw", "defaults", "idmap=container")]:
+            raise Unsupported(f"the options {', '.join(others)}")
 
     def _proxmox_root(self, line: Line) -> None:
         options = properties(line.value)
@@ -243,6 +245,7 @@ class _Translator:
             self._options["read_only_root"] = True
         if size_bytes := parse_bytes(options.get("size", "0")):
             self._options["root_size"] = format_bytes(size_bytes)
+        self._mount_root(mount_options(line.value, ["size"]))
 
     def _proxmox_mount(self, line: Line) -> None:
         options = properties(line.value)
@@ -255,8 +258,8 @@ class _Translator:
             configured = self._result.root
             root = self._typed_root or (locate(configured) if configured else Path("/nonexistent"))
             source = f"{root.resolve()}{target}"
-        read_only = options.get("ro") == "1"
-        if remark := self._result.mounts.add_directory(Path(source), target, read_only=read_only, is_stored=is_stored):
+        flags = mount_options(line.value, ["mp"]) + ["ro"] * (options.get("ro") == "1")
+        if remark := self._result.mounts.add_directory(Path(source), target, flags, is_stored=is_stored):
             self._warn(line, remark)
 
     def _proxmox_cpus(self, line: Line) -> None:

@@ -160,7 +160,7 @@ def test_proxmox_configuration_is_translated_without_its_snapshots(tmp_path: Pat
     assert result.mounts.options()["volume"] == ["own/box_data:/data", "own/box_srv-www:/srv/www:ro"]
     assert result.mounts.sources == {"box_data": tmp_path / "rootfs/data", "box_srv-www": tmp_path / "host dir"}
     not_applied = [warning.split(": ")[1].partition(".")[0] for warning in result.warnings if "Not applied" in warning]
-    assert not_applied == ["mp2", "mp3", "net0", "[before]", "[pve:pending]"]
+    assert not_applied == ["mp0", "mp2", "mp3", "net0", "[before]", "[pve:pending]"]
 
 
 def test_proxmox_defaults_apply_to_an_extracted_backup(tmp_path: Path) -> None:
@@ -225,3 +225,36 @@ def test_owners_acls_and_capabilities_are_unshifted() -> None:
     assert entry.pax_headers == {ACL_ATTRIBUTES[0]: acl((2, 33), (8, 4)), CAPABILITY_ATTRIBUTE: "\1\0\0\2" + "\0" * 16}
     foreign = TarInfo("host's")
     assert (unshift(foreign, ranges), foreign.uid) == (False, 65_534)
+
+
+@pytest.mark.parametrize(
+    ("line", "named"),
+    [
+        ("lxc.mount.entry = tmpfs w tmpfs size=8m,noexec,mode=700,uid=5,gid=5", "noexec, mode=700, uid=5, gid=5"),
+        ("lxc.mount.entry = tmpfs w tmpfs ro 0 0", "ro"),
+        ("lxc.mount.entry = shm dev/shm tmpfs noexec 0 0", "noexec"),
+        ("lxc.mount.entry = proc proc proc nodev,noexec,nosuid,hidepid=2 0 0", "hidepid=2"),
+        ("lxc.mount.entry = {} w none bind,ro,noexec,create=dir 0 0", "noexec"),
+        ("mp0: {},mp=/w,ro=1,backup=0,mountoptions=noexec;nosuid", "backup=0, noexec"),
+        ("rootfs: local:1/vm.raw,size=8G,mountoptions=noatime", "noatime"),
+        ("lxc.rootfs.options = ro,noatime,nosuid", "noatime, nosuid"),
+        ("lxc.mount.entry = tmpfs w tmpfs rw,nosuid,nodev,mode=1777,size=1m,create=dir 0 0", ""),
+        ("lock: mounted", ""),
+    ],
+)
+def test_each_mount_option_is_applied_or_named(tmp_path: Path, line: str, named: str) -> None:
+    warnings = translated(tmp_path, f"lxc.arch = amd64\n{line.format(tmp_path)}").warnings
+    assert [warning.partition("Not applied: the options ")[2] for warning in warnings] == [f"{named}."] * bool(named)
+
+
+def test_binds_show_the_same_directories_as_in_lxc(tmp_path: Path, monkeypatch) -> None:
+    for name in ("a", "b/in"):
+        (tmp_path / name).mkdir(parents=True)
+    monkeypatch.setattr("node.cli.lxc_import.mounts.mount_types", lambda: {f"{tmp_path}/b/in": "tmpfs"})
+    binds = ("a srv/x none bind", "a srv none bind", "b srv none bind", "b w none rbind,ro", "b/in in none bind")
+    result = translated(tmp_path, "\n".join(f"lxc.mount.entry = {tmp_path}/{bind}" for bind in binds))
+    assert result.mounts.options()["volume"] == ["own/box_srv:/srv", "own/box_srv:/w:ro", "own/box_in:/in"]
+    assert result.mounts.sources == {"box_srv": tmp_path / "b", "box_in": tmp_path / "b/in"}
+    assert "It hides the earlier mount at /srv/x" in result.warnings[1]
+    assert ["which a plain bind omits" in warning for warning in result.warnings] == [False, False, True, False, False]
+    assert "independent of the volume box_srv" in result.warnings[4]
