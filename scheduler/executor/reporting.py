@@ -137,6 +137,8 @@ class NodeReporter(Component):
         allocatable = measured.allocatable
         if self.measured is not None:
             allocatable += WHOLE
+        # Clients show the error of a draining node as the reason for the drain.
+        recent_error = "" if self.draining else self._recent_shortage
         report = Report(
             node=self._me,
             number=self._number,
@@ -154,7 +156,7 @@ class NodeReporter(Component):
             draining=self.draining,
             ends=self._expected_releases(),
             tiers=self.tiers,
-            trouble=(disabled_reason or self._hooks.drain_blockers() or self._recent_shortage)[:FAULT_CHARS_MAX],
+            trouble=(disabled_reason or self._hooks.drain_blockers() or recent_error)[:FAULT_CHARS_MAX],
             clock_off_s=self.clock_check.offset_s,
             orphans=self._hooks.orphans(),
             closed_for=self.cordon_reason,

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from node.base.host.user_ranges import HOST_SUFFIX
+from node.base.host.user_ranges import HOST_SUFFIX, RangeTaken
 from node.containers.allocations.services import RunnerServices
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.spec.user import HOST_IMAGE
 from scheduler.model.task import Allocation
 
@@ -12,7 +13,12 @@ async def volume_owner(services: RunnerServices, allocation: Allocation) -> tupl
     """Return a task's `ContainerSpec.volume_owner`, and keep these ids out of the ranges of all owners."""
     ids = await services.grants.volume_owner(allocation, services.runtime.features)
     if ids is not None:
-        await services.ranges.reserve(ids)
+        try:
+            await services.ranges.reserve(ids)
+        except RangeTaken as error:
+            mounts = (mount for mount in allocation.spec.files.volumes if mount.name != PERSONAL_VOLUMES_ROOT)
+            paths = ", ".join(f"{mount.name}/{mount.folder}" for mount in mounts)
+            raise RangeTaken(f"Cannot run as the owner of {paths}. {error}") from None
     return ids
 
 

@@ -9,7 +9,15 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler.executor.clock_check import ClockCheck
-from scheduler.model.events import ContainerEnded, GossipReceived, MemberDown, MemberLeft, MemberUp, ResourcesMeasured
+from scheduler.model.events import (
+    ContainerEnded,
+    Drain,
+    GossipReceived,
+    MemberDown,
+    MemberLeft,
+    MemberUp,
+    ResourcesMeasured,
+)
 from scheduler.model.gossip import decode_gossip, encode_gossip
 from scheduler.model.job import ArrayRange, JobKind, OnLost, State
 from scheduler.model.messages import Admitted, Ended, PendingJob, PlaceTasks, Started, Stop
@@ -173,6 +181,14 @@ def test_all_array_tasks_avoid_faulty_node():
     assert cluster.agent("n1").job_state(job) is State.SUCCEEDED
     assert {task.node for task in cluster.agent("n1").job(job).tasks} == {"n1", "n3"}
     host._run_container = runs
+
+
+def test_task_setup_error_is_not_reported_as_the_reason_for_a_drain():
+    node = Node()
+    node.admit(ID, spec(10))
+    node.handle(ContainerEnded(ID, IMAGE_UNAVAILABLE))
+    node.handle(Drain(None, 0.0))
+    assert (local_report(node).draining, local_report(node).trouble) == (True, "")
 
 
 def test_node_reports_task_setup_error_temporarily():
