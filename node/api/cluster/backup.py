@@ -12,7 +12,7 @@ from cluster.copies import counted_holders
 from cluster.volume_backups import BackupState
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, ResponseType, route
-from node.api.storage.images import list_images
+from node.api.storage.images import list_cluster_images
 from node.api.storage.volumes import backup_fields
 from node.base.errors import InvalidValue
 from node.features.backup import archive, history, summary
@@ -106,7 +106,7 @@ async def single_copies(
         is_disposable = copy.backup is BackupState.NONE and not volume.needs_backups
         if is_lost or not (is_disposable or copy.backup is BackupState.OK):
             copies.append(copy)
-    for image in await list_images(context, images=images):
+    for image in await list_cluster_images(context, images):
         holders = counted_holders([copy.node for copy in image.copies if copy.percent == 100], diskless)
         if len(holders) == 1 and image.name and not images.can_pull(image.digest):
             copies.append(SingleCopyDocument("image", f"{image.name}:{image.tag}", holders[0]))
