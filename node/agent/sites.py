@@ -78,7 +78,7 @@ class NodeSites:
             driver.machine.alive_nodes,
             nursery,
             driver.machine.version,
-            absent=lambda: homes.others().unreachable,
+            homes=homes.states,
             candidates=driver.machine.site_controllers,
             published=published,
         )

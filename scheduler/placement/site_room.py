@@ -19,6 +19,8 @@ LOAD_MAX = 0.75
 """The share of a node's memory that awake tasks should use at most. The rest buys the time to move a site."""
 MOVE_LOAD_MAX = 0.65
 """The same for the target of a move. It is lower, so that the site does not move again."""
+THAW_LOAD_MAX = 0.85
+"""The same for a thaw. It is higher, because the alternative loses the site's sessions."""
 IMBALANCE = 1.15
 """The factor by which a node's load must exceed another's before a site restarts there instead of thawing."""
 
@@ -68,7 +70,7 @@ def should_wake_elsewhere(report: Report, others: Iterable[Node], need_bytes: in
     awake sites.
     """
     load = expected_load(report, need_bytes + growth_bytes - _sites(report).growth_bytes)
-    return load > LOAD_MAX and any(_present_load(node, need_bytes) * IMBALANCE < load for node in others)
+    return load > THAW_LOAD_MAX and any(_present_load(node, need_bytes) * IMBALANCE < load for node in others)
 
 
 def move_target(nodes: Iterable[Node], need_bytes: int, planned_bytes: dict[str, int]) -> str:

@@ -52,6 +52,9 @@ class SingleWriter(Component):
         """Raise OperationNotAllowed if another instance writes the home of a site with a single writer, or soon may."""
         if not has_single_writer(site.spec) or not site.spec.files.volumes:
             return
+        state = self._sites.get(site.key)
+        if state is not None and _data_of(state.site.container) == _data_of(site.container):
+            return  # A refusal would not stop an instance that is already there.
         for key, spec in self._specs_of(site.owner):
             if key != site.key and _data_of(spec) == _data_of(site.container):
                 raise OperationNotAllowed(

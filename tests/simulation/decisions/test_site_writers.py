@@ -236,6 +236,10 @@ def test_site_of_an_unreachable_controller_is_not_reported_as_missing(shell: She
             shell.call(gateway.call, gateway.parts.sites.directory.find, "ana.example")
         assert shell.call(shell.cluster.request, THIRD, "DELETE", f"/v1/sites/{KEY}").status_code == 503
         shell.advance(30)
+    shell.cluster.hosts[CONTROLLER].start()
+    while (status := shell.call(shell.cluster.request, THIRD, "GET", f"/v1/sites/{KEY}").status_code) == 503:
+        shell.advance(0.002)
+    assert status == 200
 
 
 @with_shell

@@ -7,7 +7,7 @@ finds or recreates its sites on another node.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 
@@ -44,7 +44,7 @@ class SiteDirectory:
     """Access to all sites of the cluster, for the gateway and the API. All errors are from node.base.errors.
 
     `controllers` returns the nodes that can currently control sites, and `candidates` those that may get new ones.
-    `absent` returns the unreachable nodes that may have sites. `published` means that other nodes reach containers
+    `homes` returns all nodes that may have sites. `published` means that other nodes reach containers
     only through published ports.
     """
 
@@ -55,7 +55,7 @@ class SiteDirectory:
         nursery: trio.Nursery,
         version: ActiveVersion,
         *,
-        absent: Callable[[], list[str]],
+        homes: Callable[[], Iterable[str]],
         candidates: Callable[[], list[str]] | None = None,
         published: bool = False,
     ) -> None:
@@ -63,7 +63,7 @@ class SiteDirectory:
         self._controllers = controllers
         self._candidates = candidates or controllers
         self._nursery = nursery
-        self._absent = absent
+        self._homes = homes
         self._version = version
         self._published = published
         self._cache = SiteCache(controllers)
@@ -278,7 +278,7 @@ class SiteDirectory:
             for node, response in sorted(responses.items()):
                 if response.view is not None:
                     return node
-        for node in (*all_unresponsive, *self._absent()):
+        for node in (*all_unresponsive, *self._homes_except(likely_controller, *others)):
             raise PeerUnreachable(node, f"it did not respond, and might control site {key}")
         raise UnknownSite(f"Site {key} not found.")
 
@@ -324,9 +324,14 @@ class SiteDirectory:
         return ""
 
     async def _find(self, host: str) -> tuple[SiteView, ...]:
+        absent = self._homes_except(*self._controllers())
         responses, unresponsive = await self._call_all(calls.FIND, host)
         views = [view for response in responses.values() for view in response]
-        return self._cache.store_host(host, views, unresponsive)
+        return self._cache.store_host(host, views, unresponsive + ([] if views else absent))
+
+    def _homes_except(self, *queried: str) -> list[str]:
+        """Return the other nodes that may have sites, such as one that has failed or is still starting."""
+        return sorted(set(self._homes()) - {*queried, self._peers.name})
 
     async def _call_all(
         self,
