@@ -361,14 +361,16 @@ def test_rolling_reboot_keeps_the_etcd_members(shell):
     assert members(shell) == ["n1", "n2", "n5"]
     job = shell.at("n2").submit("--image", IMAGE, "--constraint", "node=n5", "--", "serve")
     shell.wait_for_task(job, "running")
-    earlier_events = shell.ok("events", "--kind", "etcd").out.count("etcd member")
+    earlier_events = set(shell.ok("events", "--kind", "etcd").out.splitlines())
     shell.cluster.power.boot_s = 15
 
     shell.ok("node", "reboot", "n2", "n3", "--wait")
 
     shell.advance(20)
     assert members(shell) == ["n1", "n2", "n5"]
-    assert shell.ok("events", "--kind", "etcd").out.count("etcd member") == earlier_events
+    # A simulated reboot is a power cut, which can lose that host's latest events.
+    events = set(shell.ok("events", "--kind", "etcd").out.splitlines())
+    assert [line for line in events - earlier_events if "etcd member" in line] == []
 
 
 @with_shell
