@@ -16,6 +16,7 @@ from typing import NamedTuple
 TICK_NS = 30_000_000
 COARSE_TICK_NS = 2_000_000_000
 """The longest times for which a file system with and without fractions of seconds assigns the same timestamp."""
+LINEAGES_MAX = 100_000
 
 
 class SentArchive(NamedTuple):
@@ -43,8 +44,8 @@ def version_of(statuses: Sequence[os.stat_result], read_ns: float = math.inf) ->
 class SyncCache:
     """The archives that were sent from a directory, the results that arrived in it, and the hashes of its files.
 
-    `omitted_since_ns` has the time from which copies have lacked each path. `lineages` has the versions that a result's
-    job received from other jobs, followed by the result itself.
+    `omitted_since_ns` has the time from which copies have lacked each path. `lineages` has the versions that a result
+    supersedes, followed by its own. A result can be a deletion.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -77,7 +78,7 @@ class SyncCache:
     def save(self) -> None:
         stored = {"archives": self.archives, "results": self.results, "hashes": self._used_hashes or self._hashes}
         stored["omitted"] = self.omitted_since_ns
-        stored["lineages"] = {name: versions for name, versions in self.lineages.items() if name in self.results}
+        stored["lineages"] = dict(list(self.lineages.items())[-LINEAGES_MAX:])
         with suppress(OSError):  # The cache is only an optimization.
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with tempfile.NamedTemporaryFile("w", dir=self._path.parent, delete=False) as file:

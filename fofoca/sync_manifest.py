@@ -17,12 +17,15 @@ MANIFEST_BYTES_MAX = 64 << 20
 REPORT = ".fofoca-report"
 """The file that accompanies the results if the manifest has this key. The results then have their modes and times.
 
-It maps each path that came from other jobs to its fingerprints there, and each of the three notes to its paths.
+It maps each path that came from other jobs to its versions there (see `history`), and each note to its values.
 Several values are separated by NUL.
 """
 DELETED = "/deleted"
 HARD_LINKED = "/hard-linked"
 CONTESTED = "/contested"
+SPECIAL = "/special"
+WRITER = "/writer"
+"""The note with a random name of the task, which distinguishes its versions from equal ones of other tasks."""
 OMITTED = "o"
 """The prefix of the fingerprint of an earlier result that the job does not receive."""
 DIRECTORY = "d"
@@ -42,8 +45,11 @@ def is_transferable(name: str, status: os.stat_result) -> bool:
     return stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK) and not name.startswith(".fofoca-")
 
 
-def walk(directory: Path) -> Iterator[tuple[str, os.stat_result]]:
-    """Yield the relative path and status of each possible result, parents first. Links are not followed."""
+def walk(directory: Path, special: list[str] | None = None) -> Iterator[tuple[str, os.stat_result]]:
+    """Yield the relative path and status of each possible result, parents first. Links are not followed.
+
+    The paths of named pipes and sockets are appended to `special`.
+    """
     pending = [""]
     while pending:
         parent = pending.pop()
@@ -53,6 +59,8 @@ def walk(directory: Path) -> Iterator[tuple[str, os.stat_result]]:
                 yield parent + name, status
                 if stat.S_ISDIR(status.st_mode):
                     pending.append(f"{parent}{name}/")
+            elif special is not None and stat.S_IFMT(status.st_mode) in (stat.S_IFIFO, stat.S_IFSOCK):
+                special.append(parent + name)
 
 
 def parents_of(name: str) -> Iterator[str]:
@@ -129,6 +137,21 @@ def read_manifest(directory: Path, name: str = MANIFEST) -> dict[str, str]:
 
 def read_report(directory: Path) -> dict[str, list[str]]:
     return {name: values.split("\0") for name, values in read_manifest(directory, REPORT).items() if values}
+
+
+def history(report: dict[str, list[str]], name: str, content: str) -> list[str]:
+    """Return the versions of a path that led to `content` in the task of this report, oldest first.
+
+    A version is `WRITER CONTENT`. The content of a deleted path is "".
+    """
+    versions = report.get(name, [])
+    if versions and content_in(versions[-1]) == content:
+        return versions
+    return [*versions, f"{''.join(report.get(WRITER, ()))} {content}"]
+
+
+def content_in(version: str) -> str:
+    return version.partition(" ")[2]
 
 
 def encode_report(report: dict[str, list[str]]) -> bytes:

@@ -21,8 +21,12 @@ from fofoca.sync_manifest import (
     HARD_LINKED,
     OMITTED,
     REPORT,
+    SPECIAL,
+    WRITER,
+    content_in,
     content_of,
     fingerprint,
+    history,
     link_target,
     parents_of,
     read_manifest,
@@ -39,7 +43,10 @@ NOTES = {
     DELETED: "the job deleted or renamed these paths, but they stay here until you delete them",
     HARD_LINKED: "these hard links arrive as separate files",
     CONTESTED: "several tasks that the job depends on wrote these files, and it received only one version",
+    SPECIAL: "these named pipes and sockets do not return",
 }
+SQLITE_HEADER = b"SQLite format 3\0"
+SQLITE_SUFFIXES = ("-journal", "-wal", "-shm")
 
 
 def merge_results(staged: Mapping[str, Path], directory: Path, job_id: int, warn: Callable[[str], None]) -> list[Path]:
@@ -68,6 +75,7 @@ class _Merge:
         self.cache = SyncCache(self._root)
         self._manifest: dict[str, str] = {}
         self._report = defaultdict[str, list[str]](list)
+        self._reports = {label: {WRITER: [f"{job_id}.{label}"]} | read_report(path) for label, path in staged.items()}
         self._versions = defaultdict[str, dict[str, str]](dict)
         """The fingerprints of each result by task."""
         self._messages = defaultdict[str, list[str]](list)
@@ -76,7 +84,7 @@ class _Merge:
         self._began_ns = time.time_ns()
         for label, source in staged.items():
             self._manifest = self._manifest or read_manifest(source)
-            for name, values in read_report(source).items():
+            for name, values in self._reports[label].items():
                 self._report[name] += values
             for name, status in walk(source):
                 self._versions[name][label] = fingerprint(source / name, status)
@@ -85,8 +93,15 @@ class _Merge:
     def run(self) -> list[Path]:
         paths = []
         directories = {}
-        for name, by_task in sorted(self._versions.items()):
+        current = {name for name in self._versions if not self._is_superseded(name)}
+        current |= {parent for name in current for parent in parents_of(name)}
+        unsafe = {name for name in current if self._would_corrupt_database(name)}
+        for name in sorted(current):
+            by_task = self._versions[name]
             files = {label: value for label, value in by_task.items() if not value.startswith(DIRECTORY)}
+            if name in unsafe:
+                paths += self._set_aside(name, files, "belong to a database that is open or has changed here")
+                continue
             if len(files) == len(by_task):
                 paths += self._merge_file(name, files)
                 continue
@@ -98,16 +113,68 @@ class _Merge:
             else:
                 directories[name] = (path, status, path.stat() if existing else None)
                 path.mkdir(exist_ok=True)
+                if self._is_exact and not os.access(path, os.W_OK) and path.stat().st_uid == os.getuid():
+                    path.chmod(path.stat().st_mode | stat.S_IWUSR)  # `_set_attributes` restores the mode.
             paths += self._set_aside(name, files, "differ between tasks")
         if self._is_exact:
             for name, (path, status, before) in reversed(directories.items()):
                 self._set_attributes(path, name, status, before)
+        for report in self._reports.values():
+            for name in report.get(DELETED, ()):
+                if name in report and not os.path.lexists(self._root / name):
+                    self.cache.lineages[name] = history(report, name, "")
         return paths
+
+    def _history(self, name: str, label: str) -> list[str]:
+        return history(self._reports[label], name, content_of(self._versions[name][label]))
+
+    def _lineage(self, name: str) -> list[str]:
+        """Return the versions that led to a local path, or none if the user has changed it."""
+        lineage = self.cache.lineages.get(name, [])
+        return lineage if lineage and content_in(lineage[-1]) == self._local_content(name) else []
+
+    def _is_superseded(self, name: str) -> bool:
+        """Return whether a job that depends on this one has already returned a later version, or deleted the path."""
+        earlier = set(self.cache.lineages.get(name, [])[:-1])
+        return all(self._history(name, label)[-1] in earlier for label in self._versions[name]) and bool(
+            self._lineage(name)
+        )
+
+    def _is_received(self, name: str) -> bool:
+        """Return whether the job has received or produced the local content of a path."""
+        known = (self._manifest.get(name, ""), *self._versions.get(name, {}).values())
+        return self._local_content(name) in ("", *map(content_of, known), *map(content_in, self._report.get(name, ())))
+
+    def _would_corrupt_database(self, name: str) -> bool:
+        """Return whether a result would combine the files of an SQLite database from the job with other local ones."""
+        database = name.rpartition("-")[0] if name.endswith(SQLITE_SUFFIXES) else name
+        path = self._local_path(database)
+        if path is None or (name == database and not os.path.lexists(f"{path}-wal")) or not _is_database(path):
+            return False
+        is_replaceable = self._is_received(database) or self._manifest.get(database) == OMITTED + self._local_content(
+            database
+        )
+        return not (is_replaceable and self._is_received(f"{database}-wal"))
+
+    def _retire_journals(self, database: str) -> None:
+        """Move the local journals that the job no longer has. SQLite would apply them to the new database."""
+        for name in (database + suffix for suffix in SQLITE_SUFFIXES):
+            is_kept = self._manifest.get(name, "").startswith("f:") and name not in self._report[DELETED]
+            if not is_kept and name not in self._versions and (path := self._local_path(name)) and path.is_file():
+                self._keep_old(name, path, "these journals do not belong to the job's database")
+
+    def _written(self, name: str, by_task: dict[str, str]) -> dict[str, str]:
+        """Omit the tasks that have only touched a file, or that pass on a version which another task has changed."""
+        if received := set(self._report.get(name, ())):
+            own = {label: value for label, value in by_task.items() if self._history(name, label)[-1] not in received}
+            return own or by_task
+        original = content_of(self._manifest.get(name, ""))
+        return {label: value for label, value in by_task.items() if content_of(value) != original}
 
     def _merge_file(self, name: str, by_task: dict[str, str]) -> list[Path]:
         original = self._manifest.get(name, "")
-        # A task that has only touched a file does not compete with one that has written to it.
-        written = {label: value for label, value in by_task.items() if content_of(value) != content_of(original)}
+        written = self._written(name, by_task)
+        latest = {label: self._history(name, label)[-1] for label in by_task}
         if len(set(map(content_of, written.values()))) > 1:
             return self._set_aside(name, written, "differ between tasks")
         label, value = next(iter((written or by_task).items()))
@@ -117,30 +184,37 @@ class _Merge:
         if not written and existing != content_of(value):
             return []
         is_earlier_result = original.startswith(OMITTED) and existing == original.removeprefix(OMITTED)
-        replaceable = ("", content_of(value), content_of(original), *self._report.get(name, ()))
+        bases = (content_of(original), *map(content_in, self._report.get(name, ())))
+        replaceable = ("", content_of(value), *bases)
         if path is None or existing == DIRECTORY:
             return self._set_aside(name, written, "would replace a directory, or are below a link or a file")
         if existing not in replaceable and not is_earlier_result:
-            lineage = self.cache.lineages.get(name, [])
-            if lineage[-1:] == [existing] and content_of(value) in lineage:
-                return []  # A job that depends on this one has already returned a later version.
             kind = "files that have changed here" if original else "ignored or new files, which the job did not receive"
             return self._set_aside(name, written, f"would replace {kind}")
         status = source.lstat()
+        lineage = self._lineage(name) if existing == content_of(value) else []
+        has_rival = bool(lineage) and latest[label] not in lineage and existing not in bases and not is_earlier_result
         before = path.lstat() if existing.startswith("f:") else None
         if existing not in replaceable:
-            self._keep_old(name, path)
+            self._keep_old(name, path, "the job replaced these files without having received them")
         if existing != content_of(value):
+            if _is_database(source):
+                self._retire_journals(name)
             _move(source, path)
         if not stat.S_ISLNK(status.st_mode):
             self._set_attributes(path, name, status, before)
-        if len(written) > 1:
+        if has_rival or len({latest[label] for label in written}) > 1:
             self._messages["each task had its own copy of these equal results, and only one was kept"].append(name)
         if written:
             self.cache.results[name] = content_of(value)
-        if self._report.get(name):
-            self.cache.lineages[name] = [*self._report[name], content_of(value)]
+            versions = [version for label in written for version in self._history(name, label)]
+            is_continued = has_rival or latest[label] in lineage
+            self.cache.lineages[name] = list(dict.fromkeys([*(lineage if is_continued else ()), *versions]))
         return [self._directory / name]
+
+    def _local_content(self, name: str) -> str:
+        path = self._local_path(name)
+        return self._content(path, name) if path else ""
 
     def _content(self, path: Path, name: str) -> str:
         return f"l:{link_target(path, name, self._root)}" if path.is_symlink() else content_of(fingerprint(path))
@@ -189,13 +263,12 @@ class _Merge:
             self._messages[f"these results are in {self._directory / self._aside}, because they {reason}"].append(name)
         return paths
 
-    def _keep_old(self, name: str, path: Path) -> None:
+    def _keep_old(self, name: str, path: Path, reason: str) -> None:
         top = f"{self._aside}-old"
         first = self._spare_path(top, name)
         candidates = itertools.chain([first], (Path(f"{first}.{number}") for number in itertools.count(2)))
         shutil.move(path, next(candidate for candidate in candidates if not os.path.lexists(candidate)))
-        text = f"the job replaced these files without having received them. Their old content is in {top}"
-        self._messages[text].append(name)
+        self._messages[f"{reason}. Their old content is in {top}"].append(name)
 
     def _spare_path(self, top: str, name: str) -> Path:
         """Create the parents of a path in a directory that Git and later jobs ignore, and return the path."""
@@ -208,7 +281,13 @@ class _Merge:
         return self._directory / top / name
 
     def warnings(self) -> Iterator[str]:
-        deleted = set(self._report[DELETED]) - self._versions.keys()
+        deleted = {
+            name
+            for report in self._reports.values()
+            for name in report.get(DELETED, ())
+            if name not in self._versions
+            and history(report, name, "")[-1] not in self.cache.lineages.get(name, [])[:-1]
+        }
         outermost = (name for name in sorted(deleted) if deleted.isdisjoint(parents_of(name)))
         self._report[DELETED] = [name for name in outermost if os.path.lexists(self._root / name)]
         messages = {text: list(dict.fromkeys(self._report[note])) for note, text in NOTES.items()} | self._messages
@@ -224,6 +303,13 @@ class _Merge:
             path = self._root / name
             if name not in self._versions and path.is_file() and not original.endswith(f":{path.stat().st_mtime_ns}"):
                 yield name
+
+
+def _is_database(path: Path) -> bool:
+    if path.is_symlink() or not path.is_file():
+        return False
+    with path.open("rb") as file:
+        return file.read(len(SQLITE_HEADER)) == SQLITE_HEADER
 
 
 def _move(source: Path, target: Path) -> None:

@@ -82,6 +82,8 @@ def _step_body(location: str, step: Step, given: Mapping[str, Any]) -> dict[str,
     options = {name: option for name, option in long_options(context.command).items() if option.name in allowed}
     try:
         for key, value in step.options.items():
+            if key == "sync":
+                raise CommandError(f"{location}: 'sync' applies to all steps. Remove it, and submit with --sync.")
             if key not in options:
                 valid_keys = ["command", "needs", "pip", "artifacts", *options]
                 raise CommandError(f"{location}: {key!r} is not valid. {unknown_key(key, valid_keys)}")

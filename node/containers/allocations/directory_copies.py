@@ -9,6 +9,8 @@ import os
 import shutil
 import stat
 from collections import Counter
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from fofoca.sync_manifest import (
@@ -20,9 +22,13 @@ from fofoca.sync_manifest import (
     NEVER_RETURNED,
     OMITTED,
     REPORT,
+    SPECIAL,
+    WRITER,
+    content_in,
     content_of,
     encode_report,
     fingerprint,
+    history,
     link_target,
     parents_of,
     read_manifest,
@@ -31,18 +37,21 @@ from fofoca.sync_manifest import (
     walk,
 )
 
+Report = dict[str, list[str]]
+
 
 def changed_files(directory: Path, written: Path, seen_as: str, bytes_max: int) -> tuple[list[str], bytes]:
     """Return the paths in a finished task's directory that differ from its manifest, and the report, if it needs one.
 
     `written` has at least the files that the task has written to. After `bytes_max` bytes have been compared, all
-    further files of it count as changed.
+    further files of it count as changed. So do the results of other jobs, whatever their content is now.
     """
     if not os.path.lexists(directory / MANIFEST):  # The client recognizes the results by it.
         (directory / MANIFEST).touch(exist_ok=False)
     manifest = read_manifest(directory)
     is_exact = REPORT in manifest
-    statuses = dict(walk(directory))
+    report = read_report(directory)
+    statuses = dict(walk(directory, report.setdefault(SPECIAL, [])))
     changed = []
     for name, status in statuses.items():
         before = manifest.get(name, "")
@@ -56,55 +65,111 @@ def changed_files(directory: Path, written: Path, seen_as: str, bytes_max: int) 
             is_same = before.startswith(f"f:{status.st_size}:") and (not is_exact or before.endswith(stamp(status)))
             bytes_max -= status.st_size * is_same
             is_same = is_same and bytes_max >= 0 and content_of(fingerprint(directory / name)) == content_of(before)
-        if not is_same:
+        if not is_same or name in report:
             changed.append(name)
     if not is_exact:
         return changed, b""
-    report = read_report(directory)
-    received = (name for name, value in manifest.items() if not value.startswith(OMITTED))
+    received = [name for name, value in manifest.items() if not value.startswith(OMITTED)]
+    received += [name for name in report if not name.startswith("/")]
     missing = (name for name in received if name not in statuses and name not in (MANIFEST, REPORT))
-    report.setdefault(DELETED, []).extend(name for name in missing if set(name.split("/")).isdisjoint(NEVER_RETURNED))
+    report[DELETED] = [name for name in missing if set(name.split("/")).isdisjoint(NEVER_RETURNED)]
+    report[WRITER] = [os.urandom(8).hex()] if changed or report[DELETED] else []
     files = {name: status.st_ino for name, status in statuses.items() if status.st_nlink > 1}
     counts = Counter(files.values())
     report[HARD_LINKED] = [name for name, inode in files.items() if counts[inode] > 1]
-    parents = {parent for name in changed for parent in parents_of(name)}
+    parents = {parent for name in (*changed, *report[DELETED]) for parent in parents_of(name) if parent in statuses}
     return sorted({*changed, *parents}), encode_report(report)
 
 
-def inherit(staged: Path, directory: Path, manifest: dict[str, str]) -> bool:
+def inherit(staged: Path, directory: Path, manifest: dict[str, str], layers: Sequence[Path] = ()) -> bool:
     """Move the extracted results of another job into a copy, if it is one of the same directory. Return whether it is.
 
-    A file that the user has edited between the two submissions stays as it is.
+    A file that the user has edited between the two submissions stays as it is. `layers` has the lower layers of the
+    copy, if `directory` is the upper one.
     """
     base = read_manifest(staged)
     if REPORT not in manifest or _origin(base) != _origin(manifest):
         return False
     report = read_report(directory)
     earlier = read_report(staged)
-    for note in (DELETED, CONTESTED):
-        report.setdefault(note, []).extend(earlier.get(note, ()))
-    directories: dict[str, os.stat_result] = {}
-    for name, status in list(walk(staged)):
-        parent = name.rpartition("/")[0]
-        value = content_of(fingerprint(staged / name))
-        own = _received(manifest, name)
-        ancestors = earlier.get(name, [])
-        versions = report.get(name, [])
-        is_edited = own != _received(base, name) and own not in ancestors and not own == value == DIRECTORY
-        if (parent and parent not in directories) or is_edited or value in versions[:-1]:
-            continue
-        if versions and versions[-1] not in (*ancestors, value):
-            report[CONTESTED].append(name)
-        _replace(staged / name, directory / name, status)
-        if value == DIRECTORY:
-            directories[name] = status
-        else:
-            report[name] = [*(version for version in (*versions, *ancestors) if version != value), value]
+    report.setdefault(CONTESTED, []).extend(earlier.get(CONTESTED, ()))
+    accept = partial(_accept, manifest, report, base, earlier)
+    statuses = dict(walk(staged))
+    _backdate(staged, statuses, base, manifest)
+    directories = {"": directory.lstat()}
+    for name, status in statuses.items():
+        if name.rpartition("/")[0] in directories and accept(name, content_of(fingerprint(staged / name))):
+            _replace(staged / name, directory / name, status)
+            if stat.S_ISDIR(status.st_mode):
+                directories[name] = status
+    # The task has written these names, so they could lead anywhere.
+    names = (name for name in earlier.get(DELETED, ()) if {"", ".", "..", MANIFEST}.isdisjoint(name.split("/")))
+    deleted = {name for name in names if name not in statuses and accept(name, "")}
+    present = {name: _received(manifest, name) for name in manifest}
+    present |= {name: content_in(versions[-1]) for name, versions in report.items() if versions}
+    deleted -= {parent for name, content in present.items() if content for parent in parents_of(name)}
+    for name in deleted:
+        if name.rpartition("/")[0] in directories:
+            _delete(directory, name, layers)
     for name, status in directories.items():
         os.utime(directory / name, ns=(status.st_mtime_ns, status.st_mtime_ns))
     (directory / REPORT).unlink(missing_ok=True)
     (directory / REPORT).write_bytes(encode_report(report))
     return True
+
+
+def _accept(
+    manifest: dict[str, str], report: Report, base: dict[str, str], earlier: Report, name: str, value: str
+) -> bool:
+    """Return whether the copy gets a result, and record its version if so.
+
+    `base` and `earlier` are the manifest and the report of the other job.
+    """
+    own = _received(manifest, name)
+    offered = history(earlier, name, value)
+    versions = report.get(name, [])
+    if own == value != DIRECTORY and name not in earlier:  # The other job has at most touched the file.
+        return not versions and own == _received(base, name)
+    is_edited = own not in (_received(base, name), *map(content_in, earlier.get(name, ())))
+    if (is_edited and not own == value == DIRECTORY) or (offered[-1] in versions[:-1] and value != DIRECTORY):
+        return False
+    if versions and versions[-1] not in offered and not content_in(versions[-1]) == value in ("", DIRECTORY):
+        report[CONTESTED].append(name)
+    if own != DIRECTORY or value != DIRECTORY or versions:
+        report[name] = [*(version for version in versions if version not in offered), *offered]
+    return True
+
+
+def _backdate(
+    staged: Path, statuses: dict[str, os.stat_result], base: dict[str, str], manifest: dict[str, str]
+) -> None:
+    """Make another job's results older than the edits after its submission, as if it had run at once.
+
+    Otherwise make would consider them up to date. Their order stays the same.
+    """
+    times = {name: status.st_mtime_ns for name, status in statuses.items() if stat.S_ISREG(status.st_mode)}
+    finished_ns = max(times.values(), default=0)
+    submitted_ns = max((time_ns for time_ns in _file_times(base) if time_ns < finished_ns), default=0)
+    edited_ns = min((time_ns for time_ns in _file_times(manifest) if time_ns > submitted_ns), default=finished_ns + 1)
+    later = sorted({time_ns for time_ns in times.values() if time_ns >= edited_ns}, reverse=True)
+    earlier = {time_ns: edited_ns - rank for rank, time_ns in enumerate(later, 1)}
+    for name, time_ns in times.items():
+        if time_ns in earlier:
+            os.utime(staged / name, ns=(earlier[time_ns], earlier[time_ns]))
+
+
+def _file_times(manifest: dict[str, str]) -> list[int]:
+    times = (value.rpartition(":")[2] for value in manifest.values() if value.startswith("f:"))
+    return [int(text) for text in times if text.isdecimal() and len(text) < 20]
+
+
+def _delete(directory: Path, name: str, layers: Sequence[Path]) -> None:
+    path = directory / name
+    if not path.is_symlink() and path.is_dir():
+        shutil.rmtree(path)
+    path.unlink(missing_ok=True)
+    if any(os.path.lexists(layer / name) for layer in layers):
+        os.mknod(path, stat.S_IFCHR, 0)  # This whiteout hides the path in an overlay.
 
 
 def _origin(manifest: dict[str, str]) -> str:

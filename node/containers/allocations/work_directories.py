@@ -111,18 +111,21 @@ class WorkDirectories:
         is_copy = bool(inputs) and MANIFEST in requested.artifacts
         manifest = await trio.to_thread.run_sync(read_manifest, directory) if is_copy else {}
         for digest, subdirectory in inputs:
-            await self._add_input(LayerKey(owner, digest, file_ids), directory, subdirectory, manifest)
+            await self._add_input(name, LayerKey(owner, digest, file_ids), directory, subdirectory, manifest)
         if allocation.checkpoint:
             await self._extract(LayerKey(owner, allocation.checkpoint, file_ids), directory)
         if shared_count and not self._mounted:  # A container's runtime first applies the size limit.
             await trio.to_thread.run_sync(mount_layers, self._root / name, self._layers[name])
 
-    async def _add_input(self, archive: LayerKey, directory: Path, below: str, manifest: dict[str, str]) -> None:
+    async def _add_input(
+        self, container: str, archive: LayerKey, directory: Path, below: str, manifest: dict[str, str]
+    ) -> None:
         """Extract an input. With a manifest, the results from a copy of the same directory are also merged."""
         is_merged = False
         if manifest:
             await self._extract(archive, directory, INHERITED)
-            is_merged = await trio.to_thread.run_sync(inherit, directory / INHERITED, directory, manifest)
+            layers = self._layers.get(container, ())
+            is_merged = await trio.to_thread.run_sync(inherit, directory / INHERITED, directory, manifest, layers)
             await trio.to_thread.run_sync(shutil.rmtree, directory / INHERITED)
         if not below.startswith(INHERITED) and (below or not is_merged):
             await self._extract(archive, directory, below)

@@ -10,6 +10,8 @@ import pytest
 
 from fofoca import sync
 from fofoca.archives import pack_entries
+from fofoca.sync_manifest import CONTESTED, read_report
+from fofoca.sync_results import SQLITE_HEADER
 from node.agent.data_directory import DataDirectory
 from node.base.errors import ApiProblem
 from tests.simulation.cluster import HostSpec
@@ -266,3 +268,93 @@ def test_mistake_gets_advice(shell: Shell, words: str, advice: str) -> None:
         workbook.writestr("docProps/app.xml", " " * 600)
         workbook.writestr("[Content_Types].xml", "")
     assert advice in user.run(f"fofoca submit {words}").err
+
+
+def download(shell: Shell, *jobs: int) -> str:
+    return "".join(shell.ok("job", "download", job).err for job in jobs)
+
+
+def succeed(shell: Shell, job: int) -> None:
+    shell.finish(job)
+    shell.ok("job", "wait", job)
+
+
+@pytest.mark.parametrize("order", [1, -1])
+@with_shell
+def test_dependent_job_reverts_and_deletes_results(shell: Shell, order: int) -> None:
+    shell.start_cluster([HostSpec()])
+    (shell.home / "status").write_text("idle")
+    first, directory = start(shell)
+    (directory / "status").write_text("busy")
+    (directory / "parts").mkdir()
+    (directory / "parts/0").write_text("")
+    succeed(shell, first)
+    second, directory = start(shell, f"--dependency afterok:{first}")
+    (directory / "status").write_text("idle")
+    (directory / "parts").rename(directory / "final")
+    succeed(shell, second)
+    warnings = download(shell, *[first, second][::order])
+    assert (shell.home / "status").read_text() == "idle"
+    assert (shell.home / "parts").exists() == ("delete them: parts" in warnings) == (order == 1)
+    third, directory = start(shell)
+    (directory / "status").write_text("busy")
+    receive(shell, third)
+    assert (shell.home / "status").read_text() == "busy"
+
+
+@with_shell
+def test_dependent_job_lacks_deleted_files_and_has_newer_edits(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    (shell.home / "build").mkdir()
+    for name in ("in", "old", "edited", "build/old"):
+        (shell.home / name).write_text("1")
+        os.utime(shell.home / name, (100, 100))
+    first, directory = start(shell)
+    for name in ("old", "edited", "build/old"):
+        (directory / name).unlink()
+    (directory / "build").rmdir()
+    for name, time_s in (("object", 2**31), ("out", 2**31 + 1)):
+        (directory / name).write_text("1")
+        os.utime(directory / name, (time_s, time_s))
+    for name in ("in", "edited"):
+        (shell.home / name).write_text("2")
+        os.utime(shell.home / name, (200, 200))
+    succeed(shell, first)
+    _, directory = start(shell, f"--dependency afterok:{first}")
+    assert [name for name in ("old", "edited", "build") if (directory / name).exists()] == ["edited"]
+    times = [(directory / name).stat().st_mtime_ns for name in ("object", "out", "in")]
+    assert 100 * 10**9 < times[0] < times[1] < times[2]
+
+
+@with_shell
+def test_equal_results_of_concurrent_jobs_are_named(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    copies = dict([start(shell), start(shell)])
+    for job, directory in copies.items():
+        append(directory / "log", "done")
+        succeed(shell, job)
+    first, second = copies
+    _, directory = start(shell, f"--dependency afterok:{first}:{second}")
+    assert read_report(directory)[CONTESTED] == ["log"]
+    assert "only one was kept" not in download(shell, first, first)
+    assert "only one was kept: log" in download(shell, second)
+    assert "only one was kept" not in download(shell, second, first)
+
+
+@with_shell
+def test_database_is_never_combined_with_a_foreign_journal(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    for name in ("closed", "closed-journal", "open"):
+        (shell.home / name).write_bytes(SQLITE_HEADER)
+    job, directory = start(shell)
+    (shell.home / "open-wal").touch()
+    (directory / "closed-journal").unlink()
+    os.mkfifo(directory / "pipe")
+    for name in ("closed", "open"):
+        append(directory / name, "row")
+    warnings = receive(shell, job)
+    assert f"fofoca-{job}-old: closed-journal" in warnings
+    assert "open or has changed here: open" in warnings
+    assert "do not return: pipe" in warnings
+    assert not (shell.home / "closed-journal").exists()
+    assert [(shell.home / name).read_bytes().endswith(b"row") for name in ("closed", "open")] == [True, False]
