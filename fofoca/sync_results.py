@@ -113,7 +113,7 @@ class _Merge:
             else:
                 directories[name] = (path, status, path.stat() if existing else None)
                 path.mkdir(exist_ok=True)
-                if self._is_exact and not os.access(path, os.W_OK) and path.stat().st_uid == os.getuid():
+                if self._is_exact and not path.stat().st_mode & stat.S_IWUSR and path.stat().st_uid == os.getuid():
                     path.chmod(path.stat().st_mode | stat.S_IWUSR)  # `_set_attributes` restores the mode.
             paths += self._set_aside(name, files, "differ between tasks")
         if self._is_exact:

@@ -185,3 +185,19 @@ def test_damaged_manifest_makes_every_file_a_result(tmp_path, damage):
 def test_programs_and_paths_of_a_command(tmp_path, command, started, paths):
     write(tmp_path, {"data.csv": ""})
     assert (programs(command), named_paths(command, tmp_path)) == (started, paths)
+
+
+def test_result_arrives_in_a_read_only_directory(tmp_path, monkeypatch):
+    def replace_as_a_user(source, target):
+        assert Path(target).parent.stat().st_mode & 0o200
+        replace(source, target)
+
+    project = write(tmp_path / "p", {"locked/file": "old"})
+    (project / "locked").chmod(0o555)
+    staged = task_results(project, tmp_path / "0", {"locked/file": "new"})
+    (staged / "locked").chmod(0o755)
+    replace = os.replace
+    monkeypatch.setattr(os, "replace", replace_as_a_user)  # Root can write to any directory.
+    merge_results({"": staged}, project, 7, pytest.fail)
+    assert (project / "locked/file").read_text() == "new"
+    assert (project / "locked").stat().st_mode & 0o777 == 0o555
