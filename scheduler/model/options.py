@@ -301,7 +301,8 @@ LIFE = (
     Option("restart-backoff-max", "life.backoff_max_s", TIME, "Maximum delay before a restart.",
            default="the cluster's setting", live=True, fast=TEMPLATE),
     Option("", "life.retry_exit_code", API_ONLY, "The only exit code for which `retries` applies.",
-           "Signals, time limits and running out of memory still cause a retry. Gangs ignore it.",
+           "Signals, time limits and running out of memory still cause a retry. The task's log then starts at its "
+           "first stored attempt. Gangs ignore this code.",
            default="any code", since=10, fast=TEMPLATE),
     Option("stop-signal", "life.stop_signal", Value("signal", "NAME"), "Signal that is sent to stop a task.",
            f"It is sent when the task is cancelled, is moved, becomes unhealthy or reaches its time limit. {SIGNALS}",

@@ -85,6 +85,7 @@ def test_each_call_of_a_batch_has_its_full_time(client: library.Client, tmp_path
     def call(number: int) -> int:
         with open(tmp_path / "runs", "a") as file:
             file.write(str(number))
+        print(f"call {number}", flush=True)
         select.select([], [], [], 999 if number == 1 else 1.6)
         return number
 
@@ -93,6 +94,7 @@ def test_each_call_of_a_batch_has_its_full_time(client: library.Client, tmp_path
         results = pool.map(call, range(4), chunksize=4, return_exceptions=True, timeout=TIMEOUT_S)
         assert [getattr(value, "state", value) for value in results] == [0, "failed", 2, 3]
     assert (results.job.wait().state, (tmp_path / "runs").read_text()) == ("failed", "0123")
+    assert [number for number in range(4) if f"call {number}" in results.job.logs()] == [0, 1, 2, 3]
 
 
 def test_failed_batch_does_not_use_up_its_spare_attempts(client: library.Client) -> None:

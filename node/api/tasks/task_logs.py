@@ -85,6 +85,9 @@ async def show(context: RequestContext) -> Response:
     else:
         attempt = whole_number("attempt", attempt_text, 0, TASK_INDEX_MAX)
     single_attempt = context.flag("alone") or attempt_text == PREVIOUS
+    spec = context.services.jobs.machine.job(context.job.id, count=0).spec
+    if spec.life.retry_exit_code and not (attempt or single_attempt or "tail" in context.request.query_params):
+        attempt = 1  # Each attempt continues the work of the one before it.
     log_request = ReadLog(
         allocation=AllocationId(context.job.id, index, attempt),
         stream=cast(Streams, context.text("stream")),
