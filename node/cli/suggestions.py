@@ -39,11 +39,11 @@ JOB_OPTIONS = {
     "--each": "--each-line or --each-row", "--from-json": "--each-row with a CSV file",
 }  # fmt: skip
 """Hints for commands that create a job. Each value completes the sentence "Use ..."."""
-LARGER_LAB = "To add a node to a lab, run `fofoca lab add`."
+LARGER_LAB = "To add a node to a lab, run `fofoca lab add-node`."
 NEW_HOST = f"To add a host, run `fofoca cluster invite`, and then run the printed command on that host. {LARGER_LAB}"
 ADVICE = {
     **dict.fromkeys(("node add", "node create", "node join", "cluster add", "cluster add-node"), NEW_HOST),
-    **dict.fromkeys(("lab add-node", "lab join", "lab scale", "lab resize"), LARGER_LAB),
+    **dict.fromkeys(("lab add-node-node", "lab join", "lab scale", "lab resize"), LARGER_LAB),
 }
 """Messages that replace the usage errors of commands that users guess."""
 SIMILARITY_MIN = 0.7

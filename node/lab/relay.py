@@ -140,7 +140,7 @@ async def _serve(prefix: str, listeners: Listeners) -> None:
     async with trio.open_nursery() as nursery:
         published = PublishedPorts(prefix, nodes, nursery)
         while True:
-            # `lab add` creates a node's configuration file.
+            # `lab add-node` creates a node's configuration file.
             while (number := len(nodes) + 1, PORTS[0]) in listeners or layout.config_path(number).exists():
                 nodes.append(Node(number))
                 for port in PORTS:

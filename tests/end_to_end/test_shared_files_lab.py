@@ -71,6 +71,6 @@ def test_run_mentions_unread_standard_input(lab: CommandLine) -> None:
 
 
 def test_added_node_runs_jobs(lab: CommandLine) -> None:
-    assert lab.ok("lab", "add").out == "Added n2.\n"
+    assert lab.ok("lab", "add-node").out == "Added n2.\n"
     lab.ok("run", "--include-node", "n2", "sh", "-c", "hostname >node")
     assert Path("node").read_text() == "n2\n"

@@ -128,8 +128,8 @@ def up(
         print("The lab is not highly available, because etcd is not installed (on Debian: etcd-server).")
 
 
-@lab.command(short_help="Add a node to the running lab.")
-def add() -> None:
+@lab.command("add-node", short_help="Add a node to the running lab.")
+def add_node() -> None:
     """Add a node with the size of the first one, and wait until it has joined the lab."""
     from node.lab import control
 

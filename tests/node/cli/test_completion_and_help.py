@@ -73,7 +73,7 @@ def test_file_names_are_completed(monkeypatch, words):
         ("run --test-only true", "Use `fofoca submit --test-only`"),
         ("run --wiht true", "--wiht. See"),
         ("node add n4", "run `fofoca cluster invite`"),
-        ("lab scale", "`fofoca lab add`"),
+        ("lab scale", "`fofoca lab add-node`"),
     ],
 )
 def test_guessed_command_gets_a_true_hint_or_none(fofoca, words, hint):
@@ -146,7 +146,7 @@ container.create container.start container.stop container.attach container.move 
 container.restore container.rm container.copy compose.build compose.rollback operation.cancel operation.logs
 console login logout
 image.restore compose.restart container.restart schedule.logs service.start service.stop volume.create
-lab.up lab.add lab.down lab.start lab.kill lab.cut lab.heal sim.world sim.snapshot sim.model.lublin sim.model.services
+lab.up lab.add-node lab.down lab.start lab.kill lab.cut lab.heal sim.world sim.snapshot sim.model.lublin sim.model.services
 """
 """The commands that need no `--json`. They relay output, print a single word or file, or only confirm an action."""
 
