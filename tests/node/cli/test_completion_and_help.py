@@ -146,7 +146,8 @@ container.create container.start container.stop container.attach container.move 
 container.restore container.rm container.copy compose.build compose.rollback operation.cancel operation.logs
 console login logout
 image.restore compose.restart container.restart schedule.logs service.start service.stop volume.create
-lab.up lab.add-node lab.down lab.start lab.kill lab.cut lab.heal sim.world sim.snapshot sim.model.lublin sim.model.services
+lab.up lab.add-node lab.down lab.start lab.kill lab.cut lab.heal sim.world sim.snapshot
+sim.model.lublin sim.model.services
 """
 """The commands that need no `--json`. They relay output, print a single word or file, or only confirm an action."""
 
