@@ -8,7 +8,7 @@ and its containers for the first and for some further customers.
 `usage` gives the ledger a row for each customer and day, and restarts the agent. Jobs then run under a budget for every
 user, while health checks measure the pauses. The agent's CPU time during a check does not depend on other programs.
 
-Requires root and LXC. The default size takes about 20 minutes, 2 GiB of memory and 1 GiB of disk space.
+Requires root and LXC. The default size takes 10 to 20 minutes, 2 GiB of memory and 1 GiB of disk space.
 """
 
 from __future__ import annotations
