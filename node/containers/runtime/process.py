@@ -123,7 +123,7 @@ def _script_path(directory: ContainerDirectory) -> Path:
 
 
 def _directives(spec: ContainerSpec) -> Directives:
-    return [("kind", "process"), *supervisor_options(spec), ("workdir", spec.workdir)]
+    return [("kind", "process"), *supervisor_options(spec), ("workdir", spec.workdir), ("umask", spec.umask)]
 
 
 def _environment(spec: ContainerSpec) -> dict[str, str]:

@@ -230,6 +230,8 @@ class ContainerSpec:
     network: NetworkSpec | None = None
     """The container's network. None means only loopback, in runtimes that have the "network" feature."""
     workdir: str = "/"
+    umask: int = DEFAULT_UMASK
+    """The umask of a plain process. A host user's is in `session`."""
     user: tuple[int, int] = (0, 0)
     """The command's uid and gid inside the container."""
     groups: tuple[int, ...] = ()

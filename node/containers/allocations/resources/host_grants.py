@@ -82,8 +82,8 @@ class HostGrants(msgspec.Struct, frozen=True):
         if user is None:
             if uses_host_image:
                 raise NotAllowed("the image `host` requires a local account (submit on a node, without a token)")
-            if text and not allocation.spec.image:  # a plain process, which can use the submitter's directory
-                return replace(spec, script=text, workdir=script.directory or spec.workdir)
+            if allocation.spec.script and not allocation.spec.image:  # a plain process in the submitter's directory
+                return replace(spec, script=text, workdir=script.directory or spec.workdir, umask=script.umask)
             return replace(spec, script=text) if text else spec
         await self._local_account(user)  # raises if the account differs on this host
         if uses_host_image and not self.settings.files:

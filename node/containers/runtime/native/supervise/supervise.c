@@ -66,7 +66,7 @@ static void execute(char **command, int out, int err, int report, int made) {
     sigprocmask(SIG_SETMASK, &none, NULL);
     prctl(PR_SET_PDEATHSIG, SIGKILL); /* without a supervisor, nothing would enforce the deadlines */
     setsid();
-    umask(022); /* the agent's umask would make the command's files readable only by root */
+    umask(config.umask); /* the agent's umask would make the command's files readable only by root */
     dup2(out, 1);
     dup2(config.terminal ? out : err, 2);
     /* LXC then allocates a terminal inside the container. */

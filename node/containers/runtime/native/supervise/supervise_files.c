@@ -118,6 +118,7 @@ static void apply_setting(const char *key, const char *value) {
         {"pid_file", 0, config.pid_file},
         {"terminal", &config.terminal, 0},
         {"stdin_open", &config.stdin_open, 0},
+        {"umask", &config.umask, 0},
         {"steps", 0, config.steps},
         {"label", 0, config.label},
         {"label_fd", &config.label_fd, 0},

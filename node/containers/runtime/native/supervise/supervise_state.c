@@ -7,8 +7,12 @@
 
 #include "writer.h"
 
-struct config config = {
-    .start_timeout_ms = 60000, .grace_ms = 10000, .log_bytes = 1 << 20, .owner = -1, .stop_signal = SIGTERM};
+struct config config = {.start_timeout_ms = 60000,
+                        .grace_ms = 10000,
+                        .log_bytes = 1 << 20,
+                        .owner = -1,
+                        .stop_signal = SIGTERM,
+                        .umask = 022};
 
 struct task_state self = {.timer = -1,
                           .ready = -1,

@@ -35,7 +35,7 @@ struct stream { /* DIR/stdout holds the head, and DIR/stdout.OFFSET the last two
 struct config {
     int lxc;
     long long start_timeout_ms, time_limit_ms, grace_ms, log_bytes, owner, stop_signal, warn_signal, warn_ms, warn_whom,
-        writer, native, guest, first, label_fd, terminal, stdin_open;
+        writer, native, guest, first, label_fd, terminal, stdin_open, umask;
     char cgroups[CGROUPS_MAX][TEXT_MAX], memory[TEXT_MAX], cpu[TEXT_MAX], join[TEXT_MAX], workdir[TEXT_MAX],
         label[TEXT_MAX];
     long long launcher;                                       /* whether the container's program is `launch run` */
