@@ -156,6 +156,18 @@ async def test_restarted_agent_restores_throttled_weight_and_memory_on_request(
     assert held() == original
 
 
+async def test_task_that_requests_all_memory_reaches_its_own_limit(
+    lxc_runtime: LxcRuntime, busybox_image: Path
+) -> None:
+    assert lxc_runtime.throttler is not None
+    lxc_runtime.throttler.set_total_limit(64 << 20)
+    task = spec(busybox_image, argv=("dd", "if=/dev/zero", "of=/dev/null", "bs=100M"), memory_bytes=64 << 20)
+    await lxc_runtime.prepare(task)
+    await lxc_runtime.start(task)
+    result = await lxc_runtime.wait(task.name)
+    assert (result.oom_killed, result.killed_for_others) == (True, False)
+
+
 async def test_kernel_kills_tasks_above_request_and_spares_larger_task_within_it(
     lxc_runtime: LxcRuntime, busybox_image: Path
 ) -> None:
