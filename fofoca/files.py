@@ -140,7 +140,7 @@ def download(
                 staged[label] = Path(staging, str(index))
                 extract(chunks, staged[label], digest)
             if staged:
-                paths += merge_results(staged, Path(directory), job["id"], warn)
+                paths += merge_results(staged, Path(directory), job["id"], warn, job["asked"].get("sync_manifest", ""))
     except OSError as error:
         raise ArchiveError(
             f"Cannot write {error.filename2 or error.filename or directory}: {error.strerror}."

@@ -21,7 +21,7 @@ from fofoca.archives import ArchiveError, Entry, pack_bytes, pack_entries, pack_
 from fofoca.command_words import named_paths
 from fofoca.errors import ApiProblem, ClientError
 from fofoca.files import Progress, Warn, fetch, upload_archive
-from fofoca.sync_cache import SentArchive, SyncCache, version_of
+from fofoca.sync_cache import JOBS_MAX, SentArchive, SyncCache, version_of
 from fofoca.sync_manifest import (
     DIRECTORY,
     INHERITED,
@@ -83,7 +83,15 @@ def with_directory(
     commands = (job.get("argv") or job.get("script", {}).get("arguments", ()) for job in jobs)
     named = list(dict.fromkeys(path for command in commands for path in named_paths(command, root, outside=True)))
     uploads = {path: "" for job in jobs for path in job.get("files", {}).get("uploads", ())}
-    copy, manifest = _make_copy(agents, Copy(str(root), named, is_automatic, uploads, []), warn, progress, is_exact)
+    known = SyncCache(root)
+    if known.awaited and not any(job.get("queueing", {}).get("after") for job in jobs):
+        _warn_about_missing_results(agents, known, warn)
+    copy = Copy(str(root), named, is_automatic, uploads, [])
+    copy, manifest = _make_copy(agents, copy, known, warn, progress, is_exact)
+    # An executor's body has no command yet, and its results arrive by themselves.
+    if any("argv" in job or "script" in job for job in jobs):
+        known.awaited[manifest] = known.awaited.pop(manifest, 0) + 1
+    known.save()
     bodies = []
     for job in jobs:
         files = dict(job.get("files", {}))
@@ -93,6 +101,21 @@ def with_directory(
             files["inputs"] = [*files.get("inputs", ()), *inputs]
         bodies.append({**job, "files": files})
     return bodies
+
+
+def _warn_about_missing_results(agents: Agents, known: SyncCache, warn: Warn) -> None:
+    """Name each recent job of this directory once, if it has succeeded and its results have not been downloaded."""
+    owner = agents.get_identity().json()["user"]
+    recent = agents.list_jobs(owner=owner, state="succeeded", order="newest", limit=JOBS_MAX).json()
+    missing = [job for job in recent if job["asked"].get("sync_manifest") in known.awaited]
+    missing = [job for job in reversed(missing) if job["id"] not in known.settled]
+    for job in missing:
+        known.settle(job["id"], job["asked"]["sync_manifest"])
+    if missing:
+        warn(
+            f"the copy lacks the results of job {abbreviate([str(job['id']) for job in missing])}, which are not in "
+            "this directory yet. Fetch them with `fofoca job download ID` before you submit a job that reads them"
+        )
 
 
 def _keeps_attributes(agents: Agents) -> bool:
@@ -157,7 +180,10 @@ def copy_again(agents: Agents, manifest: str, warn: Warn, progress: Progress | N
     if old.directory != str(Path.cwd()):
         warn(f"the job was submitted in {old.directory}. Fetch its new results there with `fofoca job download`")
         return {}
-    new, new_manifest = _make_copy(agents, old, warn, progress, _keeps_attributes(agents))
+    known = SyncCache(Path(old.directory))
+    new, new_manifest = _make_copy(agents, old, known, warn, progress, _keeps_attributes(agents))
+    known.awaited[new_manifest] = known.awaited.pop(new_manifest, 0) + 1
+    known.save()
     replacements = {digest: list[str]() for digest in old.archives}
     replacements |= {digest: [new.uploads[path]] for path, digest in old.uploads.items()}
     return replacements | {manifest: [*new.archives, new_manifest]}
@@ -188,10 +214,11 @@ def _tree(source: Path) -> list[Path]:
     return [source, *(Path(top, name) for top, directories, files in os.walk(source) for name in directories + files)]
 
 
-def _make_copy(agents: Agents, copy: Copy, warn: Warn, progress: Progress | None, is_exact: bool) -> tuple[Copy, str]:
+def _make_copy(
+    agents: Agents, copy: Copy, known: SyncCache, warn: Warn, progress: Progress | None, is_exact: bool
+) -> tuple[Copy, str]:
     """Upload the files of a copy. Return its description with the current digests, and the digest of its manifest."""
     root = Path(copy.directory)
-    known = SyncCache(root)
     known.results = {name: value for name, value in known.results.items() if os.path.lexists(root / name)}
     try:
         uploaded = {name: entry for path in copy.uploads for name, entry in _upload_entries(path, root)}
@@ -201,7 +228,6 @@ def _make_copy(agents: Agents, copy: Copy, warn: Warn, progress: Progress | None
         digests = {path: _upload(agents, path, root, known, progress) for path in copy.uploads}
     except OSError as error:
         raise ArchiveError(f"Cannot upload {error.filename or root}: {error.strerror}.") from None
-    known.save()
     copy = copy._replace(uploads=digests, archives=archives)
     if is_exact:
         fingerprints[REPORT] = ""

@@ -17,6 +17,7 @@ TICK_NS = 30_000_000
 COARSE_TICK_NS = 2_000_000_000
 """The longest times for which a file system with and without fractions of seconds assigns the same timestamp."""
 LINEAGES_MAX = 100_000
+JOBS_MAX = 100
 
 
 class SentArchive(NamedTuple):
@@ -45,7 +46,8 @@ class SyncCache:
     """The archives that were sent from a directory, the results that arrived in it, and the hashes of its files.
 
     `omitted_since_ns` has the time from which copies have lacked each path. `lineages` has the versions that a result
-    supersedes, followed by its own. A result can be a deletion.
+    supersedes, followed by its own. A result can be a deletion. `awaited` counts the submissions whose results have not
+    arrived, by the digest of their manifest. `settled` has the IDs of the jobs that no longer count.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -59,13 +61,23 @@ class SyncCache:
             self.results: dict[str, str] = dict(stored["results"])
             self.omitted_since_ns: dict[str, int] = dict(stored.get("omitted", {}))
             self.lineages: dict[str, list[str]] = dict(stored.get("lineages", {}))
+            self.awaited: dict[str, int] = dict(stored.get("awaited", {}))
+            self.settled: list[int] = list(stored.get("settled", ()))
             self._hashes: dict[str, list[str]] = dict(stored.get("hashes", {}))
         except (OSError, ValueError, TypeError, KeyError):
             self.archives = []
             self.results = {}
             self.omitted_since_ns = {}
             self.lineages = {}
+            self.awaited = {}
+            self.settled = []
             self._hashes = {}
+
+    def settle(self, job_id: int, manifest: str) -> None:
+        """Record that a job's results have arrived, or that a warning has named them."""
+        if job_id not in self.settled and manifest in self.awaited:
+            self.settled.append(job_id)
+            self.awaited[manifest] -= 1
 
     def hash_of(self, key: str, statuses: Sequence[os.stat_result], compute: Callable[[], str]) -> str:
         """Return the stored hash of some files, or `compute()` if they may have changed."""
@@ -79,6 +91,8 @@ class SyncCache:
         stored = {"archives": self.archives, "results": self.results, "hashes": self._used_hashes or self._hashes}
         stored["omitted"] = self.omitted_since_ns
         stored["lineages"] = dict(list(self.lineages.items())[-LINEAGES_MAX:])
+        stored["awaited"] = dict([item for item in self.awaited.items() if item[1] > 0][-JOBS_MAX:])
+        stored["settled"] = self.settled[-JOBS_MAX:]
         with suppress(OSError):  # The cache is only an optimization.
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with tempfile.NamedTemporaryFile("w", dir=self._path.parent, delete=False) as file:

@@ -24,6 +24,7 @@ DELETED = "/deleted"
 HARD_LINKED = "/hard-linked"
 CONTESTED = "/contested"
 SPECIAL = "/special"
+REPOSITORIES = "/repositories"
 WRITER = "/writer"
 """The note with a random name of the task, which distinguishes its versions from equal ones of other tasks."""
 OMITTED = "o"
@@ -45,10 +46,10 @@ def is_transferable(name: str, status: os.stat_result) -> bool:
     return stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK) and not name.startswith(".fofoca-")
 
 
-def walk(directory: Path, special: list[str] | None = None) -> Iterator[tuple[str, os.stat_result]]:
+def walk(directory: Path, skipped: dict[str, list[str]] | None = None) -> Iterator[tuple[str, os.stat_result]]:
     """Yield the relative path and status of each possible result, parents first. Links are not followed.
 
-    The paths of named pipes and sockets are appended to `special`.
+    The paths of named pipes, sockets and Git repositories are appended to their notes in `skipped`.
     """
     pending = [""]
     while pending:
@@ -59,8 +60,10 @@ def walk(directory: Path, special: list[str] | None = None) -> Iterator[tuple[st
                 yield parent + name, status
                 if stat.S_ISDIR(status.st_mode):
                     pending.append(f"{parent}{name}/")
-            elif special is not None and stat.S_IFMT(status.st_mode) in (stat.S_IFIFO, stat.S_IFSOCK):
-                special.append(parent + name)
+            elif skipped is not None and stat.S_IFMT(status.st_mode) in (stat.S_IFIFO, stat.S_IFSOCK):
+                skipped.setdefault(SPECIAL, []).append(parent + name)
+            elif skipped is not None and name == ".git" and stat.S_ISDIR(status.st_mode):
+                skipped.setdefault(REPOSITORIES, []).append(parent + name)
 
 
 def parents_of(name: str) -> Iterator[str]:

@@ -9,10 +9,11 @@ import stat
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
+from functools import cache
 from pathlib import Path
 
 from fofoca.archives import ArchiveError
-from fofoca.local_process import current_umask
+from fofoca.local_process import current_umask, open_files
 from fofoca.sync_cache import SyncCache
 from fofoca.sync_manifest import (
     CONTESTED,
@@ -21,6 +22,7 @@ from fofoca.sync_manifest import (
     HARD_LINKED,
     OMITTED,
     REPORT,
+    REPOSITORIES,
     SPECIAL,
     WRITER,
     content_in,
@@ -44,25 +46,29 @@ NOTES = {
     HARD_LINKED: "these hard links arrive as separate files",
     CONTESTED: "several tasks that the job depends on wrote these files, and it received only one version",
     SPECIAL: "these named pipes and sockets do not return",
+    REPOSITORIES: "the job created or changed these Git repositories, which do not return",
 }
 SQLITE_HEADER = b"SQLite format 3\0"
 SQLITE_SUFFIXES = ("-journal", "-wal", "-shm")
 
 
-def merge_results(staged: Mapping[str, Path], directory: Path, job_id: int, warn: Callable[[str], None]) -> list[Path]:
+def merge_results(
+    staged: Mapping[str, Path], directory: Path, job_id: int, warn: Callable[[str], None], manifest: str = ""
+) -> list[Path]:
     """Move the extracted results of tasks into a directory, and return their paths. Raises OSError.
 
     `staged` has each task's files by its label, which is "" for the only task of a job. A result that would replace
     a changed local file, or that differs between tasks, is moved to fofoca-ID/LABEL instead. An earlier result that
-    the job did not receive is moved to fofoca-ID-old before it is replaced.
+    the job did not receive is moved to fofoca-ID-old before it is replaced. `manifest` is the digest of the job's.
     """
     merge = _Merge(staged, directory, job_id)
+    merge.cache.settle(job_id, manifest)
     try:
         return merge.run()
     finally:
         merge.cache.save()
         for text in merge.warnings():
-            warn(text)
+            warn(f"job {job_id}: {text}")  # Python would show the equal warnings of several jobs only once.
 
 
 class _Merge:
@@ -81,6 +87,7 @@ class _Merge:
         self._messages = defaultdict[str, list[str]](list)
         """The paths that each warning names."""
         self._umask = current_umask()
+        self._open_files = cache(open_files)
         self._began_ns = time.time_ns()
         for label, source in staged.items():
             self._manifest = self._manifest or read_manifest(source)
@@ -149,7 +156,12 @@ class _Merge:
         """Return whether a result would combine the files of an SQLite database from the job with other local ones."""
         database = name.rpartition("-")[0] if name.endswith(SQLITE_SUFFIXES) else name
         path = self._local_path(database)
-        if path is None or (name == database and not os.path.lexists(f"{path}-wal")) or not _is_database(path):
+        journals = [f"{path}{suffix}" for suffix in SQLITE_SUFFIXES if path and os.path.lexists(f"{path}{suffix}")]
+        if path is None or (name == database and not journals) or not _is_database(path):
+            return False
+        if any(os.path.realpath(journal) in self._open_files() for journal in journals):
+            return True  # A connection is in a transaction, or has cached the log's index.
+        if name == database and f"{path}-wal" not in journals:
             return False
         is_replaceable = self._is_received(database) or self._manifest.get(database) == OMITTED + self._local_content(
             database
@@ -200,7 +212,7 @@ class _Merge:
         if existing != content_of(value):
             if _is_database(source):
                 self._retire_journals(name)
-            _move(source, path)
+            self._replace(source, path)
         if not stat.S_ISLNK(status.st_mode):
             self._set_attributes(path, name, status, before)
         if has_rival or len({latest[label] for label in written}) > 1:
@@ -211,6 +223,18 @@ class _Merge:
             is_continued = has_rival or latest[label] in lineage
             self.cache.lineages[name] = list(dict.fromkeys([*(lineage if is_continued else ()), *versions]))
         return [self._directory / name]
+
+    def _replace(self, source: Path, path: Path) -> None:
+        """Replace a file atomically, unless a local program would then continue to use the old one."""
+        are_files = path.is_file() and not path.is_symlink() and not source.is_symlink()
+        is_open = are_files and os.path.realpath(path) in self._open_files()
+        # A reader may have mapped the file into its memory, as with a library.
+        if is_open and (self._open_files()[os.path.realpath(path)] or _is_database(path)):
+            shutil.copyfile(source, path)
+            return
+        with temporary_beside(str(path)) as temporary:  # The source can be on another file system.
+            shutil.move(source, temporary)
+            os.replace(temporary, path)
 
     def _local_content(self, name: str) -> str:
         path = self._local_path(name)
@@ -310,10 +334,3 @@ def _is_database(path: Path) -> bool:
         return False
     with path.open("rb") as file:
         return file.read(len(SQLITE_HEADER)) == SQLITE_HEADER
-
-
-def _move(source: Path, target: Path) -> None:
-    """Replace a file atomically, also on another file system."""
-    with temporary_beside(str(target)) as temporary:
-        shutil.move(source, temporary)
-        os.replace(temporary, target)

@@ -138,6 +138,26 @@ def test_following_the_warning_corrects_the_result(fofoca: CommandLine, client: 
     assert (Path("sum").read_text(), Path("log").read_text()) == ("1\n", "run\nrun\n")
 
 
+def test_results_that_were_not_downloaded_are_named_once(fofoca: CommandLine, client: library.Client) -> None:
+    downloaded, forgotten = (client.submit(f"echo >{name}", sync=True) for name in "ab")
+    forgotten.wait(TIMEOUT_S)
+    downloaded.wait(TIMEOUT_S)
+    for _ in range(2):
+        downloaded.download()
+    assert f"lacks the results of job {forgotten.id}, which" in fofoca.ok("run", "--sync", "true").err
+    assert "warning" not in fofoca.ok("run", "--sync", "true").err
+
+
+def test_plain_process_has_the_submitters_umask(client: library.Client) -> None:
+    before = os.umask(0o027)
+    try:
+        job = client.submit("umask")
+    finally:
+        os.umask(before)
+    job.wait(TIMEOUT_S)
+    assert job.logs() == "0027\n"
+
+
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_commands(fofoca: CommandLine, client: library.Client, tmp_path: Path, monkeypatch, seed: int) -> None:
     def run_job(command: str) -> str:

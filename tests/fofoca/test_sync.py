@@ -5,8 +5,10 @@ import os
 import random
 import re
 import shutil
+import sqlite3
 import subprocess
 import time
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -14,7 +16,7 @@ import pytest
 from fofoca import sync
 from fofoca.command_words import named_paths, programs
 from fofoca.sync_cache import TICK_NS, SyncCache, version_of
-from fofoca.sync_manifest import MANIFEST, REPORT, fingerprint, walk
+from fofoca.sync_manifest import MANIFEST, REPORT, REPOSITORIES, fingerprint, walk
 from fofoca.sync_results import merge_results
 from fofoca.sync_selection import BYTES_MAX, DirectoryTooLarge, Selection
 from node.containers.allocations.directory_copies import changed_files
@@ -201,3 +203,55 @@ def test_result_arrives_in_a_read_only_directory(tmp_path, monkeypatch):
     merge_results({"": staged}, project, 7, pytest.fail)
     assert (project / "locked/file").read_text() == "new"
     assert (project / "locked").stat().st_mode & 0o777 == 0o555
+
+
+def test_local_writer_continues_in_the_result_and_a_reader_keeps_its_file(tmp_path):
+    project = write(tmp_path / "p", {"log": "before\n", "library": "old"})
+    staged = task_results(project, tmp_path / "0", {"log": "before\njob\n", "library": "new"})
+    with (project / "log").open("a") as log, (project / "library").open() as library:
+        merge_results({"": staged}, project, 7, pytest.fail)
+        log.write("after\n")
+        assert library.read() == "old"
+    assert (project / "log").read_text() == "before\njob\nafter\n"
+    assert (project / "library").read_text() == "new"
+
+
+@pytest.mark.parametrize("state", ["idle", "reader", "transaction", "wal"])
+def test_open_database_gets_the_result_unless_that_would_corrupt_it(tmp_path, state):
+    def rows(path):
+        with closing(sqlite3.connect(path)) as connection:
+            return [value for (value,) in connection.execute("select * from t")]
+
+    project = write(tmp_path / "p", {"other": ""})
+    with closing(sqlite3.connect(project / "db")) as first:
+        first.executescript(f"pragma journal_mode={'wal' if state == 'wal' else 'delete'}; create table t(v)")
+    uri = f"file:{project}/db?mode={'ro' if state == 'reader' else 'rw'}"
+    with closing(sqlite3.connect(uri, uri=True)) as local:
+        assert not local.execute("select * from t").fetchall()
+        staged = tmp_path / "0"
+        # A subprocess reads the files, because closing them here would release the connection's locks.
+        subprocess.run(["cp", "-a", project, staged], check=True)
+        (staged / MANIFEST).write_text(json.dumps({name: fingerprint(staged / name) for name, _ in walk(staged)}))
+        with closing(sqlite3.connect(staged / "db")) as remote:
+            remote.executescript("insert into t values ('job')")
+        if state == "transaction":
+            local.execute("insert into t values ('during')")
+        warnings = []
+        merge_results({"": staged}, project, 7, warnings.append)
+        local.commit()
+        seen = [value for (value,) in local.execute("select * from t")]
+    assert seen == rows(project / "db") == {"transaction": ["during"], "wal": []}.get(state, ["job"])
+    assert len(warnings) == (seen != ["job"])
+    assert seen == ["job"] or rows(project / "fofoca-7/db") == ["job"]
+
+
+@pytest.mark.parametrize(
+    ("written", "changed"), [(".git/index", []), (".git/refs/main", [".git"]), ("clone/.git/HEAD", ["clone/.git"])]
+)
+def test_changed_git_repository_is_reported(tmp_path, written, changed):
+    write(tmp_path, {".git/index": "", ".git/refs/main": ""})
+    manifest = {str(path.relative_to(tmp_path)): fingerprint(path) for path in tmp_path.rglob("*")}
+    next_clock_tick()
+    write(tmp_path, {MANIFEST: json.dumps({**manifest, REPORT: ""}), written: "new"})
+    _, report = changed_files(tmp_path, tmp_path, "", 1 << 20)
+    assert json.loads(report)[REPOSITORIES] == "".join(changed)

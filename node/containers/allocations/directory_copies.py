@@ -22,7 +22,7 @@ from fofoca.sync_manifest import (
     NEVER_RETURNED,
     OMITTED,
     REPORT,
-    SPECIAL,
+    REPOSITORIES,
     WRITER,
     content_in,
     content_of,
@@ -51,7 +51,7 @@ def changed_files(directory: Path, written: Path, seen_as: str, bytes_max: int) 
     manifest = read_manifest(directory)
     is_exact = REPORT in manifest
     report = read_report(directory)
-    statuses = dict(walk(directory, report.setdefault(SPECIAL, [])))
+    statuses = dict(walk(directory, report))
     changed = []
     for name, status in statuses.items():
         before = manifest.get(name, "")
@@ -73,12 +73,22 @@ def changed_files(directory: Path, written: Path, seen_as: str, bytes_max: int) 
     received += [name for name in report if not name.startswith("/")]
     missing = (name for name in received if name not in statuses and name not in (MANIFEST, REPORT))
     report[DELETED] = [name for name in missing if set(name.split("/")).isdisjoint(NEVER_RETURNED)]
+    report[REPOSITORIES] = [name for name in report.get(REPOSITORIES, ()) if _has_changed(directory, name, manifest)]
     report[WRITER] = [os.urandom(8).hex()] if changed or report[DELETED] else []
     files = {name: status.st_ino for name, status in statuses.items() if status.st_nlink > 1}
     counts = Counter(files.values())
     report[HARD_LINKED] = [name for name, inode in files.items() if counts[inode] > 1]
     parents = {parent for name in (*changed, *report[DELETED]) for parent in parents_of(name) if parent in statuses}
     return sorted({*changed, *parents}), encode_report(report)
+
+
+def _has_changed(directory: Path, repository: str, manifest: dict[str, str]) -> bool:
+    """Return whether a task has written to a Git repository. Even `git status` rewrites the index."""
+    return any(
+        stat.S_ISREG(status.st_mode) and not manifest.get(f"{repository}/{name}", "").endswith(stamp(status))
+        for name, status in walk(directory / repository)
+        if name != "index"
+    )
 
 
 def inherit(staged: Path, directory: Path, manifest: dict[str, str], layers: Sequence[Path] = ()) -> bool:
