@@ -88,7 +88,8 @@ class SyncCache:
         return value
 
     def save(self) -> None:
-        stored = {"archives": self.archives, "results": self.results, "hashes": self._used_hashes or self._hashes}
+        stored: dict[str, object] = {"archives": self.archives, "results": self.results}
+        stored["hashes"] = self._used_hashes or self._hashes
         stored["omitted"] = self.omitted_since_ns
         stored["lineages"] = dict(list(self.lineages.items())[-LINEAGES_MAX:])
         stored["awaited"] = dict([item for item in self.awaited.items() if item[1] > 0][-JOBS_MAX:])
