@@ -19,7 +19,7 @@ from fofoca.sync_cache import TICK_NS, SyncCache, version_of
 from fofoca.sync_manifest import MANIFEST, REPORT, REPOSITORIES, fingerprint, walk
 from fofoca.sync_results import merge_results
 from fofoca.sync_selection import BYTES_MAX, DirectoryTooLarge, Selection
-from node.containers.allocations.directory_copies import changed_files
+from node.containers.allocations.directory_copies import changed_files, inherit
 from tests.waiting import next_clock_tick
 
 PATTERNS = r"""*.log !keep.log /a a/ a/b **/b a/** a/**/x !a !b/ b/* !*/ ? [ax] [^a] \#x #x x\  *.[[:alpha:]]og ** /*"""
@@ -255,3 +255,27 @@ def test_changed_git_repository_is_reported(tmp_path, written, changed):
     write(tmp_path, {MANIFEST: json.dumps({**manifest, REPORT: ""}), written: "new"})
     _, report = changed_files(tmp_path, tmp_path, "", 1 << 20)
     assert json.loads(report)[REPOSITORIES] == "".join(changed)
+
+
+def test_only_a_changed_directory_is_a_result(tmp_path):
+    write(tmp_path, {"same/file": "", "private/file": ""})
+    write(
+        tmp_path,
+        {MANIFEST: json.dumps({name: fingerprint(tmp_path / name) for name, _ in walk(tmp_path)} | {REPORT: ""})},
+    )
+    (tmp_path / "private").chmod(0o700)
+    assert changed_files(tmp_path, tmp_path, "", 1 << 20)[0] == ["private"]
+
+
+@pytest.mark.root
+def test_dependent_copy_gets_a_replaced_file_and_hides_a_deleted_one_of_its_layers(tmp_path):
+    layer = write(tmp_path / "layer", {"deleted": "", "replaced": ""})
+    manifest = {name: fingerprint(layer / name) for name, _ in walk(layer)} | {REPORT: ""}
+    staged = write(tmp_path / "staged", {MANIFEST: json.dumps(manifest), "replaced/file": "new"})
+    (staged / REPORT).write_bytes(changed_files(staged, staged, "", 1 << 20)[1])
+    os.chown(staged / "replaced", 4321, 4322)
+    upper = write(tmp_path / "upper", {"replaced": ""})
+    assert inherit(staged, upper, manifest, [layer])
+    assert (upper / "replaced/file").read_text() == "new"
+    assert (upper / "replaced").stat()[4:6] == (4321, 4322)
+    assert (upper / "deleted").is_char_device()
