@@ -384,6 +384,7 @@ def extract(
     digest: str = "",
     *,
     below: str = "",
+    skip: str | None = None,
     owner: tuple[int, int] | None = None,
 ) -> list[str]:
     """Extract an archive into the subdirectory `below` of `directory`. Return the files' paths in `directory`.
@@ -391,7 +392,8 @@ def extract(
     If `owner` is given, as it is by an agent, no paths are returned, because their size depends on the archive.
 
     Nothing is written outside `directory`, because no symbolic link inside it is followed. An existing file is replaced
-    only when its new content is complete. `owner` is the (uid, gid) for everything that is created.
+    only when its new content is complete. `owner` is the (uid, gid) for everything that is created. The member
+    `skip` is omitted.
 
     Raises ArchiveError if the archive is unsafe or does not match `digest`, and OSError if a file cannot be written.
     """
@@ -403,6 +405,8 @@ def extract(
     root.mkdir(parents=True, exist_ok=True)
     with _members(chunks, digest) as members:
         for name, member in members:
+            if name == skip:
+                continue
             parts = (*_safe_parts(below), *_safe_parts(name))
             if member.kind is EntryKind.DIRECTORY:
                 directories.append((_make_directories(root, parts, owner), member.mode, _exact_time(member)))

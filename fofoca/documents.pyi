@@ -105,6 +105,7 @@ class AskedDocument(TypedDict):
     deadline_unix_s: NotRequired[float]
     time_min_s: NotRequired[float]
     after: NotRequired[list[str]]
+    after_for_tasks: NotRequired[list[list[int] | None]]
     after_any: NotRequired[bool]
     licences: NotRequired[dict[str, int]]
     constraints: NotRequired[list[str]]
@@ -1047,6 +1048,9 @@ class PartitionViewDocument(TypedDict):
     capacity: CapacityDocument
     free: CapacityDocument
     jobs: JobCountsDocument
+
+class PeerCertificateDocument(TypedDict):
+    pem: str
 
 class PolicyDocument(TypedDict):
     kind: Literal["policy"]

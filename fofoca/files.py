@@ -26,6 +26,8 @@ TASKS_PER_PAGE = 10_000
 STOP_WAIT_S = 60.0
 """How long a download waits for cancelled tasks to exit and store the results of `--sync`."""
 STOP_POLL_S = 0.3
+CALL_JOURNAL = ".fofoca/result.journal"
+"""The checkpoint of a batch of Python calls, which only its later attempts read."""
 
 Progress = Callable[[str, int, int], None]
 """Receives the name of a transfer, the number of bytes transferred so far, and the total or 0 if it is unknown."""
@@ -132,13 +134,14 @@ def download(
                 name = f"{job['id']}.{label}" if label else str(job["id"])
                 is_synced, chunks = _starts_with_manifest(fetch(agents, digest, job["owner"], progress, name))
                 if not is_synced:
-                    paths += [Path(directory, path) for path in extract(chunks, directory, digest, below=label)]
+                    names = extract(chunks, directory, digest, below=label, skip=CALL_JOURNAL)
+                    paths += [Path(directory, path) for path in names]
                     continue
                 if not staged:
                     os.makedirs(directory, exist_ok=True)
                     staging = cleanup.enter_context(tempfile.TemporaryDirectory(prefix=".fofoca-", dir=directory))
                 staged[label] = Path(staging, str(index))
-                extract(chunks, staged[label], digest)
+                extract(chunks, staged[label], digest, skip=CALL_JOURNAL)
             if staged:
                 paths += merge_results(staged, Path(directory), job["id"], warn, job["asked"].get("sync_manifest", ""))
     except OSError as error:

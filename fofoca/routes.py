@@ -293,6 +293,9 @@ class _Routes(BaseApi):
     def get_overview(self, /, **query):
         return self.get("/v1/overview", **query)
 
+    def create_peer_certificate(self, /, **query):
+        return self.post("/v1/peer-certificates", {}, **query)
+
     def list_power(self, /, **query):
         return self.get("/v1/power", **query)
 

@@ -22,8 +22,7 @@ def existing_job(client: Client, job_id: SupportsInt, *, is_map: bool) -> Job:
         raise InvalidArgument("job", job.id, "It belongs to another user, whose results are unsafe to unpickle.")
     if not payload.is_command(status.raw["asked"].get("command", ())):
         raise InvalidArgument("job", job.id, "It runs a command, not a Python function. Use Client.job instead.")
-    asked = status.raw["asked"]
-    if bool(asked.get("array") or MapShape.of(asked["command"])) != is_map:
+    if bool(status.raw["asked"].get("array")) != is_map:
         origin, method = ("submit", "attach") if is_map else ("map", "attach_map")
         raise InvalidArgument("job", job.id, f"It was created by Executor.{origin}. Use {method} instead.")
     return job
@@ -42,13 +41,12 @@ def batch_sizes_by_job(client: Client, job: Job) -> dict[Job, dict[int, int]]:
             f"Job {job.id} has only one part of a map with buffersize=, so the other values are omitted. "
             "To attach to a whole map, create it without buffersize=."
         )
-    # The job that stands for a map of several jobs is no array.
-    sources = {job: {task.index: sizes[task.index] for task in job.tasks()}} if status.raw["asked"].get("array") else {}
-    missing = sizes.keys() - sources.get(job, {}).keys()
+    sources = {job: {task.index: sizes[task.index] for task in job.tasks()}}
+    missing = sizes.keys() - sources[job].keys()
     if missing:
         candidates = client.jobs(name=status.name, owner=status.owner)
         for candidate in sorted(candidates, key=lambda candidate: -candidate.id):
-            if not missing or candidate.id >= job.id or not candidate.raw["asked"].get("array"):
+            if not missing or candidate.id >= job.id:
                 continue
             if MapShape.of(candidate.raw["asked"].get("command", ())) == shape:
                 earlier = client.job(candidate.id)

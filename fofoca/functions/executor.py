@@ -4,16 +4,18 @@ from __future__ import annotations
 
 import atexit
 import concurrent.futures
+import math
 import os
 import re
 import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Hashable, Iterable
+from collections import defaultdict
+from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import replace
 from functools import cached_property, partial
-from itertools import islice
+from itertools import count, islice
 from types import TracebackType
 from typing import Any, Literal, SupportsInt, TypeVar, Unpack, overload
 
@@ -26,7 +28,7 @@ from fofoca.functions.executor_options import PER_CALL_OPTIONS, PER_TASK_OPTIONS
 from fofoca.functions.future import Future
 from fofoca.functions.jobs import Jobs
 from fofoca.functions.machine.model import Call, Work
-from fofoca.functions.map_jobs import MapJobs, submit_batches
+from fofoca.functions.map_jobs import submit_batches
 from fofoca.functions.map_plan import BATCHES_MAX, Section
 from fofoca.functions.map_results import Batch, Pieces, Progress
 from fofoca.functions.map_results import Results as Results
@@ -46,6 +48,9 @@ BATCHES_PER_SLOT = 2
 """More batches would balance uneven calls better, but each batch costs a container and an interpreter."""
 
 _executors: weakref.WeakSet[Executor] = weakref.WeakSet()
+_submit_numbers: defaultdict[str, Iterator[int]] = defaultdict(partial(count, 1))
+_map_numbers: defaultdict[str, Iterator[int]] = defaultdict(partial(count, 1))
+"""The counters from which warnings get the number of a function's call or map, by the function's name."""
 _pools: weakref.WeakSet[WarmPool] = weakref.WeakSet()
 
 
@@ -177,7 +182,8 @@ class Executor(concurrent.futures.Executor):
         with self._lock:
             is_busy = not all(future.done() for future in reversed(self._unfinished))
         code = self._jobs.prepare(references, throttle=is_busy)
-        work = Work(_name_of(fn), [data], _key_of(fn), list(references.blobs), code)
+        name = _name_of(fn)
+        work = Work(name, [data], _key_of(fn), list(references.blobs), code, number=next(_submit_numbers[name]))
         future = self._submit(work, list(needs))
         for shuffle in references.shuffles:
             future.add_done_callback(shuffle.mark_finished)
@@ -263,17 +269,13 @@ class Executor(concurrent.futures.Executor):
             raise ValueError("chunksize must be >= 1.")
         self._require_open()
         references = self._jobs.references()
-        columns = [
-            column if isinstance(column, map_plan.HELD_ITERABLES) else map_plan.storing_large(column, references)
-            for column in iterables
-        ]
-        items = zip(*columns, strict=False)
+        items = zip(*(self._column(iterable, references) for iterable in iterables), strict=False)
         if buffersize is not None and buffersize < 1:
             raise ValueError("buffersize must be None or > 0")
-        count = None if buffersize is None else buffersize * (chunksize or 1)
+        part_size = None if buffersize is None else buffersize * (chunksize or 1)
 
         def submit_part() -> Results[Any]:
-            calls = list(islice(items, count))
+            calls = list(islice(items, part_size))
             token = os.urandom(8).hex() + (attaching.BUFFERED if buffersize else "")
             shape = MapShape(token, len(calls), chunksize or 0)
             own = replace(references, blobs={})
@@ -284,6 +286,14 @@ class Executor(concurrent.futures.Executor):
         if buffersize and results._batches:
             results._submit_next = submit_part
         return results
+
+    def _column(self, items: Iterable[Any], references: pickling.References) -> Iterable[Any]:
+        """Return the items of one argument of a map, in a form that the client can hold until it pickles them."""
+        if isinstance(items, map_plan.HELD_ITERABLES):
+            return items
+        items = map_plan.stable_items(items, references)
+        has_many_uploads = self._warm is not None or self._jobs.has_subsets
+        return map_plan.storing_large(items, references) if has_many_uploads else items
 
     def map_futures(self, fn: Callable[..., Value], *iterables: Iterable[Any]) -> list[Future[Value]]:
         """Submit a call for each item, and return their futures."""
@@ -301,17 +311,21 @@ class Executor(concurrent.futures.Executor):
         self._require_open()
         size = shape.chunksize or -(-len(calls) // min(BATCHES_MAX, BATCHES_PER_SLOT * self.parallelism))
         size = min(size, len(calls))
+        inline_bytes_max = -1.0
         if self._warm is None:
+            inline_bytes_max = map_plan.ARCHIVE_BYTES_MAX if self._jobs.has_subsets else math.inf
             size = 1 if any(map(self._arguments.get, PER_TASK_OPTIONS)) else min(size, self._jobs.batch_size_max())
         needs = dict[Future[Any], int]()
         data = pickling.dumps((fn, log_levels()), needs, Future, references)
         function = Section(pickling.small(data, references), list(needs), list(references.blobs))
         bytes_max = self._jobs.cache_bytes // 4
-        size, sections = map_plan.pickle_batches(calls, size, bytes_max, function, references, self._warm is None)
+        size, sections = map_plan.pickle_batches(calls, size, bytes_max, function, references, inline_bytes_max)
         code = self._jobs.prepare(references, throttle=False)
         shape = shape._replace(chunksize=size)
         pieces = None if is_ordered else Pieces()
-        common = Work(_name_of(fn), code=code, origin=find_caller(), check_versions=self._jobs.check_versions)
+        name = _name_of(fn)
+        common = Work(name, code=code, origin=find_caller(), check_versions=self._jobs.check_versions)
+        common = common._replace(number=next(_map_numbers[name]))
         workers_max = 0 if self._warm is None else self.parallelism
         batches = []
         for index, (section, batch_size) in enumerate(zip(sections, shape.batch_sizes(), strict=True)):
@@ -327,8 +341,7 @@ class Executor(concurrent.futures.Executor):
                 self._warm.add(batches[-1].call, workers_max)
         if self._warm is not None:
             return None, batches
-        batch_calls = [batch.call for batch in batches]
-        return submit_batches(self._jobs, shape, batch_calls, map_plan.job_ranges(sections), self._parallelism), batches
+        return submit_batches(self._jobs, shape, [batch.call for batch in batches], self._parallelism), batches
 
     def attach(self, call_id: str | SupportsInt) -> Future[Any]:
         """Return the future of a call that any process submitted earlier. `call_id` is the `id` of its future."""
@@ -351,20 +364,14 @@ class Executor(concurrent.futures.Executor):
 
         For a job from `rerun(failed=True)`, the values of the other batches come from the earlier jobs.
         """
-        last_id = job_id.jobs[-1] if isinstance(job_id, MapJobs) else job_id
-        job = attaching.existing_job(self.client, last_id, is_map=True)
+        job = attaching.existing_job(self.client, job_id, is_map=True)
         batches: dict[int, Batch] = {}
-        parts = attaching.batch_sizes_by_job(self.client, job)
-        for part, sizes in parts.items():
+        for part, sizes in attaching.batch_sizes_by_job(self.client, job).items():
             calls = {index: Call(Work(origin=find_caller()), end=size, job=part) for index, size in sizes.items()}
             for index, call in calls.items():
                 batches[index] = Batch(call)
                 self._track(batches[index].future, is_own=False)
             self._jobs.watch_batches(part, calls)
-        if isinstance(job_id, MapJobs):
-            job = job_id
-        elif parts and job not in parts:
-            job = MapJobs.of(job, sorted(parts, key=int), self._jobs)
         ordered = [batches[index] for index in sorted(batches)]
         return Results(job, ordered, deadline=None, owns_job=False, return_exceptions=return_exceptions)
 

@@ -6,10 +6,12 @@ import math
 import os
 import sys
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections import Counter
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from functools import cached_property, partial
+from itertools import groupby
 from types import MethodType
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
 
 from fofoca import environments
@@ -58,6 +60,25 @@ _arguments: WeakValueDictionary[str, Source] = WeakValueDictionary()
 """The uploaded arguments of all executors by digest, so that none is evicted while any of them refers to it."""
 
 
+class TaskFiles(NamedTuple):
+    """The calls of one task, with the archives and the locations of the inputs that they need."""
+
+    calls: list[Call]
+    uploads: dict[Source, None]
+    needs: list[Need]
+
+
+class _Requirements(NamedTuple):
+    """The uploads of one or more tasks, and the jobs whose results they await and receive."""
+
+    digests: list[str]
+    job_ids: list[int]
+
+    @property
+    def inputs(self) -> list[dict[str, Any]]:
+        return [{"job": job_id, "directory": f"{layout.NEEDS}/{job_id}"} for job_id in self.job_ids]
+
+
 class Jobs:
     """Creates and watches the jobs of one executor. `body` has the fields that all of them share."""
 
@@ -103,7 +124,7 @@ class Jobs:
         self.initializer_objects: set[str] = set()
         self._is_warm = is_warm
         self._pool_name = os.urandom(8).hex()
-        self.objects = Objects(self._upload_argument, is_direct=is_warm)
+        self.objects = Objects(self.upload_argument, is_direct=is_warm)
 
     @cached_property
     def _body(self) -> dict[str, Any]:
@@ -185,7 +206,7 @@ class Jobs:
     def _upload(self, archive: Archive) -> str:
         return self.run(self.operations.cluster.transfer(partial(upload_archive, archive=archive)))
 
-    def _upload_argument(self, archive: Archive) -> Source:
+    def upload_argument(self, archive: Archive) -> Source:
         source = _arguments.get(archive.digest)
         if source is None:
             source = self.watcher.sources.new(digest=archive.digest, size_bytes=archive.size_bytes)
@@ -224,11 +245,12 @@ class Jobs:
         """Return the number of calls for which a task can have enough attempts. See `batch_fields`."""
         if not self._requested.get("time_limit_s"):
             return sys.maxsize
-        attempts_max = RETRIES_MAX + 1 if self._has_retry_exit_code else SPARE_ATTEMPTS_MAX
+        attempts_max = RETRIES_MAX + 1 if self.has_subsets else SPARE_ATTEMPTS_MAX
         return max(1, attempts_max // (self.retries + 1))
 
     @cached_property
-    def _has_retry_exit_code(self) -> bool:
+    def has_subsets(self) -> bool:
+        """Whether the cluster has version 10, which added `files.subsets`, `resume_reruns` and `retry_exit_code`."""
         version = self.run(self.operations.cluster.call(API.get_cluster_version())).json()
         return bool(version["active"] >= 10)
 
@@ -240,22 +262,24 @@ class Jobs:
         limit_s = self._requested.get("time_limit_s") or 0
         if size == 1:
             return {}
+        files = {"resume": True} if limit_s or self.retries else {}
+        if self.has_subsets and not self.returned_files:  # A failed call's files cannot be told from the others.
+            files = {"resume": True, "resume_reruns": True}
         if not limit_s:
-            resume = {"files": {"resume": True}} if self.retries else {}
-            return {"env": {layout.CALL_LIMITS: f"0 {self.retries}"}, **resume}
+            return {"env": {layout.CALL_LIMITS: f"0 {self.retries}"}, "files": files}
         total_s = math.ceil(limit_s + max(START_WINDOW_S_MIN, START_WINDOW * limit_s)) + 1
         if self._objections(total_s) - self._objections(limit_s):
             total_s = limit_s
         backoff_s = self._requested["life"].get("backoff_s") or BACKOFF_S_DEFAULT
         life: dict[str, float] = {"backoff_s": CONTINUATION_DELAY_S, "backoff_max_s": CONTINUATION_DELAY_S}
-        if self._has_retry_exit_code:
+        if self.has_subsets:
             life["retry_exit_code"] = layout.UNFINISHED
         return {
             "env": {layout.CALL_LIMITS: f"{limit_s} {self.retries} {backoff_s} {total_s}"},
             "time_limit_s": total_s,
             "retries": size * (self.retries + 1) - 1,
             "life": life,
-            "files": {"resume": True},
+            "files": files,
         }
 
     def _objections(self, limit_s: float) -> set[str]:
@@ -273,55 +297,42 @@ class Jobs:
         resolved = [(work.sections[0], self.provide(inputs, uploads)) for _, work, inputs in calls]
         needs = [need for _, call_needs in resolved for need in call_needs]
         archive = payload.calls_archive(resolved, secret)
-        return self.submit([call for call, _, _ in calls], first, archive, needs, list(uploads), {})
+        uploads[self.upload_argument(archive)] = None
+        return self.submit(first, [TaskFiles([call for call, _, _ in calls], uploads, needs)], {})
 
-    def submit(
-        self,
-        calls: list[Call],
-        work: Work,
-        archive: Archive,
-        needs: list[Need],
-        uploads: list[Source],
-        fields: Mapping[str, Any],
-    ) -> Job:
-        """Submit a job that runs the calls in `archive`, and stores their results."""
-        arguments = [*uploads, self._upload_argument(archive)]
+    def submit(self, work: Work, tasks: list[TaskFiles], fields: Mapping[str, Any]) -> Job:
+        """Submit a job that runs calls and stores their results. `tasks` is in the order of the indices."""
+        body = merged({"name": work.name, "argv": self.command(), **self._body}, fields)
+        common, subsets = _divide(tasks, len(tasks) > 1 and self.has_subsets)
         code = [work.code.digest] if work.code.files else []
-        digests = [*self._common_uploads, *code, self._runtime, *(argument.digest for argument in arguments)]
+        digests = [*self._common_uploads, *code, self._runtime, *common.digests]
         if self._directory is not None:
             digests += self._directory.uploads()
-        if uploads and len(digests) > UPLOADS_MAX:
+        count = len(digests) + max((len(own.digests) for own in subsets.values()), default=0)
+        if count > UPLOADS_MAX and any(len(task.uploads) > 1 for task in tasks):
             expected = f"A job can have at most {UPLOADS_MAX} uploads. Store related values with one call of put."
-            raise InvalidArgument("arguments", f"{len(uploads)} stored objects", expected)
+            raise InvalidArgument("arguments", f"{count} stored objects", expected)
         artifacts = [*self._body.get("files", {}).get("artifacts", ()), layout.RESULT, f"{layout.RESULT}.*"]
         files: dict[str, Any] = {
             "uploads": digests,
             "artifacts": [*artifacts, MANIFEST] if self._directory else artifacts,
         }
-        body = merged({"name": work.name, "argv": self.command(), **self._body}, fields)
-        origins = (need[0] if isinstance(need, tuple) else need for need in needs)
-        jobs = list(dict.fromkeys(origin for origin in origins if isinstance(origin, int)))
-        if jobs:
-            files["inputs"] = [{"job": job_id, "directory": f"{layout.NEEDS}/{job_id}"} for job_id in jobs]
-            after = [{"kind": "afterok", "job": job_id} for job_id in jobs]
+        if common.job_ids:
+            files["inputs"] = common.inputs
+        after: list[dict[str, Any]] = [{"kind": "afterok", "job": job_id} for job_id in common.job_ids]
+        for (first, last), own in subsets.items():
+            subset = {"first": first, "last": last, "uploads": own.digests, "inputs": own.inputs}
+            files.setdefault("subsets", []).append(subset)
+            after += ({"kind": "afterok", "job": job_id, "for_tasks": (first, last)} for job_id in own.job_ids)
+        if after:
             after += body.get("queueing", {}).get("after", ())
             body = merged(body, {"queueing": {"after": after, "unmet": "cancel"}})
         job_id = self.run(self.operations.submit_body(merged(body, {"files": files})))
         with event(is_query=True):
-            for call in calls:
-                graph.hold_uploads(call, arguments)
+            for task in tasks:
+                for call in task.calls:
+                    graph.hold_uploads(call, task.uploads)
         return self.client.job(job_id)
-
-    def submit_script(self, name: str, script: str, **fields: Any) -> Job:
-        """Submit a tiny job in this executor's image, partition and account."""
-        inherited: dict[str, Any] = {key: self._body[key] for key in ("image", "constraints") if key in self._body}
-        queueing = self._body.get("queueing", {})
-        inherited["queueing"] = {
-            key: queueing[key] for key in ("partition", "account", "reservation") if key in queueing
-        }
-        limit_s = min(60, self._body.get("time_limit_s") or 60)
-        body = {"name": name, "argv": ["sh", "-c", script], "cpu_milli": 10, "memory_bytes": 32 << 20, **inherited}
-        return self.client.job(self.run(self.operations.submit_body(merged({**body, "time_limit_s": limit_s}, fields))))
 
     def submit_worker(self, blobs: list[Blob]) -> tuple[Job, list[Blob]]:
         """Submit a warm worker with as many of the objects as fit. Return its job and those objects."""
@@ -353,6 +364,28 @@ class Jobs:
     def stderr_reader(self, job: Job) -> Callable[[], bytes]:
         position = LogPosition(0, "stderr")
         return lambda: self.run(self.operations.next_output(job.id, position, follow=False))
+
+
+def _divide(tasks: list[TaskFiles], has_subsets: bool) -> tuple[_Requirements, dict[tuple[int, int], _Requirements]]:
+    """Return the requirements of the whole job, and the additional ones of ranges of tasks by (first, last) index."""
+    by_task: list[dict[int | str, None]] = []
+    for task in tasks:
+        origins = (need[0] if isinstance(need, tuple) else need for need in task.needs)
+        job_ids = (origin for origin in origins if isinstance(origin, int))
+        by_task.append(dict.fromkeys([*job_ids, *(upload.digest for upload in task.uploads)]))
+    uses = Counter(item for items in by_task for item in items)
+    common = {item: None for item, count in uses.items() if count == len(tasks) or not has_subsets}
+
+    def requirements(items: Collection[int | str]) -> _Requirements:
+        digests = [item for item in items if isinstance(item, str)]
+        return _Requirements(digests, [item for item in items if isinstance(item, int)])
+
+    subsets = {}
+    for own, group in groupby(range(len(tasks)), lambda index: [item for item in by_task[index] if item not in common]):
+        indices = list(group)
+        if own:
+            subsets[indices[0], indices[-1]] = requirements(own)
+    return requirements(common), subsets
 
 
 def _globals_in(initializer: Initializer) -> dict[str, object]:

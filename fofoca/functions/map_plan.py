@@ -1,4 +1,4 @@
-"""Divide the calls of a `map` into batches and jobs, so that no call holds or awaits the inputs of the others."""
+"""Divide the calls of a `map` into batches, so that no call holds or awaits the inputs of the others."""
 
 from __future__ import annotations
 
@@ -11,13 +11,15 @@ from typing import Any, NamedTuple
 from fofoca.functions import pickling
 from fofoca.functions.future import Future
 from fofoca.functions.machine.job_queue import is_inline
+from fofoca.functions.machine.model import Work
 from fofoca.functions.objects import Blob
 
 BATCHES_MAX = 10_000
-JOB_BYTES_MAX = 128 << 20
-"""The total size of the arguments that differ between the batches of one job. Each of its nodes receives them all."""
+ARCHIVE_BYTES_MAX = 128 << 20
+"""The total size of the pickled batches in one upload. Each node that runs one of them receives them all."""
 HELD_ITERABLES = (list, tuple, range, repeat)
 """The iterables whose items the client would hold in any case."""
+CHECKED_ITEMS = 3
 SAMPLE_INTERVAL_MAX = 32
 """The interval at which small items are measured. Measuring each would double the cost of a map over many of them."""
 _ATOMS = frozenset({int, float, complex, bool, str, type(None)})
@@ -40,6 +42,36 @@ class Section(NamedTuple):
     def awaited(self) -> frozenset[Future[Any]]:
         """The futures that can delay or fail the batch, or whose values are large."""
         return frozenset(future for future in self.needs if not is_inline(future._call.value))
+
+
+def stable_items(items: Iterable[Any], references: pickling.References) -> Iterator[Any]:
+    """Yield the items, or snapshots of them if the iterator modifies one object in order to produce them.
+
+    Only the first items are checked for that, because a snapshot of each would repeat the objects that they share.
+    """
+    iterator = iter(items)
+    is_modified = False
+    checked: list[tuple[Any, pickling.Snapshot]] = []
+    for position, item in enumerate(iterator):
+        is_modified = is_modified or any(_snapshot(earlier, references) != snapshot for earlier, snapshot in checked)
+        checked = []
+        if position == CHECKED_ITEMS and not is_modified:
+            yield item
+            break
+        snapshot = None if type(item) in _ATOMS else _snapshot(item, references)
+        if snapshot is not None:
+            checked = [(item, snapshot)]
+        yield snapshot or item
+    item = snapshot = None  # The client must not hold large items.
+    yield from iterator
+
+
+def _snapshot(item: Any, references: pickling.References) -> pickling.Snapshot | None:
+    """Return an item's current state, or None if it has a future, whose position depends on its batch."""
+    own = replace(references, blobs={})
+    needs = dict[Future[Any], int]()
+    data = pickling.dumps(item, needs, Future, own)
+    return None if needs else pickling.Snapshot(pickling.small(data, own), list(own.blobs))
 
 
 def storing_large(items: Iterable[Any], references: pickling.References) -> Iterator[Any]:
@@ -67,20 +99,16 @@ def storing_large(items: Iterable[Any], references: pickling.References) -> Iter
         is_large = not needs and not buffers.keys() <= previous_buffers.keys()
         has_large_items |= is_large and position > 0
         check_at = 0 if has_large_items else position + min(position, SAMPLE_INTERVAL_MAX)
-        if is_large:
-            own = replace(references, blobs={})
-            data = pickling.small(pickling.dumps(item, references=own), own)
-            yield pickling.Snapshot(data, list(own.blobs))
-        else:
-            yield item
+        yield _snapshot(item, references) if is_large else item
 
 
 def pickle_batches(
-    calls: Calls, size: int, bytes_max: int, function: Section, references: pickling.References, is_durable: bool
+    calls: Calls, size: int, bytes_max: int, function: Section, references: pickling.References, inline_bytes_max: float
 ) -> tuple[int, list[Section]]:
     """Return the number of calls in a batch, which is at most `size`, and the pickled batches.
 
-    `bytes_max` limits the arguments that a batch has in addition to those of one call.
+    `bytes_max` limits the arguments that a batch has in addition to those of one call. Up to a total of
+    `inline_bytes_max`, many large arguments stay in the pickles.
     """
     unstored: set[Blob] = set()
 
@@ -102,7 +130,7 @@ def pickle_batches(
         ):
             size = max(size_min, fitting)
             sections.clear()
-    if is_durable and _is_worth_inlining(sections, function, unstored):
+    if _is_worth_inlining(sections, function, unstored, inline_bytes_max):
         references = replace(references, objects_max=0)
     for index, section in enumerate(sections):
         if not unstored.isdisjoint(section.blobs):
@@ -110,11 +138,13 @@ def pickle_batches(
     return size, sections
 
 
-def _is_worth_inlining(sections: list[Section], function: Section, unstored: set[Blob]) -> bool:
-    """Return whether the batches fit in one job with their large arguments, which as uploads might be too many."""
+def _is_worth_inlining(
+    sections: list[Section], function: Section, unstored: set[Blob], inline_bytes_max: float
+) -> bool:
+    """Return whether the batches fit in one archive with their large arguments, which would be many uploads."""
     sizes = [blob.size_bytes for section in sections for blob in section.blobs if blob in unstored]
     total_bytes = sum(sizes) + sum(len(section.data) for section in sections)
-    return len(sizes) + len(function.blobs) > pickling.OBJECTS_MAX and total_bytes <= JOB_BYTES_MAX
+    return len(sizes) + len(function.blobs) > pickling.OBJECTS_MAX and total_bytes <= inline_bytes_max
 
 
 def _pickle(calls: Calls, function: Section, references: pickling.References) -> Section:
@@ -142,16 +172,12 @@ def _fitting_calls(
     return max(1, int(len(calls) / excess))
 
 
-def job_ranges(sections: Sequence[Section]) -> Iterator[range]:
-    """Yield the indices of the batches of each job. All tasks of a job get the same files and dependencies."""
-    first = extra_bytes = 0
-    blobs = set(sections[0].blobs)
-    for index, section in enumerate(sections[1:], 1):
-        new = set(section.blobs) - blobs
-        blobs |= new
-        extra_bytes += len(section.data) + sum(blob.size_bytes for blob in new)
-        is_full = extra_bytes > JOB_BYTES_MAX or (new and len(blobs) > pickling.OBJECTS_MAX)
-        if is_full or section.awaited != sections[first].awaited:
+def archive_ranges(works: Sequence[Work]) -> Iterator[range]:
+    """Yield the indices of the batches that share an upload."""
+    first = size_bytes = 0
+    for index, work in enumerate(works):
+        size_bytes += len(work.sections[1])
+        if size_bytes > ARCHIVE_BYTES_MAX and index > first:
             yield range(first, index)
-            first, extra_bytes, blobs = index, 0, set(section.blobs)
-    yield range(first, len(sections))
+            first, size_bytes = index, len(work.sections[1])
+    yield range(first, len(works))

@@ -72,17 +72,13 @@ def interpreters(python: str, has_image: bool) -> list[str]:
     return [versioned if has_image else sys.executable, versioned, "python3"]
 
 
-def title(shape: MapShape | None) -> str:
-    return f"{_TITLE} {shape or ''}"
-
-
 def command(python: str, has_image: bool, shape: MapShape | None = None) -> list[str]:
     """Return the command of a task. Without an image, the task sees the client's modules."""
     if has_image:
         paths = []
     else:
         paths = [str(Path(directory).absolute()) for directory in sys.path if Path(directory).is_dir()]
-    script = f"{title(shape)}\n{_LAUNCHER}"
+    script = f"{_TITLE} {shape or ''}\n{_LAUNCHER}"
     return ["sh", "-c", script, "sh", *interpreters(python, has_image), PYTHON_VERSION, *paths]
 
 

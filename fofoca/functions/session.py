@@ -14,9 +14,8 @@ from itertools import chain
 from fofoca import files
 from fofoca.client import Job
 from fofoca.documents import ExecBody
-from fofoca.errors import AgentUnreachable, ClientError, ResultLost, Unavailable
+from fofoca.errors import AgentUnreachable, ClientError, NotFound, ResultLost, Unavailable
 from fofoca.functions import sources
-from fofoca.functions.certificate import identity
 from fofoca.functions.jobs import Jobs
 from fofoca.functions.local_modules import Code
 from fofoca.functions.machine.model import Need, Outcome, Source, Work
@@ -43,6 +42,9 @@ FAILED_HOME_S = 60.0
 """The time for which a running call waits for a failed node, if no home node can report whether its task is lost."""
 PUT_BYTES_MAX = 4 << 30
 """The size of the values of `put` that a worker retains on its disk, in addition to those of its current call."""
+
+_identities: dict[str, str] = {}
+"""The certificate and key of this process's workers, by the first address of the cluster that has issued them."""
 
 log = logging.getLogger("fofoca")
 
@@ -89,8 +91,9 @@ class Session:
         body: ExecBody = {"argv": ["sh", "-c", script, "sh", *jobs.command()], "idle_s": IDLE_S}
         opened = jobs.run(self._cluster.call(API.exec_job(job.id, body)))
         self._id = opened.json()["session"]
-        address = self._address(task)
-        self._write([encode_message((address, identity()))])
+        identity = _identity(jobs)
+        address = self._address(task) if identity else ""
+        self._write([encode_message((address, identity))])
         port, self.time_limit_s = read_message(self._read)
         self._peer = (address, port) if port else None
 
@@ -309,6 +312,18 @@ class Session:
         if is_same_attempt and task.state not in FINAL_STATES:
             return RESTART_S
         return 0.0
+
+
+def _identity(jobs: Jobs) -> str:
+    """Return the certificate and key with which workers authenticate each other, or "" if there are none."""
+    cluster = min(jobs.client.urls)
+    if cluster not in _identities:
+        try:
+            pem = jobs.run(jobs.operations.cluster.call(API.create_peer_certificate())).json()["pem"]
+        except NotFound:  # The agent has release 0.9 or older, so results pass through exec sessions.
+            return ""
+        _identities.setdefault(cluster, pem)  # Another thread may have been faster.
+    return _identities[cluster]
 
 
 def _rechunked(pieces: Iterable[bytes]) -> Iterator[bytes]:

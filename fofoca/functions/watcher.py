@@ -14,6 +14,7 @@ from collections.abc import Callable
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import zip_longest
 from typing import Protocol
 
 from fofoca import files
@@ -178,8 +179,9 @@ class Watcher:
 
     def _outcome(self, job: JobStatus, task: Task) -> Operation[list[Outcome] | ClientError | None]:
         if task.state == "cancelled":
-            for dependency in job.raw["asked"].get("after", ()):
-                if not dependency.startswith("afterok:"):  # The other kinds only order the jobs of a map.
+            asked = job.raw["asked"]
+            for dependency, tasks in zip_longest(asked.get("after", ()), asked.get("after_for_tasks", ())):
+                if not dependency.startswith("afterok:") or (tasks and not tasks[0] <= task.index <= tasks[1]):
                     continue
                 needed_id, _, _ = dependency.split(":")[1].partition("+")
                 needed = yield from self._operations.status(int(needed_id))
@@ -203,11 +205,24 @@ class Watcher:
         outcomes, is_complete = decode_results(records, lambda member: (source, member))
         outcomes = [outcome._replace(content=outcome.content._replace(source=source)) for outcome in outcomes]
         source.unreleased = max(1, len(outcomes))
+        if outcomes and (notices := _describe_repetitions(job, task)):
+            events = outcomes[-1].events
+            outcomes[-1] = outcomes[-1]._replace(events=events._replace(notices=[*events.notices, *notices]))
         if is_complete and task.state == "failed" and task.exit_code == 0 and not _has_survived_kill(task):
             # The calls returned, but the node failed the task, for example because an artifact is missing.
             failure = JobFailed(job.id, task.state, f"The function returned, but {task.reason}.")
             return [outcome._replace(error=outcome.error or failure) for outcome in outcomes]
         return outcomes if is_complete else [*outcomes, Outcome([], crash)]
+
+
+def _describe_repetitions(job: JobStatus, task: Task) -> list[str]:
+    """Return a warning for each attempt of a task that was lost with its node, and with it the finished calls."""
+    calls = f"The calls of {job.name} in job {job.id}"
+    if shape := MapShape.of(job.raw["asked"].get("command", ())):
+        first = task.index * shape.chunksize
+        calls += f" for the items {first} to {min(first + shape.chunksize, shape.calls) - 1}"
+    lost = (attempt for attempt in task.raw.get("previous", ()) if not attempt["result"])
+    return [f"{calls} may have run twice, because the node {attempt['node']} was lost." for attempt in lost]
 
 
 def _has_survived_kill(task: Task) -> bool:

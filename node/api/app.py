@@ -50,7 +50,16 @@ from node.api.jobs import (
 )
 from node.api.operations import containers, drains, projects, rebalances, tracking, volume_backups
 from node.api.storage import files, images, registries, secrets, volume_transfers, volumes
-from node.api.tasks import exec_sessions, failures, log_transfer, signals, steps, task_logs, task_usage
+from node.api.tasks import (
+    exec_sessions,
+    failures,
+    log_transfer,
+    peer_certificates,
+    signals,
+    steps,
+    task_logs,
+    task_usage,
+)
 from node.api.workloads import ingress, schedules, service_routes, sites
 from node.base.errors import NotFound
 from node.peers.connections import RPC_PATH

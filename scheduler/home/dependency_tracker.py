@@ -26,6 +26,7 @@ from scheduler.home.dependencies import (
 from scheduler.home.job_watch import JobWatches, Target
 from scheduler.home.jobs import Job
 from scheduler.model.messages import WatchedJobStatus
+from scheduler.model.ranges import subtract_ranges, union_ranges
 from scheduler.model.spec.queueing import After, Dependency
 
 UNBATCHED_MAX = 100
@@ -52,12 +53,20 @@ class DependencyTracker:
         self._saved_count = len(self._settled)
         self._save_s = inf
         self.outcome = DependencyState.WAITS
+        self._unsatisfied: dict[tuple[int, int], set[int]] = {}
+        """For each range of tasks with its own dependencies, the positions of those that still block it."""
+        self.impossible_tasks: list[tuple[tuple[int, int], str]] = []
+        """The ranges of tasks that can never start, with the reasons. The caller cancels and removes them."""
         job.failed_dependencies = {}
         job.awaits_rerun = False
         for position, dependency in enumerate(self._after):
             self._positions.setdefault(dependency.target, []).append(position)
             if self._needs_status(position):
                 watches.watch(fx, dependency.target, job.id, task_by_task=dependency.kind is After.CORRESPONDING)
+            if dependency.for_tasks and position not in self._settled:
+                self._unsatisfied.setdefault(dependency.for_tasks, set()).add(position)
+        if job.waits_per_task and self.corresponding is None:
+            job.release_tasks(subtract_ranges(((0, job.indices[-1]),), union_ranges(self._unsatisfied)))
 
     def close(self) -> None:
         for target in self._positions:
@@ -144,9 +153,11 @@ class DependencyTracker:
             state = DependencyState.MET
         else:
             state = evaluate(dependency, progress, now)
+        if dependency.for_tasks in self._unsatisfied:
+            self._update_tasks(position, dependency.for_tasks, state, explain_dependency(dependency, progress))
         groups = {DependencyState.WAITS: self._waiting, DependencyState.NEVER: self._job.failed_dependencies}
         for group_state, positions in groups.items():
-            if state is group_state:
+            if state is group_state and not dependency.for_tasks:
                 positions[position] = None
             else:
                 positions.pop(position, None)
@@ -155,6 +166,16 @@ class DependencyTracker:
             heapq.heappush(self._delayed, (begun_s + dependency.delay_s, position))
         is_new = position not in self._settled
         return is_new and state is DependencyState.MET and dependency.kind is not After.CORRESPONDING
+
+    def _update_tasks(self, position: int, tasks: tuple[int, int], state: DependencyState, reason: str) -> None:
+        """Apply the state of a dependency that blocks only these tasks."""
+        if state is DependencyState.NEVER:
+            self.impossible_tasks.append((tasks, f"{NEVER_SATISFIED} {reason}"))
+        elif state is DependencyState.MET:
+            self._unsatisfied[tasks].discard(position)
+            if not self._unsatisfied[tasks]:
+                del self._unsatisfied[tasks]
+                self._job.release_tasks((tasks,))
 
     def _mark_settled(self, positions: list[int]) -> None:
         record = self._job.record

@@ -46,6 +46,7 @@ from scheduler.model.events import HoldJob, ReleaseJob
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobSpec, OnLost, PendingReason
 from scheduler.model.messages import SingletonQuery, SingletonResponse, WatchedJobStatus
+from scheduler.model.ranges import Ranges, intersect_ranges, positions_in
 from scheduler.model.spec.queueing import Dependency, Unmet
 from scheduler.model.timeline import timeline_of
 from scheduler.settings.job_policy import OWNER_SUSPENDED
@@ -72,6 +73,8 @@ class Eligibility(Component):
         has lost.
         """
         self._to_cancel: dict[int, str] = {}
+        self._impossible_tasks: list[tuple[Job, tuple[int, int], str]] = []
+        """The (job, indices, reason) of the tasks whose own dependencies have failed."""
         self._trackers: dict[int, DependencyTracker] = {}
         self._recheck_times: list[float] = []
         self.job_watches = JobWatches(shared, jobs, may_run)
@@ -213,10 +216,16 @@ class Eligibility(Component):
             job.begun_s = fx.now
         self.job_watches.job_changed(fx, job)
 
-    def pop_cancellations(self) -> list[tuple[int, str]]:
-        """Return the (job ID, reason) pairs of the jobs to cancel, and clear the list."""
+    def pop_cancellations(self) -> Iterator[tuple[Job, str, Ranges]]:
+        """Remove and yield the (job, reason, positions) of each cancellation. Empty positions mean the whole job."""
         pending, self._to_cancel = self._to_cancel, {}
-        return list(pending.items())
+        for job_id, reason in pending.items():
+            job = self._jobs[job_id]
+            yield job, reason, job.never_released if job.waits_per_task and not job.pending_reasons else ()
+        while self._impossible_tasks:
+            job, indices, reason = self._impossible_tasks.pop()
+            if positions := intersect_ranges(positions_in(job.indices, (indices,)), job.never_released):
+                yield job, reason, positions
 
     # --- Events
 
@@ -324,6 +333,8 @@ class Eligibility(Component):
             self._trackers[job.id] = DependencyTracker(fx, job, self.job_watches)
         tracker = self._trackers[job.id]
         tracker.update(fx)
+        self._impossible_tasks += ((job, tasks, reason) for tasks, reason in tracker.impossible_tasks)
+        tracker.impossible_tasks.clear()
         if tracker.next_update_s < inf:
             self._recheck_times.append(tracker.next_update_s)
         if tracker.outcome is DependencyState.WAITS:

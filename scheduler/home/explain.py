@@ -293,7 +293,9 @@ def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
     if job.waits_per_task and not job.awaits_rerun and _counterparts_have_finished(job):
         text = f"a dependency can never be satisfied: the same tasks of job {_corresponding(job)} did not succeed"
         return (PendingReason("dependency", text + rerun_hint(_corresponding(job)), WarningCode.NEVER_MET),)
-    if job.waits_per_task:
+    if job.waits_per_task and job.spec.queueing.corresponding is None and job.never_released:
+        return (PendingReason("dependency", "the remaining tasks are waiting for their own dependencies"),)
+    if job.spec.queueing.corresponding is not None:
         text = f"each task is waiting for the task with the same index of job {_corresponding(job)}"
         return (PendingReason("dependency", text),)
     return (PendingReason("pause", "backing off before the next attempt"),)

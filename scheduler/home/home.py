@@ -435,14 +435,10 @@ class Home(Component):
         for job in filter(None, map(self._jobs.get, list(self._changed))):
             if job.pending_reasons and (overdue := deadlines.overdue_positions(job)) is not None:
                 self._cancel(fx, job, MISSED_DEADLINE, overdue)
-        for job_id, reason in self.eligibility.pop_cancellations():
-            job = self._jobs[job_id]
-            if not job.waits_per_task or job.pending_reasons:
-                if not job.finished:
-                    job.record = msgspec.structs.replace(job.record, unmet=True)
-                self._cancel(fx, job, reason)
-            else:
-                self._cancel(fx, job, reason, job.never_released)
+        for job, reason, positions in self.eligibility.pop_cancellations():
+            if not (positions or job.finished):
+                job.record = msgspec.structs.replace(job.record, unmet=True)
+            self._cancel(fx, job, reason, positions)
 
     def on_update_job(self, fx: Effects, event: UpdateJob) -> int:
         """Start an update of a job's limits and return its revision. If this raises, the spec is unchanged."""

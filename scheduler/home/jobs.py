@@ -114,7 +114,7 @@ class Job:
     begun_s: float | None = None
     """The time since which all tasks have started."""
     waits_per_task: bool = False
-    """Whether each task waits for the corresponding task of another job."""
+    """Whether tasks wait individually, for the corresponding task of another job or for their own dependencies."""
     awaits_rerun: bool = False
     """Whether that other job has an unfinished rerun, which can release more tasks."""
     resumed: dict[int, None] = field(default_factory=dict)
@@ -148,7 +148,7 @@ class Job:
     _cancelled_untried: int = 0
 
     def __post_init__(self) -> None:
-        self.waits_per_task = self.spec.queueing.corresponding is not None
+        self.waits_per_task = bool(self.spec.queueing.per_task)
         if self.record.failed_dependencies:
             self.failed_dependencies = dict.fromkeys(self.record.failed_dependencies)
         self.indices = self.spec.indices()
@@ -171,7 +171,7 @@ class Job:
         settled = tuple(positions[dependency] for dependency in stored if dependency in positions)
         self.record = msgspec.structs.replace(record, settled=settled)
         has_other_tasks = spec.indices() != self.indices or spec.has_layouts != former.has_layouts
-        if has_other_tasks or spec.queueing.corresponding != former.queueing.corresponding:
+        if has_other_tasks or spec.queueing.per_task != former.queueing.per_task:
             self.record = msgspec.structs.replace(self.record, released=())
             self.released_ranges = ()
             self.__post_init__()
@@ -266,6 +266,8 @@ class Job:
     def spec_for_node(self, index: int, spec: JobSpec) -> JobSpec:
         """Return the job's current or updated spec as it applies to a live task."""
         spec = with_own_row(spec, index)
+        if spec.files.subsets:
+            spec = msgspec.structs.replace(spec, files=spec.files.of_task(index))
         if self.gangs is None:
             return task_spec(spec, index)
         return member_spec(spec, self.task(index).layout[0], self.layout(index))
@@ -577,13 +579,13 @@ class Job:
         return [index for index in self.live if self.is_among(index, chosen)]
 
     def release_tasks(self, indices: Ranges) -> None:
-        """Unblock the tasks with these indices, because their `aftercorr` counterparts have succeeded."""
+        """Unblock the tasks with these indices, because their own dependencies are satisfied."""
         self.released_ranges = union_ranges(self.released_ranges, indices)
         self._untried.unlock(positions_in(self.indices, indices), self.record.holds)
 
     @property
     def never_released(self) -> Ranges:
-        """The positions of the tasks that still wait for their `aftercorr` counterparts to succeed."""
+        """The positions of the tasks that still wait for their own dependencies."""
         return self._untried.locked
 
     def next_index(self) -> int:

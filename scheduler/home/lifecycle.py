@@ -13,7 +13,14 @@ import msgspec
 from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.errors import IllegalTransition
 from scheduler.model.job import State
-from scheduler.model.task import ATTEMPT_HISTORY_MAX, PreviousAttempt, Result, TaskRecord
+from scheduler.model.task import (
+    ATTEMPT_HISTORY_MAX,
+    CONTINUED_ATTEMPTS_MAX,
+    AttemptOutput,
+    PreviousAttempt,
+    Result,
+    TaskRecord,
+)
 
 
 class Phase(enum.StrEnum):
@@ -98,12 +105,14 @@ def advance(
     result: Result | None = None,
     follows_first_rank: bool = False,
     may_have_run: bool = False,
+    is_continued: bool = False,
 ) -> TaskRecord:
     """Return a task's record after a step. Raises IllegalTransition if the step is not allowed.
 
     `node`, `boot_epoch` and `terms` apply to REQUEST, and `result` applies to the steps that finish an attempt.
     `follows_first_rank` is true for the members of a gang other than rank 0. `may_have_run` is true for a lost
-    attempt that was requested before the home restarted, because the ledger does not record starts.
+    attempt that was requested before the home restarted, because the ledger does not record starts. With
+    `is_continued`, the record retains the location of each attempt's output.
     """
     phase = TRANSITIONS[phase_of(record)].get(step)
     if phase is None:
@@ -125,6 +134,7 @@ def advance(
         leaving="" if finished else record.leaving,
         again=record.again and not finished,
         previous=_extend_history(record, reason, result) if is_recorded else record.previous,
+        continued=_extend_continued(record) if is_recorded and is_continued else record.continued,
         preempted_unix_s=0.0 if phase is Phase.WAITING else record.preempted_unix_s,
         tries_before_loss=None,
     )
@@ -167,6 +177,16 @@ def _extend_history(record: TaskRecord, reason: str, result: Result | None) -> t
         terms=record.terms or msgspec.UNSET,
     )
     return (*record.previous, attempt)[-ATTEMPT_HISTORY_MAX:]
+
+
+def _extend_continued(record: TaskRecord) -> tuple[AttemptOutput, ...]:
+    """Return the record's `continued` with the attempt that the next entry of its history displaces."""
+    if len(record.previous) < ATTEMPT_HISTORY_MAX:
+        return record.continued
+    dropped = record.previous[0]
+    result = dropped.result or Result()
+    output = AttemptOutput(dropped.attempt, dropped.node, result.written, result.ended_unix_s)
+    return (*record.continued, output)[-CONTINUED_ATTEMPTS_MAX:]
 
 
 def with_late_result(record: TaskRecord, attempt: int, node: str, result: Result) -> TaskRecord:

@@ -238,6 +238,7 @@ class TaskActions(Component):
             reason=reason,
             result=result,
             follows_first_rank=follows_first_rank,
+            is_continued=bool(job.spec.life.retry_exit_code),
             may_have_run=index in job.resumed and result is None and (is_lost or step is Transition.RETRY),
         )
         if step is Transition.LOSE and new.result is None:  # No later result replaces this estimate.

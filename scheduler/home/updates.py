@@ -394,7 +394,7 @@ def _layout(spec: JobSpec) -> tuple[object, ...]:
     gang = spec.gang
     if gang is not None and gang.per_task is not None:
         gang = msgspec.structs.replace(gang, per_task=GangAmount(), per_gpu=GangAmount())
-    return gang, spec.script and spec.script.tasks, spec.queueing.corresponding
+    return gang, spec.script and spec.script.tasks, spec.queueing.per_task
 
 
 def _is_queue_only_change(former: JobSpec, spec: JobSpec) -> bool:

@@ -20,9 +20,9 @@ from scheduler.home.origins import with_origin
 from scheduler.home.reruns import cancelled_dependents, covering_runs, has_failures
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.job import JobKind, JobSpec, State
-from scheduler.model.ranges import Ranges, index_ranges, ranges_contain
+from scheduler.model.ranges import Ranges, index_ranges, positions_in, ranges_contain
 from scheduler.model.spec.queueing import After, Dependency
-from scheduler.model.spec.transfers import Input
+from scheduler.model.spec.transfers import Input, Subset
 
 
 class Step(NamedTuple):
@@ -61,7 +61,8 @@ def plan_rerun(
         steps = _plan_steps(jobs, job, failed_only, new_workflow, continues)
     if (failed_only or tasks) and not job.spec.workflow:
         for dependent in cancelled_dependents(jobs, job):
-            spec = _repetition(jobs, dependent, dependent.spec, stale=set(), failed_only=True)
+            spec = _without_covered_tasks(jobs, dependent.spec, dependent)  # Some tasks may not have needed `job`.
+            spec = _repetition(jobs, dependent, spec, stale=set(), failed_only=True)
             spec = with_origin(jobs, dependent, spec, continues=same_ids)
             steps.append(Step(spec, rerun_of=_rerun_of(dependent)))
     return steps
@@ -137,6 +138,8 @@ def _repetition(jobs: JobTable, step: Job, spec: JobSpec, *, stale: set[int], fa
         for job_input in spec.files.inputs
         if job_input.job not in stale or (failed_only and jobs[job_input.job].spec.array is not None)
     )
+    if spec.files.resume_reruns:  # Other inputs would make the checkpoints outdated.
+        spec = _with_checkpoints(jobs, step, spec, failed_only=failed_only and not stale)
     queueing = replace(spec.queueing, after=after, hold=False)
     return replace(spec, attached=False, queueing=queueing, files=replace(spec.files, inputs=inputs))
 
@@ -166,7 +169,24 @@ def _with_indices(spec: JobSpec, indices: list[int]) -> JobSpec:
     listed = tuple(index_ranges(indices))
     first, _ = listed[0]
     _, last = listed[-1]
-    return replace(spec, array=replace(spec.array, first=first, last=last, step=1, listed=listed))
+    array = replace(spec.array, first=first, last=last, step=1, listed=listed)
+    # The files of the other tasks may have been evicted.
+    subsets = tuple(each for each in spec.files.subsets if positions_in(indices, ((each.first, each.last),)))
+    return replace(spec, array=array, files=replace(spec.files, subsets=subsets))
+
+
+def _with_checkpoints(jobs: JobTable, step: Job, spec: JobSpec, *, failed_only: bool) -> JobSpec:
+    """Return a rerun's spec in which each failed task receives the artifacts of its latest run that stored any."""
+    digests = {each.first: each.uploads for each in spec.files.subsets if each.is_checkpoint and failed_only}
+    for run in (step, *jobs.reruns_of(step)) if failed_only else ():
+        for index in spec.indices():
+            task = run.task(index)
+            for result in (*(attempt.result for attempt in task.previous), task.result):
+                if result is not None and result.artifacts:
+                    digests[index] = (result.artifacts,)
+    subsets = [each for each in spec.files.subsets if not each.is_checkpoint]
+    subsets += (Subset(first=index, last=index, uploads=digests[index], is_checkpoint=True) for index in digests)
+    return replace(spec, files=replace(spec.files, subsets=tuple(subsets)))
 
 
 def _nothing_failed(job: Job, current: Mapping[str, Job]) -> str:

@@ -336,7 +336,7 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
     @property
     def differs_by_element(self) -> bool:
         """Whether nodes need a separate spec for each element of an array."""
-        return self.has_layouts or self.rows is not None
+        return self.has_layouts or self.rows is not None or bool(self.files.subsets)
 
     def indices(self) -> Sequence[int]:
         """Return the indices of the tasks that exist from the start. With `has_layouts`, they all have rank 0."""

@@ -205,6 +205,11 @@ FILES = (
     Option("resume", "files.resume", FLAG, "Start each retry with the previous attempt's artifacts.", since=5),
     Option("", "files.inputs", API_ONLY, "Finished jobs whose artifacts are copied into the work directory.",
            "See [input](#input).", needs=("files", "transfers"), since=4),
+    Option("", "files.subsets", API_ONLY, "Additional uploads and inputs for some tasks of an array.",
+           "See [subset](#subset).", needs=("files", "transfers"), since=10),
+    Option("", "files.resume_reruns", API_ONLY,
+           "Start each task of an array's `rerun --failed` with the artifacts of its latest run.",
+           "A task starts without them if the cluster no longer has them.", since=10),
     Option("volume", "files.volumes", many("NAME[/DIR]:TARGET[:ro]", "volume"),
            "Mount a volume at TARGET. Examples: data:/var/lib/data, homes/shimoo/home:/home/shimoo, tools:/opt:ro.",
            "If no operator has defined the name, it refers to a personal volume, which is created on first use (see "
@@ -301,8 +306,8 @@ LIFE = (
     Option("restart-backoff-max", "life.backoff_max_s", TIME, "Maximum delay before a restart.",
            default="the cluster's setting", live=True, fast=TEMPLATE),
     Option("", "life.retry_exit_code", API_ONLY, "The only exit code for which `retries` applies.",
-           "Signals, time limits and running out of memory still cause a retry. The task's log then starts at its "
-           "first stored attempt. Gangs ignore this code.",
+           "Signals, time limits and running out of memory still cause a retry. The task's log then has the "
+           "output of all its attempts. Gangs ignore this code.",
            default="any code", since=10, fast=TEMPLATE),
     Option("stop-signal", "life.stop_signal", Value("signal", "NAME"), "Signal that is sent to stop a task.",
            f"It is sent when the task is cancelled, is moved, becomes unhealthy or reaches its time limit. {SIGNALS}",

@@ -38,6 +38,7 @@ _NOUNS = {
     "files.secrets": "secrets",
     "files.configs": "config files",
     "files.inputs": "inputs",
+    "files.subsets": "files of single tasks",
     "rows.values": "rows",
     "queueing.after": "dependencies",
     "array.listed": "array indices",

@@ -227,6 +227,19 @@ class PreviousAttempt(msgspec.Struct, frozen=True, gc=False):
     terms: AttemptTerms | msgspec.UnsetType = msgspec.UNSET
 
 
+CONTINUED_ATTEMPTS_MAX = 2_000
+"""Twice the number of retries that a job can have, which leaves space for preemptions and failed nodes."""
+
+
+class AttemptOutput(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The location of an attempt's output. `written` is as in `Result`."""
+
+    attempt: int
+    node: str
+    written: tuple[int, int] | None
+    ended_unix_s: float
+
+
 def count_restarts(previous_attempts: Sequence[int]) -> int:
     """Return how often a task was restarted, given the numbers of the confirmed attempts in `TaskRecord.previous`.
 
@@ -293,6 +306,8 @@ class TaskRecord(msgspec.Struct, frozen=True, gc=False):
     """The latest attempt's partition. It is None without one, and for attempts from release 0.7 or older."""
     memory_bytes: int = 0
     """The least memory for the task's next attempts, if `retry_memory_bytes` has raised it. Otherwise 0."""
+    continued: tuple[AttemptOutput, ...] = ()
+    """With `retry_exit_code`, the attempts before `previous`, whose output also belongs to the task's log."""
 
     def terms_of(self, attempt: int) -> AttemptTerms | None:
         for previous in self.previous:

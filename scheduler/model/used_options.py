@@ -67,6 +67,8 @@ def require_version(spec: JobSpec, version: ActiveVersion) -> None:
         return
     for row in used_options(spec):
         version.require(row.since, _as_typed(row))
+    if any(dependency.for_tasks for dependency in spec.queueing.after):
+        version.require(10, "`queueing.after.for_tasks`")
 
 
 def _as_typed(row: Option) -> str:

@@ -145,6 +145,13 @@ def _check_batch_options(spec: JobSpec) -> None:
     _require(0 <= spec.retries <= RETRIES_MAX, "retries", spec.retries, f"Use a number from 0 to {RETRIES_MAX}.")
     expected = "Only batch jobs can have retries. A service follows its restart policy."
     _require(not spec.retries or is_batch, "retries", spec.retries, expected)
+    is_plain_array = is_batch and spec.array is not None and spec.gang is None
+    for field, value in (
+        ("files.subsets", spec.files.subsets),
+        ("files.resume_reruns", spec.files.resume_reruns),
+        ("queueing.after.for_tasks", any(dependency.for_tasks for dependency in spec.queueing.after)),
+    ):
+        _require(is_plain_array or not value, field, "for this job", "Only an array without gangs can use it.")
     if not spec.files.has_work_directory:
         return
     expected = "Only batch jobs can have uploads and artifacts. Use an image, a config file or a volume."

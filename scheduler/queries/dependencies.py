@@ -93,7 +93,8 @@ def identifiers(workload: Workload, kind: DataKind) -> list[str]:
     if kind is DataKind.UPLOAD:
         names = spec.files.archives
     else:
-        names = tuple(str(job_input.job) for job_input in spec.files.inputs)
+        own = (job_input for subset in spec.files.subsets for job_input in subset.inputs)
+        names = tuple(str(job_input.job) for job_input in (*spec.files.inputs, *own))
     return [f"{workload.owner}/{name}" for name in names]
 
 

@@ -26,7 +26,16 @@ from scheduler.model.reasons import DEADLINE_CODE, MISSED_DEADLINE, Limit
 from scheduler.model.report import Report
 from scheduler.model.schedule import parse_run_key
 from scheduler.model.shape import Layout
-from scheduler.model.task import NO_ENDPOINT, Endpoint, Failure, PreviousAttempt, Resize, Result, TaskRecord
+from scheduler.model.task import (
+    NO_ENDPOINT,
+    AttemptOutput,
+    Endpoint,
+    Failure,
+    PreviousAttempt,
+    Resize,
+    Result,
+    TaskRecord,
+)
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Membership
 from scheduler.queries.job_list import TASKS_LISTED_MAX, ShownTasks
@@ -62,6 +71,7 @@ class TaskView(msgspec.Struct, frozen=True):
     """For a gang in an array, the earlier attempts in which no node observed the exit of another member."""
     own_terms: dict[int, FormerTerms] = {}
     """By attempt, the terms that differ from what the job and `former_terms` imply."""
+    continued: tuple[AttemptOutput, ...] = ()
 
     @property
     def freeze_totals(self) -> FreezeTotals:
@@ -525,6 +535,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         condition=condition,
         started_unix_s=since_unix_s,
         previous=record.previous,
+        continued=record.continued,
         attempts_with_lost_member=_attempts_with_lost_member(job, index, record) if record.previous else (),
         time_limit_s=msgspec.UNSET if limit_s == job.spec.time_limit_s else limit_s,
         preempted_unix_s=record.preempted_unix_s,

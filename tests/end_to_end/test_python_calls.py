@@ -28,7 +28,7 @@ def test_map_over_distinct_inputs_isolates_them_and_can_be_attached(pool, tmp_pa
     def inspect(data: bytes) -> tuple[int, int]:
         return len(data) + len((tmp_path / "input").read_bytes()), len(os.listdir(".fofoca/objects"))
 
-    monkeypatch.setattr(map_plan, "JOB_BYTES_MAX", 0)
+    monkeypatch.setattr(map_plan, "ARCHIVE_BYTES_MAX", 0)
     failed = pool.submit(divmod, 1, 0)
     values = list(pool.map(abs, [pool.submit(int, -1), failed, -3], return_exceptions=True, timeout=TIMEOUT_S))
     assert (values[0], type(values[1]), values[2]) == (1, library.DependencyFailed, 3)
@@ -124,18 +124,48 @@ def test_retry_has_a_fresh_directory_and_repeats_no_finished_call(client, tmp_pa
     assert sum(path.name == "file" for path in results.job.download("files")) == (3 if artifacts else 0)
 
 
-def test_id_of_a_map_with_several_jobs_stands_for_all_of_them(pool: library.Executor, tmp_path: Path) -> None:
+def test_map_over_futures_is_one_job_whose_tasks_wait_separately(pool: library.Executor, tmp_path: Path) -> None:
     os.mkfifo("gate")
     slow = pool.submit(lambda: len((tmp_path / "gate").read_text()))
-    results = pool.map(lambda n: n + len((tmp_path / "input").read_text()), [slow, 1], return_exceptions=True)
-    whole = pool.client.job(results.job.id)
-    assert (results.job.jobs[-1].wait(TIMEOUT_S).state, whole.state) == ("failed", "pending")
-    Path("input").touch()
+    doomed = pool.submit(lambda n: n + len((tmp_path / "input").read_text()), slow)
+    job = pool.client.job(pool.map(abs, [slow, -1, doomed], return_exceptions=True).job.id)
+    eventually("the second task has run", lambda: job.tasks()[1].state == "succeeded")
+    assert [task.state for task in job.tasks()] == ["pending", "succeeded", "pending"]
     Path("gate").write_text("")
-    assert whole.wait(TIMEOUT_S).state == "failed"
-    repeated = pool.attach_map(whole.id).job.rerun(failed=True)
-    assert pool.client.job(repeated.id).wait(TIMEOUT_S).state == "succeeded"
-    assert list(pool.attach_map(repeated.id)) == [0, 1]
+    assert job.wait(TIMEOUT_S).state != "succeeded"
+    assert list(map(type, pool.attach_map(job, return_exceptions=True))) == [int, int, library.DependencyFailed]
+    Path("input").touch()
+    doomed.job.rerun(failed=True)
+    with pytest.warns(library.ClusterWarning, match="already rerun"):
+        repeated = job.rerun(failed=True)
+    assert (list(pool.attach_map(repeated)), len(repeated.tasks())) == ([0, 1, 0], 1)
+
+
+@pytest.mark.parametrize("stops_early", [False, True])
+def test_rerun_repeats_no_finished_call(pool: library.Executor, tmp_path: Path, stops_early: bool) -> None:
+    def call(number: int) -> int:
+        with open(tmp_path / "runs", "a") as file:
+            file.write(str(number))
+        if number == 2 and stops_early and not (tmp_path / "input").exists():
+            signal.pause()
+        return len((tmp_path / "input").read_text()) if number == 1 else number
+
+    results = pool.map(call, range(3), chunksize=3, timeout=TIMEOUT_S)
+    with pytest.raises(FileNotFoundError):
+        list(results)
+    results.job.wait(TIMEOUT_S)
+    Path("input").touch()
+    assert list(pool.attach_map(results.job.rerun(failed=True))) == [0, 0, 2]
+    assert Path("runs").read_text() == ("01212" if stops_early else "0121")
+    with pytest.warns(library.ClusterWarning, match="incomplete"):
+        assert [path.name for path in results.job.download("files")] == ["result"]
+
+
+def test_log_has_all_attempts_of_a_task_that_continues(client: library.Client) -> None:
+    life = {"retry_exit_code": 75, "backoff_s": 0.01, "backoff_max_s": 0.01}
+    job = client.submit('echo "$FOFOCA_ATTEMPT"; exit 75', cpu=0.1, retries=8, fields={"life": life})
+    job.wait(TIMEOUT_S)
+    assert job.logs().split() == list("123456789")
 
 
 def test_functions_get_their_own_options_and_a_rerun_gets_more_memory(pool: library.Executor, tmp_path: Path) -> None:
@@ -201,10 +231,9 @@ def test_map_does_not_hold_the_large_items_of_a_generator(pool: library.Executor
     assert list(values) == [(1 << 20) + number for number in range(5)]
 
 
-def test_cancelled_map_of_several_jobs_cancels_each_call(pool: library.Executor, monkeypatch) -> None:
-    monkeypatch.setattr(map_plan, "JOB_BYTES_MAX", 0)
+def test_cancelled_map_with_large_arguments_cancels_each_call(pool: library.Executor, monkeypatch) -> None:
+    monkeypatch.setattr(map_plan, "ARCHIVE_BYTES_MAX", 0)
     inputs = [os.urandom(1 << 20) for _ in range(4)]
     values = pool.map(lambda _: signal.pause(), inputs, chunksize=1, return_exceptions=True, timeout=TIMEOUT_S)
-    assert len(values.job.jobs) > pool.parallelism
     pool.client.job(values.job.id).cancel()
     assert list(map(type, values)) == [CancelledError] * 4

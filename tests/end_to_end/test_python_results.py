@@ -144,7 +144,7 @@ def test_value_of_a_lost_worker_is_computed_again_from_dropped_inputs(client, mo
         assert doubled.exception() is None
         doubled.job.cancel()
         doubled.job.wait()
-        with pytest.warns(library.ClusterWarning, match="finished call of (bytes|lambda) runs again"):
+        with pytest.warns(library.ClusterWarning, match="finished call \\d+ of (bytes|lambda) runs again"):
             assert pool.submit(len, doubled).result() == 2 * SIZE
         assert doubled.result() == bytes(2 * SIZE)
 

@@ -23,13 +23,13 @@ from fofoca.archives import extract
 from fofoca.functions import map_plan, payload, pickling
 from fofoca.functions.future import Future
 from fofoca.functions.machine.graph import Graph
-from fofoca.functions.machine.model import Call, Outcome, Worker
+from fofoca.functions.machine.model import Call, Outcome, Work, Worker
 from fofoca.functions.machine.warm_queue import WarmQueue
 from fofoca.functions.map_results import Batch, Pieces, Progress, Results
 from fofoca.functions.objects import Objects
 from fofoca.functions.task_events import log_levels, show_live
 from fofoca.functions.versions import VersionCheck
-from fofoca.functions.watcher import Watcher
+from fofoca.functions.watcher import Watcher, _describe_repetitions
 from fofoca.functions.worker import layout, loading
 
 
@@ -180,24 +180,54 @@ def test_files_that_the_user_does_not_receive_cause_a_warning(tmp_path: Path) ->
 
 
 def plan(calls: list[tuple[Any, ...]]) -> tuple[int, list[int], int]:
-    """Return the batch size, the number of batches in each job, and the number of uploads."""
+    """Return the batch size, the number of batches in each archive, and the number of uploaded arguments."""
     uploads: list[str] = []
     objects = Objects(lambda archive: uploads.append(archive.digest) or archive.digest, is_direct=False)
     function = map_plan.Section(b"", [], [])
-    size, sections = map_plan.pickle_batches(calls, 8, 1 << 20, function, pickling.References(objects.add), True)
-    return size, list(map(len, map_plan.job_ranges(sections))), len(uploads)
+    size, sections = map_plan.pickle_batches(calls, 8, 1 << 20, function, pickling.References(objects.add), 1 << 30)
+    works = [Work(sections=[b"", section.data]) for section in sections]
+    return size, list(map(len, map_plan.archive_ranges(works))), len(uploads)
 
 
-def test_map_is_one_job_unless_its_inputs_are_awaited_or_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_calls_share_a_batch_unless_their_inputs_are_awaited_or_too_large(monkeypatch: pytest.MonkeyPatch) -> None:
     shared = os.urandom(4 << 20)
     future = Future[int]()
     future._call.value.call = future._call
     assert plan([(shared, future, number) for number in range(16)]) == (8, [2], 1)
     assert plan([(os.urandom(1 << 20),) for _ in range(4)]) == (1, [4], 4)
-    assert plan([(os.urandom(200_000),) for _ in range(80)]) == (5, [16], 0)
-    monkeypatch.setattr(map_plan, "JOB_BYTES_MAX", 3 << 19)
-    assert plan([(os.urandom(1 << 20),) for _ in range(4)]) == (1, [2, 2], 4)
-    assert plan([(future,), (0,), (0,), (future,)]) == (1, [1, 2, 1], 0)
+    assert plan([(future,), (0,), (0,), (future,)]) == (1, [4], 0)
+    monkeypatch.setattr(map_plan, "ARCHIVE_BYTES_MAX", 6_500_000)
+    assert plan([(os.urandom(200_000),) for _ in range(80)]) == (5, [6, 6, 4], 0)
+
+
+@pytest.mark.parametrize("wrap", [lambda row: row, lambda row: (0, row)], ids=["plain", "nested"])
+def test_iterator_may_reuse_one_object_for_its_items(tmp_path: Path, wrap: Any) -> None:
+    def rows() -> Any:
+        row = [0]
+        for row[0] in range(8):
+            yield wrap(row)
+
+    items = list(map_plan.stable_items(rows(), pickling.References(None)))
+    data = pickling.dumps(items, references=pickling.References(None))
+    assert list(map(repr, loading.loads(data, []))) == list(map(repr, rows()))
+
+
+def test_only_the_first_items_of_an_ordinary_iterator_are_copied() -> None:
+    rows = [[number] for number in range(8)]
+    items = list(map_plan.stable_items(iter(rows), pickling.References(None)))
+    assert [item is row for item, row in zip(items, rows, strict=True)] == [False] * 3 + [True] * 5
+
+
+def test_rerun_repeats_only_the_failed_calls_of_a_batch(tmp_path: Path) -> None:
+    def call(number: int) -> float:
+        with open(tmp_path / "runs", "a") as file:
+            file.write(str(number))
+        return 1 / number if os.environ["FOFOCA_JOB_ID"] == "1" else -1
+
+    calls = [(1,), (0,), (2,)]
+    assert summary(values_of(tmp_path / "task", call, calls, FOFOCA_JOB_ID="1")[1]) is ZeroDivisionError
+    assert values_of(tmp_path / "task", call, calls, FOFOCA_JOB_ID="2") == [1, -1, 0.5]
+    assert (tmp_path / "runs").read_text() == "1020"
 
 
 @pytest.mark.parametrize("extra", [None, lambda: None, os], ids=["plain", "lambda", "module"])
@@ -222,11 +252,20 @@ def test_results_survive_an_earlier_out_of_memory_kill(tmp_path: Path, error: st
     raw = {"result": {"oom_killed": True, "error": error}}
     task = SimpleNamespace(state="failed", exit_code=0, reason="out of memory", artifacts="sha256:0", raw=raw)
     with pytest.raises(StopIteration) as stop:
-        next(watcher._outcome(SimpleNamespace(id=1, raw={"asked": {"memory_bytes": 0}}), task))
+        next(watcher._outcome(SimpleNamespace(id=1, name="abs", raw={"asked": {"memory_bytes": 0}}), task))
     batch = Batch(Call(end=2))
     Progress(batch.call).deliver(stop.value.value)
     values = list(map(summary, Results(None, [batch], None, return_exceptions=True)))
     assert values == ([fofoca.JobFailed] * 2 if error else [1, 2])
+
+
+def test_warning_names_the_calls_of_a_lost_attempt() -> None:
+    command = payload.command("", True, payload.MapShape("a", 25, 10))
+    job = SimpleNamespace(id=7, name="fit", raw={"asked": {"command": command}})
+    attempts = [{"node": "n1", "result": None}, {"node": "n2", "result": {"exit_code": 75}}]
+    assert _describe_repetitions(job, SimpleNamespace(index=2, raw={"previous": attempts})) == [
+        "The calls of fit in job 7 for the items 20 to 24 may have run twice, because the node n1 was lost."
+    ]
 
 
 def test_repeated_future_is_loaded_once_for_each_call() -> None:

@@ -493,7 +493,7 @@ def check_seed(seed):
     world.run()
     assert not any(queue.workers or queue.backlog for queue in world.warm)
     assert not world.cold.backlog_bytes
-    repetitions = Counter(text.split()[4] for text in world.warnings if text.startswith("The finished call of"))
+    repetitions = Counter(text for text in world.warnings if text.startswith("The finished call"))
     if not world.faults & {"host", "storage"}:
         assert not repetitions
         assert {function.completions for function in world.functions} <= {0, 1}

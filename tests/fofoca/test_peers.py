@@ -6,11 +6,11 @@ import ssl
 import threading
 
 import pytest
-from cryptography import x509
 
-from fofoca.functions import certificate
 from fofoca.functions.worker import layout, peers
+from node.api.tasks.peer_certificates import new_certificate
 
+IDENTITY = new_certificate()
 CONTENT = b"plain text " * 100_000
 
 
@@ -22,19 +22,19 @@ def peer(tmp_path, monkeypatch):
     (tmp_path / "False" / layout.OBJECTS).mkdir(parents=True)
     (tmp_path / "False" / layout.OBJECTS / "name").write_bytes(CONTENT)
     with peers.listen("127.0.0.1") as listener:
-        threading.Thread(target=peers.serve, args=(listener, certificate.identity()), daemon=True).start()
+        threading.Thread(target=peers.serve, args=(listener, IDENTITY), daemon=True).start()
         yield listener.getsockname()
         listener.shutdown(socket.SHUT_RDWR)
 
 
 def test_worker_of_the_same_client_receives_an_existing_archive(peer):
-    assert not peers.fetch("missing", peer, certificate.identity())
-    assert peers.fetch("name", peer, certificate.identity())
+    assert not peers.fetch("missing", peer, IDENTITY)
+    assert peers.fetch("name", peer, IDENTITY)
     assert peers.path_of(f"{layout.OBJECTS}/name").read_bytes() == CONTENT
 
 
 def test_worker_rejects_the_worker_of_another_client(peer):
-    assert not peers.fetch("name", peer, certificate._create.__wrapped__())
+    assert not peers.fetch("name", peer, new_certificate())
     assert not os.listdir(peers.path_of(layout.OBJECTS))
 
 
@@ -45,8 +45,3 @@ def test_worker_sends_nothing_to_a_peer_without_a_certificate(peer):
     with context.wrap_socket(socket.create_connection(peer)) as stream, pytest.raises(OSError):  # noqa: PT012
         stream.sendall(b"name")
         stream.recv(1, 0) or stream.sendall(CONTENT * 10)
-
-
-def test_certificate_has_a_valid_signature():
-    parsed = x509.load_pem_x509_certificate(certificate.identity().encode())
-    assert parsed.verify_directly_issued_by(parsed) is None

@@ -73,6 +73,7 @@ OPTION_EXAMPLES: list[Body] = [
     ),
     {"retry_memory_bytes": 1 << 30},
     {"retries": 2, "life": {"retry_exit_code": 75}},
+    {"array": "0-3", "files": {"subsets": [{"first": 1, "last": 2}], "resume_reruns": True}},
     {"rows": {"columns": ["rate"], "values": [["3"], ["5"]]}},
     {"array": "0-3", "network": "none", "reuse": True},
     {"cpu_milli": 1000, "limits": {"exclusive_cores": 1}},

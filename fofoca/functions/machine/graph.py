@@ -254,7 +254,8 @@ class Graph:
 
     def _repeat(self, recipe: Recipe, value: Value, reason: str) -> None:
         name = recipe.work.describe(recipe.position)
-        self.actions.append(Warn(recipe.work, f"The finished call of {name} runs again, because {reason}."))
+        again = "again" if not value.repetitions else f"for repetition {value.repetitions + 1}"
+        self.actions.append(Warn(recipe.work, f"The finished {name} runs {again}, because {reason}."))
         value.content = Content()
         value.has_own_job = False
         value.repetitions += 1

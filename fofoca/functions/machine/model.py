@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol
 from weakref import ref
 
-Need = int | bytes | tuple[int | str, str]
+Need = int | bytes | str | tuple[int | str, str]
 """The location of an input, as a task receives it. `worker/loading.py` describes the forms."""
 
 
@@ -128,9 +128,13 @@ class Work(NamedTuple):
     keep_going: bool = False
     """Whether a batch continues after an exception."""
     check_versions: Any = None
+    number: int = 1
+    """The position among this process's calls of `submit`, or among its maps, with a function of this name."""
 
     def describe(self, position: int) -> str:
-        return self.name if self.first_item is None else f"{self.name} for item {self.first_item + position} of its map"
+        if self.first_item is None:
+            return f"call {self.number} of {self.name}"
+        return f"call for item {self.first_item + position} in map {self.number} of {self.name}"
 
 
 @dataclass(eq=False)

@@ -297,7 +297,7 @@ class WarmQueue:
                 self._accept(call, Outcome([], reason), worker)
             elif call.losses == 1:
                 worker.has_state = True
-                event += f" The call of {call.work.describe(call.next)} had started, and runs again."
+                event += f" The {call.work.describe(call.next)} had started, and runs again."
         self._note_loss(worker, event)
         self.left(worker)
 

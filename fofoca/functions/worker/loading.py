@@ -17,10 +17,11 @@ if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
     from typing import IO, Any
 
-    Need = int | bytes | tuple[int | str, str]
+    Need = int | bytes | str | tuple[int | str, str]
     """A future's job ID, its pickled values, or their file after the job ID or the archive that has it.
 
     The archive is "" if it was an upload, so that its files have been extracted.
+    A text is the reason why no value exists.
     """
 
 
@@ -204,6 +205,8 @@ def loads(data: bytes, needs: Sequence[Need]) -> Any:
 
 
 def _load_need(need: Need) -> object:
+    if isinstance(need, str):
+        raise LookupError(need)  # noqa: TRY004
     if isinstance(need, tuple):
         origin, name = need
         if origin == "":

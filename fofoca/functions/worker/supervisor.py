@@ -5,7 +5,8 @@ supervisor loads nothing, so the kernel chooses the child if the task runs out o
 
 Each attempt of the task tries a call at most once, and starts calls only while they have their full time. If calls
 remain, the task fails, and the scheduler retries it in a fresh directory on any node. The new attempt receives the
-journal as a checkpoint, and skips the calls that are finished.
+journal as a checkpoint, and skips the calls that are finished. So does a rerun, in which failed calls get all their
+tries again.
 """
 
 from __future__ import annotations
@@ -57,6 +58,8 @@ class Supervisor:
         self._read_bytes = self._attempt_offset = self._attempt = 0
         self._signals = {signal.SIGCHLD, signal.SIGTERM}  # The client imports this module, also on Windows.
         self._has_killed = False
+        self._job_id: bytes | None = None
+        """The job that has written the latest entries."""
         self._files: set[str] = set()
         """The files of the uploads and of the finished calls."""
 
@@ -89,10 +92,12 @@ class Supervisor:
         """Start a child for each range of calls that must run. Yield the range in the child, which must then exit."""
         self._journal = open(path_of(JOURNAL), "a+b")  # noqa: SIM115 (the children inherit it)
         self._read_journal()
-        if self._read_bytes and self.retries:
-            work_directory.remove_returned_paths(kept=self._files)
+        job_id = os.environ.get("FOFOCA_JOB_ID", "").encode()
+        if self._job_id != job_id:
+            self.append(0, 0, job_id, True)  # This entry has no calls, and lists the uploads.
+            self._read_journal()
         elif self.retries:
-            self.append(0, 0, b"", True)  # Lists the uploads.
+            work_directory.remove_returned_paths(kept=self._files)
         self._attempt_offset = self._read_bytes
         position = 0
         signal.pthread_sigmask(signal.SIG_BLOCK, self._signals)
@@ -124,10 +129,14 @@ class Supervisor:
         self._journal.seek(self._read_bytes)
         while True:
             try:
-                position, end, has_succeeded, paths, _ = pickle.load(self._journal)  # noqa: S301
+                position, end, has_succeeded, paths, record = pickle.load(self._journal)  # noqa: S301
             except (EOFError, pickle.UnpicklingError):  # A killed child may have left a partial entry.
                 self._journal.truncate(self._read_bytes)
                 return
+            if not end:
+                self._job_id = record
+                self._latest = [entry if entry and entry[2] else None for entry in self._latest]
+                self._failures.clear()
             self._latest[position:end] = [(self._read_bytes, end, has_succeeded)] * (end - position)
             for failed in () if has_succeeded else range(position, end):
                 self._failures[failed] = self._failures.get(failed, 0) + 1

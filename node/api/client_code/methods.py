@@ -29,6 +29,7 @@ NAMES = {
     "POST /v1/files/missing": "find_missing_files",
     "POST /v1/job-actions": "change_jobs",
     "POST /v1/jobs": "submit_job",
+    "POST /v1/peer-certificates": "create_peer_certificate",
     "POST /v1/power/reboot": "reboot_hosts",
     "POST /v1/power/sleep": "sleep_hosts",
     "POST /v1/power/wake": "wake_hosts",

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from fofoca.sync_manifest import manifest_digest
 from node.base.errors import Conflict, InvalidValue
+from node.files.exchange import FileExchange
 from scheduler.core.clock import format_time
 from scheduler.home.deadlines import latest_start_unix_s
 from scheduler.home.job_table import JobTable
@@ -35,6 +36,17 @@ def with_uploads(spec: JobSpec, replacements: Mapping[str, tuple[str, ...]]) -> 
         return spec
     uploads = tuple(new for old in spec.files.uploads for new in replacements.get(old, (old,)))
     return replace(spec, files=replace(spec.files, uploads=uploads))
+
+
+async def without_lost_checkpoints(files: FileExchange, owner: str, spec: JobSpec) -> JobSpec:
+    """Return a rerun's spec without the checkpoints that have been evicted. Their tasks start from the beginning."""
+    subsets = spec.files.subsets
+    digests = [digest for subset in subsets if subset.is_checkpoint for digest in subset.uploads]
+    if not digests:
+        return spec
+    missing = set(await files.missing(owner, digests))
+    stored = tuple(subset for subset in subsets if not subset.is_checkpoint or missing.isdisjoint(subset.uploads))
+    return replace(spec, files=replace(spec.files, subsets=stored))
 
 
 def _has_old_copy(spec: JobSpec, replacements: Mapping[str, tuple[str, ...]]) -> bool:

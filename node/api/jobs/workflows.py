@@ -10,9 +10,10 @@ from graphlib import CycleError, TopologicalSorter
 from typing import Any
 
 import msgspec
+import trio
 from msgspec.structs import replace
 
-from node.api.framework.forward import at_home
+from node.api.framework.forward import STATE_POLL_S, at_home
 from node.api.framework.host_accounts import require_account
 from node.api.framework.parameters import STRICT
 from node.api.framework.request import RequestContext
@@ -27,6 +28,7 @@ from node.api.jobs.rerun_changes import (
     with_changes,
     with_links,
     with_uploads,
+    without_lost_checkpoints,
     without_missed_deadlines,
 )
 from node.api.jobs.submission_home import HOME, KEY, at_requested_home
@@ -48,6 +50,8 @@ from scheduler.model.spec.queueing import DEPENDENCIES_MAX, Unmet
 from scheduler.settings.resubmission import as_submitted
 
 STEPS_MAX = 10_000
+CHECKPOINT_WAIT_S = 5.0
+"""Half of the time for which another node waits for the response of a job's home node."""
 
 
 class StepBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -260,6 +264,14 @@ async def _resubmit(home: HomeService, owner: str, steps: list[Step], key: str) 
         raise InvalidSpec(field, error.value, error.expected, code=error.error_code) from None
 
 
+async def _wait_for_checkpoints(home: HomeService, job_id: int) -> None:
+    """Wait briefly for a job's cancelled tasks, if a rerun needs the artifacts that they store when they exit."""
+    job = await home.find(job_id)
+    with trio.move_on_after(CHECKPOINT_WAIT_S):
+        while job.spec.files.resume_reruns and job.finished and job.stopping:  # noqa: ASYNC110 (no event reports it)
+            await trio.sleep(STATE_POLL_S)
+
+
 @route("POST /v1/jobs/{id}/rerun", at=_at_real_home, status=201)
 async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
     """Submit a finished job again as a new job. For a step of a workflow, this applies to the whole workflow."""
@@ -272,6 +284,7 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
     tasks = parse_ranges(body.tasks, "tasks") if body.tasks else ()
     same_ids = _has_same_ids(context, body)
 
+    await _wait_for_checkpoints(services.jobs, context.job.id)
     ids = await services.jobs.submitted_with(owner, body.key)
     warnings = list[str]()
     related_jobs = await _with_relatives(services.jobs, context.job.id)
@@ -313,6 +326,7 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
         else:
             requested, notes = _requested_specs(context, body, steps)
             notes += describe_lost_increases(table, table[context.job.id], [step.spec for step in steps], requested)
+            requested = [await without_lost_checkpoints(services.files, owner, spec) for spec in requested]
             work = requested[0] if len(requested) == 1 else requested
             ids, warnings = await admit(context, Work.RERUN, work, commit, owner=owner)
             warnings = [*warnings, *notes]

@@ -290,6 +290,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     - `array`: the array expression as submitted.
     - `elements_have_ids`: whether the job IDs after this job's ID belong to its array elements.
     - `after`: the dependencies, such as afterok:1001.
+    - `after_for_tasks`: each dependency's `for_tasks`, if any has them.
     - `after_any`: whether one satisfied dependency is sufficient.
     - `workflow`: an identifier that the steps of one workflow share.
     - `original_job`: the job whose ID this rerun has in Slurm's variables and file names.
@@ -322,6 +323,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     deadline_unix_s: float = 0
     time_min_s: float = 0
     after: tuple[str, ...] = ()
+    after_for_tasks: tuple[tuple[int, int] | None, ...] = ()
     after_any: bool = False
     licences: dict[str, int] = msgspec.field(default_factory=dict)
     constraints: tuple[str, ...] = ()

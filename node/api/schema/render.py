@@ -116,6 +116,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
     script = spec.script or Script()
     user = spec.user
     dependencies = tuple(map(format_dependency, queueing.after))
+    for_tasks = tuple(dependency.for_tasks for dependency in queueing.after)
     if queueing.singleton:
         dependencies += ("singleton",)
     variables = dict(spec.env) if spec.script else {}
@@ -138,6 +139,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         deadline_unix_s=queueing.deadline_unix_s or 0,
         time_min_s=queueing.time_min_s or 0,
         after=dependencies,
+        after_for_tasks=for_tasks if any(for_tasks) else (),
         after_any=queueing.after_any,
         licences=queueing.licences,
         constraints=tuple(map(format_constraint, spec.constraints)),

@@ -39,7 +39,7 @@ from node.api.tasks.log_transfer import (
 from node.base.errors import NotFound, PeerRefused, PeerUnreachable
 from node.containers.runtime.protocol import STREAMS
 from scheduler.model.spec.queueing import UNIX_MAX_S
-from scheduler.model.task import ATTEMPT_HISTORY_MAX, AllocationId, Result
+from scheduler.model.task import ATTEMPT_HISTORY_MAX, CONTINUED_ATTEMPTS_MAX, AllocationId, Result
 from scheduler.queries.views import TaskView
 
 PIECE_BYTES_DEFAULT = 1 << 20
@@ -139,6 +139,10 @@ class _Attempt(NamedTuple):
 def _attempts(task: TaskView) -> list[_Attempt]:
     """Return the attempts of a task that the home node still stores, oldest first."""
     attempts = [
+        _Attempt(old.attempt, old.node, Result(written=old.written, ended_unix_s=old.ended_unix_s), finished=True)
+        for old in task.continued
+    ]
+    attempts += [
         _Attempt(old.attempt, old.node, old.result, finished=True) for old in task.previous if not old.unconfirmed
     ]
     if task.node:
@@ -162,6 +166,10 @@ class _TaskLog:
     @property
     def task(self) -> TaskView:
         return find_task(self._services, self._request.allocation.job, self._request.allocation.index)
+
+    @property
+    def _is_continued(self) -> bool:
+        return bool(self._services.jobs.machine.job(self._request.allocation.job, count=0).spec.life.retry_exit_code)
 
     def choose(self, attempt_text: str) -> None:
         """Select the attempt that the caller specified. Raises NotFound if it is not stored."""
@@ -217,8 +225,10 @@ class _TaskLog:
             self._attempt = await self._newest_that_wrote(attempts)
         attempt = next((attempt for attempt in attempts if attempt.number >= self._attempt), None)
         if attempt is not None and attempt.number != self._attempt:
-            if len(self.task.previous) == ATTEMPT_HISTORY_MAX and attempt is attempts[0]:
-                self._record_gap(None, f"the home node stores only the last {ATTEMPT_HISTORY_MAX} attempts of a task")
+            count = len(self.task.previous) + len(self.task.continued)
+            count_max = ATTEMPT_HISTORY_MAX + CONTINUED_ATTEMPTS_MAX * self._is_continued
+            if count == count_max and attempt is attempts[0]:
+                self._record_gap(None, f"the home node stores only the last {count_max} attempts of a task")
             self._attempt = attempt.number
             self._offset = "0"
         return attempt

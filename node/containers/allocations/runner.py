@@ -207,6 +207,8 @@ class AllocationRunner:
             self.renew(allocation.id, lease_until_s)
         if not live.committed.is_set():
             self._services.output.forget(str(allocation.id))
+            if not allocation.spec.life.retry_exit_code:  # Otherwise, all attempts form one log.
+                self._services.output.forget_old_attempt(allocation.id)
             live.committed.set()
 
     def run_command(self, id: AllocationId) -> None:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from scheduler.model.spec import transfers
 from scheduler.model.spec.part import Part, require
-from scheduler.model.spec.transfers import Input
+from scheduler.model.spec.transfers import Input, Subset
 
 VOLUME_UNAVAILABLE = "volume unavailable"
 """The prefix of the error of an attempt whose node cannot provide one of the owner's volumes."""
@@ -152,16 +152,27 @@ class Files(Part, frozen=True):
     resume: bool = False
     """Whether an attempt starts with the artifacts of the latest earlier attempt that stored any."""
     contents: tuple[Content, ...] = ()
+    subsets: tuple[Subset, ...] = ()
+    resume_reruns: bool = False
+    """Whether a rerun of an array's failed tasks starts each with the artifacts of its latest run."""
 
     @property
     def archives(self) -> tuple[str, ...]:
         """The digests of all uploads that the task needs."""
-        return (*self.uploads, *(content.digest for content in self.contents))
+        own = (digest for subset in self.subsets for digest in subset.uploads)
+        return (*self.uploads, *own, *(content.digest for content in self.contents))
+
+    def of_task(self, index: int) -> Files:
+        """Return the files of one task of an array, which include those of its subsets."""
+        own = [subset for subset in self.subsets if subset.first <= index <= subset.last]
+        uploads = (*self.uploads, *(digest for subset in own for digest in subset.uploads))
+        inputs = (*self.inputs, *(job_input for subset in own for job_input in subset.inputs))
+        return replace(self, uploads=uploads, inputs=inputs, subsets=())
 
     @property
     def has_work_directory(self) -> bool:
         """Whether each task starts in a private directory, through which files are transferred."""
-        return bool(self.uploads or self.artifacts or self.inputs)
+        return bool(self.uploads or self.artifacts or self.inputs or self.subsets)
 
     @property
     def has_writable_volume(self) -> bool:
@@ -262,6 +273,7 @@ def check(files: Files) -> None:
     _check_contents("files.configs", files.configs)
     _check_targets(files)
     transfers.check(files.uploads, files.artifacts, files.inputs)
+    transfers.check_subsets(files.subsets)
     require(files.artifacts or not files.resume, "files.resume", True, "Declare the checkpoint with --artifact.")
 
 

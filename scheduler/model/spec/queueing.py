@@ -50,6 +50,8 @@ class Dependency(Part, frozen=True):
     """A delay that counts from the start of the other job. It is allowed only with `after`."""
     task: int | None = None
     """The index of the array element that the dependency refers to, or None for the whole job."""
+    for_tasks: tuple[int, int] | None = None
+    """The first and the last index of the dependent array's tasks that wait, or None if the whole job does."""
 
     @property
     def target(self) -> tuple[int, int | None]:
@@ -108,6 +110,11 @@ class Queueing(Part, frozen=True):
             if dependency.kind is After.CORRESPONDING:
                 return dependency
         return None
+
+    @property
+    def per_task(self) -> tuple[Dependency, ...]:
+        """The dependencies that block tasks individually, and not the whole job."""
+        return tuple(each for each in self.after if each.for_tasks or each.kind is After.CORRESPONDING)
 
 
 def check(queueing: Queueing) -> None:
@@ -185,6 +192,19 @@ def _check_after(queueing: Queueing) -> None:
         True,
         "An aftercorr dependency cannot be one of several alternatives.",
     )
+    if ranges := sorted({dependency.for_tasks for dependency in after if dependency.for_tasks}):
+        _check_task_ranges(queueing, ranges)
+
+
+def _check_task_ranges(queueing: Queueing, ranges: list[tuple[int, int]]) -> None:
+    field = "queueing.after.for_tasks"
+    is_allowed = queueing.unmet is Unmet.CANCEL and not (queueing.after_any or queueing.corresponding)
+    require(is_allowed, field, ranges[0], "Use it with `unmet` set to cancel, and without `after_any` or aftercorr.")
+    previous_last = -1
+    for first, last in ranges:
+        expected = "Use ascending task indices. The ranges of two dependencies must be equal or disjoint."
+        require(previous_last < first <= last < 1 << 32, field, (first, last), expected)
+        previous_last = last
 
 
 def _check_dependency(dependency: Dependency) -> None:

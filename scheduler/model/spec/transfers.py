@@ -14,6 +14,8 @@ UPLOADS_MAX = 64
 ARTIFACTS_MAX = 64
 INPUTS_MAX = 20_000
 """Twice the dependencies, because a partial rerun receives artifacts from both runs of a step."""
+SUBSET_ITEMS_MAX = 80_000
+"""The limit on the subsets of a job, together with their uploads and inputs."""
 PATH_LENGTH_MAX = 1024
 DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 DIGEST_EXPECTED = "Use the digest of an uploaded archive, which is `sha256:` and 64 lowercase hexadecimal digits."
@@ -24,6 +26,17 @@ class Input(Part, frozen=True):
 
     job: int
     directory: str = ""
+
+
+class Subset(Part, frozen=True):
+    """Additional uploads and inputs for the tasks of an array with the indices from `first` to `last`."""
+
+    first: int
+    last: int
+    uploads: tuple[str, ...] = ()
+    inputs: tuple[Input, ...] = ()
+    is_checkpoint: bool = False
+    """Whether a rerun has added the upload, which has the artifacts of the task's earlier run."""
 
 
 def is_pattern(path: str) -> bool:
@@ -47,6 +60,16 @@ def check(uploads: tuple[str, ...], artifacts: tuple[str, ...], inputs: tuple[In
     for job_input in inputs:
         require(job_input.job > 0, "files.inputs.job", job_input.job, "Use a job ID.")
         require(_is_relative(job_input.directory), "files.inputs.directory", job_input.directory, expected)
+
+
+def check_subsets(subsets: tuple[Subset, ...]) -> None:
+    count = sum(1 + len(subset.uploads) + len(subset.inputs) for subset in subsets)
+    expected = f"A job can have at most {SUBSET_ITEMS_MAX:,} subsets, uploads and inputs. Split it into several jobs."
+    require(count <= SUBSET_ITEMS_MAX, "files.subsets", count, expected)
+    for subset in subsets:
+        is_range = 0 <= subset.first <= subset.last < 1 << 32
+        require(is_range, "files.subsets.last", subset.last, "Use task indices in ascending order.")
+        check(subset.uploads, (), subset.inputs)
 
 
 def _is_relative(path: str) -> bool:

@@ -55,7 +55,7 @@ FEATURES = {
     "files": Feature(f"/v1/(files|secrets|images)|{_SUBMIT}", r"files\.(uploads|artifacts|inputs|secrets)|image"),
     "ingress": Feature("ingress|host-names|(PUT|DELETE) /v1/services", "deploy.ingress|image"),
     "overload": Feature(f"{_SUBMIT}|advice|PATCH /v1/jobs", "limit.memory_bytes|limits.guaranteed"),
-    "sessions": Feature(f"{_SUBMIT}|exec|sessions|logs"),
+    "sessions": Feature(f"{_SUBMIT}|exec|sessions|logs|peer-certificates"),
     "maintenance": Feature("cordon|drain|accepting|/v1/users|/v1/cluster"),
 }
 

@@ -19,7 +19,7 @@ import os
 import shutil
 import threading
 from collections import OrderedDict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
@@ -102,7 +102,7 @@ class OutputStore:
     def _add_entry(self, name: str, size: int) -> None:
         self._sizes[name] = size
         self._bytes += size
-        self._prune(name)
+        self._prune()
 
     @staticmethod
     def _store_steps(path: Path | None, target: Path) -> int:
@@ -126,6 +126,10 @@ class OutputStore:
                 with self._adopting:
                     self._bytes -= self._sizes.pop(entry_name, 0)
                 _remove(self._directory / entry_name)
+
+    def forget_old_attempt(self, started: AllocationId) -> None:
+        """Delete the output of the attempt that has left a task's history, so that a crash loop evicts no other."""
+        self.forget(str(AllocationId(started.job, started.index, started.attempt - ATTEMPT_HISTORY_MAX - 1)))
 
     @property
     def can_free_space(self) -> bool:
@@ -166,18 +170,11 @@ class OutputStore:
         except FileNotFoundError:
             return _read_legacy(self._directory / f"{name}.{stream}", offset, bytes_max)
 
-    def _prune(self, newest: str) -> None:
-        for name in self._surplus(newest):
-            self._bytes -= self._sizes.pop(name)
-            _remove(self._directory / name)
-
-    def _surplus(self, newest: str) -> Iterator[str]:
-        id_ = AllocationId.parse(newest)
-        old_attempt = str(AllocationId(id_.job, id_.index, id_.attempt - ATTEMPT_HISTORY_MAX))
-        if old_attempt in self._sizes:
-            yield old_attempt
+    def _prune(self) -> None:
         while self._sizes and (len(self._sizes) > self._count_max or self._bytes > self._bytes_max):
-            yield next(iter(self._sizes))  # the oldest entry, which `_prune` removes before the next iteration
+            name, size = self._sizes.popitem(last=False)
+            self._bytes -= size
+            _remove(self._directory / name)
 
 
 def _size(entry: Path) -> int:

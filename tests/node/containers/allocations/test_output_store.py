@@ -18,6 +18,7 @@ from node.containers.runtime.errors import UnknownContainerError
 from node.containers.runtime.logs import link_logs, read_log
 from node.containers.runtime.protocol import LogChunk, Stream
 from node.containers.runtime.runtime import Runtime
+from scheduler.model.task import AllocationId
 
 
 class Logs:
@@ -110,9 +111,10 @@ def test_only_latest_attempts_of_restarting_task_are_retained(tmp_path: Path, lo
     logs.write("7.0.1", "stdout", (0, b"another's"))
     adopt(store, logs, "7.0.1")
     for attempt in range(1, 10):
+        store.forget_old_attempt(AllocationId(1, 0, attempt))
         logs.write(f"1.0.{attempt}", "stderr", (0, b"FATAL"))
         adopt(store, logs, f"1.0.{attempt}")
-    assert [attempt for attempt in range(1, 10) if store.has(f"1.0.{attempt}")] == [5, 6, 7, 8, 9]
+    assert [attempt for attempt in range(1, 10) if store.has(f"1.0.{attempt}")] == [4, 5, 6, 7, 8, 9]
     assert store.has("7.0.1")
 
 
