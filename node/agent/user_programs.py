@@ -7,7 +7,7 @@ from pathlib import Path
 
 from node.base.host import public_programs
 from node.base.host.slurm_commands import LONG_COMMANDS
-from node.containers.runtime import command_launcher, steps
+from node.containers.runtime import command_launcher, compiler, steps
 
 
 def install(directory: Path, library: Path) -> None:
@@ -24,11 +24,13 @@ def install(directory: Path, library: Path) -> None:
         del programs[steps.PROGRAM]
     short_commands = public_programs.PROGRAMS.keys() - LONG_COMMANDS
     public_programs.write(directory, library, programs, dict.fromkeys(short_commands, _launcher(library)))
-    if program is not None:
-        temporary = directory / f".{steps.PROGRAM}"
-        shutil.copyfile(program, temporary)
-        temporary.chmod(0o755)
-        temporary.replace(directory / steps.PROGRAM)
+    pmi_server = compiler.ensure_compiled(steps.PMI_SERVER, library.parent / "bin")
+    for name, binary in ((steps.PROGRAM, program), (steps.PMI_PROGRAM, pmi_server)):
+        if binary is not None:
+            temporary = directory / f".{name}"
+            shutil.copyfile(binary, temporary)
+            temporary.chmod(0o755)
+            temporary.replace(directory / name)
 
 
 def _launcher(library: Path) -> Path | None:

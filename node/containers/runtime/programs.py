@@ -29,7 +29,7 @@ WARNINGS = ("-Wall", "-Wextra", "-Wformat=2", "-Wshadow", "-Wmissing-prototypes"
 
 def build() -> None:
     directory = compiler.PREBUILT_DIRECTORY
-    built = {program: compiler.ensure_compiled(program, directory) for program in EXECUTABLES}
+    built = {program: compiler.ensure_compiled(program, directory) for program in (*EXECUTABLES, steps.PMI_SERVER)}
     built[PAM_MODULE] = compiler.ensure_compiled(PAM_MODULE, directory, Path.exists)
     lxc_execute = shutil.which("lxc-execute")
     if lxc_execute:  # needed to test the library
@@ -47,10 +47,13 @@ def check() -> int:
     if shutil.which("cc") is None:
         print("The C code was not checked, because this host has no `cc`.", file=sys.stderr)
         return 0
+    programs = [*EXECUTABLES, cgroup_joiner.LIBRARY, PAM_MODULE]
+    if any(Path("/usr/lib").glob("*/pmix2/include/pmix_server.h")):
+        programs.append(steps.PMI_SERVER)
     with tempfile.TemporaryDirectory() as directory:
         commands = (
             program.command("cc", (*program.flag_sets[0], *WARNINGS, "-Werror"), Path(directory, program.name))
-            for program in (*EXECUTABLES, cgroup_joiner.LIBRARY, PAM_MODULE)
+            for program in programs
         )
         exit_codes = [subprocess.run(command, check=False).returncode for command in commands]
     return 1 if any(exit_codes) else 0

@@ -7,6 +7,7 @@ in size.
 from __future__ import annotations
 
 import os
+import platform
 import struct
 from collections.abc import Iterator
 from contextlib import suppress
@@ -16,7 +17,16 @@ import msgspec
 
 from node.containers.runtime import compiler
 
-SRUN = compiler.Program("srun", shared=("kept_output.c", "ulimits.c"))
+SRUN = compiler.Program("srun", shared=("kept_output.c", "sockets.c", "ulimits.c"))
+_PMIX_FLAGS = (f"-isystem/usr/lib/{platform.machine()}-linux-gnu/pmix2/include", "-Wl,--no-as-needed", "-lpmix")
+PMI_SERVER = compiler.Program(
+    "pmi",
+    shared=("sockets.c",),
+    compilers=("cc",),
+    flag_sets=(("-O2", "-s", "-pthread", *compiler.HARDENING, *_PMIX_FLAGS),),
+)
+"""The server for steps with MPI. It is optional, because it needs the OpenPMIx library."""
+PMI_PROGRAM = "fofoca-pmi"
 PROGRAM = "srun"
 FALLBACK_PROGRAM = "fofoca-slurm"
 STEPS = "steps"

@@ -11,12 +11,17 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack
 from typing import NamedTuple
 
 from node.base.notation.job_components import STEP_PREFIXES, VARIABLE, step_environment
 from node.base.notation.task_ranges import parse_ranges
+from node.slurm.commands.job_containers import STEPS_FILE, JobContainers, step_agents
+from node.slurm.commands.mpi import mpi_type
 from node.slurm.commands.output_files import truncate_output_files
+from node.slurm.commands.pmi_server import DESCRIPTION_VARIABLE, prepare_servers
 from node.slurm.commands.step_input import PartInput, copy_input, reads_stdin
+from node.slurm.commands.step_marks import marked_as_relay
 from node.slurm.commands.step_parts import FORWARDED_SIGNALS
 from node.slurm.options.option_parser import OptionError, ParsedOptions
 from node.slurm.options.sbatch_options import SRUN
@@ -86,7 +91,11 @@ def run_on_components(commands: Sequence[ParsedOptions]) -> int | None:
         )
     steps = _select_steps(commands)
     if len(steps) > 1:
-        return _run_concurrently(list(_child_commands(steps)), kills_on_bad_exit(commands[0]))
+        with ExitStack() as stack:
+            children = list(_child_commands(steps, stack))
+            if os.path.exists(STEPS_FILE):
+                stack.enter_context(marked_as_relay(STEPS_FILE))
+            return _run_concurrently(children, kills_on_bad_exit(commands[0]))
     variables = step_environment(os.environ, steps[0].component)
     os.environ.clear()
     os.environ.update(variables)
@@ -113,20 +122,34 @@ def _select_steps(commands: Sequence[ParsedOptions]) -> list[_Step]:
     return sorted(steps, key=lambda step: step.component)
 
 
-def _child_commands(steps: Sequence[_Step]) -> Iterator[_Child]:
+def _child_commands(steps: Sequence[_Step], stack: ExitStack) -> Iterator[_Child]:
     """Prepare the steps' output files, and yield the srun process of each step."""
     program = PROGRAM if os.path.exists(PROGRAM) else sys.argv[0]
     allocations = [SlurmAllocation.read(step_environment(os.environ, step.component)) for step in steps]
     requests = [step_request(step.parsed, allocation) for step, allocation in zip(steps, allocations, strict=True)]
     all_tasks = sum(request.tasks for request in requests)
+    has_mpi = all(mpi_type(step.parsed, os.environ) for step in steps)
+    servers = _common_servers(allocations[0], requests, stack) if has_mpi else ""
     first_rank = 0
     for (_, parsed), allocation, request in zip(steps, allocations, requests, strict=True):
         _truncate_shared_files(parsed, request._replace(first_rank=first_rank), allocation)
         command = [program, *SRUN.format(parsed.values), "--", *parsed.words]
         ranks = range(first_rank, first_rank + request.tasks)
         input_option = "0" if "pty" in steps[0].parsed else parsed.get("input", "all")
-        yield _Child(command, {RANKS_VARIABLE: f"{first_rank},{all_tasks}"}, reads_stdin(input_option, ranks))
+        variables = {RANKS_VARIABLE: f"{first_rank},{all_tasks}", DESCRIPTION_VARIABLE: servers}
+        yield _Child(command, variables, reads_stdin(input_option, ranks))
         first_rank += request.tasks
+
+
+def _common_servers(allocation: SlurmAllocation, requests: Sequence[StepRequest], stack: ExitStack) -> str:
+    """Return the input of PMI servers that join all components in one communicator, or "" if that is impossible."""
+    node_ranks: dict[int, list[int]] = {}
+    for request in map(StepRequest.pinned, requests):
+        if not node_ranks.keys().isdisjoint(request.nodes):
+            return ""
+        first_rank = sum(map(len, node_ranks.values()))
+        node_ranks.update(zip(request.nodes, request._replace(first_rank=first_rank).ranks, strict=True))
+    return prepare_servers(JobContainers(step_agents(), allocation), node_ranks, stack)
 
 
 def _truncate_shared_files(parsed: ParsedOptions, request: StepRequest, allocation: SlurmAllocation) -> None:
@@ -165,7 +188,8 @@ def _run_concurrently(children: Sequence[_Child], kill_on_failure: bool) -> int:
         pid, status = os.wait()
         code = os.waitstatus_to_exitcode(status)
         highest = max(highest, code if code >= 0 else 128 - code)  # As in a shell, signal N gives 128 + N.
-        running.pop(pid).returncode = code
+        if pid in running:  # Otherwise it is the relay of the PMI servers.
+            running.pop(pid).returncode = code
         if code and kill_on_failure:
             forward_signal(signal.SIGTERM, None)
     return highest

@@ -87,6 +87,13 @@ class JobContainers:
         except ClientError:
             return False
 
+    def exit_code(self, node_index: int, words: Sequence[str]) -> int | None:
+        """Run a command on a node, discard its output, and return its exit code."""
+        if node_index == self.local_index:
+            return subprocess.run(words, stdin=subprocess.DEVNULL, capture_output=True, check=False).returncode
+        *_, (_, _, code) = self.session(node_index, words).output()
+        return code
+
     def sample_step(self, step: int, node_index: int) -> StepUsage:
         """Return the usage so far of a step's tasks on a node. Raises ClientError."""
         session = ExecSession(self._agents, self._job, self._request(node_index, (PROGRAM, "--sample", str(step))))

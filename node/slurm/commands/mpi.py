@@ -1,4 +1,4 @@
-"""Implement `srun --mpi` with the launcher that comes with the program's MPI library.
+"""Decide whether a step uses MPI, and fall back to the MPI library's launcher on nodes without the PMI server.
 
 The launcher runs as a single task and starts its daemons through `srun` within the same step. The MPI ranks also
 receive Slurm's task variables.
@@ -18,6 +18,7 @@ OPENMPI = ("mpirun", "--bind-to", "none", "-n")
 HYDRA = ("mpiexec.hydra", "-genvnone", "-n")
 """-genvnone makes each daemon use its own node's environment instead of the first node's."""
 LAUNCHERS = {"pmix": OPENMPI, "pmix_v3": OPENMPI, "pmix_v4": OPENMPI, "pmi2": HYDRA, "pmi1": HYDRA}
+NO_MPI_TYPES = ("none", "openmpi", "")
 LIBRARIES = (
     (re.compile(rb"\0libmpi(_\w+)?\.so\.40\0"), "pmix"),
     (re.compile(rb"\0libmpi(ch)?(cxx|fort)?\.so\.12\0"), "pmi2"),
@@ -33,29 +34,30 @@ TASK_OPTIONS = ("label", "output", "error", "input", "kill-on-bad-exit", "wait")
 """Options that apply to the tasks and not to their launcher."""
 
 
-def launcher(kind: str) -> Sequence[str]:
-    """Return the launcher command for an `--mpi` type. Raises OptionError for an unknown type."""
-    if kind not in LAUNCHERS:
+def mpi_type(parsed: ParsedOptions, job_variables: Mapping[str, str]) -> str:
+    """Return a step's chosen or detected `--mpi` type, or "" for none. Raises OptionError for an unknown type."""
+    kind = chosen_mpi_type(parsed, job_variables) or detect_mpi(parsed.words[0])
+    if kind not in LAUNCHERS and kind not in NO_MPI_TYPES:
         raise OptionError(
             f"error: Couldn't find the specified plugin name for mpi/{kind}; there are none, pmi2 and pmix"
         )
-    return LAUNCHERS[kind]
+    return "" if kind in NO_MPI_TYPES else kind
+
+
+def chosen_mpi_type(parsed: ParsedOptions, job_variables: Mapping[str, str]) -> str:
+    return parsed.get("mpi") or os.environ.get("SLURM_MPI_TYPE") or job_variables.get("SLURM_MPI_TYPE", "")
 
 
 def detect_mpi(program: str) -> str:
-    """Detect a program's `--mpi` type from its libraries. Return "" if it has none or its launcher is not installed."""
+    """Detect a program's `--mpi` type from its libraries. Return "" if it has none."""
     path = shutil.which(program)
-    if path is None or not os.path.isfile(path):
+    if path is None or not os.path.isfile(path) or not os.access(path, os.R_OK):
         return ""
     with open(path, "rb") as file:
         text = file.read(ELF_SCAN_BYTES)
     if not text.startswith(b"\x7fELF"):
         return ""
-    for library_pattern, kind in LIBRARIES:
-        if library_pattern.search(text):
-            launcher_program = launcher(kind)[0]
-            return kind if shutil.which(launcher_program) else ""
-    return ""
+    return next((kind for library_pattern, kind in LIBRARIES if library_pattern.search(text)), "")
 
 
 def wrap_in_launcher(
@@ -88,7 +90,7 @@ def wrap_in_launcher(
         rank_spec.append("U")
     if parsed.get("open-mode").startswith("a"):
         rank_spec.append("a")
-    words = [*launcher(kind), str(request.tasks), PROGRAM, "--rank", *rank_spec, "--", *parsed.words]
+    words = [*LAUNCHERS[kind], str(request.tasks), PROGRAM, "--rank", *rank_spec, "--", *parsed.words]
     values = {name: value for name, value in parsed.values.items() if name not in TASK_OPTIONS}
     values["quiet"] = ""  # The launcher names the rank that failed. Its own exit is not a failure of task 0.
     return ParsedOptions(values, words), {

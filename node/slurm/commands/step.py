@@ -11,8 +11,9 @@ from functools import partial
 from fofoca.local_process import current_umask
 from fofoca.transport.agents import Agents
 from node.slurm.commands.job_containers import STEPS_FILE, JobContainers
-from node.slurm.commands.mpi import LAUNCHER_VARIABLE, detect_mpi, launcher, wrap_in_launcher
+from node.slurm.commands.mpi import LAUNCHER_VARIABLE, LAUNCHERS, chosen_mpi_type, mpi_type, wrap_in_launcher
 from node.slurm.commands.output_files import truncate_output_files
+from node.slurm.commands.pmi_server import DESCRIPTION_VARIABLE, prepare_servers
 from node.slurm.commands.session_guard import guarded
 from node.slurm.commands.step_claim import GpuRequest, StepClaim, StepLimits
 from node.slurm.commands.step_control import StepControl
@@ -40,8 +41,6 @@ from node.slurm.syntax import parse_memory, parse_time
 
 PRESERVED_VARIABLES = frozenset({"SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES"})
 """The variables that `--preserve-env` leaves unchanged."""
-NO_LAUNCHER_TYPES = ("none", "openmpi", "")
-"""The `--mpi` types that need no launcher."""
 
 
 def _propagate(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions, *, is_in_job: bool) -> str | None:
@@ -54,29 +53,34 @@ def _propagate(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOption
     return options.get("propagate")
 
 
-def _mpi_type(parsed: ParsedOptions, request: StepRequest, *, is_in_job: bool) -> str:
-    """Return the type of MPI launcher that a step needs, or "". Raises OptionError for an unknown type."""
-    kind = parsed.get("mpi") or os.environ.get("SLURM_MPI_TYPE", "")
-    if not kind and request.tasks > 1:
-        kind = detect_mpi(parsed.words[0])
-    if kind in NO_LAUNCHER_TYPES:
-        return ""
-    launcher(kind)  # Raises for an unknown type.
-    if is_in_job and "chdir" not in parsed and not shutil.which(parsed.words[0]):
-        return ""  # let each task report it (a launcher stops at the first)
-    return kind
+def _can_use_launcher(kind: str, parsed: ParsedOptions, request: StepRequest, allocation: SlurmAllocation) -> bool:
+    """Return whether a step without PMI servers starts through its MPI library's launcher."""
+    if not chosen_mpi_type(parsed, allocation.variables):
+        return request.tasks > 1 and shutil.which(LAUNCHERS[kind][0]) is not None
+    # Each task reports a missing program, whereas a launcher stops at the first.
+    return not os.path.exists(STEPS_FILE) or "chdir" in parsed or shutil.which(parsed.words[0]) is not None
 
 
-def _for_mpi_launcher(request: StepRequest) -> StepRequest:
-    """Return the request without the layouts that an MPI launcher does not follow, and report them."""
+def _prepare_mpi(
+    containers: JobContainers,
+    allocation: SlurmAllocation,
+    parsed: ParsedOptions,
+    request: StepRequest,
+    kind: str,
+    stack: ExitStack,
+) -> tuple[StepRequest, str, bool]:
+    """Return an MPI step's final request, the input of its PMI servers, and whether it uses a launcher instead."""
     if request.all_tasks and not request.first_rank:
         print_messages(["each component of this step gets an MPI_COMM_WORLD of its own"])
+    request = request._replace(first_rank=0, all_tasks=0)
+    servers = prepare_servers(containers, dict(zip(request.nodes, request.ranks, strict=True)), stack)
+    if servers or not _can_use_launcher(kind, parsed, request, allocation):
+        return request, servers, False
     if request.cyclic and 1 < request.node_count < request.tasks:
         print_messages(
             [f"--distribution={request.distribution.name} is ignored for an MPI program: use `mpirun --map-by`"]
         )
-        request = request._replace(cyclic=False)
-    return request._replace(first_rank=0, all_tasks=0)
+    return request._replace(cyclic=False), "", True
 
 
 def step_limits(parsed: ParsedOptions, request: StepRequest, *, is_compatible: bool) -> StepLimits:
@@ -142,9 +146,11 @@ def run_step(
     containers = JobContainers(agents, allocation)
     request = step_request(parsed, allocation)
     name = parsed.get("job-name") or os.path.basename(parsed.words[0])
-    mpi_type = _mpi_type(parsed, request, is_in_job=containers.local_index is not None)
-    if mpi_type:
-        request = _for_mpi_launcher(request)
+    kind = mpi_type(parsed, allocation.variables)
+    servers = os.environ.pop(DESCRIPTION_VARIABLE, "")
+    uses_launcher = False
+    if servers:  # The other components depend on this layout.
+        request = request.pinned()
     propagate = _propagate(agents, allocation, parsed, is_in_job=containers.local_index is not None)
     limits = encode_limits(current_limits(), propagate)
     control = StepControl(parsed, is_compatible=is_compatible_job(allocation.variables))
@@ -153,6 +159,8 @@ def run_step(
     stack = ExitStack()
     try:
         request = claim.request
+        if kind and not servers:
+            request, servers, uses_launcher = _prepare_mpi(containers, allocation, parsed, request, kind, stack)
         node_indices = request.nodes
         node_names = [allocation.nodes[node_index] for node_index in node_indices]
         variables = step_variables(parsed, request, claim.step, node_names, os.environ.get("SLURM_JOB_NAME", name))
@@ -164,13 +172,13 @@ def run_step(
         node_gpus = gpus_on_nodes(parsed, request, allocation, node_indices)
         binding = gpu_options(parsed.values, allocation.variables)
         parsed.words = with_visible_gpus(parsed.words, binding, node_gpus, claim.gpu_masks)
-        if mpi_type or len(node_indices) > 1:
+        if uses_launcher or len(node_indices) > 1:
             truncate_output_files(
                 parsed, request, claim.step, node_names, {**allocation.variables, **variables}, os.getcwd()
             )
         own_variables = node_variables(parsed, request, allocation, node_indices)
-        if mpi_type:
-            parsed, variables = wrap_in_launcher(mpi_type, parsed, request, node_indices, variables)
+        if uses_launcher:
+            parsed, variables = wrap_in_launcher(kind, parsed, request, node_indices, variables)
             request = StepRequest(tasks=1, node_count=1)
             node_indices = node_indices[:1]
         environment = {**environment, **variables}
@@ -182,6 +190,7 @@ def run_step(
             directory=os.getcwd(),
             umask=current_umask(),
             limits=limits,
+            pmi_servers=servers,
         )
         specs = {
             node: launch_spec_for(index, {**environment, **own_variables[index]})

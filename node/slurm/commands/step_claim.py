@@ -88,14 +88,14 @@ class StepClaim:
         self.request, self.gpu_masks = _granted(request, int(common_mask), words)
         """The request with the step's nodes and its counts there, and the bit mask of its GPUs on each node."""
         # Read even without events, because the agent stops a session whose client is idle.
-        self._reader = threading.Thread(target=_read_events, args=(lines, on_event), daemon=True)
+        self._reader = threading.Thread(target=read_events, args=(lines, on_event), daemon=True)
         self._reader.start()
 
     def _start(self, containers: JobContainers, arguments: tuple[object, ...]) -> Iterator[bytes]:
         words = [PROGRAM, "--claim", *map(str, arguments)]
         if containers.local_index is None:
             self.session = containers.session(0, words)
-            return _session_lines(self.session)
+            return session_lines(self.session)
         self._process = subprocess.Popen(words, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         assert self._process.stdout is not None
         return iter(self._process.stdout)
@@ -124,13 +124,13 @@ def _granted(request: StepRequest, common_mask: int, words: Sequence[bytes]) -> 
     return request._replace(nodes=nodes, shares=tasks, gpus=gpus), list(masks)
 
 
-def _read_events(lines: Iterator[bytes], on_event: Callable[[str], None]) -> None:
+def read_events(lines: Iterator[bytes], on_event: Callable[[str], None]) -> None:
     with suppress(ClientError):  # The step's parts report a lost node.
         for line in lines:
             on_event(line.decode().strip())
 
 
-def _session_lines(session: ExecSession) -> Iterator[bytes]:
+def session_lines(session: ExecSession) -> Iterator[bytes]:
     rest = b""
     with closing(session):  # After Ctrl-C, a waiting claim would otherwise reserve cores until its session expires.
         for out, err, _ in session.output():

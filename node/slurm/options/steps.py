@@ -122,6 +122,10 @@ class StepRequest(NamedTuple):
     def ranks(self) -> list[list[int]]:
         return [list(ranks) for ranks in _distribute_ranks(self)]
 
+    def pinned(self) -> StepRequest:
+        """Return the request for exactly the planned nodes and task counts, even if other steps occupy them."""
+        return self._replace(nodes=(self.nodes or tuple(range(self.node_count)))[: self.node_count], is_flexible=False)
+
     def ranks_on(self, node_index: int) -> Sequence[int]:
         """Return the ranks on one node, in block or cyclic distribution."""
         return _distribute_ranks(self)[node_index]
@@ -459,11 +463,14 @@ def encode_launch_spec(
     directory: str,
     umask: int = 0o022,
     limits: str = "",
+    pmi_servers: str = "",
 ) -> bytes:
     """Encode the launch specification that `srun --part` reads on the step's node with index `node_index`."""
     texts = "".join(f"{text}\0" for text in _texts(parsed, request, step, node_index, environment))
     texts += f"C{directory}\0d{os.path.join(directory, parsed.get('chdir')) if 'chdir' in parsed else directory}\0"
     texts += f"u{umask:o}\0R{limits}\0"
+    if pmi_servers:
+        texts += f"P{pmi_servers}\0"
     content = texts.encode("utf-8", "surrogateescape")
     return b"%d\n%b" % (len(content), content)
 

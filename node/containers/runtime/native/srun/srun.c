@@ -29,6 +29,7 @@
  * node/containers/runtime/steps.py reads for sacct. One lock protects the table. A second lock selects the next step,
  * so only one waiting step polls, even if thousands wait. If an srun process dies, its resources become free. */
 
+#include <elf.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <getopt.h>
@@ -44,6 +45,7 @@
 
 #include "srun_binding.h"
 #include "srun_control.h"
+#include "srun_pmi.h"
 #include "srun_remote.h"
 #include "srun_signals.h"
 #include "srun_steps.h"
@@ -96,13 +98,11 @@ static const struct option options[] = {{"ntasks", 1, 0, 'n'},
                                         {"comment", 1, 0, IGNORED},
                                         {0, 0, 0, 0}};
 
-#define ELF_NAMES_WITHIN (4 << 20)
-
-static int cpus, cpus_given, exact, nodes_requested, mpi_given, overcommit, is_memory_per_cpu;
+static int cpus, cpus_given, exact, nodes_requested, overcommit, is_memory_per_cpu;
 
 static int64_t memory_mb;
 
-static const char *step_name, *distribution, *export_list;
+static const char *step_name, *distribution, *export_list, *mpi_type;
 
 /* Whether each option was given although it has no effect. */
 static char ignored[sizeof options / sizeof *options];
@@ -116,7 +116,25 @@ static void note_ignored(int found, int index) {
     ignored[index] = 1;
 }
 
-/* Return whether the program links to libmpi. MPI steps need a launcher, so fofoca-slurm runs them. */
+/* Return whether a 64-bit ELF file names libmpi. Only the strings of its dynamic section are searched, for speed. */
+static int names_mpi(const char *content, size_t size) {
+    const Elf64_Ehdr *file = (const Elf64_Ehdr *)content;
+    if (size < sizeof *file || memcmp(content, ELFMAG, SELFMAG) || file->e_ident[EI_CLASS] != ELFCLASS64 ||
+        file->e_shoff > size || file->e_shnum > (size - file->e_shoff) / sizeof(Elf64_Shdr)) {
+        return 0;
+    }
+    Elf64_Shdr section;
+    for (int index = 0; index < file->e_shnum; index++) {
+        memcpy(&section, content + file->e_shoff + index * sizeof section, sizeof section);
+        if (section.sh_type == SHT_DYNAMIC && section.sh_link < file->e_shnum) {
+            memcpy(&section, content + file->e_shoff + section.sh_link * sizeof section, sizeof section);
+            return section.sh_offset < size && section.sh_size <= size - section.sh_offset &&
+                   memmem(content + section.sh_offset, section.sh_size, "\0libmpi", 7);
+        }
+    }
+    return 0;
+}
+
 static int links_mpi(const char *name) {
     static char path[PATH_LENGTH];
     const char *at = strchr(name, '/') || !getenv("PATH") ? "" : getenv("PATH");
@@ -126,11 +144,11 @@ static int links_mpi(const char *name) {
         snprintf(path, sizeof path, "%.*s%s%s", length, at, length ? "/" : "", name);
         there = access(path, X_OK) == 0 || !at[length];
     }
-    int file = open(path, O_RDONLY | O_CLOEXEC), found = 0;
+    int file = open(path, O_RDONLY | O_CLOEXEC | O_NONBLOCK), found = 0;
     if (file >= 0 && fstat(file, &status) == 0 && S_ISREG(status.st_mode) && status.st_size > 4) {
-        size_t size = status.st_size < ELF_NAMES_WITHIN ? status.st_size : ELF_NAMES_WITHIN;
+        size_t size = status.st_size;
         char *text = mmap(NULL, size, PROT_READ, MAP_PRIVATE, file, 0);
-        found = text != MAP_FAILED && !memcmp(text, "\177ELF", 4) && memmem(text, size, "\0libmpi", 7);
+        found = text != MAP_FAILED && names_mpi(text, size);
         if (text != MAP_FAILED) {
             munmap(text, size);
         }
@@ -181,6 +199,22 @@ static void set_exported_variables(void) {
             fail("cannot set the variables of --export");
         }
     }
+}
+
+/* Decide whether the step gets a PMI server. Return 0 if it needs a launcher, or has a type that is less common. */
+static int choose_mpi(const char *program) {
+    const char *type = mpi_type ? mpi_type : env_text("SLURM_MPI_TYPE", "");
+    if (*type ? !strcmp(type, "none") : !links_mpi(program)) {
+        return 1;
+    }
+    if ((*type && strcmp(type, "pmix") && strcmp(type, "pmi2")) || !can_serve_pmi()) {
+        return !*type && self.tasks == 1;
+    }
+    static char description[512];
+    snprintf(description, sizeof description, "- - - %s 0-%d", env_text("SLURMD_NODENAME", "localhost"),
+             self.tasks - 1);
+    self.pmi_description = description;
+    return 1;
 }
 
 /* Parse the options, and return whether this program can run the step without fofoca-slurm. */
@@ -238,10 +272,7 @@ static int is_simple(int count, char **arguments) {
                 overlaps = 1;
                 break;
             case MPI:
-                if (strcmp(optarg, "none")) {
-                    return 0;
-                }
-                mpi_given = 1;
+                mpi_type = optarg;
                 break;
             case OTHER:
             case '?':
@@ -327,9 +358,9 @@ static int is_simple(int count, char **arguments) {
     /* Follow the job's mode, to preserve output from before a requeue. */
     const char *mode = getenv("SLURM_OPEN_MODE");
     self.append = mode && *mode == 'a';
-    const char *variables[] = {"SRUN_EXPORT_ENV", "SLURM_EXPORT_ENV",    "SLURM_MPI_TYPE",    "SLURM_GPUS_PER_TASK",
-                               "SLURM_GPU_BIND",  "SLURM_TRES_PER_TASK", "FOFOCA_COMPONENTS", "SLURM_KILL_BAD_EXIT"};
-    for (int each = 0; each < 8; each++) {
+    const char *variables[] = {"SRUN_EXPORT_ENV",     "SLURM_EXPORT_ENV",  "SLURM_GPUS_PER_TASK", "SLURM_GPU_BIND",
+                               "SLURM_TRES_PER_TASK", "FOFOCA_COMPONENTS", "SLURM_KILL_BAD_EXIT"};
+    for (size_t each = 0; each < sizeof variables / sizeof *variables; each++) {
         const char *value = getenv(variables[each]);
         int is_overridden = export_list && strstr(variables[each], "_EXPORT_ENV");
         if (value && !is_overridden && strcmp(value, "ALL") && strcmp(value, "none")) {
@@ -341,15 +372,13 @@ static int is_simple(int count, char **arguments) {
             return 0;
         }
     }
-    if (self.tasks > 1 && optind < count && !mpi_given && !getenv("SLURM_MPI_TYPE") && links_mpi(arguments[optind])) {
-        return 0;
-    }
-    return !(verbose && passed) && optind < count && self.tasks > 0 && self.tasks <= TASKS_MAX && cpus > 0;
+    return !(verbose && passed) && optind < count && self.tasks > 0 && self.tasks <= TASKS_MAX && cpus > 0 &&
+           choose_mpi(arguments[optind]);
 }
 
 /* Execute fofoca-slurm, which can contact other nodes. */
 static void exec_full_srun(char **arguments) {
-    static char path[PATH_LENGTH];
+    char *path = sibling_program(FULL_SRUN);
     size_t count = 0;
     while (arguments[count]) {
         count++;
@@ -358,12 +387,6 @@ static void exec_full_srun(char **arguments) {
     if (!words) {
         fail("cannot copy the arguments");
     }
-    ssize_t length = readlink("/proc/self/exe", path, sizeof path - sizeof FULL_SRUN);
-    if (length < 0) {
-        fail("/proc/self/exe");
-    }
-    path[length] = 0;
-    strcpy(strrchr(path, '/') + 1, FULL_SRUN);
     words[0] = path;
     words[1] = "srun";
     memcpy(words + 2, arguments + 1, count * sizeof *words);

@@ -125,6 +125,9 @@ static void apply_directive(char *at) {
         case 'O':
             overlaps = 1;
             break;
+        case 'P':
+            self.pmi_description = at + 1;
+            break;
         case 'L':
             tasks_per_node = atoi(at + 1);
             break;

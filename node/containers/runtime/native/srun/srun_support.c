@@ -69,6 +69,17 @@ void fail(const char *what) {
     _exit(1);
 }
 
+char *sibling_program(const char *name) {
+    static char path[PATH_LENGTH];
+    ssize_t length = readlink("/proc/self/exe", path, sizeof path - strlen(name) - 1);
+    if (length < 0) {
+        fail("/proc/self/exe");
+    }
+    path[length] = 0;
+    strcpy(strrchr(path, '/') + 1, name);
+    return path;
+}
+
 int env_number(const char *name, int otherwise) {
     const char *text = getenv(name);
     return text && atoi(text) > 0 ? atoi(text) : otherwise;

@@ -30,6 +30,9 @@ __attribute__((format(printf, 1, 2))) void print_message(const char *format, ...
 /* Print `what` with the current errno, and exit. */
 __attribute__((noreturn)) void fail(const char *what);
 
+/* Return the path of a program in srun's directory. The next call overwrites it. */
+char *sibling_program(const char *name);
+
 int env_number(const char *name, int otherwise);
 
 void set_number(const char *name, int value);

@@ -17,6 +17,7 @@
 
 #include "srun_binding.h"
 #include "srun_files.h"
+#include "srun_pmi.h"
 #include "srun_signals.h"
 #include "srun_steps.h"
 #include "srun_streams.h"
@@ -32,6 +33,14 @@ enum { KILL_DELAY_MS = 2000, ABORT_MS = 1000, DRAIN_MS = 500, RANKS_LENGTH = 512
 struct local_step self = {.input = "all", .output = "all", .errors = ""};
 
 int overlaps;
+
+/* After an MPI program has failed, its tasks have this long to exit by themselves. The longer time applies after a
+ * termination signal, because a rank that has saved its state often exits while the others still save theirs. */
+enum { MPI_FAILURE_DELAY_MS = 500, MPI_CHECKPOINT_DELAY_MS = 60000 };
+
+static struct mpi_failure mpi_failure;
+
+static int64_t mpi_failed_at_ms;
 
 /* Execute the command. On failure, print Slurm's error message and return Slurm's exit code. */
 static int exec_command(void) {
@@ -93,13 +102,17 @@ static void start(struct task *task, int local) {
             fail("/tmp");
         }
     }
+    int pmi_file = self.pmi_description ? connect_task_to_pmi(local) : STDERR_FILENO;
     bind_task(task->rank, local);
     if (self.limits) {
         set_soft_limits(self.limits);
     }
     /* As in Slurm, a task inherits no other files of the script. An MPI rank needs those of its launcher. */
     if (self.record && is_compatible()) {
-        syscall(SYS_close_range, 3, ~0U, 0);
+        if (pmi_file > 3) {
+            syscall(SYS_close_range, 3, pmi_file - 1, 0);
+        }
+        syscall(SYS_close_range, pmi_file + 1, ~0U, 0);
     }
     _exit(exec_command());
 }
@@ -194,7 +207,8 @@ static void on_task_exit(struct task *task, int status) {
         /* An MPI launcher also reports the kills of other hosts. */
         self.suspects_oom |= getenv(LAUNCHER_VARIABLE) || !has_no_oom_kill_since(self.oom_kills);
     }
-    task->unreported = status && !self.quiet;
+    task->unreported = status && !self.quiet && !task->is_aborted;
+    report_exit_to_pmi(task - self.here, exit_code(task));
     close_file(&task->input);
     untie_task(task);
     signal_spared_workers(task);
@@ -238,7 +252,7 @@ static void on_request(int request) {
     if (request == REQUEST_STATUS) {
         report_states();
     } else if (request == REQUEST_JOB_ENDING) {
-        self.is_ending = 1;
+        self.is_ending = self.is_job_ending = 1;
     } else if (request == REQUEST_WAIT_EXPIRED) {
         self.wait_until_ms = monotonic_ms();
     } else if (request != REQUEST_NEW_LIMIT) {
@@ -273,6 +287,23 @@ static int64_t wait_deadline(void) {
     return self.killed || !self.running ? 0 : self.wait_until_ms;
 }
 
+/* While the job stops, every task has its whole grace period. */
+static int64_t mpi_deadline(void) {
+    if (!mpi_failed_at_ms || self.killed || !self.running || self.is_job_ending) {
+        return 0;
+    }
+    return mpi_failed_at_ms + (self.is_ending ? MPI_CHECKPOINT_DELAY_MS : MPI_FAILURE_DELAY_MS);
+}
+
+static void abort_mpi_tasks(void) {
+    report_failures();
+    queue_message("error: %s: Stopping the MPI tasks, because %s", self.node_name, mpi_failure.reason);
+    for (struct task *task = self.here; task < self.here + self.local; task++) {
+        task->is_aborted = !task->ended;
+    }
+    terminate(SIGTERM);
+}
+
 static void on_time_limit(void) {
     char when[32];
     time_t now = time(NULL);
@@ -290,6 +321,12 @@ void handle_events(void) {
     }
     if (is_due(self.report_at_ms)) {
         report_failures();
+    }
+    if (receive_mpi_failure(&mpi_failure)) {
+        mpi_failed_at_ms = monotonic_ms();
+    }
+    if (is_due(mpi_deadline())) {
+        abort_mpi_tasks();
     }
     if (is_due(limit_deadline())) {
         on_time_limit();
@@ -319,7 +356,7 @@ static int poll_timeout_ms(void) {
     if (!self.running) {
         return DRAIN_MS;
     }
-    const int64_t deadlines[] = {self.report_at_ms, limit_deadline(), wait_deadline(), self.kill_at_ms};
+    const int64_t deadlines[] = {self.report_at_ms, limit_deadline(), wait_deadline(), mpi_deadline(), self.kill_at_ms};
     int timeout_ms = -1;
     for (size_t index = 0; index < sizeof deadlines / sizeof *deadlines; index++) {
         timeout_ms = timeout_until(deadlines[index], timeout_ms);
@@ -329,11 +366,12 @@ static int poll_timeout_ms(void) {
 
 /* Wait for an event, and copy the streams that are ready. Return 0 after a timeout. */
 static int poll_streams(void) {
-    static struct pollfd fds[3 * TASKS_MAX + 2];
-    static struct task *owners[3 * TASKS_MAX + 2];
-    int count = 2, timeout_ms = poll_timeout_ms();
+    static struct pollfd fds[3 * TASKS_MAX + 3];
+    static struct task *owners[3 * TASKS_MAX + 3];
+    int count = 3, timeout_ms = poll_timeout_ms();
     fds[0] = (struct pollfd){self.signals, POLLIN, 0};
     fds[1] = (struct pollfd){needs_input() ? 0 : -1, POLLIN, 0};
+    fds[2] = (struct pollfd){pmi_control, POLLIN, 0};
     if (fds[1].fd == 0 && is_in_background()) {
         fds[1].fd = -1;
         timeout_ms = TICK_MS;
@@ -352,7 +390,7 @@ static int poll_streams(void) {
     if (fds[1].revents) {
         read_input();
     }
-    for (int index = 2; index < count; index++) {
+    for (int index = 3; index < count; index++) {
         if (fds[index].revents && fds[index].events == POLLOUT) {
             send_input(owners[index]);
         } else if (fds[index].revents) {
@@ -383,8 +421,9 @@ int exit_code(const struct task *task) {
 static int highest_code(void) {
     int highest = 0;
     for (struct task *task = self.here; task < self.here + self.local; task++) {
-        if (exit_code(task) > highest) {
-            highest = exit_code(task);
+        int code = task->is_aborted ? mpi_failure.code : exit_code(task);
+        if (code > highest) {
+            highest = code;
         }
     }
     return highest;
@@ -413,10 +452,13 @@ int run(const int *ranks) {
         open_task_files(&self.here[index]);
     }
     self.signals = open_signals();
+    if (self.pmi_description) {
+        start_pmi_server(self.pmi_description, self.here->rank);
+    }
     prepare_streams();
     /* An MPI launcher and its daemons are not tasks. Each rank has an `srun --rank` as its launcher. */
     int has_tasks = !getenv(LAUNCHER_VARIABLE);
-    mark_process(self.step, has_tasks ? MARK_LAUNCHER : 0);
+    mark_process(self.step, has_tasks ? MARK_LAUNCHER : MARK_MPI_LAUNCHER);
     self.is_wrapped = has_tasks && getenv(WRAPPER_VARIABLE);
     unsetenv(WRAPPER_VARIABLE);
     int starts_daemons = getenv(STARTS_DAEMONS_VARIABLE) != NULL;
@@ -429,6 +471,7 @@ int run(const int *ranks) {
         tie_task(&self.here[index]);
     }
     wait_for_tasks();
+    stop_pmi_server();
     release_cpus();
     if (!has_tasks) {
         /* mpirun can exit before the srun of its daemons. */

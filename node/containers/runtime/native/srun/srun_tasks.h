@@ -18,6 +18,7 @@ struct held_line {
 struct task {
     pid_t pid;
     int rank, ended, unreported, status;
+    int is_aborted;  /* whether srun stopped the task because its MPI program had failed */
     int from, to[2]; /* the task's files; `from` is -1 if srun copies its own stdin */
     int input;       /* the pipe for that copy */
     int64_t input_sent;
@@ -43,7 +44,9 @@ struct local_step {
     int64_t limit_at_ms; /* the time limit, if the entry's owner is of a release that does not enforce it */
     int64_t wait_until_ms, kill_at_ms;
     const char *directory, *input, *output, *errors, *node_name;
-    char *limits; /* the soft resource limits of the srun that started the step */
+    char *limits;                /* the soft resource limits of the srun that started the step */
+    const char *pmi_description; /* the input of the step's PMI server, or NULL */
+    int is_job_ending;
     char **command;
     struct task *here;
     int signals;

@@ -79,6 +79,10 @@ int signal_process(int pid, int number, enum target target) {
     }
     /* Every process of a stopping job gets its grace period, so srun must not forward the signal again. */
     if (self.phase == STOPPING) {
+        /* mpirun would signal its ranks again, and kill them after two seconds. It exits when they do. */
+        if (!mark && (inherited_mark(parent) & MARK_MPI_LAUNCHER)) {
+            return 1;
+        }
         return mark ? send_request(pid, REQUEST_JOB_ENDING) : kill(pid, number) == 0;
     }
     if ((mark & MARK_LAUNCHER) && (target == STEPS || (mark & MARK_COMPATIBLE))) {

@@ -1,0 +1,255 @@
+/* The server through which the MPI libraries of a step's tasks find each other. One runs on each of the step's nodes.
+ *
+ *   fofoca-pmi --serve FIRST_RANK TEMPORARY_DIRECTORY
+ *       Serve PMIx, PMI-1 and PMI-2 to the tasks on the node that has FIRST_RANK. stdout is the socket of
+ *       pmi_control.h. stdin has "KEY RELAY_HOST RELAY_PORT", and then "NAME RANKS" for each node, as in "n1 0-3,8".
+ *   fofoca-pmi --relay
+ *       Print "KEY PORT", and pass messages between the servers until stdin is closed.
+ *
+ * It is separate from srun, which is linked statically and must start quickly. It runs as the job's user. */
+
+#include "pmi.h"
+
+#include <errno.h>
+#include <ftw.h>
+#include <poll.h>
+#include <signal.h>
+#include <stdarg.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/random.h>
+#include <sys/resource.h>
+#include <unistd.h>
+
+#include "sockets.h"
+
+enum { CONTROL = STDOUT_FILENO, RANKS_MAX = NODES_MAX * 4096, FIXED_SOURCES = 3 };
+
+struct step step;
+
+/* The first reason for which the step cannot finish as an MPI program. */
+static struct mpi_failure failure;
+
+static char *directory;
+
+static int remove_entry(const char *path, const struct stat *status, int type, struct FTW *position) {
+    (void)status, (void)type, (void)position;
+    remove(path);
+    return 0;
+}
+
+static void remove_directory(void) {
+    if (directory) {
+        nftw(directory, remove_entry, 16, FTW_DEPTH | FTW_PHYS);
+    }
+}
+
+void fail(const char *what) {
+    fprintf(stderr, "srun: error: PMI server: %s%s%s\n", what, errno ? ": " : "", errno ? strerror(errno) : "");
+    remove_directory();
+    _exit(1);
+}
+
+/* Append bytes, or only add space if `bytes` is NULL. */
+void append(struct buffer *buffer, const void *bytes, size_t length) {
+    if (!(buffer->bytes = realloc(buffer->bytes, buffer->length + length + 1))) {
+        fail("cannot store a message");
+    }
+    if (bytes) {
+        memcpy(buffer->bytes + buffer->length, bytes, length);
+    }
+    buffer->length += length;
+}
+
+void generate_key(char *key) {
+    unsigned char bytes[KEY_LENGTH / 2];
+    if (getrandom(bytes, sizeof bytes, 0) != sizeof bytes) {
+        fail("cannot generate a key");
+    }
+    for (size_t index = 0; index < sizeof bytes; index++) {
+        sprintf(key + 2 * index, "%02x", bytes[index]);
+    }
+}
+
+void report_failure(int code, const char *format, ...) {
+    struct mpi_failure report = {.code = code};
+    va_list arguments;
+    va_start(arguments, format);
+    vsnprintf(report.reason, sizeof report.reason, format, arguments);
+    va_end(arguments);
+    broadcast(FAILURE, &report, sizeof report);
+}
+
+void on_message(enum kind kind, const char *bytes, size_t length) {
+    static struct buffer gathered[FAILURE];
+    static int arrived[FAILURE];
+    if (kind == FAILURE && length == sizeof failure && !*failure.reason) {
+        memcpy(&failure, bytes, length - 1);
+    } else if (kind < FAILURE) {
+        append(&gathered[kind], bytes, length);
+        if (++arrived[kind] == step.nodes) {
+            (kind == PMIX_FENCE ? finish_fence : finish_barrier)(gathered[kind]);
+            gathered[kind] = (struct buffer){0};
+            arrived[kind] = 0;
+        }
+    }
+}
+
+/* Notify srun of a failure once a task on this node uses MPI. Other tasks do not depend on each other. */
+static void check_failure(void) {
+    static int is_reported;
+    for (int local = 0; *failure.reason && !is_reported && local < step.local; local++) {
+        if (step.tasks[local].state != UNUSED) {
+            is_reported = write(CONTROL, &failure, sizeof failure) > 0;
+        }
+    }
+}
+
+static void read_step(int first_rank) {
+    step.rank_nodes = calloc(RANKS_MAX, sizeof *step.rank_nodes);
+    if (!step.rank_nodes || scanf("%40s %ms %ms", step.key, &step.relay_host, &step.relay_port) != 3) {
+        fail("cannot read the step");
+    }
+    for (; step.nodes < NODES_MAX && scanf("%ms", &step.node_names[step.nodes]) == 1; step.nodes++) {
+        for (int rank, last; scanf("%d", &rank) == 1;) {
+            last = scanf("-%d", &last) == 1 ? last : rank;
+            for (; rank <= last && rank < RANKS_MAX; rank++, step.size++) {
+                step.rank_nodes[rank] = step.nodes;
+            }
+            if (getchar() != ',') {
+                break;
+            }
+        }
+    }
+    step.node = step.rank_nodes[first_rank];
+    if (!(step.tasks = calloc(step.size, sizeof *step.tasks))) {
+        fail("cannot list the tasks");
+    }
+    for (int rank = 0; rank < step.size; rank++) {
+        if (step.rank_nodes[rank] == step.node) {
+            step.tasks[step.local++].rank = rank;
+        }
+    }
+    if (step.nodes == 1) {
+        generate_key(step.key);
+    }
+    /* The name appears in file names, so the key is long enough without this part. */
+    snprintf(step.name, sizeof step.name, "fofoca.%.8s", step.key);
+}
+
+static void add_task(void) {
+    int stream = -1, local;
+    receive_fds(CONTROL, &stream, 1, 0);
+    if (recv(stream, &local, sizeof local, MSG_WAITALL) != sizeof local || local < 0 || local >= step.local) {
+        close(stream);
+        return;
+    }
+    struct task *task = &step.tasks[local];
+    FILE *variables = fdopen(dup(stream), "w");
+    if (!variables || !(task->stream = fdopen(stream, "r"))) {
+        fail("cannot connect to a task");
+    }
+    write_pmix_variables(task, variables);
+    /* The libraries' own launchers set these, and wrapper scripts rely on them. */
+    const char *names[][2] = {{"PMI_RANK", "OMPI_COMM_WORLD_RANK"},
+                              {"PMI_SIZE", "OMPI_COMM_WORLD_SIZE"},
+                              {"MPI_LOCALRANKID", "OMPI_COMM_WORLD_LOCAL_RANK"},
+                              {"MPI_LOCALNRANKS", "OMPI_COMM_WORLD_LOCAL_SIZE"}};
+    const int values[] = {task->rank, step.size, local, step.local};
+    for (size_t index = 0; index < sizeof values / sizeof *values; index++) {
+        fprintf(variables, "%s=%d%c%s=%d%c", names[index][0], values[index], 0, names[index][1], values[index], 0);
+    }
+    fputc(0, variables);
+    fclose(variables);
+}
+
+static void on_task_exit(struct task *task, int code) {
+    static int has_reported;
+    struct pollfd request = {task->stream ? fileno(task->stream) : -1, POLLIN, 0};
+    if (poll(&request, 1, 0) > 0) {
+        serve_request(task); /* an abort, for which the task does not wait */
+    }
+    if (task->state != FINALIZED && !has_reported++) {
+        const char *call = task->state == UNUSED ? "MPI_Init" : "MPI_Finalize";
+        report_failure(code ? code : 1, "task %d exited without calling %s", task->rank, call);
+    }
+    task->has_exited = 1;
+}
+
+/* Handle one message of srun. Return 0 if srun has finished. */
+static int read_control(void) {
+    struct task_exit report;
+    ssize_t length = recv(CONTROL, &report, sizeof report, MSG_PEEK);
+    if (length == sizeof report && read(CONTROL, &report, sizeof report) == length) {
+        on_task_exit(&step.tasks[report.local], report.code);
+    } else if (length > 0) {
+        add_task();
+    }
+    return length > 0;
+}
+
+static void serve(void) {
+    struct pollfd *sources = calloc(FIXED_SOURCES + step.local, sizeof *sources);
+    if (!sources) {
+        fail("cannot monitor the tasks");
+    }
+    do {
+        flush_outbox();
+        check_failure();
+        sources[0] = (struct pollfd){CONTROL, POLLIN, 0};
+        sources[1] = (struct pollfd){outbox_event, POLLIN, 0};
+        sources[2] = (struct pollfd){relay, POLLIN, 0};
+        for (int local = 0; local < step.local; local++) {
+            FILE *stream = step.tasks[local].stream;
+            sources[FIXED_SOURCES + local] = (struct pollfd){stream ? fileno(stream) : -1, POLLIN, 0};
+        }
+        poll(sources, FIXED_SOURCES + step.local, -1);
+        if (sources[2].revents) {
+            receive_from_relay();
+        }
+        for (int local = 0; local < step.local; local++) {
+            if (sources[FIXED_SOURCES + local].revents) {
+                serve_request(&step.tasks[local]);
+            }
+        }
+    } while (!sources[0].revents || read_control());
+    free(sources);
+}
+
+int main(int count, char **arguments) {
+    /* The signals of a job are for its tasks, which need the server during their grace period. */
+    sigset_t all;
+    sigfillset(&all);
+    sigprocmask(SIG_BLOCK, &all, NULL);
+    struct rlimit files;
+    getrlimit(RLIMIT_NOFILE, &files);
+    files.rlim_cur = files.rlim_max;
+    setrlimit(RLIMIT_NOFILE, &files);
+    if (count == 2 && !strcmp(arguments[1], "--relay")) {
+        return run_relay();
+    }
+    if (count != 4 || strcmp(arguments[1], "--serve")) {
+        return 2;
+    }
+    read_step(atoi(arguments[2]));
+    char *pattern;
+    if (asprintf(&pattern, "%s/fofoca-pmi.XXXXXX", arguments[3]) < 0 || !(directory = mkdtemp(pattern))) {
+        fail("cannot create a directory in TMPDIR");
+    }
+    open_exchange();
+    start_pmix(directory);
+    start_wire();
+    serve();
+    for (struct task *task = step.tasks; task < step.tasks + step.local; task++) {
+        if (!task->has_exited) {
+            on_task_exit(task, 128 + SIGKILL); /* with srun */
+        }
+    }
+    stop_pmix();
+    remove_directory();
+    /* srun waits for these files, and must not wait for the network. */
+    close(CONTROL);
+    close(STDERR_FILENO);
+    close_exchange();
+    _exit(0);
+}

@@ -1,0 +1,20 @@
+/* The messages on the packet socket between a node's srun and its PMI server.
+ *
+ * Before a task executes its program, it passes one end of a stream socket to the server, and writes its local index
+ * to that stream. The server responds with NUL-terminated variables and an empty one. The stream becomes PMI_FD. */
+
+#ifndef FOFOCA_PMI_CONTROL_H
+#define FOFOCA_PMI_CONTROL_H
+
+/* From srun: a task has exited. */
+struct task_exit {
+    int local, code;
+};
+
+/* From the server: the MPI program cannot finish, so srun must stop its tasks. */
+struct mpi_failure {
+    int code;
+    char reason[252];
+};
+
+#endif
