@@ -1037,6 +1037,7 @@ class PartitionDocument(TypedDict):
     requeue: bool
     preempt_notice_s: float
     propagate: str
+    mpi: str
 
 class PartitionViewDocument(TypedDict):
     name: str

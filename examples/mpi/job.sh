@@ -8,4 +8,4 @@ set -eu
 # Open MPI 5 tries IPv6 first, but a lab routes only IPv4 between its nodes.
 export OMPI_MCA_btl_tcp_disable_family=6
 
-mpirun.openmpi ./pi
+srun ./pi

@@ -17,6 +17,9 @@ COMPATIBLE_VARIABLE = "SLURM_FOFOCA_COMPATIBLE"
 COMPATIBLE_OPTION = "slurm-compatible"
 """An internal option that is present in a submission under the policy's `slurm_compatible`."""
 
+DEFAULT_MPI_OPTION = "default-mpi"
+"""An internal option with the `mpi` setting of a submission's partition."""
+
 SendRequest = Callable[[str, str, Any], Any]
 """Sends a request with a method, a path and a body. Returns the JSON response or raises ApiProblem."""
 

@@ -94,6 +94,8 @@ class Partition(Setting, frozen=True, tag="partition"):
     """How long a preempted batch script continues after its steps have received SIGTERM, like Slurm's GraceTime."""
     propagate: str = ""
     """The default of `--propagate` for `sbatch`, `salloc` and `srun`."""
+    mpi: str = ""
+    """The default of `srun --mpi` in the jobs of Slurm's commands: pmix, pmi2 or none."""
 
 
 class Limited(Setting, frozen=True, kw_only=True):
@@ -502,6 +504,7 @@ def check_setting(name: str, value: AnySetting | None) -> None:
             require(maximum_s is None or not value.default_for_services, "default_for_services", True, expected)
             expected = "Use ALL, NONE, or names of limits, such as STACK,NOFILE."
             require(_ULIMITS.fullmatch(value.propagate), "propagate", value.propagate, expected)
+            require(value.mpi in ("", "none", "pmi2", "pmix"), "mpi", value.mpi, "Use pmix, pmi2 or none.")
         case Reservation():
             require(1 <= len(value.nodes) <= NAMES_MAX, "nodes", len(value.nodes), f"List 1 to {NAMES_MAX} nodes.")
             require(
@@ -587,6 +590,7 @@ FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
     (Policy, "rerun_new_ids"): 8,
     (Policy, "slurm_compatible"): 8,
     (Policy, "reserve_usage"): 9,
+    (Partition, "mpi"): 10,
 }
 """The cluster version that introduced each field that the previous release rejects, by kind of setting and field."""
 

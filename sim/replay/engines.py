@@ -109,7 +109,7 @@ WITHOUT_EFFECT = (
     | _features("reservation", "users accounts")
     # The remaining fields do not concern the scheduling of batch jobs.
     | _features("job", "carried")
-    | _features("partition", "default_for_services sandbox propagate")
+    | _features("partition", "default_for_services sandbox propagate mpi")
     | _features("account", "description organization coordinators")
     | _features("qos", "description")
     | _features("safety", "refuse_risky final_removal")

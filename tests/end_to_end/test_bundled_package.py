@@ -95,7 +95,18 @@ def test_package_lists_versions_and_has_licences_and_sources(
     run("dpkg-deb", "--extract", built_deb(tmp_path_factory), tmp_path)
     licences = tmp_path / "usr/share/licenses/fofoca"
     versions = dict(line.split()[:2] for line in (licences / "VERSIONS").read_text().splitlines())
-    for name in ("busybox-static", "caddy", "etcd-server", "lxc", "musl", "openssl", "python", "restic"):
+    for name in (
+        "busybox-static",
+        "caddy",
+        "etcd-server",
+        "hwloc",
+        "libpmix",
+        "lxc",
+        "musl",
+        "openssl",
+        "python",
+        "restic",
+    ):
         assert name in versions
         assert any(path.is_file() and path.name != "VERSION" for path in (licences / name).rglob("*")), name
     assert "gRPC authors" in (licences / "etcd-server/libraries/golang-google-grpc-dev").read_text()
@@ -106,7 +117,7 @@ def test_package_lists_versions_and_has_licences_and_sources(
         assert len(notices) == len(linked), name
     assert versions["etcd-server"].startswith("3.5."), "only 3.5 opens the data of Debian 12's etcd"
     sources = run("tar", "--list", "--file", *built_packages(tmp_path_factory).glob("*-sources.tar"))
-    assert set(re.findall(r"/(\w+)_.*\.orig\.tar", sources)) == {"busybox", "glibc", "lxc"}
+    assert set(re.findall(r"/(\w+)_.*\.orig\.tar", sources)) == {"busybox", "glibc", "hwloc", "lxc"}
 
 
 @pytest.fixture(scope="module")
@@ -159,6 +170,13 @@ def test_batch_job_runs_without_bundled_paths_or_libraries(cluster: Cluster, nod
     assert output.startswith("ana\n")
     assert "libc.so.6" in output
     assert re.findall(r"(?m)^.*/usr/lib/fofoca.*|^(?:LD_|PYTHON|SSL_).*", output) == []
+
+
+@on_each_node
+def test_bundled_pmix_library_serves_a_step(cluster: Cluster, node: str) -> None:
+    machine = cluster[node]
+    machine.ok("fofoca slurm install /usr/local/bin")
+    assert machine.ok(f"su - ana -c 'srun --mem=64M --nodelist={node} --mpi=pmix printenv PMIX_RANK'").strip() == "0"
 
 
 @on_each_node

@@ -14,7 +14,7 @@ from tests.downloads import BUILDER
 from tests.hosts.conftest import SITE
 from tests.hosts.machines import Host, on_each
 from tests.hosts.own_state import changes
-from tests.hosts.usage import PAGE, type_from_guide
+from tests.hosts.usage import PAGE, output_of, sbatch, type_from_guide
 
 DOCKERFILE = """
 FROM busybox
@@ -86,6 +86,14 @@ def test_only_the_same_user_reaches_a_task_on_the_other_host(hosts: list[Host]) 
         assert first.run(f"FOFOCA_TOKEN={token} {fetch}") == "refused\n"
     finally:
         first.run(f"fofoca cancel {job}")
+
+
+def test_srun_starts_mpi_program_with_the_bundled_server(hosts: list[Host]) -> None:
+    hosts[0].run("fofoca slurm install /usr/local/bin")
+    job = sbatch(hosts[0], "mpi", "--nodes=2", "srun --mpi=pmix sh -c 'mpi-sum; echo $PMIX_NAMESPACE'")
+    output = output_of(hosts[0], "mpi", job)
+    assert sorted(re.findall(r"rank (\d) of 2 on \S+: sum 1", output)) == ["0", "1"], output
+    assert output.count("fofoca.") == 2
 
 
 def test_no_request_fails_while_agents_restart(hosts: list[Host]) -> None:

@@ -103,7 +103,7 @@ OPTION_EXAMPLES: list[Body] = [
 """Jobs with options that depend on each other. A generated option is added to the first one that allows it."""
 SETTING_EXAMPLES: dict[str, Body] = {
     "power": {"enabled": False, "excluded_partitions": ["full0"]},  # Sleep needs high availability.
-    "partition": {"propagate": "STACK", "default": False, "constraints": ["ssd"]},
+    "partition": {"propagate": "STACK", "mpi": "pmix", "default": False, "constraints": ["ssd"]},
     "policy": {"python_index": "https://index.invalid/"},
     "reservation": BASE_SETTINGS["reservation/course"] | {"nodes": ["n2"]},
 }

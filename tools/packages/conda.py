@@ -16,6 +16,7 @@ PYTHON_VERSION = "3.13"
 CHANNEL = "conda-forge"
 ENVIRONMENTS = {
     "python": (f"python={PYTHON_VERSION}",),
+    "pmix": ("libpmix=5",),
     # Later sysroots require x86-64-v2, which the default CPUs of many hypervisors lack.
     "toolchain": (
         "gcc_impl_linux-64=14",
@@ -46,9 +47,9 @@ def resolve() -> dict[str, list[Pin]]:
 
 
 def environment(name: str) -> Path:
-    """Return the directory of a pinned environment. Python's is configured for its path in the package."""
+    """Return the directory of a pinned environment. Python and OpenPMIx are configured for their packaged path."""
     pinned = pins.load(name)
-    options = ("--relocate-prefix", f"/{PREFIX}") if name == "python" else ()
+    options = ("--relocate-prefix", f"/{PREFIX}") if name in ("python", "pmix") else ()
 
     def install(directory: Path) -> None:
         channel_url = _micromamba("info")["channels"][0].rpartition("/")[0]

@@ -77,7 +77,7 @@ def resolve() -> dict[str, list[Pin]]:
         stable = _Index(STABLE_SUITE, Path(scratch, STABLE_SUITE))
         binaries = {name: stable.binary(name) for name in debian.STABLE_BINARIES}
         # The static busybox contains glibc, so the LGPL requires that source too.
-        sources = [stable.source("busybox"), stable.source("lxc"), *stable.linked_sources(binaries["busybox-static"])]
+        sources = [*map(stable.source, ("busybox", "hwloc", "lxc")), *stable.linked_sources(binaries["busybox-static"])]
         groups = {debian.SOURCE_GROUP: _source_pins(sources)}
         unstable = _Index(GO_SUITE, Path(scratch, GO_SUITE))
         for package in debian.GO_PROGRAMS.values():

@@ -30,7 +30,7 @@ def deb(tree: Tree, scratch: Path, is_fast: bool) -> Path:
         ARCHITECTURE=architecture,
         SIZE=run("du", "-sk", root).split()[0],
         DEPENDS="libcap2, libseccomp2, libselinux1" if tree.is_bundled else f"{tree.python}, lxc, etcd-server",
-        RECOMMENDS="apparmor" if tree.is_bundled else "busybox-static, restic",
+        RECOMMENDS="apparmor" if tree.is_bundled else "busybox-static, libpmix2, restic",
     )
     write(root / "DEBIAN/md5sums", _checksums(root))
     write(root / "DEBIAN/control", control)

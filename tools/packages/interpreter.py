@@ -39,7 +39,7 @@ def _build(root: Path) -> None:
     program.with_name("python3").symlink_to(NAME)
     used_files = {f"bin/{NAME}"}
     for binary in (program, *prefix.rglob("*.so")):
-        used_files |= _bundle_libraries(binary, source, prefix)
+        used_files |= bundle_libraries(binary, source, prefix)
     conda.copy_licences(source, used_files, root)
     run(program, "-I", "-B", "-m", "compileall", "-q", "-s", root, "-p", "/", prefix / STANDARD_LIBRARY)
     run("chmod", "-R", "u=rwX,go=rX", root)  # conda-forge's files are writable by their group.
@@ -48,7 +48,7 @@ def _build(root: Path) -> None:
         (prefix / name).symlink_to(target)
 
 
-def _bundle_libraries(binary: Path, source: Path, prefix: Path) -> set[str]:
+def bundle_libraries(binary: Path, source: Path, prefix: Path) -> set[str]:
     """Link a binary to private copies of the libraries from `source` that it needs, and return their original paths."""
     patchelf = conda.tool("patchelf")
     run(conda.tool("strip"), "--strip-unneeded", binary)
@@ -59,7 +59,7 @@ def _bundle_libraries(binary: Path, source: Path, prefix: Path) -> set[str]:
         private = prefix / "lib" / name.replace("lib", "libfofoca-", 1)
         if not private.exists():
             copy(source / "lib" / name, private)
-            originals |= _bundle_libraries(private, source, prefix)
+            originals |= bundle_libraries(private, source, prefix)
             run(patchelf, "--set-soname", private.name, private)
         run(patchelf, "--replace-needed", name, private.name, binary)
     if needed:

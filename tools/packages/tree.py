@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from node.containers.runtime import command_launcher
-from tools.packages import interpreter, lxc, native
+from tools.packages import interpreter, lxc, native, pmix
 from tools.packages.common import (
     CHECKOUT,
     DOCUMENTATION,
@@ -67,7 +67,7 @@ def bundled(root: Path) -> Tree:
     python_layer = interpreter.layer()
     wheel_options = ["--only-binary=:all:", *(f"--platform={name}" for name in WHEEL_PLATFORMS)]
     _add_modules(tree, python_layer / PREFIX / "bin/python3", wheel_options)
-    for layer in (python_layer, lxc.layer(), native.programs_layer(), native.helpers_layer()):
+    for layer in (python_layer, lxc.layer(), native.programs_layer(), native.helpers_layer(), pmix.layer()):
         link_tree(layer, root)
     for python in DISTRIBUTION_PYTHONS - {tree.python}:
         library = root / PREFIX / "lib" / python / "site-packages"

@@ -20,7 +20,7 @@ from node.slurm.options.submission_messages import (
     rejection_for,
     unschedulable_rejection,
 )
-from node.slurm.site_settings import COMPATIBLE_OPTION, DEFAULT_PARTITION, Site
+from node.slurm.site_settings import COMPATIBLE_OPTION, DEFAULT_MPI_OPTION, DEFAULT_PARTITION, Site
 from node.slurm.syntax import parse_memory
 
 BEYOND_LIMIT = "warning: {}. The job will stay pending until you reduce the request or an operator raises the limit."
@@ -119,6 +119,8 @@ def with_site_defaults(site: Site, options: Mapping[str, str], *, sets_memory: b
         known = {"", DEFAULT_PARTITION, *(partition["name"] for partition in site.partitions)}
         if unknown := [name for name in options["partition"].split(",") if name not in known]:
             options["partition"] = unknown[0]  # Slurm rejects the job, but the agent would skip this name in a list.
+    if (partition := _partition_of(site, options)) and partition.get("mpi"):
+        options[DEFAULT_MPI_OPTION] = partition["mpi"]
     if sets_memory:
         options = with_default_memory(site, options)
     has_total = options.get("ntasks", "1") != "1" or "gpus" in options

@@ -31,7 +31,7 @@ from node.slurm.options.grammar import array_expression, feature_expression, mai
 from node.slurm.options.option_warnings import NETWORKS
 from node.slurm.options.sizes import MEMORY_OPTIONS, NUMBERS, node_range, number, sizes, sizing
 from node.slurm.own_job import current_dependencies
-from node.slurm.site_settings import COMPATIBLE_OPTION, COMPATIBLE_VARIABLE, DEFAULT_PARTITION
+from node.slurm.site_settings import COMPATIBLE_OPTION, COMPATIBLE_VARIABLE, DEFAULT_MPI_OPTION, DEFAULT_PARTITION
 from node.slurm.syntax import parse_memory, parse_time
 from scheduler.model.job_name import job_name
 
@@ -118,6 +118,8 @@ def job_body(
     body["sizing"] = sizing(options, has_components=bool(others))
     if COMPATIBLE_OPTION in options:
         body["env"][COMPATIBLE_VARIABLE] = "1"
+    if options.get(DEFAULT_MPI_OPTION):
+        body["env"].setdefault("SLURM_MPI_TYPE", options[DEFAULT_MPI_OPTION])
     if submission.line:
         body["env"][SUBMIT_LINE] = escape_invalid_bytes(submission.line)[:SUBMIT_LINE_LENGTH_MAX]
     body["env"] |= ulimits.variables(submission.limits, options.get("propagate"))

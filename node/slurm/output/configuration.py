@@ -64,6 +64,7 @@ def _job_defaults(partition: Partition) -> dict[str, str]:
         **memory,
         **memory_parameters(partition, MEMORY_MAX),
         "JobRequeue": "1" if partition.setting.get("requeue", True) else "0",
+        "MpiDefault": partition.setting.get("mpi") or "none",
         "PropagateResourceLimits": partition.setting.get("propagate") or "ALL",
     }
 

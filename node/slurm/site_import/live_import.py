@@ -40,6 +40,7 @@ _IMPORTED_LIVE = {
         *power_import.KEYS,
         "accountingstorageenforce",
         "killwait",
+        "mpidefault",
         "slurmdtimeout",
         "jobrequeue",
         "returntoservice",
@@ -59,7 +60,6 @@ _HAZARDS = {
     "(task|srun)(prolog|epilog)|(prolog|epilog)slurmctld": "jobs run without this program",
     "jobsubmitplugins|clifilterplugins": "jobs get none of the limits and partitions that the plugins choose",
     "overtimelimit": "jobs are stopped at their time limit",
-    "mpidefault": "srun detects the MPI library. If that fails, pass --mpi",
     "def(mem|cpu)pergpu": "jobs must pass --mem-per-gpu or --cpus-per-gpu",
     "oversubscribe|shared": "jobs never share cores, and need --exclusive to get whole nodes",
     "requeueexit.*": "such jobs fail, unless they call `scontrol requeue`",
@@ -91,6 +91,10 @@ def _reasons_to_close(pairs: Mapping[str, str]) -> Iterator[str]:
 
 def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     """Complete the settings of a site, and yield what cannot be honoured. Raises InvalidValue."""
+    mpi_default = site.rules.get("mpidefault", "")
+    mpi_type = re.match("pmix|pmi2", mpi_default.lower().removeprefix("mpi/"))  # Versions such as pmix_v4 are alike.
+    if not mpi_type and has_effect("mpidefault", mpi_default.removeprefix("mpi/")):
+        yield Hazard(f"MpiDefault={mpi_default} (srun serves only pmix and pmi2)")
     for pairs in site.partitions:
         name = pairs["partitionname"]
         global_memory = {key: site.rules[key] for key in _MEMORY if key in site.rules}
@@ -100,6 +104,8 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
         limits = _propagated_limits(site.rules)
         if limits is not None:
             settings["partition", name]["propagate"] = limits
+        if mpi_type:
+            settings["partition", name]["mpi"] = mpi_type[0]
         for reason in _reasons_to_close(pairs):
             settings["partition", name]["open"] = False
             yield Hazard(f"partition {name}: {reason} (it admits no job, so it is closed)")

@@ -68,19 +68,6 @@ srun -n1 -c3 hostname
     assert out.splitlines() == ["2(x2),4", "0: 2 1: 2 2: 4", *["2 n1 2 n2 4 n3"] * 2, "n3"]
 
 
-def test_mpi_step_reports_only_true_facts(ana: User) -> None:
-    _, out = run_batch_job(
-        ana,
-        """#SBATCH -N2 -n4 --mem=300M
-srun --mpi=pmi2 -m cyclic true
-srun --mpi=pmix sh -c 'test $SLURM_PROCID != 3' 2>&1 | grep -c 'task 0'
-""",
-    )
-    warning, count = out.splitlines()
-    assert "--distribution=cyclic is ignored" in warning
-    assert count == "0"
-
-
 MPI_ARRAY = f"""#!/bin/bash -e
 #SBATCH --array=1-2 -N2 -n4 --mem-per-cpu=200M
 srun ./program >ranks.$SLURM_JOB_ID

@@ -10,6 +10,7 @@ from pathlib import Path
 from node.containers.runtime import steps
 from tests.sanitizers import SanitizedProgram
 
+MPI_SOURCE = Path(__file__).with_name("mpi_program.c")
 PYTHON_SRUN = """#!{python}
 from node.slurm.options import steps
 steps.PROGRAM = "{program}"

@@ -38,6 +38,13 @@ def test_partition_value_that_is_not_the_default_is_reported(import_site, rule):
     assert rule.lower() in import_site(partition=rule)[1]
 
 
+@pytest.mark.parametrize(("value", "expected"), [("pmix_v4", "pmix"), ("mpi/pmi2", "pmi2"), ("cray_shasta", None)])
+def test_default_mpi_type_becomes_the_partitions_or_is_reported(import_site, value, expected):
+    settings, reported = import_site(f"MpiDefault={value}")
+    assert settings["partition", "p"].get("mpi") == expected
+    assert ("mpidefault" in reported) == (expected is None)
+
+
 def test_explicit_defaults_change_nothing(import_site):
     rules = "OverTimeLimit=0 SuspendTime=INFINITE MpiDefault=none TaskPlugin=task/none UsePAM=0 KillWait=30"
     partition = "DefaultTime=NONE MaxTime=UNLIMITED MaxCPUsPerNode=UNLIMITED AllocNodes=ALL ReqResv=NO QoS=N/A"

@@ -1,0 +1,97 @@
+"""srun starts programs of real MPI libraries on two nodes, without their launchers."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.end_to_end.slurm.accounts import User
+from tests.end_to_end.slurm.batch_jobs import run_batch_job
+from tests.node.slurm.launcher import MPI_SOURCE
+from tests.waiting import eventually
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.root,
+    pytest.mark.lxc,
+    pytest.mark.skipif(not shutil.which("mpicc.openmpi"), reason="needs Open MPI; run `tools/prepare-host test`"),
+]
+
+FOUR_RANKS = [f"{rank} of 4, 2 here, sum 6" for rank in range(4)]
+
+
+@pytest.fixture(autouse=True)
+def program(ana: User) -> None:
+    subprocess.run(["mpicc.openmpi", "-o", ana.home / "program", MPI_SOURCE], check=True)
+
+
+@pytest.fixture
+def no_server_on_n2(ana: User) -> Iterator[None]:
+    server = Path(f"/run/fofoca-lab-{ana.fofoca.lab}.users/n2/bin/fofoca-pmi")
+    hidden = server.rename(server.with_name("hidden"))
+    yield
+    hidden.rename(server)
+
+
+def test_wrapped_programs_form_one_communicator_without_a_launcher(ana: User) -> None:
+    ana.write("programs.conf", "0 ./program\n* env ./program\n")
+    ana.write("mpirun", "#!/bin/sh\nexit 1\n", 0o755)
+    script = "PATH=$PWD:$PATH srun --mpi=pmix -m cyclic --multi-prog programs.conf | sort; srun ls -A /tmp"
+    assert run_batch_job(ana, f"#SBATCH -N2 -n4 --mem=300M\n{script}")[1].splitlines() == FOUR_RANKS
+
+
+def test_step_from_outside_its_job_forms_one_communicator(ana: User) -> None:
+    assert ana.shell("srun -N2 -n4 --mem=300M ./program | sort").out.splitlines() == FOUR_RANKS
+
+
+def test_components_form_one_communicator(ana: User) -> None:
+    script = "#SBATCH -n2 -N1 --mem=300M\n#SBATCH hetjob\n#SBATCH -n2 -N1 --mem=300M\nsrun ./program : ./program | sort"
+    assert run_batch_job(ana, script)[1].splitlines() == FOUR_RANKS
+
+
+def test_abort_stops_the_ranks_of_all_nodes(ana: User) -> None:
+    assert ana.shell("srun -N2 -n4 --mem=300M ./program abort").code == 7
+
+
+def test_partition_sets_the_default_type(ana: User) -> None:
+    ana.fofoca.ok("settings", "set", "partition/parallel", "mpi=pmix")
+    try:
+        out = ana.shell("srun -p parallel -N2 -n4 --mem=300M env ./program | sort").out
+    finally:
+        ana.fofoca.ok("settings", "remove", "partition/parallel")
+    assert out.splitlines() == FOUR_RANKS
+
+
+def assert_ranks_save_after_scancel(ana: User, options: str, command: str) -> None:
+    output = ana.write("saving.out", "")
+    job = ana.shell(f"sbatch --parsable -o saving.out {options} --wrap '{command}'").out.strip()
+    eventually("all ranks run", lambda: output.read_text().count("sum 6") == 4)
+    ana.shell(f"scancel {job}")
+    eventually("the job has finished", lambda: not ana.shell(f"squeue -h -j {job}").out)
+    assert output.read_text().count("saved after 1 signal") == 4, output.read_text()
+
+
+def test_ranks_get_one_signal_and_their_grace_period(ana: User) -> None:
+    assert_ranks_save_after_scancel(ana, "-N2 -n4 --mem=300M", "srun ./program save")
+
+
+def test_components_get_one_signal_and_their_grace_period(ana: User) -> None:
+    component = "-N1 -n2 --mem=300M"
+    assert_ranks_save_after_scancel(ana, f"{component} : {component}", "srun ./program save : ./program save")
+
+
+@pytest.mark.usefixtures("no_server_on_n2")
+def test_ranks_of_the_launcher_get_one_signal_and_their_grace_period(ana: User) -> None:
+    assert_ranks_save_after_scancel(ana, "-N2 -n4 -w n[1-2] --mem=300M", "srun ./program save")
+
+
+@pytest.mark.usefixtures("no_server_on_n2")
+def test_launcher_reports_the_distribution_that_it_ignores(ana: User) -> None:
+    _, out = run_batch_job(ana, "#SBATCH -N2 -n4 -w n[1-2] --mem=300M\nsrun -m cyclic ./program | sort")
+    warning, *ranks = out.splitlines()
+    assert "--distribution=cyclic is ignored" in warning
+    assert ranks == FOUR_RANKS
