@@ -36,6 +36,7 @@ AuthInfo=socket={top}/munge.sock
 CredType=cred/munge
 StateSaveLocation={top}/state
 SlurmdSpoolDir={top}/spool.%n
+TmpFS={top}/spool.%n
 SlurmctldPidFile={top}/ctld.pid
 SlurmdPidFile={top}/slurmd.%n.pid
 SlurmctldLogFile={top}/ctld.log

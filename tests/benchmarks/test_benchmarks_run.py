@@ -223,6 +223,7 @@ def test_ledger_benchmark_runs():
         ("queue/workflows.py --jobs 2 --systems fofoca", {"WARM_UP_JOBS": 1, "SETTLE_S": 0}),
         ("cli/start.py --runs 1", {}),
         ("queue/steps.py --steps 8 --calls 1", {"STARTS": 1}),
+        ("queue/mpi_start.py --ranks 2 --rounds 1 --steps 1", {}),
         ("gateway/compare.py --only cold --starts 1 --at-once 2", {}),
         ("runtime/submit_to_running.py --rounds 1 --jobs 2", {"WARM_UP": 0, "REST_S": 0.1}),
         ("runtime/compare.py --rounds 1 --many 8 --ways lxc-execute,fofoca-runtime,fofoca-agents", {"WARM_UP": 0}),

@@ -18,12 +18,12 @@ import msgspec
 from node.containers.runtime import compiler
 
 SRUN = compiler.Program("srun", shared=("kept_output.c", "sockets.c", "ulimits.c"))
-_PMIX_FLAGS = (f"-isystem/usr/lib/{platform.machine()}-linux-gnu/pmix2/include", "-Wl,--no-as-needed", "-lpmix")
+PMIX_FLAGS = (f"-isystem/usr/lib/{platform.machine()}-linux-gnu/pmix2/include", "-Wl,--no-as-needed", "-lpmix")
 PMI_SERVER = compiler.Program(
     "pmi",
     shared=("sockets.c",),
     compilers=("cc",),
-    flag_sets=(("-O2", "-s", "-pthread", *compiler.HARDENING, *_PMIX_FLAGS),),
+    flag_sets=(("-O2", "-s", "-pthread", *compiler.HARDENING, *PMIX_FLAGS),),
 )
 """The server for steps with MPI. It is optional, because it needs the OpenPMIx library."""
 PMI_PROGRAM = "fofoca-pmi"

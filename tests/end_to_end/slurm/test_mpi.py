@@ -71,7 +71,7 @@ def assert_ranks_save_after_scancel(ana: User, options: str, command: str) -> No
     job = ana.shell(f"sbatch --parsable -o saving.out {options} --wrap '{command}'").out.strip()
     eventually("all ranks run", lambda: output.read_text().count("sum 6") == 4)
     ana.shell(f"scancel {job}")
-    eventually("the job has finished", lambda: not ana.shell(f"squeue -h -j {job}").out)
+    eventually("all ranks have saved their state", lambda: output.read_text().count("saved") == 4)
     assert output.read_text().count("saved after 1 signal") == 4, output.read_text()
 
 

@@ -75,6 +75,7 @@ int connect_task_to_pmi(int local) {
             if (!*variable) {
                 int inherited = fcntl(ends[0], F_DUPFD, PMI_FD_MIN);
                 set_number("PMI_FD", inherited);
+                setenv("MPIR_CVAR_PMI_VERSION", "1", 0); /* MPICH 5 aborts if it has to choose a protocol */
                 return inherited;
             }
             putenv(variable);

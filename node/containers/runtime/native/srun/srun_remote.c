@@ -14,7 +14,11 @@
 #include "srun_support.h"
 #include "srun_tasks.h"
 
-enum { DIRECTIVE_BYTES_MAX = 32 << 20 };
+/* The agent sets these variables in the job's containers, so an srun outside the job does not pass them on. */
+static const char *const MPI_DEFAULT_NAMES[] = {"OMPI_MCA_btl_tcp_disable_family", "OMPI_MCA_hwloc_base_binding_policy",
+                                                "UCX_TCP_AF_PRIO"};
+
+enum { DIRECTIVE_BYTES_MAX = 32 << 20, MPI_DEFAULTS = sizeof MPI_DEFAULT_NAMES / sizeof *MPI_DEFAULT_NAMES };
 
 /* Return whether a variable is node-specific. The local value then overrides the step's value. */
 static int is_node_variable(const char *variable) {
@@ -151,6 +155,10 @@ static int read_directives(int *ranks) {
     }
     text[length] = 0;
     self.command = calloc(length + 1, sizeof(char *));
+    const char *mpi_defaults[MPI_DEFAULTS];
+    for (size_t index = 0; index < MPI_DEFAULTS; index++) {
+        mpi_defaults[index] = getenv(MPI_DEFAULT_NAMES[index]);
+    }
     char **own = environ, *none[] = {NULL};
     environ = none;
     setenv("SLURM_NODEID", "0", 1);
@@ -166,6 +174,11 @@ static int read_directives(int *ranks) {
     for (; *own; own++) {
         if (is_node_variable(*own)) {
             putenv(*own);
+        }
+    }
+    for (size_t index = 0; self.pmi_description && index < MPI_DEFAULTS; index++) {
+        if (mpi_defaults[index]) {
+            setenv(MPI_DEFAULT_NAMES[index], mpi_defaults[index], 0);
         }
     }
     adapt_to_node();

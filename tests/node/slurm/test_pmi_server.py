@@ -1,0 +1,165 @@
+"""The PMI server connects a step's tasks, and stops them only if their MPI program cannot finish.
+
+A step on several nodes consists of several launchers on this machine, and a relay on loopback.
+"""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from node.containers.runtime import steps
+from node.slurm.options.sbatch_options import SRUN
+from node.slurm.options.steps import StepRequest, encode_launch_spec
+from tests.node.slurm.launcher import MPI_SOURCE, Job
+from tests.sanitizers import SanitizedProgram
+
+pytestmark = pytest.mark.skipif(
+    not (shutil.which("mpicc.openmpi") and shutil.which("mpicc.mpich")),
+    reason="needs MPI; run `tools/prepare-host test`",
+)
+
+PMI2_CLIENT = r"""
+import os, socket
+stream = socket.socket(fileno=int(os.environ["PMI_FD"])).makefile("rwb", buffering=0)
+stream.write(b"cmd=init pmi_version=2 pmi_subversion=0\n")
+assert b"pmi_version=2" in stream.readline()
+def call(text):
+    stream.write(f"{len(text) + 5:<6}cmd={text};".encode())
+    response = stream.read(int(stream.read(6))).decode()
+    assert response.startswith(f"cmd={text.split(';')[0]}-response;") and response.endswith(";rc=0;"), response
+    return response.removesuffix(";rc=0;").partition("-response;")[2].removeprefix("found=TRUE;value=")
+rank = int(os.environ["PMI_RANK"])
+assert f"rank={rank};size=3" in call("fullinit")
+call(f"kvs-put;key=k{rank};value=a;;b {rank}")
+call("kvs-fence")
+if os.environ["SLURM_LOCALID"] == "0":
+    call(f"info-putnodeattr;key=leader;value={rank}")
+requests = (f"kvs-get;key=k{(rank + 1) % 3}", "kvs-get;key=none", "info-getjobattr;key=PMI_process_mapping")
+print(rank, *map(call, requests), call("info-getnodeattr;key=leader;wait=TRUE"))
+call("finalize")
+"""
+
+
+@pytest.fixture(scope="module")
+def built(tmp_path_factory: pytest.TempPathFactory) -> SanitizedProgram:
+    directory = tmp_path_factory.mktemp("pmi")
+    for library in ("openmpi", "mpich"):
+        subprocess.run([f"mpicc.{library}", "-o", directory / library, MPI_SOURCE], check=True)
+    return SanitizedProgram(steps.PMI_SERVER, directory, *steps.PMIX_FLAGS)
+
+
+@pytest.fixture(autouse=True)
+def server(built: SanitizedProgram, job: Job):
+    path = job.program.with_name(steps.PMI_PROGRAM)
+    path.symlink_to(built.path)
+    (job.directory / "tmp").mkdir()
+    job.environment["PATH"] += f":{built.path.parent}"
+    job.environment |= {"TMPDIR": str(job.directory / "tmp"), "SLURM_JOBID": "7", "SLURM_NODELIST": "n1"}
+    yield path
+    path.unlink(missing_ok=True)
+    built.assert_no_reports()
+    assert not list(job.directory.glob("tmp/fofoca-pmi*"))
+
+
+@pytest.fixture
+def relay(server: Path):
+    """Yield the relay's key and port."""
+    with subprocess.Popen([server, "--relay"], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+        yield process.stdout.readline().split()
+
+
+def run_on_two_nodes(job: Job, relay: list[str], *words: str) -> list[tuple[int, list[str], str]]:
+    """Run the ranks 0 and 2 on one node, and rank 1 on another."""
+    key, port = relay
+    servers = f"{key} 127.0.0.1 {port} n1 0,2 n2 1"
+    request = StepRequest(tasks=3, node_count=2, cyclic=True, turns=(0, 1, 0))
+    parts = [job.start("--part"), job.start("--part")]
+    for node, part in enumerate(parts):
+        spec = encode_launch_spec(SRUN.parse(words), request, 0, node, job.environment, ".", pmi_servers=servers)
+        part.stdin.write(spec.decode())
+        part.stdin.flush()
+    outputs = [part.communicate(timeout=30) for part in parts]
+    return [(part.returncode, sorted(out.splitlines()), err) for part, (out, err) in zip(parts, outputs, strict=True)]
+
+
+@pytest.mark.parametrize("library", ["openmpi", "mpich"])
+def test_detected_program_forms_one_communicator(job: Job, library: str) -> None:
+    job.environment["SLURM_FOFOCA_COMPATIBLE"] = "1"  # Tasks then inherit only PMI_FD.
+    assert job("-n2", library)[:2] == (0, ["0 of 2, 2 here, sum 1", "1 of 2, 2 here, sum 1"])
+    assert job("-n1", library)[:2] == (0, ["0 of 1, 1 here, sum 0"])
+
+
+@pytest.mark.parametrize("library", ["openmpi", "mpich"])
+@pytest.mark.parametrize(
+    ("mode", "code", "reason"),
+    [
+        ("abort", 7, "called MPI_Abort"),
+        ("crash", 137, "without calling MPI_Fin"),
+        ("exit", 1, "without calling MPI_Fin"),
+    ],
+)
+def test_failed_rank_stops_the_others(job: Job, library: str, mode: str, code: int, reason: str) -> None:
+    actual_code, _, errors = job("-n2", library, mode)
+    assert actual_code == code
+    assert reason in errors
+
+
+def test_rank_that_exits_after_a_termination_signal_lets_the_others_save(job: Job) -> None:
+    step = job.start("--mpi=pmi2", "-n2", "sh", "-c", "exec mpich $([ $PMI_RANK = 0 ] && echo save || echo wait)")
+    assert all(step.stdout.readline() for _ in range(2))
+    step.send_signal(signal.SIGTERM)
+    assert step.stdout.readline() == "saved after 1 signal\n"
+    subprocess.run([job.program, "--signal", "0", str(signal.SIGKILL.value)], check=True)
+    step.wait()
+
+
+def test_tasks_without_mpi_do_not_depend_on_each_other(job: Job) -> None:
+    job.environment["SLURM_MPI_TYPE"] = "pmix"
+    script = "[ $SLURM_PROCID = 0 ] && exit 3; sleep 1; echo $OMPI_COMM_WORLD_LOCAL_RANK $(cat)"
+    assert job("-n2", "sh", "-c", script, text="input")[:2] == (3, ["1 input"])
+
+
+def test_step_without_mpi_gets_no_server(job: Job) -> None:
+    assert job("printenv", "PMI_FD")[:2] == (1, [])
+    job.environment["SLURM_MPI_TYPE"] = "pmix"
+    assert job("--mpi=none", "printenv", "PMI_FD")[:2] == (1, [])
+
+
+def test_single_task_runs_without_an_installed_server(job: Job, server: Path) -> None:
+    server.unlink()
+    assert job("mpich")[:2] == (0, ["0 of 1, 1 here, sum 0"])
+
+
+def test_pmi2_values_reach_other_nodes(job: Job, relay: list[str]) -> None:
+    first, second = run_on_two_nodes(job, relay, sys.executable, "-c", PMI2_CLIENT)
+    common = "found=FALSE (vector,(0,2,1),(0,1,1))"
+    assert first == (0, [f"0 a;;b 1 {common} 0", f"2 a;;b 0 {common} 0"], "")
+    assert second == (0, [f"1 a;;b 2 {common} 1"], "")
+
+
+def test_task_that_never_joins_stops_the_ranks_of_other_nodes(job: Job, relay: list[str]) -> None:
+    first, second = run_on_two_nodes(job, relay, "sh", "-c", "[ $PMI_RANK = 1 ] && exit 4; exec mpich")
+    assert (first[0], second[0]) == (4, 4)
+    assert "task 1 exited without calling MPI_Init" in first[2]
+
+
+def test_relay_refuses_a_wrong_key(job: Job, relay: list[str]) -> None:
+    key, port = relay
+    with socket.create_connection(("127.0.0.1", int(port)), timeout=10) as client:
+        client.sendall(key[:-1].encode() + b"x")
+        assert client.recv(1) == b""
+
+
+def test_only_mpi_programs_need_the_relay(job: Job, relay: list[str]) -> None:
+    refused = ["0" * len(relay[0]), relay[1]]
+    assert run_on_two_nodes(job, refused, "sleep", "1") == [(0, [], "")] * 2
+    for code, _, errors in run_on_two_nodes(job, refused, "mpich"):
+        assert code == 1
+        assert "MPI needs TCP connections" in errors
