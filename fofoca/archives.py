@@ -87,6 +87,13 @@ def pack_entries(entries: Mapping[str, Entry]) -> Archive:
     return _measure(lambda: _chunks(entries.items(), exact=True))
 
 
+def pack_labelled(entries: Iterable[tuple[str, Entry]], label: str) -> Iterator[bytes]:
+    """Yield an archive of exact entries. The label changes the digest, but not the extracted files."""
+    import tarfile
+
+    return _chunks(entries, exact=True, last=[_header(".", tarfile.DIRTYPE, 0o755, link=label)])
+
+
 def pack_selection(directory: Path, names: Sequence[str]) -> Archive:
     """Pack some relative paths of a directory, each with everything below it. Special files are left out."""
     return _measure(partial(_pack, [(directory / name, name) for name in names], skip_special=True))

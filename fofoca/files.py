@@ -210,6 +210,8 @@ def _artifacts(agents: Agents, job_id: int | str) -> tuple[JobDocument, dict[int
             result = task.get("result")
             if result and result.get("artifacts"):
                 digests[task["index"]] = result["artifacts"]
+            elif "checkpoint" in task and "sync_manifest" not in job["asked"]:  # It would bypass the merge.
+                digests[task["index"]] = task["checkpoint"]
             if task["state"] == "cancelled" and task["node"] and not result:
                 is_stopping |= all(earlier["attempt"] != task["attempt"] for earlier in task["previous"])
         first += TASKS_PER_PAGE

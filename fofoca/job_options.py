@@ -65,6 +65,7 @@ class JobOptions(TypedDict, total=False):
     open: bool
     upload: Sequence[str | PathLike[str]]
     artifact: Sequence[str]
+    checkpoint_every: float | str
     resume: bool
     volume: Sequence[Any]
     volume_file: Sequence[str]
@@ -208,6 +209,7 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "open": ("networking.open", "flag", False),
     "upload": ("files.uploads", "text", True),
     "artifact": ("files.artifacts", "text", True),
+    "checkpoint_every": ("files.checkpoint_interval_s", "time", False),
     "resume": ("files.resume", "flag", False),
     "volume": ("files.volumes", "volume", True),
     "volume_file": ("files.volume_files", "text", True),

@@ -64,6 +64,16 @@ def debian_image(name: str, suite: str, packages: str) -> Download:
     return Download(name, "mmdebstrap", (*private, "mmdebstrap", *options, suite, name), name)
 
 
+def conda_image(name: str, packages: str) -> Download:
+    """Describe a minimal Debian image with packages from conda-forge in /usr/local."""
+    script = (
+        "unshare --mount --propagation=private mmdebstrap --variant=essential bookworm root && rm -r root/usr/local"
+        " && micromamba create --yes --root-prefix=./cache --prefix=./root/usr/local --relocate-prefix=/usr/local"
+        f" --channel=conda-forge {packages} && tar --create --file {name} --directory root ."
+    )
+    return Download(name, "micromamba", ("sh", "-c", script), name)
+
+
 def conda_program(name: str, package: str) -> Download:
     """Describe a program from conda-forge that needs no other file of its package."""
     options = ("--yes", "--root-prefix=./cache", "--prefix=./environment", "--channel=conda-forge")
@@ -82,10 +92,11 @@ REDIS = debian_image("redis.tar", "bookworm", "redis-server,python3")
 DOKUWIKI = debian_image("dokuwiki.tar", "bookworm", "php-cli,dokuwiki")
 SEAWEEDFS = conda_program("weed", "seaweedfs=4.18")
 RECENT_CADDY = conda_program("caddy", "caddy=2.11.2")
+PYTORCH = conda_image("pytorch.tar", "python=3.11 pytorch-cpu")
 
 if __name__ == "__main__":
     try:
         with ThreadPoolExecutor() as threads:
-            list(threads.map(Download.build, (BUILDER, POSTGRES, REDIS, SEAWEEDFS, RECENT_CADDY)))
+            list(threads.map(Download.build, (BUILDER, POSTGRES, REDIS, SEAWEEDFS, RECENT_CADDY, PYTORCH)))
     except subprocess.CalledProcessError as error:
         sys.exit(f"{error.stdout[-4000:]}{error.stderr[-4000:]}{error}")

@@ -85,6 +85,7 @@ REAL_PATHS = (
     "end_to_end/test_runtime_crash_recovery.py",
     # Jobs and Python functions
     "end_to_end/test_api_sockets.py",
+    "end_to_end/test_checkpoints.py::test_gang_resumes",
     "end_to_end/test_exec_and_copy.py",
     "end_to_end/test_files_and_workflows.py",
     "end_to_end/test_job_reuse.py",

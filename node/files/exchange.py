@@ -13,6 +13,7 @@ import random
 import time
 from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -102,7 +103,8 @@ class FileExchange:
         self._evictions = KeyedLocks()
         store.evict = self._evict
         planner = CopyPlanner(self._maintenance_interval_s, self._maintenance_interval_s)
-        self._replicator = Replicator(self, planner, goal or self._default_goal)
+        self._goal = goal or self._default_goal
+        self._replicator = Replicator(self, planner, self._goal)
         self.hand_over = self._replicator.hand_over
         peers.register(QUERY, self._on_query)
         peers.register(OWNERS, self._on_owners)
@@ -162,6 +164,21 @@ class FileExchange:
         digest = await self.store.add(owner, chunks, expected)
         holders = await self._replicator.ensure(f"{owner}/{digest}", [self._peers.name])
         return digest, [self._peers.name, *sorted(holders - {self._peers.name})]
+
+    async def add_replicated(self, owner: str, chunks: AsyncIterator[bytes]) -> str:
+        """Like `add`, but raise Busy and store nothing if another host is reachable and has not taken a copy."""
+        digest = await self.store.add(owner, chunks)
+        with ExitStack() as cleanup:
+            cleanup.callback(self.remove_soon, owner, [digest])
+            holders = await self._replicator.ensure(f"{owner}/{digest}", [self._peers.name])
+            if self._goal().targets(holders):
+                raise Busy("no second host has taken a copy. The others may lack disk space, or quota for your files")
+            cleanup.pop_all()
+        return digest
+
+    def remove_soon(self, owner: str, digests: Sequence[str]) -> None:
+        """Delete archives from all reachable nodes in the background."""
+        self._nursery.start_soon(self.locate, owner, digests, "remove")
 
     async def open(self, owner: str, digest: str, offset: int = 0) -> tuple[int, AsyncIterator[bytes]]:
         """Return an archive's size, and its content from `offset`. Raises NotFound if no reachable node has it."""

@@ -39,6 +39,8 @@ class NetworkSpec:
 
     All containers in a group have the same owner.
     """
+    hides_address6: bool = False
+    """Whether the container's host name resolves only to its IPv4 address."""
 
     def with_addresses(self, interfaces: Sequence[Interface]) -> NetworkSpec:
         """Return the spec for another container in the same networks."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
@@ -49,18 +49,6 @@ def node_with_inputs(jobs: JobTable, job: Job) -> str:
         if element is not None or source.spec.array is None:
             counts[source.task(element or 0).node] += 1
     return max(counts, key=counts.__getitem__, default="")
-
-
-def checkpoints_of(job: Job, indices: Iterable[int]) -> tuple[tuple[int, str], ...]:
-    """Return the (index, digest) of the artifacts from which each of these tasks resumes, if the job requests that."""
-    if not job.spec.files.resume:
-        return ()
-    latest = {}
-    for index in indices:
-        for attempt in job.task(index).previous:
-            if attempt.result is not None and attempt.result.artifacts:
-                latest[index] = attempt.result.artifacts
-    return tuple(latest.items())
 
 
 def _produced(jobs: JobTable, job: Job, element: int | None) -> Iterator[tuple[int, str]]:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
-from scheduler.home.artifacts import checkpoints_of
+from scheduler.home.checkpoints import checkpoints_of
 from scheduler.home.home_only_fields import with_short_array, without_home_only_fields
 from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import UNATTEMPTED, Job

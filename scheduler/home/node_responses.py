@@ -8,6 +8,7 @@ gangs.
 from __future__ import annotations
 
 from scheduler.core.effects import Effects
+from scheduler.home import checkpoints
 from scheduler.home.fast_path import FastPath
 from scheduler.home.gang_barrier import member_is_ready
 from scheduler.home.gangs import Gangs
@@ -176,14 +177,17 @@ class NodeResponses(HomeComponent):
     ) -> None:
         """Record a task's new status (setup activity, health and freezing), and publish events for the change."""
         job = self._jobs.get(id_.job)
-        if job is None or not job.is_current(id_, node):
+        if job is None:
             return
+        is_current = job.is_current(id_, node)
         old = job.conditions.get(id_.index, NO_CONDITION)
-        if job.set_condition(id_.index, condition):
+        if is_current and job.set_condition(id_.index, condition):
             notify_condition(fx, job, id_.index, old, condition, unix_s=unix_s)
             fx.job_changed(job.id)
             self._handovers.task_changed(job, id_.index)
-        if condition.activity == AWAITING_GANG:
+        if condition.checkpoint is not None:
+            checkpoints.on_report(fx, job, node, id_, condition.checkpoint)
+        if is_current and condition.activity == AWAITING_GANG:
             member_is_ready(fx, job, id_.index)
 
     def on_ended(self, fx: Effects, node: str, ended: Ended) -> None:
@@ -207,6 +211,7 @@ class NodeResponses(HomeComponent):
             self._task_actions.add_late_result(fx, job, id_, node, result)
             self._gangs.member_exited(fx, job, id_)
         if job is not None:
+            checkpoints.on_exit(fx, job, id_.index)
             self._quotas.on_exited(job, id_)
         fx.send(node, EndedAck((id_,)))
 

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from scheduler.core.counts import Count
 from scheduler.core.effects import Effects
 from scheduler.core.records import put_job, put_task
+from scheduler.home import checkpoints
 from scheduler.home.attempts import DEFAULT_OPTIONS, AdmitOptions, Attempts
 from scheduler.home.batch_grace import BatchGrace
 from scheduler.home.bound_range import BoundRange
@@ -261,6 +262,7 @@ class TaskActions(Component):
         if step is Transition.CANCEL and old.node:  # The report of its start can still be in flight.
             self._await_exit(job, index, self._stopped_by_s(job, fx.now))
         if new.state.final:
+            checkpoints.on_final(fx, job, index)
             self._on_final(job, index)
         if index not in job.live and old.node:
             awaits_result = result is None and (is_recorded or (step is Transition.LOSE and new.result is None))

@@ -186,6 +186,13 @@ class RemoveContainer(Action, frozen=True, gc=False):
     id: AllocationId
 
 
+class RemoveArchives(Action, frozen=True, gc=False):
+    """Delete some of an owner's archives from all reachable nodes."""
+
+    owner: str
+    digests: tuple[str, ...]
+
+
 class StartRange(Action, frozen=True, gc=False):
     """Run the tasks of a range.
 

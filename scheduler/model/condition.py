@@ -11,6 +11,8 @@ from typing import Annotated
 
 import msgspec
 
+from scheduler.model.checkpoint import CheckpointReport
+
 TEXT_MAX = 400
 
 Text = Annotated[str, msgspec.Meta(max_length=TEXT_MAX)]
@@ -60,6 +62,7 @@ class Condition(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The totals of completed freezes by preemption, or None if there were none."""
     uses_image_check: bool = False
     """Whether `health` comes from the image's built-in health check."""
+    checkpoint: CheckpointReport | None = None
 
 
 NO_CONDITION = Condition()

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 import msgspec
 
 from scheduler.model.attempt_terms import AttemptTerms
+from scheduler.model.checkpoint import Checkpoint
 from scheduler.model.condition import FreezeTotals
 from scheduler.model.job import JobSpec, OnLost, State
 from scheduler.model.shape import Layout
@@ -133,6 +134,10 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     """The billing weights at the end of the attempt. Its home sets this field, except in releases before 0.6."""
     system_ns: int | None = None
     """The part of `cpu_ns` that was spent in the kernel, or None if it was not measured."""
+    unwritten: bool = False
+    """Whether the attempt of a job that resumes has only the artifacts that it received, if any."""
+    settled: bool = False
+    """Whether the node saw that the artifacts were a complete checkpoint, and they did not change afterwards."""
 
     @property
     def success(self) -> bool:
@@ -308,6 +313,10 @@ class TaskRecord(msgspec.Struct, frozen=True, gc=False):
     """The least memory for the task's next attempts, if `retry_memory_bytes` has raised it. Otherwise 0."""
     continued: tuple[AttemptOutput, ...] = ()
     """With `retry_exit_code`, the attempts before `previous`, whose output also belongs to the task's log."""
+    checkpoint: Checkpoint | None = None
+    """The checkpoint from which the task resumes (see `scheduler/home/checkpoints.py`)."""
+    spare_checkpoint: Checkpoint | None = None
+    """The preceding checkpoint, or a newer one that waits for those of the gang's other ranks."""
 
     def terms_of(self, attempt: int) -> AttemptTerms | None:
         for previous in self.previous:

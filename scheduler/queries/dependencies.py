@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
 from scheduler.components import Components
+from scheduler.home.checkpoints import needed_checkpoints
 from scheduler.model.job import JobSpec
 
 SERVICE = "service"
@@ -39,6 +40,7 @@ class Workload(NamedTuple):
     is_controlled_here: bool = True
     """False for a replica of another node's service or schedule, and for a task, which belongs to its job."""
     is_finished: bool = False
+    checkpoints: tuple[str, ...] = ()
 
     @property
     def label(self) -> str:
@@ -70,7 +72,8 @@ def workloads(
         if is_relevant is not None and not is_relevant(job.spec):
             continue
         if finished or not job.finished:
-            yield Workload("job", str(job.id), job.record.owner, job.spec, is_finished=job.finished)
+            checkpoints = needed_checkpoints(job)
+            yield Workload("job", str(job.id), job.owner, job.spec, is_finished=job.finished, checkpoints=checkpoints)
     for occupant in parts.executor.occupants():
         task = occupant.allocation
         yield Workload("job", str(task.id.job), task.owner, task.spec, is_controlled_here=False)
@@ -91,7 +94,7 @@ def identifiers(workload: Workload, kind: DataKind) -> list[str]:
             return []
         return [f"{workload.owner}/{volume}" for volume in spec.files.personal_volumes]
     if kind is DataKind.UPLOAD:
-        names = spec.files.archives
+        names = (*spec.files.archives, *workload.checkpoints)
     else:
         own = (job_input for subset in spec.files.subsets for job_input in subset.inputs)
         names = tuple(str(job_input.job) for job_input in (*spec.files.inputs, *own))

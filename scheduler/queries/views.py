@@ -12,12 +12,14 @@ import msgspec
 from scheduler.executor.occupant import Occupant
 from scheduler.home.aliases import JobAlias
 from scheduler.home.budget_limits import previous_limit_s
+from scheduler.home.checkpoints import checkpoint_problem
 from scheduler.home.explain import describe_condition, describe_freezes, last_failure, self_imposed_reasons
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.home.unfit_nodes import describe_failed_start
 from scheduler.home.user_holds import is_blocked
 from scheduler.model.attempt_terms import differing_terms
+from scheduler.model.checkpoint import Checkpoint
 from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, HealthState
 from scheduler.model.evictions import Eviction, evictions
 from scheduler.model.job import ArrayRange, FormerTerms, JobSpec, PendingReason, State
@@ -64,6 +66,8 @@ class TaskView(msgspec.Struct, frozen=True):
     resize: Resize | None = None
     evictions: tuple[Eviction, ...] = ()
     raised_memory_bytes: int = 0
+    checkpoint: Checkpoint | None = None
+    checkpoint_problem: str = ""
     previous_limits_s: dict[int, float | None] = {}
     """The time limits of earlier attempts that differ from the task's, by attempt."""
     layout: Layout = ()
@@ -543,6 +547,8 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         resize=job.resizes.get(index),
         evictions=tuple(evictions(record)),
         raised_memory_bytes=record.memory_bytes,
+        checkpoint=record.checkpoint if job.spec.files.checkpoint_interval_s else None,
+        checkpoint_problem=checkpoint_problem(job, index),
         previous_limits_s=previous_limits_s,
         layout=record.layout if record.node else (),
         own_terms=_own_terms(job, record, since_unix_s),

@@ -96,6 +96,7 @@ OPTION_EXAMPLES: list[Body] = [
     {"queueing": {"partitions": ["urgent", "main"]}},
     {"queueing": {"account": "physics", "qos": "high", "reservation": "course"}},
     {"files": {"artifacts": ["checkpoint"], "resume": True}},
+    {"files": {"artifacts": ["checkpoint"], "checkpoint_interval_s": 60}},
     {"files": {"volumes": [{"name": "own", "folder": "data/file", "target": "/file"}], "volume_files": ["/file"]}},
     {"literal_labels": True, "placement": {"labels": ["fofoca.external=abcdef"]}},
     {"networking": {"hosts": ["db=192.0.2.1"]}, "security": {"masked_paths": ["/proc/cpuinfo"]}},

@@ -71,6 +71,7 @@ def documents() -> Rows:
         import_first("node.api.schema.job_schema", "node.api.job_schema", "node.api.schemas").JobBody, "sent job"
     )
     documents = {
+        **vars(import_first("node.api.cluster.keys", "node.api.schema.documents", "node.api.documents")),
         **vars(import_first("node.api.workloads.sites", "node.api.sites")),
         **vars(import_first("node.api.schema.documents", "node.api.documents")),
         **vars(import_first("node.api.schema.image_documents", "node.api.schema.documents", "node.api.documents")),

@@ -14,7 +14,6 @@ from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.api.framework.services import Services
-from node.api.schema.documents import KeysDocument, NodeKeysDocument
 from node.base.errors import Conflict, InvalidValue, NotPermitted
 from node.base.security.keys import parse_key
 from node.peers.dependents import Dependents
@@ -36,6 +35,27 @@ VALID_BODIES = '{"add": "new"}, {"add": BASE64}, {"use": ID} or {"remove": ID}'
 REPLICATION_PAUSES_S = (0.2, 1.0, 2.0)
 
 _decode = msgspec.json.Decoder(dict[str, str]).decode
+
+
+class NodeKeysDocument(msgspec.Struct, frozen=True):
+    """The IDs of the keys on a node. `seals` is the primary key. If the keys are unknown, `why` gives the reason."""
+
+    name: str
+    seals: str | None
+    ids: tuple[str, ...]
+    why: str
+
+
+class KeysDocument(msgspec.Struct, frozen=True):
+    """The cluster keys. `id` is the key that the request changed.
+
+    `lacking` lists the live nodes whose keys differ from the responding node's.
+    """
+
+    id: str
+    version: int
+    nodes: list[NodeKeysDocument]
+    lacking: tuple[str, ...]
 
 
 @route("GET /v1/keys", admins=ADMIN_ACTION)

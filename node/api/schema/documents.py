@@ -243,6 +243,8 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `asked`: the `account`, `partition` and `qos` of a running task, if the job was updated after it had started.
     - `evictions`: descriptions of the recent attempts that a node stopped for lack of a resource, if there are any.
     - `raised_memory_bytes`: the memory that `retry_memory_bytes` has given the task, if it has run out of memory.
+    - `checkpoint`, `checkpoint_unix_s`: the digest and time of the checkpoint from which the task would resume.
+    - `checkpoint_problem`: the reason why a running task has no newer checkpoint, if there is one.
     - `resize`: the current size of a running task that was resized.
     - `row`: the task's values by column, if the job has `rows`. Lists of jobs omit it.
     - `layout`: for rank 0 of a flexible gang or of a gang in an array, the nodes of the attempt in rank order.
@@ -273,6 +275,9 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     row: dict[str, str] | msgspec.UnsetType = msgspec.UNSET
     evictions: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     raised_memory_bytes: int | msgspec.UnsetType = msgspec.UNSET
+    checkpoint: str | msgspec.UnsetType = msgspec.UNSET
+    checkpoint_unix_s: float | msgspec.UnsetType = msgspec.UNSET
+    checkpoint_problem: str | msgspec.UnsetType = msgspec.UNSET
     layout: tuple[NodeShareDocument, ...] | msgspec.UnsetType = msgspec.UNSET
     result: ResultDocument | None = None
     previous: tuple[PreviousAttemptDocument, ...] = ()
@@ -884,15 +889,6 @@ class ServiceVersionDocument(msgspec.Struct, frozen=True, kw_only=True):
     definition: dict[str, Any]
 
 
-class NodeKeysDocument(msgspec.Struct, frozen=True):
-    """The IDs of the keys on a node. `seals` is the primary key. If the keys are unknown, `why` gives the reason."""
-
-    name: str
-    seals: str | None
-    ids: tuple[str, ...]
-    why: str
-
-
 class TokenDocument(msgspec.Struct, frozen=True, kw_only=True):
     """The metadata of a token that is in use. The token itself is not included."""
 
@@ -901,18 +897,6 @@ class TokenDocument(msgspec.Struct, frozen=True, kw_only=True):
     role: Role
     issued_unix_s: int
     expires_unix_s: int
-
-
-class KeysDocument(msgspec.Struct, frozen=True):
-    """The cluster keys. `id` is the key that the request changed.
-
-    `lacking` lists the live nodes whose keys differ from the responding node's.
-    """
-
-    id: str
-    version: int
-    nodes: list[NodeKeysDocument]
-    lacking: tuple[str, ...]
 
 
 class SettingNameDocument(msgspec.Struct, frozen=True):

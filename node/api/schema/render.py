@@ -250,6 +250,9 @@ def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:
         resize=task.resize or msgspec.UNSET,
         evictions=tuple(eviction.describe() for eviction in task.evictions) or msgspec.UNSET,
         raised_memory_bytes=task.raised_memory_bytes or msgspec.UNSET,
+        checkpoint=task.checkpoint.digest if task.checkpoint else msgspec.UNSET,
+        checkpoint_unix_s=task.checkpoint.stored_unix_s if task.checkpoint else msgspec.UNSET,
+        checkpoint_problem=task.checkpoint_problem or msgspec.UNSET,
         layout=_layout(spec, task.index, task.layout),
         result=_result(task.result, task.former_terms, task.own_terms.get(task.attempt)),
         previous=tuple(

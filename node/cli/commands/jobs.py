@@ -120,6 +120,7 @@ def _print_job(agents: Agents, job: JobTasks, wide: bool) -> None:
     if count > len(shown):
         print(f"... and {count - len(shown)} more (--json shows all)")
     _print_evictions(shown)
+    _print_checkpoints(shown)
     if failed and count > 1:
         listed = format_ranges(tuple(index_ranges(sorted(task["index"] for task in failed))))
         indexes = failures["indices"] if failures else listed
@@ -156,6 +157,19 @@ def _shortened(text: str, is_short: bool) -> str:
 def _print_layouts(tasks: Sequence[TaskDocument], request: AskedDocument, is_short: bool) -> None:
     for line in describe_layouts(tasks, is_array="array" in request):
         print(_shortened(line, is_short))
+
+
+def _print_checkpoints(tasks: Sequence[TaskDocument]) -> None:
+    for task in tasks:
+        facts = (
+            [f"Its last checkpoint was stored {output.age(task['checkpoint_unix_s'])} ago."]
+            if "checkpoint" in task
+            else []
+        )
+        if problem := task.get("checkpoint_problem"):
+            facts.append(f"It has no {'newer ' if facts else ''}checkpoint: {printable(problem).rstrip('.')}.")
+        if facts:
+            print(f"Task {task_label(task['index'])}:", *facts)
 
 
 def _print_evictions(tasks: Sequence[TaskDocument]) -> None:

@@ -1,9 +1,11 @@
-"""Choose the ids that a container's processes have on the host."""
+"""Choose the ids that a container's processes have in the container and on the host."""
 
 from __future__ import annotations
 
 from node.base.host.user_ranges import HOST_SUFFIX, RangeTaken
 from node.containers.allocations.services import RunnerServices
+from node.images.stack import ImageStack
+from scheduler.model.job import JobSpec
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.spec.user import HOST_IMAGE
 from scheduler.model.task import Allocation
@@ -36,3 +38,13 @@ async def user_base(services: RunnerServices, allocation: Allocation) -> int:
     if spec.image != HOST_IMAGE:
         return owner_base
     return await ranges.base(allocation.owner + HOST_SUFFIX)
+
+
+def command_ids(spec: JobSpec, image: ImageStack | None) -> tuple[int, int]:
+    """Return the (uid, gid) of a job's command in its container."""
+    if spec.user is not None:
+        return spec.user.uid, spec.user.gid
+    user = image.user(spec.security.user) if image is not None else None
+    if user is None:
+        return 0, 0
+    return user.uid, user.gid

@@ -22,6 +22,7 @@ import trio
 from fofoca.sync_manifest import MANIFEST
 from node.base import logs
 from node.base.errors import NodeError
+from node.containers.allocations.checkpoints import Checkpointer
 from node.containers.allocations.container_spec import (
     NoCommand,
     allocation_of,
@@ -33,7 +34,7 @@ from node.containers.allocations.container_spec import (
 from node.containers.allocations.faults import EXPECTED_ERRORS, is_node_fault
 from node.containers.allocations.freezer import Freezer
 from node.containers.allocations.hooks import NodeHooks
-from node.containers.allocations.host_ids import user_base, volume_owner
+from node.containers.allocations.host_ids import command_ids, user_base, volume_owner
 from node.containers.allocations.monitoring.conditions import Conditions
 from node.containers.allocations.monitoring.health import LOOPBACK, HealthChecker
 from node.containers.allocations.ranges.range_runner import RangeRunner
@@ -89,6 +90,7 @@ class _LiveContainer:
     stop_grace_s: float | None = None
     lease_until_s: float | None = None
     needs_epilog: bool = False
+    checkpointer: Checkpointer | None = None
 
 
 class AllocationRunner:
@@ -113,6 +115,7 @@ class AllocationRunner:
         """The owner of each container that has exited and is not yet removed."""
         services.ranges.active_owners = self._active_owners
         self.credentials = services.credentials
+        self.files = services.work.files
         self.logs = LogReader(services.runtime, services.output, self._running)
         self.conditions = Conditions(post, self._live.__contains__)
         self._health = HealthChecker(services.runtime, self.conditions)
@@ -352,13 +355,19 @@ class AllocationRunner:
     async def _collect_artifacts(self, live: _LiveContainer, outcome: Result) -> Result:
         live.watching.cancel()
         self.conditions.set(live.allocation.id, activity="storing artifacts")
+        if live.allocation.spec.files.resumes:
+            outcome = await self._checkpointer(live).describe_exit(outcome)
         return await self._services.work.collect(live.allocation, outcome)
+
+    def _checkpointer(self, live: _LiveContainer) -> Checkpointer:
+        live.checkpointer = live.checkpointer or Checkpointer(self._services, live.allocation, self.conditions)
+        return live.checkpointer
 
     async def _fill_work_directory(self, live: _LiveContainer, image: ImageStack | None) -> None:
         """Fetch and extract a task's uploads and inputs. A request to stop the task cancels this."""
         allocation = live.allocation
         host_user = allocation.spec.user
-        uid, gid = _command_ids(allocation.spec, image)
+        uid, gid = command_ids(allocation.spec, image)
         base = 0 if host_user else await user_base(self._services, allocation)
         host_ids = await volume_owner(self._services, allocation) or (base + uid, base + gid)
         live.fetching = trio.CancelScope()
@@ -470,6 +479,8 @@ class AllocationRunner:
             await self._stop(str(id), live.stop_grace_s)
         if container is not None:
             self.conditions.set(id, frozen=self._services.runtime.freezer.is_frozen(str(id)))
+        if live.allocation.spec.files.checkpoint_interval_s:
+            return await self._checkpointer(live).run_until_exit(started_unix_s, self._nursery)
         return await self._services.runtime.wait(str(id))
 
     def _start_checks(self, live: _LiveContainer, *, new: bool = False) -> None:
@@ -538,7 +549,9 @@ class AllocationRunner:
                 await services.network.wait_for_address(live.allocation)
             started_s = time.monotonic()
             if services.network is not None and (network_spec := services.network.attach(live.allocation, owner_mark)):
-                spec = replace(spec, network=network_spec)
+                # Programs such as PyTorch send the first address of their host name to the other members.
+                hides_address6 = job.gang is not None and services.host.has_unrouted_ipv6
+                spec = replace(spec, network=replace(network_spec, hides_address6=hides_address6))
                 await services.network.save_backends(live.allocation)
             try:
                 await self._start(live, spec)
@@ -711,20 +724,10 @@ class AllocationRunner:
             log.exception("cannot store a container's output because of an internal error", container=name)
 
 
-def _command_ids(spec: JobSpec, image: ImageStack | None) -> tuple[int, int]:
-    """Return the (uid, gid) of a job's command in its container."""
-    if spec.user is not None:
-        return spec.user.uid, spec.user.gid
-    user = image.user(spec.security.user) if image is not None else None
-    if user is None:
-        return 0, 0
-    return user.uid, user.gid
-
-
 def _has_artifacts(live: _LiveContainer, outcome: Result) -> bool:
     """Return whether to store an attempt's artifacts. A stopped attempt needs them as a checkpoint, or for --sync."""
     files = live.allocation.spec.files
-    is_wanted = live.stop_grace_s is None or files.resume or MANIFEST in files.artifacts
+    is_wanted = live.stop_grace_s is None or files.resumes or MANIFEST in files.artifacts
     return outcome.success or (outcome.exit_code is not None and is_wanted)
 
 

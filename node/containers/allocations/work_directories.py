@@ -45,6 +45,8 @@ ARTIFACTS_CALL = Method("job.artifacts", msgpack(tuple[str, Input]), msgpack(lis
 """The RPC that lists a job's artifacts at its home node. It takes (owner, `Input`) and returns `Archives`."""
 ARTIFACTS_TIMEOUT_S = 30.0
 VARIABLE = "FOFOCA_WORK_DIR"
+FILLED = ".filled"
+"""The suffix of an empty file beside a work directory. All newer files in the directory come from the task."""
 SHARED_BYTES_MIN = 1 << 20
 """The size from which an upload is shared. Extracting a smaller one costs about as much as a mount."""
 
@@ -114,6 +116,8 @@ class WorkDirectories:
             await self._add_input(name, LayerKey(owner, digest, file_ids), directory, subdirectory, manifest)
         if allocation.checkpoint:
             await self._extract(LayerKey(owner, allocation.checkpoint, file_ids), directory)
+        if requested.resumes:
+            (self._root / f"{name}{FILLED}").touch()
         if shared_count and not self._mounted:  # A container's runtime first applies the size limit.
             await trio.to_thread.run_sync(mount_layers, self._root / name, self._layers[name])
 
@@ -211,24 +215,33 @@ class WorkDirectories:
         variables = {**dict(spec.env), VARIABLE: path, "PWD": path}
         return replace(spec, files=files, workdir=path, env=tuple(variables.items()))
 
+    def paths(self, allocation: Allocation) -> tuple[Path, str]:
+        """Return the path of a task's work directory for the agent, and for the task."""
+        directory = visible_path(self._root / str(allocation.id))
+        return directory, WORK_TARGET if self._mounted else str(directory.absolute())
+
+    def filled_ns(self, allocation: Allocation) -> int:
+        """Return the time at which a resuming task had received its files, or 0 if an older release started it."""
+        marker = self._root / f"{allocation.id}{FILLED}"
+        return marker.stat().st_mtime_ns if marker.exists() else 0
+
     async def collect(self, allocation: Allocation, result: Result) -> Result:
         """Store the artifacts of a task that has exited, and return its result with their digest.
 
         A task that would have succeeded fails if an artifact is missing or cannot be stored. In a gang, only the first
         task must produce the artifacts.
         """
-        directory = visible_path(self._root / str(allocation.id))
+        directory, seen_as = self.paths(allocation)
         patterns = allocation.spec.files.artifacts
         if not runs_script(allocation):
             return result
         digest = problem = ""
-        seen_as = WORK_TARGET if self._mounted else str(directory.absolute())
         try:
             results, report = await self._sync_results(directory, seen_as) if MANIFEST in patterns else ([], b"")
             matches = {pattern: await trio.to_thread.run_sync(find_matches, directory, pattern) for pattern in patterns}
             if names := [name for paths in matches.values() for name in paths]:
                 chunks = pack_matches(directory, names, seen_as, results, report)
-                digest, _ = await self.files.add(allocation.owner, _in_thread(chunks))
+                digest, _ = await self.files.add(allocation.owner, in_thread(chunks))
             if allocation.spec.rank_of(allocation.id.index) == 0:
                 problem = await trio.to_thread.run_sync(describe_missing, directory, matches, seen_as)
         except (NodeError, ArchiveError, OSError) as error:
@@ -246,6 +259,7 @@ class WorkDirectories:
         """Delete a container's work directory, if it has one."""
         if _exists(self._root / name):
             try:
+                (self._root / f"{name}{FILLED}").unlink(missing_ok=True)
                 await trio.to_thread.run_sync(_remove_tree, self._root / name)
             except (OSError, RecursionError, MountError) as error:
                 log.warning("cannot remove a work directory", container=name, why=str(error))
@@ -256,7 +270,7 @@ class WorkDirectories:
     async def keep_only(self, uploads: Mapping[str, Collection[str]]) -> None:
         """Delete the work directories of all containers except those in `uploads`. Call this method after a restart."""
         for path in list(self._root.glob("*")):
-            if path.name not in uploads:
+            if path.name not in uploads and path.suffix != FILLED:
                 await self.remove(path.name)
         await self._cache.recover(uploads)
 
@@ -306,7 +320,7 @@ def _read(path: Path) -> Iterator[bytes]:
             yield chunk
 
 
-async def _in_thread(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
+async def in_thread(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:
     while chunk := await trio.to_thread.run_sync(next, chunks, b""):
         yield chunk
 

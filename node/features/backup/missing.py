@@ -67,7 +67,7 @@ def find_stranded(workloads: Sequence[WorkloadNeeds], saved: Collection[Archive]
 
 
 def _uploads(workload: Workload) -> set[Archive]:
-    return {Archive(workload.owner, digest) for digest in workload.spec.files.archives}
+    return {Archive(workload.owner, digest) for digest in (*workload.spec.files.archives, *workload.checkpoints)}
 
 
 def _inputs(workload: Workload, nodes: Sequence[Scheduler]) -> set[Archive]:

@@ -28,6 +28,9 @@ PERSONAL_VOLUMES_ROOT = "own"
 BUILD_CACHE_VOLUME = "build-cache"
 ROOT_TARGET = "/"
 """The target of the user volume that holds the writable layer of the root file system."""
+CHECKPOINT_INTERVAL_S_MAX = 7 * 86_400
+SYNC_MANIFEST = ".fofoca-sync"
+"""The artifact that `--sync` adds to a job."""
 MOUNTS_MAX = 64
 SECRETS_MAX = 128
 SECRET_BYTES_MAX = 500 * 1024
@@ -155,6 +158,12 @@ class Files(Part, frozen=True):
     subsets: tuple[Subset, ...] = ()
     resume_reruns: bool = False
     """Whether a rerun of an array's failed tasks starts each with the artifacts of its latest run."""
+    checkpoint_interval_s: float = 0.0
+    """The interval at which a running task's artifacts are stored, or 0."""
+
+    @property
+    def resumes(self) -> bool:
+        return self.resume or self.checkpoint_interval_s > 0
 
     @property
     def archives(self) -> tuple[str, ...]:
@@ -274,7 +283,16 @@ def check(files: Files) -> None:
     _check_targets(files)
     transfers.check(files.uploads, files.artifacts, files.inputs)
     transfers.check_subsets(files.subsets)
+    _check_resume(files)
+
+
+def _check_resume(files: Files) -> None:
     require(files.artifacts or not files.resume, "files.resume", True, "Declare the checkpoint with --artifact.")
+    if interval_s := files.checkpoint_interval_s:
+        field = "files.checkpoint_interval_s"
+        require(1 <= interval_s <= CHECKPOINT_INTERVAL_S_MAX, field, interval_s, "Use a time from 1 second to 7 days.")
+        is_declared = any(path != SYNC_MANIFEST for path in files.artifacts)
+        require(is_declared, field, interval_s, "Declare the files of the checkpoint with --artifact.")
 
 
 def needs(files: Files) -> Iterator[Need]:

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from node.agent.data_directory import DataDirectory
+from node.containers.allocations.work_directories import FILLED
 from scheduler.model.layout import RANK_STRIDE
 from tests.simulation.cluster import Cluster
 
@@ -85,6 +86,6 @@ def view_errors(cluster: Cluster, views: dict[str, Any]) -> Iterator[str]:
         elif not counts[name] and any(node["committed"].values()):
             yield f"the idle node {name} has committed {node['committed']}"
     for name, host in cluster.hosts.items():
-        directories = {path.name for path in DataDirectory(host.data_dir).work.glob("[0-9]*")}
+        directories = {path.name.removesuffix(FILLED) for path in DataDirectory(host.data_dir).work.glob("[0-9]*")}
         if leftovers := directories - set(host.containers):
             yield f"{name} still has the work directories {sorted(leftovers)}"

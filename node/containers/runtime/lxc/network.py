@@ -79,7 +79,7 @@ def etc_files(spec: ContainerSpec) -> dict[str, str]:
     network = spec.network
     if network:
         addresses = [network.address]
-        if network.address6:
+        if network.address6 and not network.hides_address6:
             addresses.append(network.address6)
     else:
         addresses = ["127.0.1.1"]

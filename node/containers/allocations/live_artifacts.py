@@ -1,0 +1,105 @@
+"""Read the artifacts of a task that is still running. All functions block.
+
+The task can replace any directory with a link at any time, and the agent has more rights than the task. Every status
+and all content therefore comes from a descriptor that was opened without following links.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import signal
+import stat
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from fnmatch import fnmatchcase
+from pathlib import Path
+from typing import NamedTuple
+
+from fofoca.archives import ENTRIES_MAX, ArchiveError, Entry, find_matches, resolve_inside
+from node.base.host.durable_file import closing_fd
+from node.base.host.mounts.mount_calls import open_beneath
+
+LOG_PATTERNS = ("*.log", "*tfevents*")
+
+
+class Version(NamedTuple):
+    """The state of a file, directory or link. `source` is its path in the work directory."""
+
+    source: str
+    kind: int
+    inode: int
+    size_bytes: int = 0
+    modified_ns: int = 0
+    changed_ns: int = 0
+    is_open: bool = False
+    """Whether a process has the file open for writing."""
+
+
+def is_log(name: str) -> bool:
+    return any(fnmatchcase(name.rpartition("/")[2], pattern) for pattern in LOG_PATTERNS)
+
+
+def scan(directory: Path, patterns: Sequence[str], seen_as: str, *, find_open: bool = True) -> dict[str, Version]:
+    """Return the artifacts by name, with each directory before its content. Raises ArchiveError or OSError."""
+    names = sorted({name for pattern in patterns for name in find_matches(directory, pattern)}, reverse=True)
+    targets = ((name, resolve_inside(directory, name, seen_as) or directory / name) for name in names)
+    pending = [(name, str(target.relative_to(directory))) for name, target in targets]
+    versions: dict[str, Version] = {}
+    while pending:
+        name, source = pending.pop()
+        if name in versions:
+            continue
+        if len(versions) >= ENTRIES_MAX:
+            raise ArchiveError(f"the artifacts have more than {ENTRIES_MAX:,} files")
+        with suppress(FileNotFoundError), _pinned(directory, source) as path:
+            status = path.lstat()
+            if stat.S_ISDIR(status.st_mode):
+                with closing_fd(os.open(path, os.O_DIRECTORY | os.O_NOFOLLOW)) as descriptor:
+                    children = sorted(os.listdir(descriptor), reverse=True)
+                pending += [(f"{name}/{child}".removeprefix("/"), f"{source}/{child}") for child in children]
+            elif not (stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)):
+                continue
+            is_open = find_open and stat.S_ISREG(status.st_mode) and _is_open_for_writing(path)
+            versions[name] = _version(source, status)._replace(is_open=is_open)
+    return versions
+
+
+def entries(directory: Path, versions: Mapping[str, Version]) -> Iterator[tuple[str, Entry]]:
+    """Yield the entries to pack. Each is valid until the next one. Raises ArchiveError if a file has changed."""
+    for name, version in versions.items():
+        with _pinned(directory, version.source) as path:
+            status = path.lstat()
+            if _version(version.source, status) != version and not is_log(name):
+                raise ArchiveError(f"{name} changed while it was being stored")
+            yield name, Entry(path, status, os.readlink(path) if stat.S_ISLNK(status.st_mode) else "")
+
+
+def _version(source: str, status: os.stat_result) -> Version:
+    kind = stat.S_IFMT(status.st_mode)
+    if kind == stat.S_IFDIR:
+        return Version(source, kind, status.st_ino)
+    return Version(source, kind, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+
+
+@contextmanager
+def _pinned(directory: Path, source: str) -> Iterator[Path]:
+    """Provide a path to a file in which only the last component can be replaced."""
+    parent, _, name = source.rpartition("/")
+    with (
+        closing_fd(os.open(directory, os.O_PATH)) as root,
+        closing_fd(open_beneath(root, parent or ".", follow=False)) as descriptor,
+    ):
+        yield Path(f"/proc/self/fd/{descriptor}/{name}") if name != "." else directory
+
+
+def _is_open_for_writing(path: Path) -> bool:
+    """Return whether any process can write to a file. The kernel refuses a read lease in exactly that case."""
+    try:
+        with closing_fd(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)) as descriptor:
+            # If the task opens the file during the lease, the default signal would terminate the agent.
+            fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
+            fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
+    except BlockingIOError:
+        return True
+    return False

@@ -1,0 +1,36 @@
+"""The checkpoints of `--checkpoint-every`, as nodes report them and as home nodes record them."""
+
+from __future__ import annotations
+
+import msgspec
+
+QUIET_S = 5.0
+
+
+def quiet_s(interval_s: float) -> float:
+    """Return how long artifacts must stay closed and unchanged before they count as a complete checkpoint."""
+    return min(QUIET_S, interval_s / 2)
+
+
+class Checkpoint(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """An archive with a complete set of a task's artifacts."""
+
+    digest: str
+    attempt: int
+    stored_unix_s: float
+    is_result: bool = False
+    """Whether the archive was stored at the attempt's exit. It then expires like all artifacts."""
+
+
+class CheckpointReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The state of a running attempt's checkpoints. It is a part of the attempt's condition."""
+
+    latest: Checkpoint | None = None
+    """The attempt's newest checkpoint that has all its copies."""
+    since_unix_s: float = 0.0
+    until_unix_s: float = 0.0
+    """The period in which the artifacts equalled `latest`, or were not yet written. Only gangs extend it."""
+    earlier: tuple[str, ...] = ()
+    """The digests of the preceding checkpoints, whose reports the home node may have missed."""
+    problem: str = ""
+    """The reason why a checkpoint is due but has not been stored."""

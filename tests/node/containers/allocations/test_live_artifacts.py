@@ -1,0 +1,65 @@
+"""Reading the artifacts of a running task."""
+
+from __future__ import annotations
+
+import os
+
+import pytest
+
+from fofoca.archives import ArchiveError, extract, pack_labelled
+from node.containers.allocations.live_artifacts import entries, scan
+
+
+@pytest.fixture
+def work(tmp_path):
+    (tmp_path / "work/out").mkdir(parents=True)
+    (tmp_path / "work/out/model").write_text("weights")
+    return tmp_path / "work"
+
+
+def packed(work, versions, label="label"):
+    return b"".join(pack_labelled(entries(work, versions), label))
+
+
+@pytest.mark.parametrize("pattern", ["*", "."])
+def test_checkpoint_retains_times_and_inner_links_but_no_special_files(work, tmp_path, pattern):
+    (work / "out/link").symlink_to("model")
+    os.mkfifo(work / "out/pipe")
+    os.utime(work / "out/model", (1000, 1000))
+    names = extract([packed(work, scan(work, [pattern], "/run/work"))], tmp_path / "next")
+    assert names == ["out/link", "out/model"]
+    assert (tmp_path / "next/out/link").is_symlink()
+    assert (tmp_path / "next/out/link").read_text() == "weights"
+    assert (tmp_path / "next/out/model").stat().st_mtime == 1000
+
+
+def test_declared_link_is_stored_as_its_target(work, tmp_path):
+    (work / "latest").symlink_to("/run/work/out/model")
+    extract([packed(work, scan(work, ["latest"], "/run/work"))], tmp_path / "next")
+    assert (tmp_path / "next/latest").read_text() == "weights"
+
+
+def test_label_makes_the_archive_unique(work):
+    versions = scan(work, ["out"], "/run/work")
+    assert packed(work, versions, "first") != packed(work, versions, "second")
+
+
+@pytest.mark.parametrize(("mode", "is_open"), [("r", False), ("a", True), ("r+", True)])
+def test_only_a_writer_makes_a_file_open(work, mode, is_open):
+    with (work / "out/model").open(mode):
+        assert scan(work, ["out"], "/run/work")["out/model"].is_open == is_open
+
+
+def test_file_that_changed_after_the_scan_is_not_packed(work):
+    versions = scan(work, ["out"], "/run/work")
+    (work / "out/model").write_text("w")
+    with pytest.raises(ArchiveError, match="out/model changed"):
+        packed(work, versions)
+
+
+def test_directory_that_became_a_link_after_the_scan_is_not_followed(work, tmp_path):
+    versions = scan(work, ["out/model"], "/run/work")
+    (work / "out").rename(tmp_path / "outside")
+    (work / "out").symlink_to(tmp_path / "outside")
+    with pytest.raises(OSError, match="symbolic links"):
+        packed(work, versions)

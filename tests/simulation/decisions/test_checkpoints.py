@@ -1,0 +1,304 @@
+"""`--checkpoint-every` and `--resume` on simulated agents. The tests write the tasks' files."""
+
+from __future__ import annotations
+
+import os
+import random
+from pathlib import Path
+
+import pytest
+
+from node.agent.data_directory import DataDirectory
+from node.containers.runtime.protocol import Exit
+from tests.simulation.cluster import HostSpec
+from tests.simulation.commands.shell import Shell, with_shell
+from tests.simulation.edges.process import acting_as
+from tests.waiting import eventually
+
+EVERY = ("--checkpoint-every", "20s")
+
+
+def start(shell, *options, hosts=3, tasks=1, ha=False, config=None):
+    """Start a cluster, and a job that avoids its home node n1 if there are other hosts."""
+    shell.start_cluster([HostSpec(config=config or {})] * hosts, ha=ha)
+    placement = ("--constraint", "node!=n1") if hosts > 1 else ()
+    job = shell.submit(*placement, "--attempts", 20, "--artifact", "*", *options, "--", "work")
+    return job, running(shell, job, tasks)
+
+
+def running(shell, job, count=1, after=()):
+    """Wait until a job has `count` containers, none of which is among `after`, and return them in task order."""
+
+    def runs():
+        new = sorted((run for run in shell.running(job) if run not in after), key=lambda run: run.index)
+        return len(new) == count and new
+
+    result = eventually(f"job {job} has {count} new containers", runs)
+    shell.advance(1)
+    return result
+
+
+def directory(shell, run) -> Path:
+    return DataDirectory(shell.cluster.hosts[run.host].data_dir).work / run.name
+
+
+def write(shell, run, **contents):
+    with acting_as(None):
+        for name, text in contents.items():
+            path = directory(shell, run) / name.replace("_", ".")
+            path.write_text(str(text))
+            os.utime(path, (shell.cluster.clock.unix_s(),) * 2)
+
+
+def files(shell, run):
+    return {path.name: path.read_text() for path in directory(shell, run).iterdir()}
+
+
+def archives(shell):
+    return {file["digest"]: file["nodes"] for file in shell.ok("file", "ls", "--json").json}
+
+
+def exit_with(shell, run, **fields):
+    shell.cluster.hosts[run.host].containers[run.name].plan(shell.cluster.clock.now_s, Exit(**fields))
+
+
+def fail_host(shell, job, runs, rank=0):
+    shell.cluster.hosts[runs[rank].host].power_cut()
+    return running(shell, job, len(runs), after=runs)
+
+
+@with_shell
+def test_newest_checkpoint_survives_its_host_and_only_two_are_stored(shell: Shell) -> None:
+    job, (run,) = start(shell, *EVERY)
+    assert "It has no checkpoint: the " in shell.ok("job", "show", job).out
+    for step in range(4):
+        write(shell, run, model=step)
+        shell.advance(30)
+    stored = archives(shell)
+    assert [len(nodes) for nodes in stored.values()] == [2, 2]
+    assert "Task 0: Its last checkpoint was stored" in shell.ok("job", "show", job).out
+
+    shell.advance(100)
+    assert archives(shell) == stored, "unchanged artifacts were stored again"
+    (second,) = fail_host(shell, job, [run])
+    assert files(shell, second) == {"model": "3"}
+    shell.advance(60)
+    assert archives(shell).keys() <= stored.keys(), "a received checkpoint was stored again"
+    shell.finish(job)
+    task = shell.wait_for_task(job, "succeeded")
+    assert list(archives(shell)) == [task["result"]["artifacts"]]
+
+
+@with_shell
+def test_checkpoint_of_unfinished_task_does_not_expire(shell: Shell) -> None:
+    job, (run,) = start(shell, *EVERY, hosts=1, config={"files": {"keep_s": 100}})
+    write(shell, run, model=1)
+    shell.advance(300)
+    assert list(archives(shell)) == [shell.task(job)["checkpoint"]]
+
+
+@with_shell
+def test_checkpoints_are_not_stored_more_often_than_the_interval(shell: Shell) -> None:
+    job, (run,) = start(shell, "--checkpoint-every", "100s")
+    seen = set()
+    for step in range(30):
+        write(shell, run, model=step)
+        shell.advance(10)
+        seen.add(shell.task(job).get("checkpoint"))
+    assert len(seen - {None}) in (3, 4)
+
+
+@with_shell
+def test_open_file_delays_checkpoint_but_open_log_does_not(shell: Shell) -> None:
+    job, (run,) = start(shell, *EVERY)
+    write(shell, run, model=1, train_log="line", old_log="closed")
+    with (directory(shell, run) / "train.log").open("a"):
+        shell.advance(30)
+        write(shell, run, model="trunc")
+        with (directory(shell, run) / "model").open("a"):
+            shell.advance(60)
+            assert "It has no newer checkpoint: model is open for writing." in shell.ok("job", "show", job).out
+            (second,) = fail_host(shell, job, [run])
+    assert files(shell, second) == {"model": "1", "old.log": "closed"}
+
+
+@with_shell
+def test_frozen_task_stores_no_half_of_a_save(shell: Shell) -> None:
+    job, (run,) = start(shell, *EVERY)
+    write(shell, run, model=1, optimizer=1)
+    shell.advance(30)
+    write(shell, run, model=2)
+    shell.ok("job", "freeze", job)
+    shell.advance(60)
+    (second,) = fail_host(shell, job, [run])
+    assert files(shell, second) == {"model": "1", "optimizer": "1"}
+
+
+@pytest.mark.parametrize(
+    ("ending", "quiet_s", "expected"),
+    [
+        ({"exit_code": 137, "signal": 9, "oom_killed": True}, 0, "stored"),
+        ({"exit_code": 143}, 0, "stored"),
+        ({"exit_code": 1, "timed_out": True}, 0, "stored"),
+        ({"exit_code": 75, "timed_out": True}, 0, "at exit"),
+        ({"exit_code": 1}, 0, "at exit"),
+        ({"exit_code": 137, "signal": 9}, 8, "at exit"),
+    ],
+)
+@with_shell
+def test_files_at_exit_count_only_if_complete(shell: Shell, ending: dict, quiet_s: float, expected: str) -> None:
+    job, (run,) = start(shell, "--checkpoint-every", "100s", "--retries", 1, hosts=1)
+    write(shell, run, model="stored")
+    eventually("a checkpoint is stored", lambda: shell.advance(5) or "checkpoint" in shell.task(job))
+    write(shell, run, model="at exit")
+    shell.advance(quiet_s)
+    exit_with(shell, run, **ending)
+    (second,) = running(shell, job, after=[run])
+    assert files(shell, second) == {"model": expected}
+
+
+@with_shell
+def test_checkpoint_without_second_copy_does_not_count(shell: Shell) -> None:
+    shell.start_cluster([HostSpec(config={"files": {"quota_bytes": 100}}), HostSpec()])
+    job = shell.submit("--constraint", "node=n2", "--artifact", "model", *EVERY, "--", "work")
+    write(shell, running(shell, job)[0], model=1)
+    shell.advance(30)
+    assert "It has no checkpoint: no second host has taken a copy" in shell.ok("job", "show", job).out
+    assert archives(shell) == {}
+
+
+@with_shell
+def test_checkpoints_of_outdated_attempt_are_deleted(shell: Shell) -> None:
+    job, (run,) = start(shell, *EVERY)
+    write(shell, run, model="shared")
+    shell.advance(30)
+    shell.cluster.network.partition([run.host], [name for name in shell.cluster.hosts if name != run.host])
+    (second,) = running(shell, job, after=[run])
+    write(shell, run, model="outdated")
+    shell.advance(30)
+    shell.cluster.network.heal()
+    eventually("the outdated attempt is stopped", lambda: shell.running(job) == [second])
+    shell.advance(30)
+    shell.ok("job", "requeue", job)
+    (third,) = running(shell, job, after=[second])
+    assert files(shell, third) == {"model": "shared"}
+
+
+@pytest.mark.parametrize("is_running", [True, False])
+@with_shell
+def test_cancelled_job_releases_its_checkpoints(shell: Shell, is_running: bool) -> None:
+    job, (run,) = start(shell, *EVERY, hosts=2)
+    write(shell, run, model=1)
+    shell.advance(30)
+    digest = shell.task(job)["checkpoint"]
+    if not is_running:
+        shell.ok("job", "hold", job)
+        shell.ok("job", "requeue", job)
+        shell.wait_for_task(job, "pending")
+    shell.ok("job", "cancel", job)
+    shell.advance(15)
+    assert digest not in archives(shell)
+
+
+@with_shell
+def test_checkpoint_of_lost_task_can_be_downloaded(shell: Shell, tmp_path: Path) -> None:
+    job, (run,) = start(shell, *EVERY, "--attempts", 1, hosts=2)
+    write(shell, run, model=1)
+    shell.advance(30)
+    shell.cluster.hosts[run.host].power_cut()
+    shell.wait_for_task(job, "lost")
+    shell.ok("job", "download", job, tmp_path)
+    assert (tmp_path / "model").read_text() == "1"
+
+
+@with_shell
+def test_each_task_of_array_has_its_own_checkpoint(shell: Shell) -> None:
+    job, runs = start(shell, *EVERY, "--array", "3-4", tasks=2)
+    write(shell, runs[0], model=3)
+    shell.advance(30)
+    shell.ok("job", "requeue", job)
+    assert [files(shell, run) for run in running(shell, job, 2, after=runs)] == [{"model": "3"}, {}]
+
+
+@pytest.mark.parametrize("option", [EVERY, ("--resume",)])
+@pytest.mark.parametrize("has_own", [False, True])
+@with_shell
+def test_rank_without_own_checkpoint_follows_rank_0(shell: Shell, option: tuple, has_own: bool) -> None:
+    job, runs = start(shell, *option, "--nodes", 2, "--retries", 9, "--restart-backoff-max", "1s", tasks=2)
+    if has_own:
+        write(shell, runs[1], model="own")
+    for step in range(7):  # more than the history of attempts
+        write(shell, runs[0], model=step)
+        shell.advance(8)
+        exit_with(shell, runs[0], exit_code=3)
+        runs = running(shell, job, 2, after=runs)
+        assert [files(shell, run)["model"] for run in runs] == [str(step), "own" if has_own else str(step)]
+
+
+@pytest.mark.parametrize("fails_host", [True, False])
+@with_shell
+def test_gang_does_not_resume_from_save_that_one_rank_has_not_finished(shell: Shell, fails_host: bool) -> None:
+    job, runs = start(shell, *EVERY, "--nodes", 2, "--retries", 1, hosts=4, tasks=2)
+    for step in (1, 2):
+        for run in runs:
+            write(shell, run, shard=step)
+        shell.advance(30 if step == 1 else 0)
+    with (directory(shell, runs[1]) / "shard").open("a"):
+        shell.advance(60)
+        assert "Task 0: Its last checkpoint" in shell.ok("job", "show", job).out
+        assert "the other ranks have not stored" in shell.task(job)["checkpoint_problem"]
+        if fails_host:
+            shell.cluster.hosts[runs[0].host].power_cut()
+        else:
+            exit_with(shell, runs[0], exit_code=3)
+        resumed = running(shell, job, 2, after=runs)
+    assert [files(shell, run) for run in resumed] == [{"shard": "1"}] * 2
+
+
+@pytest.mark.parametrize("seed", range(3))
+@with_shell
+def test_gang_resumes_from_one_whole_and_recent_save_after_random_failures(shell: Shell, seed: int) -> None:
+    rng = random.Random(seed)
+    job, runs = start(shell, "--checkpoint-every", "10s", "--nodes", 2, hosts=4, tasks=2, ha=True)
+    step = 0
+    for _ in range(3):
+        for _ in range(rng.randint(4, 6)):
+            step += 1
+            for name in ("model", "optimizer"):
+                for run in rng.sample(runs, 2):
+                    write(shell, run, **{name: step})
+                    shell.advance(rng.uniform(0, 0.4))
+            shell.advance(rng.uniform(9, 14))
+            if rng.random() < 0.2:
+                name = rng.choice(list(shell.cluster.hosts))
+                shell.cluster.hosts[name].crash()
+                shell.start_hosts(name)
+        write(shell, rng.choice(runs), model=step + 1)
+        shell.advance(rng.uniform(0, 1))
+        victims = {rng.choice(runs).host, *["n1"][: rng.random() < 0.5]}
+        for name in sorted(victims, reverse=True):
+            shell.cluster.hosts[name].power_cut()
+            shell.advance(60)
+            shell.start_hosts(name)
+        runs = running(shell, job, 2, after=runs)
+        (resumed,) = {text for run in runs for text in files(shell, run).values()}
+        assert [len(files(shell, run)) for run in runs] == [2, 2]
+        assert step - 2 <= int(resumed) <= step
+        step = int(resumed)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ((), "Declare the files of the checkpoint with --artifact"),
+        (("--artifact", "model", "--time", "20s"), "shorter time than the time limit"),
+        (("--artifact", "model", "--checkpoint-every", "10ms"), "from 1 second to 7 days"),
+    ],
+)
+@with_shell
+def test_option_is_refused_where_it_has_no_effect(shell: Shell, options: tuple, message: str) -> None:
+    shell.start_cluster([HostSpec()])
+    result = shell("submit", "--image", "busybox", *EVERY, *options, "--", "work")
+    assert result.code != 0
+    assert "--checkpoint-every" in result.err
+    assert message in result.err
