@@ -46,6 +46,12 @@ def named_paths(command: Sequence[str], directory: str | os.PathLike[str], *, ou
     return [path for path in selected if os.path.exists(os.path.join(directory, path))]
 
 
+def absolute_paths(command: Sequence[str], directory: os.PathLike[str]) -> list[str]:
+    """Return the words of a command and the values of its options that are absolute paths in `directory`."""
+    values = (word.rpartition("=")[2] for words in _simple_commands(command) for word in words)
+    return [value for value in values if f"{value}/".startswith(os.path.join(directory, ""))]
+
+
 def uses_directory(command: Sequence[str], directory: str) -> bool:
     """Return whether a command reads a file of `directory`, also by a pattern, or writes to a relative path."""
     if any(os.path.isfile(os.path.join(directory, path)) for path in named_paths(command, directory)):

@@ -21,7 +21,8 @@ from fofoca.archives import ArchiveError, Entry, pack_bytes, pack_entries, pack_
 from fofoca.command_words import named_paths
 from fofoca.errors import ApiProblem, ClientError
 from fofoca.files import Progress, Warn, fetch, upload_archive
-from fofoca.sync_cache import JOBS_MAX, SentArchive, SyncCache, version_of
+from fofoca.sync_cache import SentArchive, SyncCache, version_of
+from fofoca.sync_differences import command_of, missing_results, unreachable_paths
 from fofoca.sync_manifest import (
     DIRECTORY,
     INHERITED,
@@ -37,6 +38,7 @@ from fofoca.sync_manifest import (
 from fofoca.sync_selection import BUILD_FILES, RULES_FILE, DirectoryTooLarge, Selection, abbreviate
 from fofoca.transport.agents import Agents
 
+ATTEMPTS_MAX = 4
 REUSED_ARCHIVES_MAX = 24
 NEW_ARCHIVES = 8
 """New files are split into about this many archives, because deleting a file makes its archive useless."""
@@ -47,6 +49,10 @@ DEPENDENCIES_MAX = 1000
 """The number of a job's dependencies whose directories are looked up."""
 
 Listing = dict[str, Entry]
+
+
+class _FileChanged(ArchiveError):
+    """A file no longer has the content that its fingerprint describes."""
 
 
 class Copy(NamedTuple):
@@ -80,42 +86,29 @@ def with_directory(
     """
     root = Path(directory).resolve()
     is_exact = _keeps_attributes(agents)
-    commands = (job.get("argv") or job.get("script", {}).get("arguments", ()) for job in jobs)
-    named = list(dict.fromkeys(path for command in commands for path in named_paths(command, root, outside=True)))
+    named = list(dict.fromkeys(path for job in jobs for path in named_paths(command_of(job), root, outside=True)))
     uploads = {path: "" for job in jobs for path in job.get("files", {}).get("uploads", ())}
     known = SyncCache(root)
-    if known.awaited and not any(job.get("queueing", {}).get("after") for job in jobs):
-        _warn_about_missing_results(agents, known, warn)
-    copy = Copy(str(root), named, is_automatic, uploads, [])
-    copy, manifest = _make_copy(agents, copy, known, warn, progress, is_exact)
-    # An executor's body has no command yet, and its results arrive by themselves.
-    if any("argv" in job or "script" in job for job in jobs):
-        known.awaited[manifest] = known.awaited.pop(manifest, 0) + 1
-    known.save()
+    copy, manifest = _make_copy(
+        agents, Copy(str(root), named, is_automatic, uploads, []), known, warn, progress, is_exact
+    )
     bodies = []
+    inherited = []
     for job in jobs:
         files = dict(job.get("files", {}))
         files["uploads"] = [*(copy.uploads[path] for path in files.get("uploads", ())), *copy.archives, manifest]
         files["artifacts"] = [*files.get("artifacts", ()), MANIFEST]
         if inputs := inherited_inputs(agents, job, root, warn, can_inherit=is_exact):
             files["inputs"] = [*files.get("inputs", ()), *inputs]
+            inherited += [entry["job"] for entry in inputs]
         bodies.append({**job, "files": files})
+    for text in (*unreachable_paths(jobs, root), *missing_results(agents, known, inherited)):
+        warn(text)
+    # An executor's body has no command yet, and its results arrive by themselves.
+    if any("argv" in job or "script" in job for job in jobs):
+        known.expect(manifest)
+    known.save()
     return bodies
-
-
-def _warn_about_missing_results(agents: Agents, known: SyncCache, warn: Warn) -> None:
-    """Name each recent job of this directory once, if it has succeeded and its results have not been downloaded."""
-    owner = agents.get_identity().json()["user"]
-    recent = agents.list_jobs(owner=owner, state="succeeded", order="newest", limit=JOBS_MAX).json()
-    missing = [job for job in recent if job["asked"].get("sync_manifest") in known.awaited]
-    missing = [job for job in reversed(missing) if job["id"] not in known.settled]
-    for job in missing:
-        known.settle(job["id"], job["asked"]["sync_manifest"])
-    if missing:
-        warn(
-            f"the copy lacks the results of job {abbreviate([str(job['id']) for job in missing])}, which are not in "
-            "this directory yet. Fetch them with `fofoca job download ID` before you submit a job that reads them"
-        )
 
 
 def _keeps_attributes(agents: Agents) -> bool:
@@ -182,7 +175,9 @@ def copy_again(agents: Agents, manifest: str, warn: Warn, progress: Progress | N
         return {}
     known = SyncCache(Path(old.directory))
     new, new_manifest = _make_copy(agents, old, known, warn, progress, _keeps_attributes(agents))
-    known.awaited[new_manifest] = known.awaited.pop(new_manifest, 0) + 1
+    for text in missing_results(agents, known):
+        warn(text)
+    known.expect(new_manifest)
     known.save()
     replacements = {digest: list[str]() for digest in old.archives}
     replacements |= {digest: [new.uploads[path]] for path, digest in old.uploads.items()}
@@ -220,14 +215,23 @@ def _make_copy(
     """Upload the files of a copy. Return its description with the current digests, and the digest of its manifest."""
     root = Path(copy.directory)
     known.results = {name: value for name, value in known.results.items() if os.path.lexists(root / name)}
-    try:
-        uploaded = {name: entry for path in copy.uploads for name, entry in _upload_entries(path, root)}
-        listing = _select(root, copy, uploaded, known, warn)
-        fingerprints = {name: _fingerprint(known, name, entry) for name, entry in (uploaded | listing).items()}
-        archives = _send(agents, listing, fingerprints, known, progress)
-        digests = {path: _upload(agents, path, root, known, progress) for path in copy.uploads}
-    except OSError as error:
-        raise ArchiveError(f"Cannot upload {error.filename or root}: {error.strerror}.") from None
+    texts: list[str] = []
+    for attempts_left in reversed(range(ATTEMPTS_MAX)):  # A local program can change or delete a file meanwhile.
+        try:
+            uploaded = {name: entry for path in copy.uploads for name, entry in _upload_entries(path, root)}
+            listing = _select(root, copy, uploaded, known, texts.append)
+            fingerprints = {name: _fingerprint(known, name, entry) for name, entry in (uploaded | listing).items()}
+            archives = _send(agents, listing, fingerprints, known, progress)
+            digests = {path: _upload(agents, path, root, known, progress) for path in copy.uploads}
+            break
+        except _FileChanged:
+            if not attempts_left:
+                raise
+        except OSError as error:
+            if not (attempts_left and isinstance(error, FileNotFoundError)):
+                raise ArchiveError(f"Cannot upload {error.filename or root}: {error.strerror}.") from None
+    for text in dict.fromkeys(texts):
+        warn(text)
     copy = copy._replace(uploads=digests, archives=archives)
     if is_exact:
         fingerprints[REPORT] = ""
@@ -340,17 +344,25 @@ def _send(
     for group in _groups({name: listing[name] for name, value in current.items() if provided.get(name) != value}):
         # The last archive that has a directory determines its mode and time.
         names = sorted({*group, *(parent for name in group for parent in parents_of(name))})
-        archive = pack_entries({name: listing[name] for name in names})
-        for name in group:
-            path, status, _ = listing[name]
-            is_touched = stat.S_ISREG(status.st_mode) and version_of([path.lstat()]) != version_of([status])
-            if is_touched and fingerprint(path, status) != current[name]:  # A log may have grown.
-                raise ArchiveError(f"{name} changed while it was being read. Try again, or list it in {RULES_FILE}.")
-        upload_archive(agents, archive, progress, group[0])
+        require_unchanged = partial(_require_unchanged, {name: listing[name] for name in group}, current)
+        try:
+            archive = pack_entries({name: listing[name] for name in names})
+            require_unchanged()
+            upload_archive(agents, archive, progress, group[0])
+        except ClientError:  # The upload reads the files again.
+            require_unchanged()
+            raise
         archives = [earlier for earlier in archives if earlier.digest != archive.digest]
         archives.append(SentArchive(archive.digest, archive.size_bytes, {name: current[name] for name in names}))
     known.archives = archives
     return [archive.digest for archive in archives]
+
+
+def _require_unchanged(listing: Listing, fingerprints: Mapping[str, str]) -> None:
+    for name, (path, status, _) in listing.items():
+        is_touched = stat.S_ISREG(status.st_mode) and version_of([path.lstat()]) != version_of([status])
+        if is_touched and fingerprint(path, status) != fingerprints[name]:  # A log may have grown.
+            raise _FileChanged(f"{name} changed while it was being read. Try again, or list it in {RULES_FILE}.")
 
 
 def _reusable(agents: Agents, archives: Sequence[SentArchive], current: Mapping[str, str]) -> list[SentArchive]:

@@ -47,7 +47,7 @@ class SyncCache:
 
     `omitted_since_ns` has the time from which copies have lacked each path. `lineages` has the versions that a result
     supersedes, followed by its own. A result can be a deletion. `awaited` counts the submissions whose results have not
-    arrived, by the digest of their manifest. `settled` has the IDs of the jobs that no longer count.
+    arrived, by the digest of their manifest. `settled` has the jobs that no longer count.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -62,7 +62,7 @@ class SyncCache:
             self.omitted_since_ns: dict[str, int] = dict(stored.get("omitted", {}))
             self.lineages: dict[str, list[str]] = dict(stored.get("lineages", {}))
             self.awaited: dict[str, int] = dict(stored.get("awaited", {}))
-            self.settled: list[int] = list(stored.get("settled", ()))
+            self.settled: list[str] = list(stored.get("settled", ()))
             self._hashes: dict[str, list[str]] = dict(stored.get("hashes", {}))
         except (OSError, ValueError, TypeError, KeyError):
             self.archives = []
@@ -73,11 +73,18 @@ class SyncCache:
             self.settled = []
             self._hashes = {}
 
-    def settle(self, job_id: int, manifest: str) -> None:
-        """Record that a job's results have arrived, or that a warning has named them."""
-        if job_id not in self.settled and manifest in self.awaited:
-            self.settled.append(job_id)
-            self.awaited[manifest] -= 1
+    def expect(self, manifest: str) -> None:
+        """Record a submission with this manifest as the newest one."""
+        self.awaited[manifest] = self.awaited.pop(manifest, 0) + 1
+
+    def settle(self, job_id: int, manifest: str) -> bool:
+        """Record that a job's results have arrived, or that a warning names them. Return whether they were awaited."""
+        key = f"{job_id} {manifest}"  # Each new lab begins with the same IDs.
+        if key in self.settled or manifest not in self.awaited:
+            return False
+        self.settled.append(key)
+        self.awaited[manifest] -= 1
+        return True
 
     def hash_of(self, key: str, statuses: Sequence[os.stat_result], compute: Callable[[], str]) -> str:
         """Return the stored hash of some files, or `compute()` if they may have changed."""

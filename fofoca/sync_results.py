@@ -9,6 +9,7 @@ import stat
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
@@ -36,7 +37,7 @@ from fofoca.sync_manifest import (
     stamp,
     walk,
 )
-from fofoca.sync_selection import BUILD_FILES, abbreviate, followed, project_rules
+from fofoca.sync_selection import BUILD_FILES, DirectoryTooLarge, Selection, abbreviate, followed, project_rules
 from fofoca.tar.extraction import temporary_beside
 
 CLOCK_SKEW_MAX_NS = 900 * 10**9
@@ -315,17 +316,26 @@ class _Merge:
         outermost = (name for name in sorted(deleted) if deleted.isdisjoint(parents_of(name)))
         self._report[DELETED] = [name for name in outermost if os.path.lexists(self._root / name)]
         messages = {text: list(dict.fromkeys(self._report[note])) for note, text in NOTES.items()} | self._messages
+        created = (name for name in self._versions if name.endswith("/pyvenv.cfg") and name not in self._manifest)
+        text = "these virtual environments contain the paths of the job's copy, so create them again to use them here"
+        messages[text] = [name.rpartition("/")[0] for name in created]
         if self._is_exact and self._versions and not self._manifest.keys().isdisjoint(BUILD_FILES):
-            text = "these files changed after the submission. Touch them, or make will consider the results up to date"
+            text = "these files are newer than the submission. Touch them, or make will consider the results up to date"
             messages[text] = list(self._edited_sources())
         return (f"{text}: {abbreviate(names)}" for text, names in messages.items() if names)
 
     def _edited_sources(self) -> Iterator[str]:
-        for name, original in self._manifest.items():
-            if not original.startswith("f:") or name in self.cache.results or name.endswith((".out", ".log")):
+        """Yield the files that were changed or added after the submission, except for results and open logs."""
+        selection = Selection(self._root, ())
+        with suppress(DirectoryTooLarge):  # The files that were selected until then are still compared.
+            selection.add_directory(())
+        for name, (path, status, _) in selection.entries.items():
+            if name in self._versions or name in self.cache.results or name.endswith((".out", ".log")):
                 continue
-            path = self._root / name
-            if name not in self._versions and path.is_file() and not original.endswith(f":{path.stat().st_mtime_ns}"):
+            if name not in self._manifest and "/." in f"/{name}":  # Editors and other tools create hidden files.
+                continue
+            is_same = self._manifest.get(name, "").endswith(f":{status.st_mtime_ns}")
+            if stat.S_ISREG(status.st_mode) and not is_same and not self._open_files().get(str(path)):
                 yield name
 
 

@@ -11,6 +11,7 @@ from typing import Any
 
 from fofoca import files
 from fofoca.client import Client
+from fofoca.operations import warn_caller
 from fofoca.sync import Snapshot
 
 REUSE_S = 60.0
@@ -31,6 +32,8 @@ class DirectoryCopy:
 
     def refresh(self, *, throttle: bool) -> None:
         """Upload the changed files. With `throttle`, a loop of calls only checks the status of each file."""
+        if os.path.isdir(self._path) and not os.path.samefile(os.curdir, self._path):
+            warn_caller(f"The calls run in a copy of {self._path}, in which the executor was created.")
         with self._lock:
             if throttle and time.monotonic() < self._valid_until and self._snapshot and self._snapshot.is_current():
                 return

@@ -16,6 +16,7 @@ import pytest
 from fofoca import sync
 from fofoca.command_words import named_paths, programs
 from fofoca.sync_cache import TICK_NS, SyncCache, version_of
+from fofoca.sync_differences import unreachable_paths
 from fofoca.sync_manifest import MANIFEST, REPORT, REPOSITORIES, fingerprint, walk
 from fofoca.sync_results import merge_results
 from fofoca.sync_selection import BYTES_MAX, DirectoryTooLarge, Selection
@@ -279,3 +280,32 @@ def test_dependent_copy_gets_a_replaced_file_and_hides_a_deleted_one_of_its_laye
     assert (upper / "replaced/file").read_text() == "new"
     assert (upper / "replaced").stat()[4:6] == (4321, 4322)
     assert (upper / "deleted").is_char_device()
+
+
+def test_new_input_and_returned_environment_are_named(tmp_path):
+    project = write(tmp_path / "p", {"Makefile": "", "data/a": ""})
+    staged = task_results(project, tmp_path / "0", {"sum": "", "env/pyvenv.cfg": ""})
+    write(project, {"data/b": ""})
+    warnings = []
+    with (project / "redirected").open("w"):
+        merge_results({"": staged}, project, 7, warnings.append)
+    assert [text.rpartition(" ")[2] for text in warnings] == ["env", "data/b"]
+
+
+@pytest.mark.parametrize(
+    ("directory", "command", "expected"),
+    [
+        ("", "ls data {root}-other", ""),
+        ("", "ls --out={root}/results", "cannot reach {root}/results."),
+        ("", "python3 fit.py", "image's python3"),
+        ("", "env/bin/python3 fit.py", ""),
+        ("analysis", "ls", "only this subdirectory"),
+        ("silent", "ls", ""),
+    ],
+)
+def test_paths_that_do_not_lead_into_the_copy_are_named(tmp_path, monkeypatch, directory, command, expected):
+    write(tmp_path, {".git/HEAD": "", "env/bin/python3": "", "analysis/fit.py": "", "silent/.fofocaignore": ""})
+    monkeypatch.setenv("VIRTUAL_ENV", str(tmp_path / "env"))
+    job = {"image": "python", "argv": command.format(root=tmp_path).split()}
+    warnings = list(unreachable_paths([job], tmp_path / directory))
+    assert [expected.format(root=tmp_path) in text for text in warnings] == [True] * bool(expected)

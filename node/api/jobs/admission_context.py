@@ -109,6 +109,9 @@ def with_context(context: RequestContext, spec: JobSpec, submitter: Submitter | 
         expanded = (name for name in shell_variables(command) if not IMAGE_VARIABLES.fullmatch(name))
         env = {name: submitter.env[name] for name in expanded if name in submitter.env} | dict(spec.env)
         warnings = [] if spec.files.has_work_directory else [_without_directory(context, submitter)]
+        if MANIFEST in spec.files.artifacts and caller.admin and not rules.shares_files:
+            text = f"the command runs with the programs of the image {LAB_IMAGE}, which can differ from yours"
+            warnings.append(JobWarning(f"{text}. To use yours, start the lab with --shared-files", ""))
         return replace(spec, image=LAB_IMAGE, env=tuple(sorted(env.items()))), warnings
     if not caller.admin or rules.admin_account is None:
         return spec, []  # The home node refuses a job without an image.
@@ -293,7 +296,9 @@ def _private_programs(
         path = shutil.which(located, path=submitter.env.get("PATH", os.defpath))
         real_directory = os.path.dirname(os.path.realpath(path or "/"))
         is_copied = not os.path.isabs(program) and "/" in program and real_directory.startswith(submitter.directory)
-        if path is not None and not is_copied and not _is_open(context, real_directory, for_writing=False):
+        # The interpreter of a virtual environment is a link to one that everyone can run.
+        directories = [real_directory, *([os.path.dirname(path)] if path and "/" not in program else ())]
+        if path and not is_copied and not all(_is_open(context, name, for_writing=False) for name in directories):
             text = f"the job runs as the user {account}, who cannot access {path}"
             text += "" if "/" in program else f". It uses the next {program} in PATH"
             yield JobWarning(f"{text}. To use yours, start the lab with --shared-files", "")

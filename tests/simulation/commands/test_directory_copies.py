@@ -10,6 +10,7 @@ import pytest
 
 from fofoca import sync
 from fofoca.archives import pack_entries
+from fofoca.files import upload_archive
 from fofoca.sync_manifest import CONTESTED, read_report
 from fofoca.sync_results import SQLITE_HEADER
 from node.agent.data_directory import DataDirectory
@@ -175,9 +176,10 @@ def test_source_that_is_edited_while_make_runs_is_named(shell: Shell) -> None:
 def test_file_may_grow_but_not_change_while_it_is_sent(shell: Shell, mode: str, monkeypatch) -> None:
     def write_then_pack(entries):
         with (shell.home / "nohup.out").open(mode) as file:
-            file.write("2")
+            file.write(next(texts))
         return pack_entries(entries)
 
+    texts = iter("23456")
     shell.start_cluster([HostSpec()])
     (shell.home / "nohup.out").write_text("1")
     os.utime(shell.home / "nohup.out", (5, 5))
@@ -186,6 +188,23 @@ def test_file_may_grow_but_not_change_while_it_is_sent(shell: Shell, mode: str, 
         assert (start(shell)[1] / "nohup.out").read_text() == "1"
     else:
         assert "nohup.out changed while" in shell.run(f"{SYNC} -- serve").err
+
+
+@pytest.mark.parametrize("change", [Path.unlink, lambda path: path.write_text("2")])
+@with_shell
+def test_copy_is_made_again_if_a_file_changes_during_its_upload(shell: Shell, change, monkeypatch) -> None:
+    def change_then_upload(*arguments):
+        monkeypatch.setattr(sync, "upload_archive", upload_archive)
+        change(journal)
+        return upload_archive(*arguments)
+
+    shell.start_cluster([HostSpec()])
+    journal = shell.home / "journal"
+    journal.write_text("1")
+    os.utime(journal, (5, 5))
+    monkeypatch.setattr(sync, "upload_archive", change_then_upload)
+    received = [path.read_text() for path in start(shell)[1].glob("journal")]
+    assert received == ([] if change is Path.unlink else ["2"])
 
 
 @with_shell
@@ -358,3 +377,21 @@ def test_database_is_never_combined_with_a_foreign_journal(shell: Shell) -> None
     assert "do not return: pipe" in warnings
     assert not (shell.home / "closed-journal").exists()
     assert [(shell.home / name).read_bytes().endswith(b"row") for name in ("closed", "open")] == [True, False]
+
+
+@with_shell
+def test_rerun_names_the_results_that_it_lacks(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    first, directory = start(shell)
+    (directory / "model").write_text("1")
+    second = int(shell.output(f"{SYNC} --dependency afterok:{first} -- serve"))
+    shell.finish(first)
+    shell.advance(5)
+    assert "lacks" not in shell.run(f"{SYNC} --hold --dependency afterok:{second} -- true").err
+    receive(shell, second)
+    shell.ok("job", "download", first)
+    repeated = int(shell.output(f"fofoca job rerun {first}"))
+    work_directory(shell, repeated)
+    shell.finish(repeated)
+    shell.advance(5)
+    assert f"lacks the results of job {repeated}, which" in shell.ok("job", "rerun", second).err
