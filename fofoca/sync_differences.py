@@ -16,9 +16,9 @@ from fofoca.sync_selection import RULES_FILE, abbreviate
 from fofoca.transport.agents import Agents
 
 
-def command_of(job: Mapping[str, Any]) -> Sequence[str]:
+def command_of(body: Mapping[str, Any]) -> Sequence[str]:
     """Return the command in a job's body, or the arguments of its script."""
-    command: Sequence[str] = job.get("argv") or job.get("script", {}).get("arguments", ())
+    command: Sequence[str] = body.get("argv") or body.get("script", {}).get("arguments", ())
     return command
 
 
@@ -46,7 +46,7 @@ def missing_results(agents: Agents, known: SyncCache, inherited: Sequence[int] =
         )
 
 
-def unreachable_paths(jobs: Sequence[Mapping[str, Any]], root: Path) -> Iterator[str]:
+def unreachable_paths(bodies: Sequence[Mapping[str, Any]], root: Path) -> Iterator[str]:
     """Warn about the local paths that the jobs are likely to use, but that do not lead into their copy."""
     top = gitignore.ancestry(root)[0]
     if top != root and not (root / RULES_FILE).exists():
@@ -54,8 +54,8 @@ def unreachable_paths(jobs: Sequence[Mapping[str, Any]], root: Path) -> Iterator
             f"the job gets only this subdirectory of the repository {top}, and files that it writes outside of it do "
             f"not return. Submit it from the top, or create {RULES_FILE} here to silence this warning"
         )
-    in_images = [command_of(job) for job in jobs if job.get("image", "host") != "host"]
-    isolated = list(map(command_of, jobs)) if is_in_private_directory(str(root)) else in_images
+    in_images = [command_of(body) for body in bodies if body.get("image", "host") != "host"]
+    isolated = list(map(command_of, bodies)) if is_in_private_directory(str(root)) else in_images
     if paths := list(dict.fromkeys(path for command in isolated for path in absolute_paths(command, root))):
         yield f"the copy has another path, so the job cannot reach {abbreviate(paths)}. Use relative paths"
     environment = Path(os.environ.get("VIRTUAL_ENV", ""))
