@@ -22,6 +22,10 @@ def command_of(body: Mapping[str, Any]) -> Sequence[str]:
     return command
 
 
+def _has_image(body: Mapping[str, Any]) -> bool:
+    return body.get("image", "host") not in ("", "host")
+
+
 def missing_results(agents: Agents, known: SyncCache, inherited: Sequence[int] = ()) -> Iterator[str]:
     """Name each recent job of this directory once, if it has finished and its results have not been downloaded.
 
@@ -54,7 +58,7 @@ def unreachable_paths(bodies: Sequence[Mapping[str, Any]], root: Path) -> Iterat
             f"the job gets only this subdirectory of the repository {top}, and files that it writes outside of it do "
             f"not return. Submit it from the top, or create {RULES_FILE} here to silence this warning"
         )
-    in_images = [command_of(body) for body in bodies if body.get("image", "host") != "host"]
+    in_images = [command_of(body) for body in bodies if _has_image(body)]
     isolated = list(map(command_of, bodies)) if is_in_private_directory(str(root)) else in_images
     if paths := list(dict.fromkeys(path for command in isolated for path in absolute_paths(command, root))):
         yield f"the copy has another path, so the job cannot reach {abbreviate(paths)}. Use relative paths"
