@@ -26,7 +26,7 @@ def checkpoints_of(job: Job, indices: Iterable[int]) -> tuple[tuple[int, str], .
     """Return the (index, digest) from which each task resumes. A rank without a checkpoint gets that of rank 0."""
     if not job.spec.files.resumes:
         return ()
-    digests = {index: _own(job, index) or _own(job, index - job.spec.rank_of(index)) for index in indices}
+    digests = {index: _own(job, index) or _own(job, job.spec.element_of(index)) for index in indices}
     return tuple((index, digest) for index, digest in digests.items() if digest)
 
 

@@ -55,6 +55,7 @@ class Checkpointer:
         self._stored: dict[str, Version] | None = None
         self._since_unix_s = self._until_unix_s = self._tried_unix_s = time.time()
         """The period in which the artifacts other than logs have equalled `_seen`, and the last try to store them."""
+        self._scan_s = 0.0
         self._last_change = ""
         self._log_changed_unix_s: dict[str, float] = {}
 
@@ -74,12 +75,8 @@ class Checkpointer:
         with scope:
             self._update(problem=NOT_DUE)
             while True:
-                began_s = trio.current_time()
-                scan_s = 0.0
                 try:
-                    versions = await self._scan()
-                    scan_s = trio.current_time() - began_s
-                    self._observe(versions, is_frozen=self._runtime.freezer.is_frozen(name))
+                    self._observe(await self._scan(), is_frozen=self._runtime.freezer.is_frozen(name))
                     await self._store_if_due()
                 except _ERRORS as error:
                     self._update(problem=shorten_text(str(error)))
@@ -87,7 +84,7 @@ class Checkpointer:
                     log.exception("checkpoints stopped after an internal error", allocation=name, why=str(bug))
                     self._update(problem="an internal error occurred in the node's agent (see its log)")
                     return
-                await trio.sleep(max(self._quiet_s / POLLS_PER_QUIET, scan_s * IDLE_PER_SCAN))
+                await trio.sleep(max(self._quiet_s / POLLS_PER_QUIET, self._scan_s * IDLE_PER_SCAN))
 
     async def describe_exit(self, result: Result) -> Result:
         """Return a result with the facts from which the home node decides whether its artifacts are a checkpoint."""
@@ -117,7 +114,11 @@ class Checkpointer:
     async def _scan(self, patterns: list[str] | None = None, *, find_open: bool = True) -> dict[str, Version]:
         directory, seen_as = self._work.paths(self._allocation)
         scanning = partial(scan, directory, patterns or self._patterns, seen_as, find_open=find_open)
-        return await trio.to_thread.run_sync(scanning)
+        began_s = trio.current_time()
+        try:
+            return await trio.to_thread.run_sync(scanning)
+        finally:
+            self._scan_s = trio.current_time() - began_s
 
     def _observe(self, versions: dict[str, Version], *, is_frozen: bool) -> None:
         now_unix_s = time.time()

@@ -58,6 +58,10 @@ def archives(shell):
     return {file["digest"]: file["nodes"] for file in shell.ok("file", "ls", "--json").json}
 
 
+def exit_archives(shell, job):
+    return [attempt["result"].get("artifacts") for attempt in shell.task(job)["previous"] if attempt["result"]]
+
+
 def exit_with(shell, run, **fields):
     shell.cluster.hosts[run.host].containers[run.name].plan(shell.cluster.clock.now_s, Exit(**fields))
 
@@ -174,11 +178,13 @@ def test_checkpoints_of_outdated_attempt_are_deleted(shell: Shell) -> None:
     shell.advance(30)
     shell.cluster.network.partition([run.host], [name for name in shell.cluster.hosts if name != run.host])
     (second,) = running(shell, job, after=[run])
-    write(shell, run, model="outdated")
-    shell.advance(30)
+    for version in range(3):
+        write(shell, run, model=f"outdated {version}")
+        shell.advance(30)
     shell.cluster.network.heal()
     eventually("the outdated attempt is stopped", lambda: shell.running(job) == [second])
     shell.advance(30)
+    assert not archives(shell).keys() - {shell.task(job)["checkpoint"], *exit_archives(shell, job)}
     shell.ok("job", "requeue", job)
     (third,) = running(shell, job, after=[second])
     assert files(shell, third) == {"model": "shared"}
@@ -233,6 +239,31 @@ def test_rank_without_own_checkpoint_follows_rank_0(shell: Shell, option: tuple,
         exit_with(shell, runs[0], exit_code=3)
         runs = running(shell, job, 2, after=runs)
         assert [files(shell, run)["model"] for run in runs] == [str(step), "own" if has_own else str(step)]
+
+
+@with_shell
+def test_rank_in_array_of_gangs_follows_rank_0_of_its_own_element(shell: Shell) -> None:
+    job, runs = start(shell, *EVERY, "--nodes", 2, "--array", "1-2", tasks=4)
+    for run in runs[:2]:
+        write(shell, run, model=run.index)
+    shell.advance(30)
+    shell.ok("job", "requeue", job)
+    assert [files(shell, run).get("model") for run in running(shell, job, 4, after=runs)] == ["1", "2", "1", "2"]
+
+
+@pytest.mark.parametrize("has_own", [False, True])
+@with_shell
+def test_rank_with_sync_follows_rank_0_unless_it_has_written_any_file(shell: Shell, has_own: bool, tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "source").write_text("code")
+    os.utime(tmp_path / "source", (0, 0))
+    shell.start_cluster([HostSpec()] * 2)
+    job = shell.submit("--sync", "--resume", "--nodes", 2, "--", "work")
+    runs = running(shell, job, 2)
+    for run in runs[: 1 + has_own]:
+        write(shell, run, model=run.index)
+    shell.ok("job", "requeue", job)
+    assert [files(shell, run)["model"] for run in running(shell, job, 2, after=runs)] == ["0", "1" if has_own else "0"]
 
 
 @pytest.mark.parametrize("fails_host", [True, False])
