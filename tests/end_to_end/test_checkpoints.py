@@ -17,7 +17,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 
 SMALL = ("--image", "busybox", "--cpu", "100m", "--memory", "32M", "--checkpoint-every", "1s")
 STALLED_SAVE = """
-echo "attempt $FOFOCA_ATTEMPT has $(cat out/model out/optimizer | xargs) at $(hostname -i)"
+addresses=$(grep $(hostname) /etc/hosts | cut -d' ' -f1 | xargs)
+echo "attempt $FOFOCA_ATTEMPT has $(cat out/model out/optimizer | xargs) at $addresses"
 exec 3>> out/train.log
 if [ "$RANK" = 0 -a ! -e out/optimizer ]; then
     echo one > out/model; echo one > out/optimizer.tmp; mv out/optimizer.tmp out/optimizer

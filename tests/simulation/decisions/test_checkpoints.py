@@ -253,7 +253,9 @@ def test_rank_in_array_of_gangs_follows_rank_0_of_its_own_element(shell: Shell) 
 
 @pytest.mark.parametrize("has_own", [False, True])
 @with_shell
-def test_rank_with_sync_follows_rank_0_unless_it_has_written_any_file(shell: Shell, has_own: bool, tmp_path, monkeypatch) -> None:
+def test_rank_with_sync_follows_rank_0_unless_it_has_written_any_file(
+    shell: Shell, has_own: bool, tmp_path, monkeypatch
+) -> None:
     monkeypatch.chdir(tmp_path)
     (tmp_path / "source").write_text("code")
     os.utime(tmp_path / "source", (0, 0))
