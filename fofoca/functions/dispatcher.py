@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import logging
-import os
 import sys
 import threading
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from fofoca.errors import ClientError, ResultLost
@@ -16,7 +14,6 @@ from fofoca.functions.driver import Signal, event, graph, wait_until
 from fofoca.functions.jobs import Jobs
 from fofoca.functions.machine.job_queue import BACKLOG_BYTES_MAX, PROBES, JobQueue, Shipment, resolve
 from fofoca.functions.machine.model import Call, Outcome
-from fofoca.functions.worker import budget
 from fofoca.operations import warnings_from
 
 LINGER_S = 0.01
@@ -31,10 +28,21 @@ class _Progress:
 
     queue: JobQueue
     shipment: Shipment
+    is_batch = False
+
+    @property
+    def awaits_report(self) -> bool:
+        return self.shipment in self.queue.undecided
 
     def mark_started(self) -> None:
         with event():
-            self.queue.started(self.shipment, time.monotonic())
+            self.queue.started(self.shipment)
+
+    def deliver_early(self, position: int, records: bytes) -> None:
+        """Accept the report that the call before `position` is slow, and that the job starts no later one."""
+        outcomes, _ = payload.decode_results(records)
+        with event():
+            self.queue.settle(self.shipment, outcomes, position, is_final=False)
 
     def deliver(self, outcomes: list[Outcome]) -> None:
         with event():
@@ -45,15 +53,6 @@ class _Progress:
             self.queue.failed(self.shipment, error)
 
 
-@dataclass
-class _Reports:
-    """The stderr of a shared job, on which its worker reports a slow call. `secret` signs the report."""
-
-    read: Callable[[], bytes]
-    secret: bytes
-    partial_line: bytes = b""
-
-
 class Dispatcher:
     """Has a thread for as long as calls wait in the client, or a shared job may return some."""
 
@@ -61,7 +60,6 @@ class Dispatcher:
         self.queue = JobQueue(graph, self, may_share=may_share, jobs_max=jobs_max, retries=jobs.retries)
         self._jobs = jobs
         self._changed = Signal()
-        self._reports: dict[Shipment, _Reports] = {}
         self._is_running = self._is_stopped = False
         self._idle_at = 0
         """The count of `_changed` at the last step that found no work."""
@@ -104,13 +102,11 @@ class Dispatcher:
                 self._idle_at = count
                 if count == self._changed.count and not (self.queue.backlog or self.queue.undecided):
                     self._is_running = False
-                    self._reports.clear()
                     return
             self._changed.wait(count, TICK_S)
 
     def _step(self) -> bool:
-        """Check for slow calls and submit at most one job. Return False if there was nothing to submit."""
-        self._check_slow_calls()
+        """Submit at most one job. Return False if there was nothing to submit."""
         if not self.queue.capacity and len(self.queue.shipments) >= PROBES:
             try:
                 self.queue.capacity = self._jobs.capacity()
@@ -123,10 +119,9 @@ class Dispatcher:
             if shipment is None:
                 return False
             calls = [(call, call.work, resolve(call.needs)) for call in shipment.calls]
-        secret = os.urandom(16) if len(calls) > 1 else b""
         try:
             with warnings_from(calls[0][1].origin):
-                job = self._jobs.submit_calls(calls, secret)
+                job = self._jobs.submit_calls(calls)
         except ResultLost:  # The queue repeats the lost input, or fails its dependent calls.
             with event():
                 self.queue.settle(shipment, [], 0, is_final=True)
@@ -136,32 +131,13 @@ class Dispatcher:
                 log.error("Cannot submit %d function calls: %s", len(calls) + len(self.queue.backlog), error)
             _Progress(self.queue, shipment).fail(error)
             return True
-        if secret:
-            self._reports[shipment] = _Reports(self._jobs.stderr_reader(job), secret)
         try:
             with event():
                 self.queue.submitted(shipment, job)
         except ClientError as error:
             log.warning("Cannot cancel job %s, whose call was cancelled: %s", job.id, error)
-        self._jobs.watch(job, _Progress(self.queue, shipment))
+        self._jobs.watcher.watch(job.id, {0: _Progress(self.queue, shipment)})
         return True
-
-    def _check_slow_calls(self) -> None:
-        for shipment, reports in list(self._reports.items()):
-            if shipment not in self.queue.undecided:
-                del self._reports[shipment]
-            elif shipment.check_at is not None and shipment.check_at <= time.monotonic():
-                shipment.check_at = time.monotonic() + TICK_S
-                try:
-                    lines, _, rest = (reports.partial_line + reports.read()).rpartition(b"\n")
-                except ClientError as error:  # The job's result has the same information, only later.
-                    log.debug("Cannot read the output of %s: %s", shipment.job, error)
-                    continue
-                reports.partial_line = rest[-2 * budget.REPORT_BYTES_MAX :]
-                if report := payload.decode_report(lines, reports.secret):
-                    started, outcomes = report
-                    with event():
-                        self.queue.settle(shipment, outcomes, started, is_final=False)
 
 
 def is_exiting_after_interrupt() -> bool:

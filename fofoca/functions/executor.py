@@ -356,7 +356,7 @@ class Executor(concurrent.futures.Executor):
         future = self._track(Future[Any](call), is_own=False)
         with event():
             graph.add(call)
-        self._jobs.watch(job, Progress(call))
+        self._jobs.watcher.watch(job.id, {0: Progress(call)})
         return future
 
     def attach_map(self, job_id: SupportsInt, *, return_exceptions: bool = False) -> Results[Any]:

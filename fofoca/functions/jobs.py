@@ -22,7 +22,6 @@ from fofoca.files import upload_archive
 from fofoca.functions import payload, pickling, sources
 from fofoca.functions.directory_copy import DirectoryCopy
 from fofoca.functions.driver import event, graph
-from fofoca.functions.live import Followed, Follower
 from fofoca.functions.local_modules import Code, LocalModules
 from fofoca.functions.lost_state import LostState
 from fofoca.functions.machine.model import Call, Content, Need, Source, Work
@@ -31,11 +30,11 @@ from fofoca.functions.module_changes import ModuleChanges
 from fofoca.functions.objects import Blob, Objects
 from fofoca.functions.upload_changes import UploadChanges
 from fofoca.functions.versions import VersionCheck
-from fofoca.functions.watcher import Receiver, Watcher
+from fofoca.functions.watcher import Watcher
 from fofoca.functions.worker import layout
 from fofoca.functions.worker.supervisor import START_WINDOW
 from fofoca.job_body import merged
-from fofoca.operations import LogPosition, warn_caller
+from fofoca.operations import warn_caller
 from fofoca.requirements import Requirements
 from fofoca.routes import API
 from fofoca.sync_manifest import MANIFEST
@@ -68,17 +67,6 @@ class TaskFiles(NamedTuple):
     needs: list[Need]
 
 
-class _Requirements(NamedTuple):
-    """The uploads of one or more tasks, and the jobs whose results they await and receive."""
-
-    digests: list[str]
-    job_ids: list[int]
-
-    @property
-    def inputs(self) -> list[dict[str, Any]]:
-        return [{"job": job_id, "directory": f"{layout.NEEDS}/{job_id}"} for job_id in self.job_ids]
-
-
 class Jobs:
     """Creates and watches the jobs of one executor. `body` has the fields that all of them share."""
 
@@ -96,8 +84,6 @@ class Jobs:
         self.client = client
         self.operations = client._operations
         self.run = client._run
-        self.watcher = Watcher(self.operations)
-        self._follower = Follower(self.operations)
         threads = str(math.ceil(body.get("cpu_milli", CPU_MILLI_DEFAULT) / 1000))
         self.cache_bytes = int(CACHE_FRACTION * (body.get("memory_bytes") or MEMORY_BYTES_DEFAULT))
         self.returned_files = ["*"] if sync else list(body.get("files", {}).get("artifacts", ()))
@@ -112,6 +98,7 @@ class Jobs:
         self.has_oom_group = bool(body.get("limits", {}).get("oom_group"))
         """Whether a call that runs out of memory kills all processes of its task."""
         self._directory = DirectoryCopy(client, self._requested) if sync else None
+        self.watcher = Watcher(self.operations, None if self._directory is None else self._directory.receive)
         self._python = python
         self._pip = pip
         self._initializer = initializer
@@ -291,39 +278,34 @@ class Jobs:
             return {str(problem)}
         return {forecast["partition"], f"never={forecast['never']}"}
 
-    def submit_calls(self, calls: Sequence[tuple[Call, Work, Inputs]], secret: bytes) -> Job:
+    def submit_calls(self, calls: Sequence[tuple[Call, Work, Inputs]]) -> Job:
         _, first, _ = calls[0]
         uploads = dict.fromkeys(self.store([blob for _, work, _ in calls for blob in work.blobs], first.code))
         resolved = [(work.sections[0], self.provide(inputs, uploads)) for _, work, inputs in calls]
         needs = [need for _, call_needs in resolved for need in call_needs]
-        archive = payload.calls_archive(resolved, secret)
+        archive = payload.calls_archive(resolved)
         uploads[self.upload_argument(archive)] = None
         return self.submit(first, [TaskFiles([call for call, _, _ in calls], uploads, needs)], {})
 
     def submit(self, work: Work, tasks: list[TaskFiles], fields: Mapping[str, Any]) -> Job:
         """Submit a job that runs calls and stores their results. `tasks` is in the order of the indices."""
         body = merged({"name": work.name, "argv": self.command(), **self._body}, fields)
-        common, subsets = _divide(tasks, len(tasks) > 1 and self.has_subsets)
+        common, subsets = _divide(tasks, has_subsets=len(tasks) > 1 and self.has_subsets)
         code = [work.code.digest] if work.code.files else []
-        digests = [*self._common_uploads, *code, self._runtime, *common.digests]
+        digests = [*self._common_uploads, *code, self._runtime, *common["uploads"]]
         if self._directory is not None:
             digests += self._directory.uploads()
-        count = len(digests) + max((len(own.digests) for own in subsets.values()), default=0)
+        count = len(digests) + max((len(subset["uploads"]) for subset in subsets), default=0)
         if count > UPLOADS_MAX and any(len(task.uploads) > 1 for task in tasks):
             expected = f"A job can have at most {UPLOADS_MAX} uploads. Store related values with one call of put."
             raise InvalidArgument("arguments", f"{count} stored objects", expected)
         artifacts = [*self._body.get("files", {}).get("artifacts", ()), layout.RESULT, f"{layout.RESULT}.*"]
-        files: dict[str, Any] = {
-            "uploads": digests,
-            "artifacts": [*artifacts, MANIFEST] if self._directory else artifacts,
-        }
-        if common.job_ids:
-            files["inputs"] = common.inputs
-        after: list[dict[str, Any]] = [{"kind": "afterok", "job": job_id} for job_id in common.job_ids]
-        for (first, last), own in subsets.items():
-            subset = {"first": first, "last": last, "uploads": own.digests, "inputs": own.inputs}
+        files = {**common, "uploads": digests, "artifacts": [*artifacts, MANIFEST] if self._directory else artifacts}
+        after = [{"kind": "afterok", "job": each["job"]} for each in common["inputs"]]
+        for subset in subsets:
             files.setdefault("subsets", []).append(subset)
-            after += ({"kind": "afterok", "job": job_id, "for_tasks": (first, last)} for job_id in own.job_ids)
+            indices = subset["first"], subset["last"]
+            after += ({"kind": "afterok", "job": each["job"], "for_tasks": indices} for each in subset["inputs"])
         if after:
             after += body.get("queueing", {}).get("after", ())
             body = merged(body, {"queueing": {"after": after, "unmet": "cancel"}})
@@ -349,25 +331,13 @@ class Jobs:
             job_id = self.run(self.operations.submit_body(body))
         return self.client.job(job_id), included
 
-    def watch(self, job: Job, receiver: Receiver) -> None:
-        self.watcher.watch(job.id, {0: self._observed(job, 0, receiver)})
-
     def watch_batches(self, job: Job, calls: Mapping[int, Call]) -> None:
         receivers = {index: Progress(call, is_early=not self.returned_files) for index, call in calls.items()}
-        self.watcher.watch(job.id, {index: self._observed(job, index, each) for index, each in receivers.items()})
-
-    def _observed(self, job: Job, index: int, receiver: Receiver) -> Receiver:
-        """Return a receiver that also shows a task's live output, and with `sync` downloads its files first."""
-        finish = None if self._directory is None else partial(self._directory.receive, job.id, index)
-        return Followed(self._follower, job.id, index, receiver, finish)
-
-    def stderr_reader(self, job: Job) -> Callable[[], bytes]:
-        position = LogPosition(0, "stderr")
-        return lambda: self.run(self.operations.next_output(job.id, position, follow=False))
+        self.watcher.watch(job.id, receivers)
 
 
-def _divide(tasks: list[TaskFiles], has_subsets: bool) -> tuple[_Requirements, dict[tuple[int, int], _Requirements]]:
-    """Return the requirements of the whole job, and the additional ones of ranges of tasks by (first, last) index."""
+def _divide(tasks: list[TaskFiles], *, has_subsets: bool) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+    """Return the `uploads` and `inputs` that all tasks receive, and the `subsets` with the others."""
     by_task: list[dict[int | str, None]] = []
     for task in tasks:
         origins = (need[0] if isinstance(need, tuple) else need for need in task.needs)
@@ -376,16 +346,18 @@ def _divide(tasks: list[TaskFiles], has_subsets: bool) -> tuple[_Requirements, d
     uses = Counter(item for items in by_task for item in items)
     common = {item: None for item, count in uses.items() if count == len(tasks) or not has_subsets}
 
-    def requirements(items: Collection[int | str]) -> _Requirements:
-        digests = [item for item in items if isinstance(item, str)]
-        return _Requirements(digests, [item for item in items if isinstance(item, int)])
-
-    subsets = {}
+    subsets = []
     for own, group in groupby(range(len(tasks)), lambda index: [item for item in by_task[index] if item not in common]):
         indices = list(group)
         if own:
-            subsets[indices[0], indices[-1]] = requirements(own)
-    return requirements(common), subsets
+            subsets.append({"first": indices[0], "last": indices[-1], **_file_fields(own)})
+    return _file_fields(common), subsets
+
+
+def _file_fields(items: Collection[int | str]) -> dict[str, Any]:
+    """Return the API's fields for these job IDs and digests."""
+    inputs = [{"job": item, "directory": f"{layout.NEEDS}/{item}"} for item in items if isinstance(item, int)]
+    return {"uploads": [item for item in items if isinstance(item, str)], "inputs": inputs}
 
 
 def _globals_in(initializer: Initializer) -> dict[str, object]:

@@ -9,22 +9,21 @@ from __future__ import annotations
 import logging
 import threading
 import time
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from typing import Protocol
 
 from fofoca.client import run_blocking
 from fofoca.documents import ExecBody
 from fofoca.errors import ClientError
 from fofoca.functions.machine.model import Outcome
-from fofoca.functions.map_results import Progress
 from fofoca.functions.task_events import show_live
-from fofoca.functions.watcher import Receiver
+from fofoca.functions.transfers import SessionOutput
 from fofoca.functions.worker import layout
 from fofoca.operations import LogPosition, Operations
 from fofoca.routes import API
 
 SESSIONS_MAX = 32
-"""Half of the sessions that a node allows for one user."""
+"""Half of the sessions that a node allows for one user. Only the report of a slow call may exceed this."""
 CHECKS_PER_TICK = 16
 TICK_S = 0.25
 DELAY_S = 1.0
@@ -35,38 +34,37 @@ _TAIL: ExecBody = {"argv": ["sh", "-c", f'exec tail -c +1 -f "$FOFOCA_WORK_DIR/{
 log = logging.getLogger("fofoca")
 
 
-@dataclass(eq=False)
-class Followed:
-    """A `Receiver` that passes everything on, and has its task followed while it runs."""
+class Receiver(Protocol):
+    """The recipient of one task's progress."""
 
-    follower: Follower
+    @property
+    def is_batch(self) -> bool:
+        """Whether the task sends a record for each of several calls."""
+
+    @property
+    def awaits_report(self) -> bool:
+        """Whether other calls may be waiting behind a slow call of the task. See `worker/budget.py`."""
+
+    def mark_started(self) -> None: ...
+
+    def deliver_early(self, position: int, records: bytes, /) -> None: ...
+
+    def deliver(self, outcomes: list[Outcome]) -> None:
+        """Accept the outcome of the task's batch, or of each call that the task started."""
+
+    def fail(self, error: BaseException | None) -> None:
+        """Accept the reason why the task has no results, or None if it was cancelled."""
+
+
+@dataclass(eq=False)
+class _Task:
     job_id: int
     index: int
     receiver: Receiver
-    receive_files: Callable[[], None] | None = None
-    check_at: float = 0.0
+    check_at: float
     is_finished: bool = False
-    session: str = ""
-    read_bytes: int = 0
-    unparsed: bytes = field(default=b"", repr=False)
-
-    def mark_started(self) -> None:
-        self.receiver.mark_started()
-        self.follower.add(self)
-
-    def deliver(self, outcomes: list[Outcome]) -> None:
-        self.is_finished = True
-        if self.receive_files is not None:
-            try:
-                self.receive_files()
-            except ClientError as error:
-                error.add_note(f"The call has finished. Fetch its files with `fofoca job download {self.job_id}`.")
-                outcomes = [outcome._replace(error=outcome.error or error) for outcome in outcomes]
-        self.receiver.deliver(outcomes)
-
-    def fail(self, error: BaseException | None) -> None:
-        self.is_finished = True
-        self.receiver.fail(error)
+    output: SessionOutput | None = None
+    unparsed: bytes = b""
 
 
 class Follower:
@@ -75,52 +73,54 @@ class Follower:
     def __init__(self, operations: Operations) -> None:
         self._operations = operations
         self._lock = threading.Lock()
-        self._tasks: list[Followed] = []
+        self._tasks: dict[int, _Task] = {}
+        """The tasks by the identity of their receivers."""
 
-    def add(self, task: Followed) -> None:
+    def add(self, job_id: int, index: int, receiver: Receiver) -> None:
         with self._lock:
-            if not task.check_at:
-                task.check_at = time.monotonic() + DELAY_S
-                self._tasks.append(task)
-                if len(self._tasks) == 1:
-                    threading.Thread(target=self._run, name="fofoca-live", daemon=True).start()
+            if not self._tasks:
+                threading.Thread(target=self._run, name="fofoca-live", daemon=True).start()
+            self._tasks.setdefault(id(receiver), _Task(job_id, index, receiver, time.monotonic() + DELAY_S))
+
+    def remove(self, receiver: Receiver) -> None:
+        with self._lock:
+            if task := self._tasks.get(id(receiver)):
+                task.is_finished = True
 
     def _run(self) -> None:
         while True:
             time.sleep(TICK_S)
             with self._lock:
-                self._tasks = [task for task in self._tasks if task.session or not task.is_finished]
-                tasks = sorted(self._tasks, key=lambda task: task.check_at)
+                self._tasks = {key: task for key, task in self._tasks.items() if task.output or not task.is_finished}
+                tasks = sorted(self._tasks.values(), key=lambda task: task.check_at)
                 if not tasks:
                     return
-            connected = [task for task in tasks if task.session]
-            due = [task for task in tasks if not task.session and task.check_at <= time.monotonic()]
-            for task in connected + due[: min(CHECKS_PER_TICK, SESSIONS_MAX - len(connected))]:
+            connected = [task for task in tasks if task.output]
+            due = [task for task in tasks if not task.output and task.check_at <= time.monotonic()]
+            urgent = [task for task in due if task.receiver.awaits_report][:CHECKS_PER_TICK]
+            spare = max(0, min(CHECKS_PER_TICK, SESSIONS_MAX - len(connected)))
+            for task in dict.fromkeys([*connected, *urgent, *due[:spare]]):
                 try:
-                    self._check(task)
+                    self._check(task, is_surplus=len(connected) > SESSIONS_MAX and not task.receiver.awaits_report)
                 except ClientError as error:
                     log.debug("Cannot follow task %d of job %d: %s", task.index, task.job_id, error)
-                    task.session = ""
+                    task.output = None
                     task.check_at = time.monotonic() + RETRY_S
 
-    def _check(self, task: Followed) -> None:
+    def _check(self, task: _Task, *, is_surplus: bool) -> None:
         cluster = self._operations.cluster
-        if not (task.session or task.is_finished):
-            task.check_at = time.monotonic() + DELAY_S
-            has_progress = isinstance(task.receiver, Progress) and task.receiver.call.end > 1
+        if not (task.output or task.is_finished):
+            task.check_at = time.monotonic() + (TICK_S if task.receiver.awaits_report else DELAY_S)
             read_log = self._operations.next_output(task.job_id, LogPosition(task.index, "both"), follow=False)
-            if has_progress or run_blocking(cluster, read_log):
+            if task.receiver.is_batch or run_blocking(cluster, read_log):
                 opened = run_blocking(cluster, cluster.call(API.exec_job(task.job_id, {**_TAIL, "task": task.index})))
-                task.session = opened.json()["session"]
-                task.read_bytes = 0
+                task.output = SessionOutput(opened.json()["session"])
                 task.unparsed = b""
-        if not task.session:
+        if task.output is None:
             return
-        response = cluster.agents().get_session_output(task.session, stdout=task.read_bytes, stderr=0, wait_s=0)
-        data = response.body[: int(response.headers["x-stdout-bytes"])]
-        task.read_bytes += len(data)
-        task.unparsed = show_live(task.unparsed + data, task.receiver)
-        if task.is_finished or "x-exit-code" in response.headers:
-            cluster.agents().remove_session(task.session)
-            task.session = ""
+        data = task.output.accept(cluster.agents().request("GET", task.output.request(wait_s=0).target))
+        task.unparsed = show_live(task.unparsed + data, task.receiver.deliver_early)
+        if task.is_finished or is_surplus or task.output.exit_code is not None:
+            cluster.agents().remove_session(task.output.session)
+            task.output = None
             task.check_at = time.monotonic() + RETRY_S

@@ -33,6 +33,11 @@ class Progress:
     call: Call
     is_early: bool = True
     """Whether the outcome of a batch's call is final before its task has finished."""
+    awaits_report = False
+
+    @property
+    def is_batch(self) -> bool:
+        return self.call.end > 1
 
     def mark_started(self) -> None:
         self.call.is_started = True

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import binascii
 import io
 import linecache
 import marshal
@@ -24,7 +23,7 @@ from fofoca.functions.machine.model import Content, Outcome, Source
 from fofoca.functions.pickling import load, sent_sources
 from fofoca.functions.task_events import TaskEvents
 from fofoca.functions.versions import load_values
-from fofoca.functions.worker import budget, layout
+from fofoca.functions.worker import layout
 
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 WORKER = f"{layout.DIRECTORY}/worker.py"
@@ -108,9 +107,9 @@ def batches_archive(sections: Sequence[bytes]) -> Archive:
     return pack_bytes({layout.BATCHES: b"".join((table, *sections))})
 
 
-def calls_archive(calls: Sequence[tuple[bytes, list[Any]]], secret: bytes) -> Archive:
+def calls_archive(calls: Sequence[tuple[bytes, list[Any]]]) -> Archive:
     """Return the input of a job that runs calls of `submit`."""
-    return pack_bytes({layout.CALLS: pickle.dumps((secret, list(calls)), pickle.HIGHEST_PROTOCOL)})
+    return pack_bytes({layout.CALLS: pickle.dumps(list(calls), pickle.HIGHEST_PROTOCOL)})
 
 
 def decode_results(
@@ -133,19 +132,6 @@ def decode_results(
     except (EOFError, pickle.UnpicklingError):
         return outcomes, False
     return outcomes, True
-
-
-def decode_report(stderr: bytes, secret: bytes) -> tuple[int, list[Outcome]] | None:
-    """Find the report of a slow call. Return the number of started calls, and the outcomes of the first ones."""
-    for match in re.finditer(rb"(?m)^%b(\w+) (\d+) (\w+) (.*)$" % re.escape(budget.REPORT), stderr):
-        started_signature, started, records_signature, records = match.groups()
-        if started_signature != budget.sign(secret, started):
-            continue
-        if records_signature != budget.sign(secret, records):  # The call's own output can interrupt a long line.
-            return int(started), []
-        outcomes, _ = decode_results(binascii.a2b_base64(records))
-        return int(started), outcomes
-    return None
 
 
 def _decode_record(record: Sequence[Any], locate: Locate | None, versions: Mapping[str, str]) -> Outcome:

@@ -22,7 +22,7 @@ from fofoca.functions.machine.model import Need, Outcome, Source, Work
 from fofoca.functions.objects import Blob
 from fofoca.functions.payload import decode_results
 from fofoca.functions.task_events import show_live
-from fofoca.functions.transfers import WorkerFiles
+from fofoca.functions.transfers import SessionOutput, WorkerFiles
 from fofoca.functions.worker import layout
 from fofoca.functions.worker.results import held_member
 from fofoca.functions.worker.warm import encode_message, read_chunks, read_message
@@ -84,13 +84,13 @@ class Session:
         self._versions: dict[str, str] = {}
         self._unreachable: set[tuple[str, int]] = set()
         """The peers from which the worker could not fetch, for example in the network mode `nat`."""
-        self._written = self._read_bytes = self._error_bytes = 0
+        self._written = 0
         self._buffer = bytearray()
-        self._errors = b""
         script = f'cd "$FOFOCA_WORK_DIR" && {layout.CONNECT}=1 exec "$@"'
         body: ExecBody = {"argv": ["sh", "-c", script, "sh", *jobs.command()], "idle_s": IDLE_S}
         opened = jobs.run(self._cluster.call(API.exec_job(job.id, body)))
         self._id = opened.json()["session"]
+        self._output = SessionOutput(self._id)
         identity = _identity(jobs)
         address = self._address(task) if identity else ""
         self._write([encode_message((address, identity))])
@@ -222,7 +222,7 @@ class Session:
             if message is None:
                 raise WorkerYielded("The worker has yielded.")
             if isinstance(message, bytes):
-                show_live(message, None)
+                show_live(message)
             else:
                 yield self._decode(*message)
         self.is_reusable, self.is_disk_low, self._has_fetched = message
@@ -247,8 +247,16 @@ class Session:
         self._send(lambda agents: agents.remove_session(self._id))
 
     def _write(self, pieces: Iterable[bytes]) -> None:
-        for chunk in _rechunked(pieces):
-            self._write_chunk(chunk)
+        """Send the content in as few requests as a session accepts."""
+        chunk = bytearray()
+        for piece in map(memoryview, pieces):
+            while len(piece) >= (missing_bytes := layout.CHUNK_BYTES - len(chunk)):
+                self._write_chunk(b"".join((chunk, piece[:missing_bytes])))
+                piece = piece[missing_bytes:]
+                chunk.clear()
+            chunk += piece
+        if chunk:
+            self._write_chunk(bytes(chunk))
 
     def _write_chunk(self, chunk: bytes) -> None:
         request = API.write_session_input(self._id, offset=self._written)
@@ -263,17 +271,12 @@ class Session:
         return data
 
     def _poll(self, wait_s: float) -> None:
-        query = {"stdout": self._read_bytes, "stderr": self._error_bytes, "wait_s": wait_s}
-        response = self._send(
-            lambda agents: agents.get_session_output(self._id, read_timeout_s=wait_s + MARGIN_S, **query)
-        )
-        stdout_bytes = int(response.headers["x-stdout-bytes"])
-        self._buffer += response.body[:stdout_bytes]
-        self._errors = (self._errors + response.body[stdout_bytes:])[-1000:]
-        self._read_bytes += stdout_bytes
-        self._error_bytes += len(response.body) - stdout_bytes
-        if "x-exit-code" in response.headers and not stdout_bytes:
-            raise WorkerExited(f"The worker has exited. {self._errors.decode(errors='replace')}".strip())
+        target = self._output.request(wait_s).target
+        response = self._send(lambda agents: agents.request("GET", target, read_timeout_s=wait_s + MARGIN_S))
+        data = self._output.accept(response)
+        self._buffer += data
+        if self._output.exit_code is not None and not data:
+            raise WorkerExited(f"The worker has exited. {self._output.errors.decode(errors='replace')}".strip())
 
     def _send(self, request: Callable[[Agents], ApiResponse]) -> ApiResponse:
         """Send a request, which offsets make safe to repeat. Raises WorkerLost if the node stays unreachable."""
@@ -324,20 +327,3 @@ def _identity(jobs: Jobs) -> str:
             return ""
         _identities.setdefault(cluster, pem)  # Another thread may have been faster.
     return _identities[cluster]
-
-
-def _rechunked(pieces: Iterable[bytes]) -> Iterator[bytes]:
-    """Yield the same content in as few requests as a session accepts."""
-    parts: list[memoryview] = []
-    missing_bytes = layout.CHUNK_BYTES
-    for content in pieces:
-        piece = memoryview(content)
-        while len(piece) >= missing_bytes:
-            yield b"".join((*parts, piece[:missing_bytes]))
-            piece = piece[missing_bytes:]
-            parts.clear()
-            missing_bytes = layout.CHUNK_BYTES
-        parts.append(piece)
-        missing_bytes -= len(piece)
-    if any(parts):
-        yield b"".join(parts)

@@ -7,7 +7,7 @@ import pickle
 import sys
 import threading
 import warnings
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from fofoca.errors import ClusterWarning
@@ -57,8 +57,8 @@ def log_levels() -> dict[str, int]:
     return levels | {"": logging.root.level} if logging.root.handlers else levels
 
 
-def show_live(data: bytes, receiver: object) -> bytes:
-    """Show the complete live entries, and pass records to a receiver that takes them. Return the remainder."""
+def show_live(data: bytes, deliver: Callable[[int, bytes], None] | None = None) -> bytes:
+    """Show the complete live entries, and pass the records among them to `deliver`. Return the remainder."""
     entries: list[Entry] = []
     start = 0
     while (end := start + OFFSET_BYTES + int.from_bytes(data[start : start + OFFSET_BYTES], "big")) <= len(data):
@@ -66,10 +66,10 @@ def show_live(data: bytes, receiver: object) -> bytes:
         start = end
         if source is not None:
             entries.append((source, number, content))
-        elif hasattr(receiver, "deliver_early"):
+        elif deliver is not None:
             TaskEvents(entries=entries).publish()
             entries = []
-            receiver.deliver_early(number, content)
+            deliver(number, content)
     TaskEvents(entries=entries).publish()
     return data[start:]
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import NamedTuple
+from dataclasses import dataclass
+from typing import Any, NamedTuple
 
 from fofoca.api import Decoded, Request
 from fofoca.client import run_blocking
@@ -23,6 +24,29 @@ RETRY_S = 10.0
 """The time for which an unreachable worker is retried. Its results are then computed again."""
 LONG_POLL_S = 5.0
 TRANSFER_TIMEOUT_S = 3600.0
+
+
+@dataclass
+class SessionOutput:
+    """A position in the output of an exec session. `errors` is the end of its standard error."""
+
+    session: str
+    errors: bytes = b""
+    exit_code: str | None = None
+    _stdout_bytes: int = 0
+    _stderr_bytes: int = 0
+
+    def request(self, wait_s: float) -> Request[Any]:
+        return API.get_session_output(self.session, stdout=self._stdout_bytes, stderr=self._stderr_bytes, wait_s=wait_s)
+
+    def accept(self, response: ApiResponse[Any]) -> bytes:
+        """Advance past the response to `request`, and return its standard output."""
+        size_bytes = int(response.headers["x-stdout-bytes"])
+        self._stdout_bytes += size_bytes
+        self._stderr_bytes += len(response.body) - size_bytes
+        self.errors = (self.errors + response.body[size_bytes:])[-1000:]
+        self.exit_code = response.headers.get("x-exit-code")
+        return response.body[:size_bytes]
 
 
 class WorkerFiles(NamedTuple):
@@ -86,21 +110,12 @@ class WorkerFiles(NamedTuple):
                 self.cluster.agents().remove_session(session)
 
     def _output(self, session: str) -> Iterator[bytes]:
-        offset = 0
-        errors = b""
-        while True:
-            request = API.get_session_output(session, stdout=offset, stderr=len(errors), wait_s=LONG_POLL_S)
-            response = self._call(request)
-            size_bytes = int(response.headers["x-stdout-bytes"])
-            offset += size_bytes
-            errors += response.body[size_bytes:]
-            yield response.body[:size_bytes]
-            exit_code = response.headers.get("x-exit-code")
-            if exit_code == "0":
-                return
-            if exit_code is not None:
-                reason = errors.decode(errors="replace").strip() or f"exit code {exit_code}"
-                raise ClientError(f"Cannot transfer a result in the worker {self.job_id}: {reason}.")
+        output = SessionOutput(session)
+        while output.exit_code is None:
+            yield output.accept(self._call(output.request(LONG_POLL_S)))
+        if output.exit_code != "0":
+            reason = output.errors.decode(errors="replace").strip() or f"exit code {output.exit_code}"
+            raise ClientError(f"Cannot transfer a result in the worker {self.job_id}: {reason}.")
 
     def _call(self, request: Request[Decoded]) -> ApiResponse[Decoded]:
         return run_blocking(self.cluster, self.cluster.call(request, until=time.monotonic() + RETRY_S))

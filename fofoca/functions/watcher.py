@@ -10,12 +10,11 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import zip_longest
-from typing import Protocol
 
 from fofoca import files
 from fofoca.archives import read_first
@@ -30,6 +29,7 @@ from fofoca.errors import (
     PythonMismatch,
     ResultLost,
 )
+from fofoca.functions.live import Follower, Receiver
 from fofoca.functions.machine.model import Outcome
 from fofoca.functions.payload import MapShape, decode_results
 from fofoca.functions.sources import SMALL_BYTES, Sources
@@ -51,18 +51,6 @@ _CAUSE = "The future of the failed call has the cause."
 log = logging.getLogger("fofoca")
 
 
-class Receiver(Protocol):
-    """The recipient of one task's progress."""
-
-    def mark_started(self) -> None: ...
-
-    def deliver(self, outcomes: list[Outcome]) -> None:
-        """Accept the outcome of the task's batch, or of each call that the task started."""
-
-    def fail(self, error: BaseException | None) -> None:
-        """Accept the reason why the task has no results, or None if it was cancelled."""
-
-
 @dataclass
 class _State:
     receivers: dict[int, list[dict[int, Receiver]]] = field(default_factory=dict)
@@ -75,16 +63,21 @@ class _State:
 
 
 class Watcher:
-    """Watches jobs in daemon threads, which exist only while there is something to watch."""
+    """Watches jobs in daemon threads, which exist only while there is something to watch.
 
-    def __init__(self, operations: Operations) -> None:
+    `receive_files` downloads the files of a task with this job ID and index, before its results are delivered.
+    """
+
+    def __init__(self, operations: Operations, receive_files: Callable[[int, int], None] | None = None) -> None:
+        self._receive_files = receive_files
+        self._follower = Follower(operations)
         self._operations = operations
         self.sources = Sources(operations.cluster)
         self._lock = threading.Lock()
         self._state = _State()
         self._dropped: deque[str] = deque(maxlen=1024)
 
-    def watch(self, job_id: int, receivers: dict[int, Receiver]) -> None:
+    def watch(self, job_id: int, receivers: Mapping[int, Receiver]) -> None:
         """Deliver the outcome of each task to the receiver with its index."""
         with self._lock:
             self._state.receivers.setdefault(job_id, []).append(dict(receivers))
@@ -110,16 +103,20 @@ class Watcher:
                 self._state.is_following = bool(watched)
             if not watched:
                 return
-            for event in events:
-                if event.kind == "task.started":
-                    for receivers in watched.get(event.job or 0, ()):
-                        receiver = receivers.get(int(event.tasks) if event.tasks.isdecimal() else 0)
-                        if receiver:
-                            receiver.mark_started()
+            for event in (event for event in events if event.kind == "task.started"):
+                for receivers in watched.get(event.job or 0, ()):
+                    self._mark_started(event.job or 0, int(event.tasks) if event.tasks.isdecimal() else 0, receivers)
             self._mark_stale([event.job for event in events if event.job and event.kind != "task.started"])
             if time.monotonic() >= resync_at:
                 self._mark_stale(list(watched))
                 resync_at = time.monotonic() + max(RESYNC_S, len(watched) / RESYNC_JOBS_PER_S)
+
+    def _mark_started(self, job_id: int, index: int, receivers: dict[int, Receiver]) -> None:
+        if receiver := receivers.get(index):
+            self._follower.add(job_id, index, receiver)
+            receiver.mark_started()
+            if index not in receivers:  # Another thread has just delivered its result.
+                self._follower.remove(receiver)
 
     def _mark_stale(self, job_ids: list[int]) -> None:
         with self._lock:
@@ -146,6 +143,7 @@ class Watcher:
                 except Exception as error:  # noqa: BLE001 (the futures must not wait forever)
                     while receivers:
                         _, receiver = receivers.popitem()
+                        self._follower.remove(receiver)
                         receiver.fail(error)
             with self._lock:
                 state.reading.remove(job_id)
@@ -160,12 +158,23 @@ class Watcher:
             if task.state in FINAL_STATES:
                 outcome = run_blocking(self._operations.cluster, self._outcome(status, task))
                 receiver = receivers.pop(task.index)
+                self._follower.remove(receiver)
                 if isinstance(outcome, list):
-                    receiver.deliver(outcome)
+                    receiver.deliver(self._with_files(job_id, task.index, outcome))
                 else:
                     receiver.fail(outcome)
             elif task.state == "running":
-                receivers[task.index].mark_started()
+                self._mark_started(job_id, task.index, receivers)
+
+    def _with_files(self, job_id: int, index: int, outcomes: list[Outcome]) -> list[Outcome]:
+        """Download a task's files if necessary. Return its outcomes, which are errors if that has failed."""
+        try:
+            if self._receive_files is not None:
+                self._receive_files(job_id, index)
+        except ClientError as error:
+            error.add_note(f"The call has finished. Fetch its files with `fofoca job download {job_id}`.")
+            return [outcome._replace(error=outcome.error or error) for outcome in outcomes]
+        return outcomes
 
     def _drop_checkpoints(self, job: JobStatus, task: Task) -> None:
         """Allow the eviction of a batch's earlier checkpoints, because the latest one contains them."""

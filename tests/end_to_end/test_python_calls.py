@@ -168,6 +168,22 @@ def test_log_has_all_attempts_of_a_task_that_continues(client: library.Client) -
     assert job.logs().split() == list("123456789")
 
 
+def test_calls_do_not_wait_behind_a_slow_call_of_their_shared_job(pool: library.Executor, tmp_path: Path) -> None:
+    def read(name: str) -> str:
+        return (tmp_path / name).read_text()
+
+    os.mkfifo("gate")
+    Path("input").write_text("x")
+    assert pool.submit(read, "input").result(TIMEOUT_S) == "x"  # The function is now expected to be short.
+    first, slow, last = pool.map_futures(read, ["input", "gate", "input"])
+    try:
+        assert (first.result(TIMEOUT_S), last.result(TIMEOUT_S)) == ("x", "x")
+    finally:
+        Path("gate").write_text("y")
+    assert slow.result(TIMEOUT_S) == "y"
+    assert slow.job == first.job != last.job
+
+
 def test_functions_get_their_own_options_and_a_rerun_gets_more_memory(pool: library.Executor, tmp_path: Path) -> None:
     (failed,) = pool.with_options(memory="64M").map_futures(Path.read_text, [tmp_path / "input"])
     assert failed.exception(TIMEOUT_S)

@@ -90,7 +90,7 @@ def test_any_batch_size_equals_single_calls(tmp_path: Path, capsys: pytest.Captu
             limits = {layout.CALL_LIMITS: f"0 {retries} 0"}
             outcomes, live = run_task(tmp_path / f"{size}-{first}", call, own_calls, **limits)
             batches.append(Batch(Call(end=len(own_calls))))
-            show_live(live[: rng.randint(0, len(live))], Progress(batches[-1].call))
+            show_live(live[: rng.randint(0, len(live))], Progress(batches[-1].call).deliver_early)
             Progress(batches[-1].call).deliver(outcomes)
         values = list(map(summary, Results(None, batches, None, return_exceptions=True)))
         observed.append((values, sorted(capsys.readouterr().err), Counter(Path(starts).read_text().split())))
@@ -158,7 +158,7 @@ def test_log_records_follow_the_clients_levels(tmp_path: Path, caplog: pytest.Lo
     caplog.set_level(logging.INFO, "model")
     calls = [("model", logging.INFO), ("model", logging.DEBUG), ("other", logging.INFO)]
     outcomes, live = run_task(tmp_path, lambda name, level: logging.getLogger(name).log(level, "%d%%", 5), calls)
-    show_live(live, None)
+    show_live(live)
     assert caplog.record_tuples == [("model", logging.INFO, "5%")]
     Progress(Batch(Call(end=3)).call).deliver(outcomes)
     assert len(caplog.records) == 1
@@ -304,7 +304,7 @@ def test_clients_packages_precede_those_of_another_interpreter(tmp_path: Path) -
     (tmp_path / "client").mkdir()
     (tmp_path / "client/pytest.py").write_text("__version__ = '0.1'")
     call = pickling.dumps((lambda: __import__("pytest").__version__, (), {}))
-    for archive in (payload.runtime_archive(), payload.calls_archive([(call, [])], b"")):
+    for archive in (payload.runtime_archive(), payload.calls_archive([(call, [])])):
         extract(archive.chunks(), tmp_path)
     command = [sys.executable, payload.WORKER, payload.PYTHON_VERSION, str(tmp_path / "client")]
     for env, version in (({layout.OWN_PYTHON: "1"}, pytest.__version__), ({}, "0.1")):

@@ -20,10 +20,12 @@ import pytest
 import fofoca
 from fofoca.archives import extract
 from fofoca.functions import payload, pickling
+from fofoca.functions.dispatcher import _Progress
 from fofoca.functions.driver import event, graph
 from fofoca.functions.future import Future
 from fofoca.functions.machine.job_queue import HOLD_S, PROBE_S, PROBES, JobQueue, Shipment, resolve
 from fofoca.functions.machine.model import Call, Content, Outcome, Work
+from fofoca.functions.task_events import show_live
 from fofoca.functions.worker import budget, layout
 
 CAPACITY = 8
@@ -121,11 +123,11 @@ def test_calls_with_per_call_options_get_own_jobs_at_once() -> None:
 def test_calls_behind_slow_call_move_to_own_jobs() -> None:
     harness, futures = with_shared_job(5)
     shared = harness.jobs[-1]
-    stderr = budget.format_report(b"forged", 2, b"") + budget.format_report(b"secret", 1, b"")
-    assert payload.decode_report(stderr, b"secret") == (1, [])
-    with event():
-        harness.queue.started(shared.shipment, 0)
-        harness.queue.settle(shared.shipment, [], 1, is_final=False)
+    progress = _Progress(harness.queue, shared.shipment)
+    progress.mark_started()
+    assert progress.awaits_report
+    progress.deliver_early(1, b"")
+    assert not progress.awaits_report
     harness.advance(budget.BUDGET_S)
     assert [job.numbers for job in harness.jobs[3:]] == [[3], [4], [5], [6]]
     assert (futures[0].id, futures[0].running(), futures[1].id) == ("3:0", True, "4")
@@ -186,7 +188,7 @@ def test_calls_with_different_code_do_not_share_a_job() -> None:
 
 
 def start_worker(directory: Path, calls: Sequence[tuple[Any, ...]], budget_s: float) -> subprocess.Popen[bytes]:
-    archive = payload.calls_archive([(pickling.dumps((call[0], call[1:], {})), []) for call in calls], b"secret")
+    archive = payload.calls_archive([(pickling.dumps((call[0], call[1:], {})), []) for call in calls])
     extract(archive.chunks(), directory)
     extract(payload.runtime_archive().chunks(), directory)
     code = f"import sys; sys.path.insert(0, {str(directory / layout.LIBRARY)!r}); "
@@ -198,10 +200,12 @@ def start_worker(directory: Path, calls: Sequence[tuple[Any, ...]], budget_s: fl
 def test_worker_reports_slow_call_and_starts_no_other(tmp_path: Path) -> None:
     with start_worker(tmp_path, [(os.read, 0, 1), (os.mkdir, "started")], 0.01) as process:
         assert process.stderr is not None
-        report = next(filter(None, (payload.decode_report(line, b"secret") for line in process.stderr)))
+        assert budget.REPORT in process.stderr
+        reports = []
+        show_live((tmp_path / layout.LIVE).read_bytes(), lambda *report: reports.append(report))
         process.communicate(b"x")
     outcomes, is_complete = payload.decode_results((tmp_path / layout.RESULT).read_bytes())
-    assert (report, [outcome.values for outcome in outcomes], is_complete) == ((1, []), [[b"x"]], True)
+    assert (reports, [outcome.values for outcome in outcomes], is_complete) == ([(1, b"")], [[b"x"]], True)
     assert not (tmp_path / "started").exists()
 
 
@@ -214,7 +218,7 @@ def test_exception_and_crash_keep_other_results(tmp_path: Path) -> None:
 
 def run_alone(directory: Path, function: Callable[[], Any]) -> Outcome:
     """Run one call in a worker, as a task does."""
-    for archive in (payload.runtime_archive(), payload.calls_archive([(pickling.dumps((function, (), {})), [])], b"")):
+    for archive in (payload.runtime_archive(), payload.calls_archive([(pickling.dumps((function, (), {})), [])])):
         extract(archive.chunks(), directory)
     subprocess.run([sys.executable, payload.WORKER, payload.PYTHON_VERSION], cwd=directory, timeout=120, check=False)
     (outcome,), is_complete = payload.decode_results((directory / layout.RESULT).read_bytes())

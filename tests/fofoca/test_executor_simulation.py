@@ -332,7 +332,7 @@ class World:
 
     def task(self, shipment, calls):
         job = shipment.job
-        self.cold.started(shipment, self.now)
+        self.cold.started(shipment)
         source = self.new_source(job_id=job.id)
         source.digest = source.name
         job.archive = {"records": b""}

@@ -44,7 +44,7 @@ class Project:
 
     def submit(self, function):
         task = self.root.parent / f"task{next(self._numbers)}"
-        call = payload.calls_archive([(pickling.dumps((function, (), {})), [])], b"")
+        call = payload.calls_archive([(pickling.dumps((function, (), {})), [])])
         for archive in (payload.runtime_archive(), call, pack_bytes(self.code().files)):
             extract(archive.chunks(), task)
         return task

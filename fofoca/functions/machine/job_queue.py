@@ -4,7 +4,7 @@ A job costs a container and an interpreter, which is far more than a short call.
 own jobs, which measure its duration. Only calls that are expected to be short then share a job.
 
 The expectation can be wrong. A worker therefore starts no call after `budget.BUDGET_S`. If a call is still running at
-that time, the worker reports it on stderr, and the remaining calls are submitted again. A call starts twice only if it
+that time, the worker reports it, and the remaining calls are submitted again. A call starts twice only if it
 has run out of memory after other calls.
 """
 
@@ -47,8 +47,6 @@ class Shipment:
     key: Hashable
     job: Any = None
     is_cancelled: bool = False
-    check_at: float | None = None
-    """The time at which to look for the worker's report of a slow call."""
 
 
 class JobQueue:
@@ -180,11 +178,9 @@ class JobQueue:
 
     # --- Results
 
-    def started(self, shipment: Shipment, now: float) -> None:
-        if shipment.check_at is None:
-            shipment.check_at = now + BUDGET_S
-            for call in shipment.calls:
-                call.is_started |= self._shipment_of.get(call) is shipment
+    def started(self, shipment: Shipment) -> None:
+        for call in shipment.calls:
+            call.is_started |= self._shipment_of.get(call) is shipment
 
     def failed(self, shipment: Shipment, error: BaseException | None) -> None:
         """Fail the calls of a job that has no results. If its submission found no node, also fail the waiting calls."""

@@ -1,27 +1,25 @@
-"""Limit the time of a job that several calls share. See `dispatcher.py`."""
+"""Limit the time of a job that several calls share. See `machine/job_queue.py`."""
 
 from __future__ import annotations
 
 import os
 import pickle
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    pass
+from .events import events
 
 BUDGET_S = 1.0
 """The time after which a job starts no further call of `submit`."""
-REPORT = b"fofoca: A call is slow, so the client moves the remaining calls to other jobs. State: "
+REPORT = b"fofoca: A call is slow, so the client moves the remaining calls to other jobs.\n"
+"""The line in the log that makes the client read the live entries."""
 REPORT_BYTES_MAX = 256 << 10
 
 
 class Budget:
-    """Limits the time in which calls start, and reports the progress if a call is running when it expires."""
+    """Limits the time in which calls start, and then reports the started calls and the first records."""
 
-    def __init__(self, secret: bytes) -> None:
+    def __init__(self) -> None:
         import threading
 
-        self._secret = secret
         self._started = 0
         self._is_spent = False
         self._records: list[bytes] = []
@@ -48,22 +46,5 @@ class Budget:
     def _expire(self) -> None:
         with self._lock:
             self._is_spent = True
-        line = format_report(self._secret, self._started, b"".join(self._records))
-        while line:
-            written_bytes = os.write(self._stderr, line)
-            line = line[written_bytes:]
-
-
-def sign(secret: bytes, text: bytes) -> bytes:
-    import hmac
-
-    return hmac.new(secret, text, "sha256").hexdigest().encode()
-
-
-def format_report(secret: bytes, started: int, records: bytes) -> bytes:
-    """Return the line that reports a slow call. Its two parts are signed separately, because it may be cut."""
-    import binascii
-
-    parts = b"%d" % started, binascii.b2a_base64(records, newline=False)
-    signed_parts = [b"%b %b" % (sign(secret, part), part) for part in parts]
-    return b"\n%b%b\n" % (REPORT, b" ".join(signed_parts))
+        events.send_record(self._started, b"".join(self._records))
+        os.write(self._stderr, REPORT)

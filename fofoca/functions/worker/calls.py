@@ -135,8 +135,8 @@ def run_batch(
         began = group_began = time.monotonic()
 
 
-def run_calls(secret: bytes, calls: list[tuple[bytes, list[Any]]]) -> Iterator[Record]:
-    budget = Budget(secret) if len(calls) > 1 else None
+def run_calls(calls: list[tuple[bytes, list[Any]]]) -> Iterator[Record]:
+    budget = Budget() if len(calls) > 1 else None
     for call in calls:
         if budget and not budget.start_call():
             return
@@ -196,7 +196,7 @@ def run_task() -> int:
     limits = os.environ.pop(CALL_LIMITS, "").split()
     if os.path.exists(CALLS):
         with open(CALLS, "rb") as source:
-            records = run_calls(*pickle.load(source))  # noqa: S301
+            records = run_calls(pickle.load(source))  # noqa: S301
     else:
         first_index, tasks = pickle.loads(_read_section(0))  # noqa: S301
         offset = int(os.environ.get("FOFOCA_TASK_INDEX", 0)) - first_index

@@ -1,8 +1,9 @@
 """Record the warnings, printed text and log records of calls for the client. All also remain in the task's log.
 
 Text and log records are also sent as live entries, as are the small records of a batch. A live entry is a length and a
-pickled (source, number, content). For a record, the source is None and the number is the call's position. Otherwise the
-source identifies the process, and the client uses the number to show each entry only once.
+pickled (source, number, content). For a record, the source is None and the number is the call's position. In the
+report of `budget.py`, it is the number of started calls. Otherwise the source identifies the process, and the client
+uses the number to show each entry only once.
 """
 
 from __future__ import annotations

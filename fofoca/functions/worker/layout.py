@@ -11,9 +11,7 @@ These files are in `.fofoca/`, beside a copy of `start.py`:
 - `batches`, for `map`: a table of offsets, the index of the job's first task with each task's size and dependencies,
   the function with the client's log levels, and a list of argument tuples for each task. All but the table are pickled.
 - `live`: written by this program while calls run. See `events.py`.
-- `calls`, for `submit`: a pickled secret, and a pickled list with the pickled (function, args, kwargs) and the
-  dependencies of each call. The secret authenticates the report of a slow call, because a call may print untrusted
-  text.
+- `calls`, for `submit`: a pickled list with the pickled (function, args, kwargs) and the dependencies of each call.
 - `needs/JOB/`: the artifacts of each job whose future is an argument.
 - `result`: written by this program. It has one pickled record for one or more calls, followed by a pickled None.
   A record is (values, exception, traceback, seconds, versions, fields of `TaskEvents`). The first two are pickled

@@ -187,7 +187,7 @@ class _Server:
         os.chdir(ROOT)
         self._has_results[0] |= any(isinstance(need, tuple) for need in needs)  # Their other copies may be gone.
         if part is None:
-            records = run_calls(b"", [(sections[0], needs)])
+            records = run_calls([(sections[0], needs)])
         else:
             start, end, may_group = part
             records = run_batch(needs, sections, range(start, end), keep_going, may_group, Supervisor())
