@@ -185,6 +185,8 @@ def _open_dependencies(job: Job) -> tuple[Dependency, ...]:
         return ()
     settled = set(job.record.settled)
     unsettled = [dependency for position, dependency in enumerate(after) if position not in settled]
+    # As an approximation, each task of the other job releases one task.
+    unsettled = [Dependency(kind=After.CORRESPONDING, job=each.job) if each.for_tasks else each for each in unsettled]
     if any(reason.kind == "dependency" for reason in job.pending_reasons):
         return tuple(unsettled)
     return tuple(dependency for dependency in unsettled if dependency.kind is After.CORRESPONDING)

@@ -32,6 +32,7 @@ _NEW_PAGES = "It depends on the wording or the internal markup of a console page
 _NEW_REQUESTS = "It fakes the responses to the console's own requests, and this page now uses another route."
 _SAME_PID = "It expects the process ID 2. Jobs with equal IDs overwrote each other's files on a shared file system."
 _REWORDED = "It depends on the wording of a message."
+_PATCHES_SOURCES = "It replaces an internal method for stored results. The current test checks the same rule."
 _CONSOLE = "end_to_end/test_console_in_browser.py"
 DIFFERENCES: dict[str, tuple[Difference, ...]] = {
     "ca3f6de": (
@@ -119,6 +120,22 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
             "`ResultLost",
             "It looks up every current name in the release's manual, which lacks the new ones.",
         ),
+    ),
+    "6a51c10": (
+        Difference(
+            "end_to_end/test_python_calls.py::test_batches_stay_within",
+            "1) == ([0, 1, 2",
+            "It expects smaller batches than `chunksize`, because a task requested the sum of its calls' time limits.",
+        ),
+        Difference(
+            "end_to_end/test_python_calls.py::test_cancelled_map_of_several_jobs",
+            "no attribute 'jobs'",
+            "It reads the internal list of a map's jobs. A map is now one job.",
+        ),
+        Difference("end_to_end/test_python_results.py::test_large_values_move", "'_save'", _PATCHES_SOURCES),
+        Difference("end_to_end/test_python_results.py::test_value_that_is_left", "'_save'", _PATCHES_SOURCES),
+        Difference("end_to_end/test_python_results.py::test_values_pass_through", "'_save'", _PATCHES_SOURCES),
+        Difference("end_to_end/test_python_results.py::test_only_delivered", "are dropped", _PATCHES_SOURCES),
     ),
 }
 
