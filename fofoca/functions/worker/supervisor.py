@@ -102,10 +102,12 @@ class Supervisor:
         position = 0
         signal.pthread_sigmask(signal.SIG_BLOCK, self._signals)
         while position < self.size and not 0 < self.shared[LAST_START_AT] < time.monotonic():
-            end = next((end for end in range(position, self.size) if not self._must_run(end)), self.size)
-            if end == position:
-                position += 1
+            if not self._must_run(position):
+                entry = self._latest[position]
+                position = entry[1] if entry and entry[2] else position + 1  # A group of calls succeeds together.
                 continue
+            later = range(position, self.size) if any(self._latest[position:]) else ()
+            end = next((end for end in later if not self._must_run(end)), self.size)
             self.shared[CURRENT], self.shared[STARTED_AT], self.shared[IS_LOADED] = position, time.monotonic(), False
             pid = os.fork()
             if not pid:
