@@ -249,7 +249,8 @@ class Session:
     def _write(self, pieces: Iterable[bytes]) -> None:
         """Send the content in as few requests as a session accepts."""
         chunk = bytearray()
-        for piece in map(memoryview, pieces):
+        for content in pieces:
+            piece = memoryview(content)
             while len(piece) >= (missing_bytes := layout.CHUNK_BYTES - len(chunk)):
                 self._write_chunk(b"".join((chunk, piece[:missing_bytes])))
                 piece = piece[missing_bytes:]
