@@ -107,7 +107,8 @@ def test_release_waits_for_dependent_calls_and_spares_artifacts(client):
         with_artifact = other.submit(lambda: Path("a.txt").write_text("a"))
         assert (length.result(), with_artifact.result()) == (SIZE, 1)
         with_artifact.release()
-        assert future.job.tasks()[0].artifacts not in stored(client)
+        # The result of the dependent job can arrive first.
+        eventually("the value is deleted", lambda: future.job.tasks()[0].artifacts not in stored(client))
         assert with_artifact.job.tasks()[0].artifacts in stored(client)
         for released in (future, pool.submit(len, future)):
             with pytest.raises(library.ResultLost, match="released"):
