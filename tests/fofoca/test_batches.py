@@ -222,12 +222,13 @@ def test_rerun_repeats_only_the_failed_calls_of_a_batch(tmp_path: Path) -> None:
     def call(number: int) -> float:
         with open(tmp_path / "runs", "a") as file:
             file.write(str(number))
-        return 1 / number if os.environ["FOFOCA_JOB_ID"] == "1" else -1
+        return 1 / number if os.environ["FOFOCA_JOB_ID"] != "3" else -1
 
     calls = [(1,), (0,), (2,)]
-    assert summary(values_of(tmp_path / "task", call, calls, FOFOCA_JOB_ID="1")[1]) is ZeroDivisionError
-    assert values_of(tmp_path / "task", call, calls, FOFOCA_JOB_ID="2") == [1, -1, 0.5]
-    assert (tmp_path / "runs").read_text() == "1020"
+    for job_id, expected in (("1", ZeroDivisionError), ("2", ZeroDivisionError), ("3", -1)):
+        values = values_of(tmp_path / "task", call, calls, FOFOCA_JOB_ID=job_id, **{layout.CALL_LIMITS: "0 1"})
+        assert list(map(summary, values)) == [1, expected, 0.5]
+    assert (tmp_path / "runs").read_text() == "1020" + "00" + "0"  # Each rerun has a retry again.
 
 
 @pytest.mark.parametrize("extra", [None, lambda: None, os], ids=["plain", "lambda", "module"])
