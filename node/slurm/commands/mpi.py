@@ -55,7 +55,7 @@ def detect_mpi(program: str) -> str:
         return ""
     with open(path, "rb") as file:
         text = file.read(ELF_SCAN_BYTES)
-    if not text.startswith(b"\x7fELF"):
+    if not text.startswith(b"\x7fELF") or b"libmpi" not in text:  # The patterns are much slower.
         return ""
     return next((kind for library_pattern, kind in LIBRARIES if library_pattern.search(text)), "")
 

@@ -16,7 +16,7 @@ from node.slurm.commands.step_parts import CONCURRENT_SESSIONS_MAX
 from node.slurm.options.steps import PROGRAM
 from scheduler.model.ranges import union_ranges
 
-SERVER = ("env", "-i", os.path.join(os.path.dirname(PROGRAM), "fofoca-pmi"))
+SERVER = ("/usr/bin/env", "-i", os.path.join(os.path.dirname(PROGRAM), "fofoca-pmi"))
 """The environment is empty, so that a user's modules cannot replace the server's libraries."""
 USAGE_ERROR = 2
 DESCRIPTION_VARIABLE = "FOFOCA_PMI_STEP"

@@ -55,10 +55,14 @@ def _propagate(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOption
 
 def _can_use_launcher(kind: str, parsed: ParsedOptions, request: StepRequest, allocation: SlurmAllocation) -> bool:
     """Return whether a step without PMI servers starts through its MPI library's launcher."""
+    has_launcher = shutil.which(LAUNCHERS[kind][0]) is not None
     if not chosen_mpi_type(parsed, allocation.variables):
-        return request.tasks > 1 and shutil.which(LAUNCHERS[kind][0]) is not None
+        return request.tasks > 1 and has_launcher
+    if not os.path.exists(STEPS_FILE):  # The job can have other programs than this host.
+        return True
     # Each task reports a missing program, whereas a launcher stops at the first.
-    return not os.path.exists(STEPS_FILE) or "chdir" in parsed or shutil.which(parsed.words[0]) is not None
+    has_program = "chdir" in parsed or shutil.which(parsed.words[0]) is not None
+    return has_program and (has_launcher or "mpi" in parsed)
 
 
 def _prepare_mpi(

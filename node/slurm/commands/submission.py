@@ -119,7 +119,8 @@ def with_site_defaults(site: Site, options: Mapping[str, str], *, sets_memory: b
         known = {"", DEFAULT_PARTITION, *(partition["name"] for partition in site.partitions)}
         if unknown := [name for name in options["partition"].split(",") if name not in known]:
             options["partition"] = unknown[0]  # Slurm rejects the job, but the agent would skip this name in a list.
-    if (partition := _partition_of(site, options)) and partition.get("mpi"):
+    partition = None if "image" in options else _partition_of(site, options)  # An image has no PMI server.
+    if partition and partition.get("mpi"):
         options[DEFAULT_MPI_OPTION] = partition["mpi"]
     if sets_memory:
         options = with_default_memory(site, options)

@@ -61,6 +61,7 @@ def test_partition_sets_the_default_type(ana: User) -> None:
     ana.fofoca.ok("settings", "set", "partition/parallel", "mpi=pmix")
     try:
         out = ana.shell("srun -p parallel -N2 -n4 --mem=300M env ./program | sort").out
+        assert ana.shell("srun -p parallel --image busybox --mem=64M echo plain").out == "plain\n"
     finally:
         ana.fofoca.ok("settings", "remove", "partition/parallel")
     assert out.splitlines() == FOUR_RANKS
@@ -87,6 +88,12 @@ def test_components_get_one_signal_and_their_grace_period(ana: User) -> None:
 @pytest.mark.usefixtures("no_server_on_n2")
 def test_ranks_of_the_launcher_get_one_signal_and_their_grace_period(ana: User) -> None:
     assert_ranks_save_after_scancel(ana, "-N2 -n4 -w n[1-2] --mem=300M", "srun ./program save")
+
+
+@pytest.mark.usefixtures("no_server_on_n2")
+def test_default_type_needs_no_launcher(ana: User) -> None:
+    script = "SLURM_MPI_TYPE=pmix PATH=/none /run/fofoca/bin/srun /bin/echo plain"
+    assert run_batch_job(ana, f"#SBATCH -N2 -w n[1-2] --mem=300M\n{script}")[1] == "plain\n" * 2
 
 
 @pytest.mark.usefixtures("no_server_on_n2")
