@@ -15,7 +15,7 @@ from contextlib import suppress
 from functools import partial
 from math import inf
 
-from node.slurm.commands.step_marks import REQUEST_STATUS, REQUEST_WAIT_EXPIRED
+from node.slurm.commands.step_marks import REQUEST_STATUS, REQUEST_STOP, REQUEST_WAIT_EXPIRED
 from node.slurm.commands.step_output import FIRST_EXIT, OOM_RULED_OUT, USAGE
 from node.slurm.commands.step_parts import FORWARDED_SIGNALS, StepPart, print_messages
 from node.slurm.commands.step_usage import UNKNOWN_USAGE, StepUsage, total_usage
@@ -25,6 +25,8 @@ from node.slurm.options.steps import kills_on_bad_exit
 ABORT_S = 1.0
 """Pressing Ctrl-C twice within this time aborts the step."""
 KILL_DELAY_S = 2.0
+STOP_DELAY_S = 1.0
+"""How long the other nodes of a stopping job have to signal their tasks, which must not get the signal twice."""
 GIVE_UP_S = 5.0
 """How long srun waits for the output of killed tasks."""
 Action = Callable[[], object]
@@ -175,6 +177,8 @@ class StepControl:
     def _on_job_ending(self) -> None:
         for part in self._running:
             part.stop_waiting_for_node()
+        # A preemption or a requeue stops only the script's node, and the other nodes after the script has exited.
+        self._after(STOP_DELAY_S, partial(self._for_each_part, lambda part: part.request(REQUEST_STOP)))
 
     def _signal(self, number: int) -> None:
         if number == signal.SIGKILL:

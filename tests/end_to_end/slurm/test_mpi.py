@@ -21,6 +21,8 @@ pytestmark = [
     pytest.mark.skipif(not shutil.which("mpicc.openmpi"), reason="needs Open MPI; run `tools/prepare-host test`"),
 ]
 
+STOPS = ("scancel", "scontrol requeuehold")
+"""Like a preemption, a requeue stops only the script's node at first."""
 FOUR_RANKS = [f"{rank} of 4, 2 here, sum 6" for rank in range(4)]
 
 
@@ -67,27 +69,44 @@ def test_partition_sets_the_default_type(ana: User) -> None:
     assert out.splitlines() == FOUR_RANKS
 
 
-def assert_ranks_save_after_scancel(ana: User, options: str, command: str) -> None:
+def assert_ranks_save(ana: User, options: str, command: str, stop: str = "scancel") -> None:
     output = ana.write("saving.out", "")
-    job = ana.shell(f"sbatch --parsable -o saving.out {options} --wrap '{command}'").out.strip()
+    job = ana.shell(f"sbatch --parsable -o saving.out --open-mode=append {options} --wrap '{command}'").out.strip()
     eventually("all ranks run", lambda: output.read_text().count("sum 6") == 4)
-    ana.shell(f"scancel {job}")
-    eventually("all ranks have saved their state", lambda: output.read_text().count("saved") == 4)
+    try:
+        assert ana.shell(f"{stop} {job}").code == 0
+        eventually("all ranks have saved their state", lambda: output.read_text().count("saved") == 4)
+    finally:
+        ana.shell(f"scancel {job}")
     assert output.read_text().count("saved after 1 signal") == 4, output.read_text()
 
 
-def test_ranks_get_one_signal_and_their_grace_period(ana: User) -> None:
-    assert_ranks_save_after_scancel(ana, "-N2 -n4 --mem=300M", "srun ./program save")
+@pytest.mark.parametrize("stop", STOPS)
+def test_ranks_get_one_signal_and_their_grace_period(ana: User, stop: str) -> None:
+    assert_ranks_save(ana, "-N2 -n4 --mem=300M", "srun ./program save", stop)
+
+
+def test_rank_that_dies_of_the_stop_signal_does_not_shorten_the_grace_period_of_others(ana: User) -> None:
+    output = ana.write("saving.out", "")
+    ana.write("task.sh", '#!/bin/sh\n[ "$SLURM_PROCID" = 1 ] && exec ./program save\nexec ./program wait\n', 0o755)
+    job = ana.shell("sbatch --parsable -o saving.out -N2 --mem=300M --wrap 'srun --mpi=pmix ./task.sh'").out.strip()
+    eventually("both ranks run", lambda: output.read_text().count("sum 1") == 2)
+    try:
+        assert ana.shell(f"scontrol requeuehold {job}").code == 0
+        eventually("rank 1 has saved its state", lambda: "saved after 1 signal" in output.read_text())
+    finally:
+        ana.shell(f"scancel --signal=KILL {job}; scancel {job}")
 
 
 def test_components_get_one_signal_and_their_grace_period(ana: User) -> None:
     component = "-N1 -n2 --mem=300M"
-    assert_ranks_save_after_scancel(ana, f"{component} : {component}", "srun ./program save : ./program save")
+    assert_ranks_save(ana, f"{component} : {component}", "srun ./program save : ./program save")
 
 
 @pytest.mark.usefixtures("no_server_on_n2")
-def test_ranks_of_the_launcher_get_one_signal_and_their_grace_period(ana: User) -> None:
-    assert_ranks_save_after_scancel(ana, "-N2 -n4 -w n[1-2] --mem=300M", "srun ./program save")
+@pytest.mark.parametrize("stop", STOPS)
+def test_ranks_of_the_launcher_get_one_signal_and_their_grace_period(ana: User, stop: str) -> None:
+    assert_ranks_save(ana, "-N2 -n4 -w n[1-2] --mem=300M", "srun ./program save", stop)
 
 
 @pytest.mark.usefixtures("no_server_on_n2")

@@ -169,7 +169,7 @@ static void on_task_exit(struct task *task, int code) {
     if (poll(&request, 1, 0) > 0) {
         serve_request(task); /* an abort, for which the task does not wait */
     }
-    if (task->state != FINALIZED && !has_reported++) {
+    if (task->state != FINALIZED && code != JOB_ENDING && !has_reported++) {
         const char *call = task->state == UNUSED ? "MPI_Init" : "MPI_Finalize";
         report_failure(code ? code : 1, "task %d exited without calling %s", task->rank, call);
     }

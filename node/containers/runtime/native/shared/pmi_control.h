@@ -6,7 +6,9 @@
 #ifndef FOFOCA_PMI_CONTROL_H
 #define FOFOCA_PMI_CONTROL_H
 
-/* From srun: a task has exited. */
+/* From srun: a task has exited. The code is JOB_ENDING if the other tasks are entitled to their grace period. */
+enum { JOB_ENDING = -1 };
+
 struct task_exit {
     int local, code;
 };

@@ -25,6 +25,7 @@ enum {
     REQUEST_NEW_LIMIT,      /* the step's time limit has changed */
     REQUEST_JOB_ENDING,     /* the job's other processes have received the stop signal */
     REQUEST_WAIT_EXPIRED,   /* the time of --wait has passed since a task exited on another node */
+    REQUEST_STOP,           /* the job is stopping on another node, so the tasks need the stop signal */
     REQUEST_ALL_STEPS = 256 /* added to a signal that every launcher of the job receives */
 };
 

@@ -208,7 +208,7 @@ static void on_task_exit(struct task *task, int status) {
         self.suspects_oom |= getenv(LAUNCHER_VARIABLE) || !has_no_oom_kill_since(self.oom_kills);
     }
     task->unreported = status && !self.quiet && !task->is_aborted;
-    report_exit_to_pmi(task - self.here, exit_code(task));
+    report_exit_to_pmi(task - self.here, self.is_job_ending ? JOB_ENDING : exit_code(task));
     close_file(&task->input);
     untie_task(task);
     signal_spared_workers(task);
@@ -253,6 +253,11 @@ static void on_request(int request) {
         report_states();
     } else if (request == REQUEST_JOB_ENDING) {
         self.is_ending = self.is_job_ending = 1;
+    } else if (request == REQUEST_STOP) {
+        if (!self.is_job_ending) {
+            signal_tasks(SIGTERM, 0);
+        }
+        self.is_job_ending = 1;
     } else if (request == REQUEST_WAIT_EXPIRED) {
         self.wait_until_ms = monotonic_ms();
     } else if (request != REQUEST_NEW_LIMIT) {
