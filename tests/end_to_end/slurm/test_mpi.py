@@ -28,7 +28,7 @@ FOUR_RANKS = [f"{rank} of 4, 2 here, sum 6" for rank in range(4)]
 
 @pytest.fixture(autouse=True)
 def program(ana: User) -> None:
-    subprocess.run(["mpicc.openmpi", "-o", ana.home / "program", MPI_SOURCE], check=True)
+    subprocess.run(["mpicc.openmpi", "-o", ana.home / "ranks", MPI_SOURCE], check=True)
 
 
 @pytest.fixture
@@ -40,29 +40,29 @@ def no_server_on_n2(ana: User) -> Iterator[None]:
 
 
 def test_wrapped_programs_form_one_communicator_without_a_launcher(ana: User) -> None:
-    ana.write("programs.conf", "0 ./program\n* env ./program\n")
+    ana.write("programs.conf", "0 ./ranks\n* env ./ranks\n")
     ana.write("mpirun", "#!/bin/sh\nexit 1\n", 0o755)
     script = "PATH=$PWD:$PATH srun --mpi=pmix -m cyclic --multi-prog programs.conf | sort; srun ls -A /tmp"
     assert run_batch_job(ana, f"#SBATCH -N2 -n4 --mem=300M\n{script}")[1].splitlines() == FOUR_RANKS
 
 
 def test_step_from_outside_its_job_forms_one_communicator(ana: User) -> None:
-    assert ana.shell("srun -N2 -n4 --mem=300M ./program | sort").out.splitlines() == FOUR_RANKS
+    assert ana.shell("srun -N2 -n4 --mem=300M ./ranks | sort").out.splitlines() == FOUR_RANKS
 
 
 def test_components_form_one_communicator(ana: User) -> None:
-    script = "#SBATCH -n2 -N1 --mem=300M\n#SBATCH hetjob\n#SBATCH -n2 -N1 --mem=300M\nsrun ./program : ./program | sort"
+    script = "#SBATCH -n2 -N1 --mem=300M\n#SBATCH hetjob\n#SBATCH -n2 -N1 --mem=300M\nsrun ./ranks : ./ranks | sort"
     assert run_batch_job(ana, script)[1].splitlines() == FOUR_RANKS
 
 
 def test_abort_stops_the_ranks_of_all_nodes(ana: User) -> None:
-    assert ana.shell("srun -N2 -n4 --mem=300M ./program abort").code == 7
+    assert ana.shell("srun -N2 -n4 --mem=300M ./ranks abort").code == 7
 
 
 def test_partition_sets_the_default_type(ana: User) -> None:
     ana.fofoca.ok("settings", "set", "partition/parallel", "mpi=pmix")
     try:
-        out = ana.shell("srun -p parallel -N2 -n4 --mem=300M env ./program | sort").out
+        out = ana.shell("srun -p parallel -N2 -n4 --mem=300M env ./ranks | sort").out
         assert ana.shell("srun -p parallel --image busybox --mem=64M echo plain").out == "plain\n"
     finally:
         ana.fofoca.ok("settings", "remove", "partition/parallel")
@@ -83,30 +83,30 @@ def assert_ranks_save(ana: User, options: str, command: str, stop: str = "scance
 
 @pytest.mark.parametrize("stop", STOPS)
 def test_ranks_get_one_signal_and_their_grace_period(ana: User, stop: str) -> None:
-    assert_ranks_save(ana, "-N2 -n4 --mem=300M", "srun ./program save", stop)
+    assert_ranks_save(ana, "-N2 -n4 --mem=300M", "srun ./ranks save", stop)
 
 
 def test_rank_that_dies_of_the_stop_signal_does_not_shorten_the_grace_period_of_others(ana: User) -> None:
     output = ana.write("saving.out", "")
-    ana.write("task.sh", '#!/bin/sh\n[ "$SLURM_PROCID" = 1 ] && exec ./program save\nexec ./program wait\n', 0o755)
+    ana.write("task.sh", '#!/bin/sh\n[ "$SLURM_PROCID" = 1 ] && exec ./ranks save quit\nexec ./ranks wait\n', 0o755)
     job = ana.shell("sbatch --parsable -o saving.out -N2 --mem=300M --wrap 'srun --mpi=pmix ./task.sh'").out.strip()
     eventually("both ranks run", lambda: output.read_text().count("sum 1") == 2)
     try:
         assert ana.shell(f"scontrol requeuehold {job}").code == 0
         eventually("rank 1 has saved its state", lambda: "saved after 1 signal" in output.read_text())
     finally:
-        ana.shell(f"scancel --signal=KILL {job}; scancel {job}")
+        ana.shell(f"scancel {job}")
 
 
 def test_components_get_one_signal_and_their_grace_period(ana: User) -> None:
     component = "-N1 -n2 --mem=300M"
-    assert_ranks_save(ana, f"{component} : {component}", "srun ./program save : ./program save")
+    assert_ranks_save(ana, f"{component} : {component}", "srun ./ranks save : ./ranks save")
 
 
 @pytest.mark.usefixtures("no_server_on_n2")
 @pytest.mark.parametrize("stop", STOPS)
 def test_ranks_of_the_launcher_get_one_signal_and_their_grace_period(ana: User, stop: str) -> None:
-    assert_ranks_save(ana, "-N2 -n4 -w n[1-2] --mem=300M", "srun ./program save", stop)
+    assert_ranks_save(ana, "-N2 -n4 -w n[1-2] --mem=300M", "srun ./ranks save", stop)
 
 
 @pytest.mark.usefixtures("no_server_on_n2")
@@ -117,7 +117,7 @@ def test_default_type_needs_no_launcher(ana: User) -> None:
 
 @pytest.mark.usefixtures("no_server_on_n2")
 def test_launcher_reports_the_distribution_that_it_ignores(ana: User) -> None:
-    _, out = run_batch_job(ana, "#SBATCH -N2 -n4 -w n[1-2] --mem=300M\nsrun -m cyclic ./program | sort")
+    _, out = run_batch_job(ana, "#SBATCH -N2 -n4 -w n[1-2] --mem=300M\nsrun -m cyclic ./ranks | sort")
     warning, *ranks = out.splitlines()
     assert "--distribution=cyclic is ignored" in warning
     assert ranks == FOUR_RANKS

@@ -41,5 +41,5 @@ int main(int count, char **arguments) {
         }
         dprintf(1, "saved after %d signal\n", signals);
     }
-    return MPI_Finalize();
+    return count > 2 ? 0 : MPI_Finalize(); /* which would wait for a rank that has died */
 }
