@@ -95,7 +95,7 @@ class Partition(Setting, frozen=True, tag="partition"):
     propagate: str = ""
     """The default of `--propagate` for `sbatch`, `salloc` and `srun`."""
     mpi: str = ""
-    """The default of `srun --mpi` in the jobs of Slurm's commands: pmix, pmi2 or none."""
+    """The default MPI type of the steps of Slurm jobs: pmix, pmi2 or none."""
 
 
 class Limited(Setting, frozen=True, kw_only=True):
