@@ -13,9 +13,9 @@ RESERVED_OPTIONS = (
 )  # fmt: skip
 PER_CALL_OPTIONS = ("retries", "time", "artifact", "artifacts", "hold", "begin", "fields")
 """The options whose meaning would change if calls shared a job."""
-PER_TASK_OPTIONS = ("resume", "retry_memory", "signal", "stop_signal", "oom_group")
+PER_TASK_OPTIONS = ("resume", "checkpoint_every", "retry_memory", "signal", "stop_signal", "oom_group")
 """The options that a worker cannot apply to each call of a batch."""
-COLD_OPTIONS = ("retries", "artifact", "artifacts", "hold", "begin", "resume", "sync")
+COLD_OPTIONS = ("retries", "artifact", "artifacts", "hold", "begin", "resume", "checkpoint_every", "sync")
 """The options that need a job for each call, which warm workers lack."""
 
 
