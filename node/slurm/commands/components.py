@@ -17,7 +17,7 @@ from typing import NamedTuple
 from node.base.notation.job_components import STEP_PREFIXES, VARIABLE, step_environment
 from node.base.notation.task_ranges import parse_ranges
 from node.slurm.commands.job_containers import STEPS_FILE, JobContainers, step_agents
-from node.slurm.commands.mpi import mpi_type
+from node.slurm.commands.mpi import detect_mpi, mpi_type
 from node.slurm.commands.output_files import truncate_output_files
 from node.slurm.commands.pmi_server import DESCRIPTION_VARIABLE, prepare_servers
 from node.slurm.commands.step_input import PartInput, copy_input, reads_stdin
@@ -128,8 +128,7 @@ def _child_commands(steps: Sequence[_Step], stack: ExitStack) -> Iterator[_Child
     allocations = [SlurmAllocation.read(step_environment(os.environ, step.component)) for step in steps]
     requests = [step_request(step.parsed, allocation) for step, allocation in zip(steps, allocations, strict=True)]
     all_tasks = sum(request.tasks for request in requests)
-    has_mpi = all(mpi_type(step.parsed, os.environ) for step in steps)
-    servers = _common_servers(allocations[0], requests, stack) if has_mpi else ""
+    servers = _common_servers(allocations[0], requests, stack) if _is_one_mpi_program(steps) else ""
     first_rank = 0
     for (_, parsed), allocation, request in zip(steps, allocations, requests, strict=True):
         _truncate_shared_files(parsed, request._replace(first_rank=first_rank), allocation)
@@ -139,6 +138,14 @@ def _child_commands(steps: Sequence[_Step], stack: ExitStack) -> Iterator[_Child
         variables = {RANKS_VARIABLE: f"{first_rank},{all_tasks}", DESCRIPTION_VARIABLE: servers}
         yield _Child(command, variables, reads_stdin(input_option, ranks))
         first_rank += request.tasks
+
+
+def _is_one_mpi_program(steps: Sequence[_Step]) -> bool:
+    """Return whether the steps form one communicator. A default type does not join a helper to a detected program."""
+    if not all(mpi_type(step.parsed, os.environ) for step in steps):
+        return False
+    is_mixed = len({bool(detect_mpi(step.parsed.words[0])) for step in steps}) > 1
+    return not is_mixed or any("mpi" in step.parsed for step in steps)
 
 
 def _common_servers(allocation: SlurmAllocation, requests: Sequence[StepRequest], stack: ExitStack) -> str:

@@ -55,6 +55,13 @@ def test_components_form_one_communicator(ana: User) -> None:
     assert run_batch_job(ana, script)[1].splitlines() == FOUR_RANKS
 
 
+def test_default_type_leaves_a_component_without_mpi_independent(ana: User) -> None:
+    components = "#SBATCH -n2 -N1 --mem=300M\n#SBATCH hetjob\n#SBATCH -n1 --mem=100M"
+    _, out = run_batch_job(ana, f"{components}\nSLURM_MPI_TYPE=pmix srun ./ranks : true; echo code $?")
+    assert out.count("of 2, 2 here") == 2
+    assert out.endswith("code 0\n")
+
+
 def test_abort_stops_the_ranks_of_all_nodes(ana: User) -> None:
     assert ana.shell("srun -N2 -n4 --mem=300M ./ranks abort").code == 7
 

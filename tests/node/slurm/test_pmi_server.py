@@ -120,6 +120,22 @@ def test_rank_that_exits_after_a_termination_signal_lets_the_others_save(job: Jo
     step.wait()
 
 
+def test_abort_decides_the_exit_code_even_if_all_tasks_succeed(job: Job, relay: list[str]) -> None:
+    script = (
+        'ask() { echo "cmd=$1" >&$PMI_FD; }; ask init; read -u $PMI_FD; [ $PMI_RANK != 1 ] || ask "abort exitcode=7"'
+    )
+    first, second = run_on_two_nodes(job, relay, "bash", "-c", f"{script}; sleep 0.2")
+    assert (first[0], second[0]) == (7, 7)
+    assert job("--mpi=pmi2", "-n2", "bash", "-c", script)[0] in (1, 7)  # Task 0 can exit before the abort.
+
+
+def test_rank_that_outlives_its_wrapper_keeps_the_server(job: Job) -> None:
+    step = job.start("--mpi=pmix", "-n2", "bash", "-c", "openmpi save; exit")
+    assert all(step.stdout.readline() for _ in range(2))
+    step.send_signal(signal.SIGTERM)
+    assert step.communicate(timeout=30)[0] == "saved after 1 signal\n" * 2
+
+
 def test_tasks_without_mpi_do_not_depend_on_each_other(job: Job) -> None:
     job.environment["SLURM_MPI_TYPE"] = "pmix"
     script = "[ $SLURM_PROCID = 0 ] && exit 3; sleep 1; echo $OMPI_COMM_WORLD_LOCAL_RANK $(cat)"

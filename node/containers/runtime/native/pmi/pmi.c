@@ -30,6 +30,8 @@ struct step step;
 /* The first reason for which the step cannot finish as an MPI program. */
 static struct mpi_failure failure;
 
+static _Atomic int has_reported_failure;
+
 static char *directory;
 
 static int remove_entry(const char *path, const struct stat *status, int type, struct FTW *position) {
@@ -77,6 +79,7 @@ void report_failure(int code, const char *format, ...) {
     va_start(arguments, format);
     vsnprintf(report.reason, sizeof report.reason, format, arguments);
     va_end(arguments);
+    has_reported_failure = 1;
     broadcast(FAILURE, &report, sizeof report);
 }
 
@@ -95,14 +98,32 @@ void on_message(enum kind kind, const char *bytes, size_t length) {
     }
 }
 
-/* Notify srun of a failure once a task on this node uses MPI. Other tasks do not depend on each other. */
-static void check_failure(void) {
-    static int is_reported;
-    for (int local = 0; *failure.reason && !is_reported && local < step.local; local++) {
+static int uses_mpi(void) {
+    for (int local = 0; local < step.local; local++) {
         if (step.tasks[local].state != UNUSED) {
-            is_reported = write(CONTROL, &failure, sizeof failure) > 0;
+            return 1;
         }
     }
+    return 0;
+}
+
+/* Notify srun of a failure once a task on this node uses MPI. Other tasks do not depend on each other. */
+static void check_failure(void) {
+    static int is_notified;
+    if (*failure.reason && !is_notified && uses_mpi()) {
+        is_notified = write(CONTROL, &failure, sizeof failure) > 0;
+    }
+}
+
+/* Return whether the server is needed although all tasks have exited. */
+static int is_still_needed(void) {
+    for (int local = 0; local < step.local; local++) {
+        if (step.tasks[local].state == INITIALIZED && step.tasks[local].stream) {
+            return 1; /* a rank has outlived its wrapper script, and may be saving a checkpoint */
+        }
+    }
+    /* The first failure in the relay's order decides the exit code on all nodes. */
+    return has_reported_failure && !*failure.reason && uses_mpi();
 }
 
 static void read_step(int first_rank) {
@@ -164,12 +185,11 @@ static void add_task(void) {
 }
 
 static void on_task_exit(struct task *task, int code) {
-    static int has_reported;
     struct pollfd request = {task->stream ? fileno(task->stream) : -1, POLLIN, 0};
     if (poll(&request, 1, 0) > 0) {
         serve_request(task); /* an abort, for which the task does not wait */
     }
-    if (task->state != FINALIZED && code != JOB_ENDING && !has_reported++) {
+    if (task->state != FINALIZED && code != JOB_ENDING && step.size > 1 && !has_reported_failure) {
         const char *call = task->state == UNUSED ? "MPI_Init" : "MPI_Finalize";
         report_failure(code ? code : 1, "task %d exited without calling %s", task->rank, call);
     }
@@ -185,6 +205,11 @@ static int read_control(void) {
     } else if (length > 0) {
         add_task();
     }
+    for (struct task *task = step.tasks; length <= 0 && task < step.tasks + step.local; task++) {
+        if (!task->has_exited) {
+            on_task_exit(task, 128 + SIGKILL); /* with srun */
+        }
+    }
     return length > 0;
 }
 
@@ -193,10 +218,13 @@ static void serve(void) {
     if (!sources) {
         fail("cannot monitor the tasks");
     }
-    do {
+    for (int has_tasks = 1;;) {
         flush_outbox();
         check_failure();
-        sources[0] = (struct pollfd){CONTROL, POLLIN, 0};
+        if (!has_tasks && (!is_still_needed() || sources[0].revents & POLLHUP)) {
+            break;
+        }
+        sources[0] = (struct pollfd){CONTROL, has_tasks ? POLLIN : 0, 0};
         sources[1] = (struct pollfd){outbox_event, POLLIN, 0};
         sources[2] = (struct pollfd){relay, POLLIN, 0};
         for (int local = 0; local < step.local; local++) {
@@ -212,7 +240,10 @@ static void serve(void) {
                 serve_request(&step.tasks[local]);
             }
         }
-    } while (!sources[0].revents || read_control());
+        if (has_tasks && sources[0].revents) {
+            has_tasks = read_control();
+        }
+    }
     free(sources);
 }
 
@@ -240,11 +271,6 @@ int main(int count, char **arguments) {
     start_pmix(directory);
     start_wire();
     serve();
-    for (struct task *task = step.tasks; task < step.tasks + step.local; task++) {
-        if (!task->has_exited) {
-            on_task_exit(task, 128 + SIGKILL); /* with srun */
-        }
-    }
     stop_pmix();
     remove_directory();
     /* srun waits for these files, and must not wait for the network. */

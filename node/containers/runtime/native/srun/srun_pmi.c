@@ -1,7 +1,6 @@
 #include "srun_pmi.h"
 
 #include <fcntl.h>
-#include <poll.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
@@ -15,7 +14,7 @@
 #define SERVER "fofoca-pmi"
 
 /* Shell scripts use the descriptors below 10 for their own redirections. */
-enum { USAGE_ERROR = 2, PMI_FD_MIN = 10, CLEANUP_TIMEOUT_MS = 2000 };
+enum { USAGE_ERROR = 2, PMI_FD_MIN = 10 };
 
 int pmi_control = -1;
 
@@ -103,6 +102,5 @@ int receive_mpi_failure(struct mpi_failure *failure) {
 void stop_pmi_server(void) {
     if (pmi_control >= 0) {
         shutdown(pmi_control, SHUT_WR);
-        poll(&(struct pollfd){pmi_control, POLLRDHUP, 0}, 1, CLEANUP_TIMEOUT_MS);
     }
 }

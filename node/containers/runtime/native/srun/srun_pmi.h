@@ -22,7 +22,7 @@ void report_exit_to_pmi(int local, int code);
 /* Return whether the server has reported a failure. This never blocks. */
 int receive_mpi_failure(struct mpi_failure *failure);
 
-/* Wait until the server has deleted its files. */
+/* Report that all tasks have exited. The server closes its socket when no rank needs it any longer. */
 void stop_pmi_server(void);
 
 #endif

@@ -42,6 +42,9 @@ static struct mpi_failure mpi_failure;
 
 static int64_t mpi_failed_at_ms;
 
+/* Whether that failure decides the exit code. */
+static int has_mpi_failed;
+
 /* Execute the command. On failure, print Slurm's error message and return Slurm's exit code. */
 static int exec_command(void) {
     char directory[PATH_LENGTH];
@@ -300,9 +303,14 @@ static int64_t mpi_deadline(void) {
     return mpi_failed_at_ms + (self.is_ending ? MPI_CHECKPOINT_DELAY_MS : MPI_FAILURE_DELAY_MS);
 }
 
-static void abort_mpi_tasks(void) {
+static void report_mpi_failure(void) {
+    has_mpi_failed = 1;
     report_failures();
-    queue_message("error: %s: Stopping the MPI tasks, because %s", self.node_name, mpi_failure.reason);
+    queue_message("error: %s: The MPI program has failed, because %s", self.node_name, mpi_failure.reason);
+}
+
+static void abort_mpi_tasks(void) {
+    report_mpi_failure();
     for (struct task *task = self.here; task < self.here + self.local; task++) {
         task->is_aborted = !task->ended;
     }
@@ -405,6 +413,22 @@ static int poll_streams(void) {
     return ready;
 }
 
+/* A rank can outlive its task, which is a wrapper script that a termination signal has killed. */
+static void wait_for_pmi_server(void) {
+    stop_pmi_server();
+    for (int64_t began_ms = monotonic_ms(); pmi_control >= 0; flush_messages()) {
+        int may_save = self.is_ending && !self.killed && !self.has_sent_kill;
+        if (!self.is_job_ending && is_due(began_ms + (may_save ? MPI_CHECKPOINT_DELAY_MS : KILL_DELAY_MS))) {
+            break;
+        }
+        poll_streams();
+        handle_events();
+    }
+    if (mpi_failed_at_ms && !self.is_ending) {
+        report_mpi_failure();
+    }
+}
+
 static void wait_for_tasks(void) {
     while (self.running || has_open_output()) {
         if (!poll_streams() && !self.running) {
@@ -413,6 +437,7 @@ static void wait_for_tasks(void) {
         handle_events();
         flush_messages();
     }
+    wait_for_pmi_server();
     for (struct task *task = self.here; task < self.here + self.local; task++) {
         close_labelled(task, 0);
         close_labelled(task, 1);
@@ -426,7 +451,9 @@ int exit_code(const struct task *task) {
 static int highest_code(void) {
     int highest = 0;
     for (struct task *task = self.here; task < self.here + self.local; task++) {
-        int code = task->is_aborted ? mpi_failure.code : exit_code(task);
+        /* Other ranks fail in turn when they lose their peer. A kill remains visible, because it may be an OOM kill. */
+        int was_killed = exit_code(task) == 128 + SIGKILL && !task->is_aborted;
+        int code = has_mpi_failed && !was_killed ? mpi_failure.code : exit_code(task);
         if (code > highest) {
             highest = code;
         }
@@ -476,7 +503,6 @@ int run(const int *ranks) {
         tie_task(&self.here[index]);
     }
     wait_for_tasks();
-    stop_pmi_server();
     release_cpus();
     if (!has_tasks) {
         /* mpirun can exit before the srun of its daemons. */
