@@ -228,12 +228,28 @@ class Jobs:
         sizes = (node.allocatable for node in self.client.nodes() if node.state == "alive" and node.accepting)
         return max(1, sum(min(size.cpu_milli // cpu, size.memory_bytes // memory) for size in sizes))
 
-    def batch_size_max(self) -> int:
-        """Return the number of calls for which a task can have enough attempts. See `batch_fields`."""
-        if not self._requested.get("time_limit_s"):
-            return sys.maxsize
-        attempts_max = RETRIES_MAX + 1 if self.has_subsets else SPARE_ATTEMPTS_MAX
-        return max(1, attempts_max // (self.retries + 1))
+    def permitted_size(self, size: int, *, is_chosen: bool) -> int:
+        """Return the number of calls, up to `size`, for which a task can have enough time or enough attempts."""
+        limit_s = self._requested.get("time_limit_s") or 0
+        size_max = max(1, self._attempts_max // (self.retries + 1)) if limit_s else size
+        if size <= size_max or (is_chosen and self._task_limit_s(size) > size * limit_s):
+            return size
+        return size_max
+
+    @property
+    def _attempts_max(self) -> int:
+        return RETRIES_MAX + 1 if self.has_subsets else max(SPARE_ATTEMPTS_MAX, self.retries + 1)
+
+    def _task_limit_s(self, calls: int) -> float:
+        """Return the time for a task's start and this many calls, or for fewer if the cluster would object."""
+        limit_s: float = self._requested["time_limit_s"]
+        unavoidable = self._objections(limit_s)
+        while calls:
+            total_s = math.ceil(calls * limit_s + max(START_WINDOW_S_MIN, START_WINDOW * limit_s)) + 1
+            if self._objections(total_s) <= unavoidable:
+                return total_s
+            calls //= 2
+        return limit_s
 
     @cached_property
     def has_subsets(self) -> bool:
@@ -241,10 +257,11 @@ class Jobs:
         version = self.run(self.operations.cluster.call(API.get_cluster_version())).json()
         return bool(version["active"] >= 10)
 
-    def batch_fields(self, size: int) -> dict[str, Any]:
+    def batch_fields(self, size: int, *, is_chosen: bool) -> dict[str, Any]:
         """Return the fields of a job whose workers apply the time limit and the retries to each of `size` calls.
 
         With a time limit, each try of each call may need an attempt of its own. See `worker/supervisor.py`.
+        If the user has chosen the size, the calls may rely on sharing a process, so the task requests time for all.
         """
         limit_s = self._requested.get("time_limit_s") or 0
         if size == 1:
@@ -254,17 +271,15 @@ class Jobs:
             files = {"resume": True, "resume_reruns": True}
         if not limit_s:
             return {"env": {layout.CALL_LIMITS: f"0 {self.retries}"}, "files": files}
-        total_s = math.ceil(limit_s + max(START_WINDOW_S_MIN, START_WINDOW * limit_s)) + 1
-        if self._objections(total_s) - self._objections(limit_s):
-            total_s = limit_s
+        total_s = self._task_limit_s(size if is_chosen else 1)
         backoff_s = self._requested["life"].get("backoff_s") or BACKOFF_S_DEFAULT
         life: dict[str, float] = {"backoff_s": CONTINUATION_DELAY_S, "backoff_max_s": CONTINUATION_DELAY_S}
         if self.has_subsets:
             life["retry_exit_code"] = layout.UNFINISHED
         return {
-            "env": {layout.CALL_LIMITS: f"{limit_s} {self.retries} {backoff_s} {total_s}"},
+            "env": {layout.CALL_LIMITS: f"{limit_s} {self.retries} {backoff_s} {total_s} {is_chosen:d}"},
             "time_limit_s": total_s,
-            "retries": size * (self.retries + 1) - 1,
+            "retries": min(size * (self.retries + 1), self._attempts_max) - 1,
             "life": life,
             "files": files,
         }
@@ -276,7 +291,8 @@ class Jobs:
             forecast = self.run(self.operations.cluster.call(API.submit_job(body, test_only=1))).json()
         except InvalidRequest as problem:
             return {str(problem)}
-        return {forecast["partition"], f"never={forecast['never']}"}
+        waits = () if forecast["places"] else ["waits"]  # For example, it would overlap a reservation.
+        return {forecast["partition"], f"never={forecast['never']}", *waits}
 
     def submit_calls(self, calls: Sequence[tuple[Call, Work, Inputs]]) -> Job:
         _, first, _ = calls[0]

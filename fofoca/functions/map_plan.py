@@ -13,6 +13,7 @@ from fofoca.functions.future import Future
 from fofoca.functions.machine.job_queue import is_inline
 from fofoca.functions.machine.model import Work
 from fofoca.functions.objects import Blob
+from fofoca.operations import warn_caller
 
 BATCHES_MAX = 10_000
 ARCHIVE_BYTES_MAX = 128 << 20
@@ -20,9 +21,11 @@ ARCHIVE_BYTES_MAX = 128 << 20
 HELD_ITERABLES = (list, tuple, range, repeat)
 """The iterables whose items the client would hold in any case."""
 CHECKED_ITEMS = 3
+SHARED_BYTES_MAX = 4 << 10
 SAMPLE_INTERVAL_MAX = 32
 """The interval at which small items are measured. Measuring each would double the cost of a map over many of them."""
 _ATOMS = frozenset({int, float, complex, bool, str, type(None)})
+_IMMUTABLE = _ATOMS | {bytes, pickling.Stored, Future}
 
 Calls = Sequence[tuple[Any, ...]]
 
@@ -45,25 +48,32 @@ class Section(NamedTuple):
 
 
 def stable_items(items: Iterable[Any], references: pickling.References) -> Iterator[Any]:
-    """Yield the items, or snapshots of them if the iterator modifies one object in order to produce them.
+    """Yield the items, or snapshots of them if the iterator may modify one object in order to produce them.
 
-    Only the first items are checked for that, because a snapshot of each would repeat the objects that they share.
+    That applies if consecutive items share an object, or if one of the first items changes. Snapshots of a large shared
+    object would repeat it for each call, so a later change of it only causes a warning.
     """
-    iterator = iter(items)
-    is_modified = False
-    checked: list[tuple[Any, pickling.Snapshot]] = []
-    for position, item in enumerate(iterator):
-        is_modified = is_modified or any(_snapshot(earlier, references) != snapshot for earlier, snapshot in checked)
-        checked = []
-        if position == CHECKED_ITEMS and not is_modified:
-            yield item
-            break
-        snapshot = None if type(item) in _ATOMS else _snapshot(item, references)
-        if snapshot is not None:
-            checked = [(item, snapshot)]
+    is_modified = is_shared = False
+    members: list[Any] = []
+    checked = large = None
+    for position, item in enumerate(items):
+        if checked is not None:
+            is_modified |= _snapshot(checked[0], references) != checked[1]
+        previous, members = members, _mutable_members(item)
+        is_shared = is_shared or any(member is other for member in members for other in previous)
+        needs_snapshot = is_modified or position < CHECKED_ITEMS or (is_shared and large is None)
+        snapshot = _snapshot(item, references) if needs_snapshot and type(item) not in _ATOMS else None
+        checked = (item, snapshot) if snapshot and position < CHECKED_ITEMS else None
+        if snapshot and is_shared and not large and (snapshot.blobs or len(snapshot.data) > SHARED_BYTES_MAX):
+            large = item, snapshot
         yield snapshot or item
-    item = snapshot = None  # The client must not hold large items.
-    yield from iterator
+    if large and not is_modified and _snapshot(large[0], references) != large[1]:
+        warn_caller("The iterator has modified a large object that several calls of the map share. Yield copies of it.")
+
+
+def _mutable_members(item: Any) -> list[Any]:
+    members = item if type(item) is tuple else (item,)
+    return [each for each in members if type(each) not in _IMMUTABLE and not callable(each)]
 
 
 def _snapshot(item: Any, references: pickling.References) -> pickling.Snapshot | None:

@@ -83,6 +83,8 @@ class Stream:
     """The attempt to read. 0 selects the newest attempt that wrote any output."""
     alone: bool = False
     """If true, later attempts are not printed."""
+    is_continued: bool = False
+    """Whether all attempts of the task form one log. The first response reports that."""
     held: bool = False
     """If true, the task's command waits for the reader even while the reader makes no progress."""
     on_retry: Callable[[int, int], None] | None = None
@@ -105,6 +107,8 @@ class Stream:
         """Print the next chunk. Return False if no more output is available yet."""
         response = self._request(CHUNK_BYTES, wait_s)
         self.last_response_at = time.monotonic()
+        if "x-continued" in response.headers:
+            self.is_continued, self.alone = True, False
         attempt = int(response.headers.get("x-attempt", 0))
         if self.on_retry is not None and attempt > 1 and attempt != self.attempt:
             self.on_retry(self.task, attempt)
@@ -122,7 +126,7 @@ class Stream:
     def copy_existing(self) -> None:
         """Print the output that exists now, and ignore output that is written meanwhile."""
         more = self.copy_next()
-        size = self.size
+        size = None if self.is_continued else self.size
         while more and not self.ended and (size is None or self.offset < size):
             more = self.copy_next()
         self.finish()

@@ -90,11 +90,22 @@ def test_each_call_of_a_batch_has_its_full_time(client: library.Client, tmp_path
         return number
 
     monkeypatch.setattr("fofoca.functions.jobs.START_WINDOW_S_MIN", 1)
-    with library.Executor(client, cpu=0.1, time=3) as pool:
-        results = pool.map(call, range(4), chunksize=4, return_exceptions=True, timeout=TIMEOUT_S)
+    with library.Executor(client, cpu=0.1, time=3, parallelism=1) as pool:
+        results = pool.map(call, range(4), return_exceptions=True, timeout=TIMEOUT_S)
         assert [getattr(value, "state", value) for value in results] == [0, "failed", 2, 3]
-    assert (results.job.wait().state, (tmp_path / "runs").read_text()) == ("failed", "0123")
-    assert [number for number in range(4) if f"call {number}" in results.job.logs()] == [0, 1, 2, 3]
+    assert (results.job.wait().state, sorted((tmp_path / "runs").read_text())) == ("failed", list("0123"))
+    assert [number for number in range(4) if f"call {number}" in results.job.logs(number // 2)] == [0, 1, 2, 3]
+
+
+def test_batch_of_a_chosen_size_requests_time_for_all_calls(client: library.Client, fofoca: CommandLine) -> None:
+    setting = f"user/{client.whoami().user}"
+    fofoca.ok("settings", "set", setting, "job_time_max=10m")
+    try:
+        with library.Executor(client, cpu=0.1, time=100) as pool:
+            jobs = [pool.map(abs, range(size), chunksize=size).job for size in (3, 8)]
+        assert [job.status().raw["asked"]["time_limit_s"] for job in jobs] == [321, 421]
+    finally:
+        fofoca.ok("settings", "rm", setting)
 
 
 def test_failed_batch_does_not_use_up_its_spare_attempts(client: library.Client) -> None:
@@ -161,11 +172,13 @@ def test_rerun_repeats_no_finished_call(pool: library.Executor, tmp_path: Path, 
         assert [path.name for path in results.job.download("files")] == ["result"]
 
 
-def test_log_has_all_attempts_of_a_task_that_continues(client: library.Client) -> None:
+def test_log_has_all_attempts_of_a_task_that_continues(client: library.Client, fofoca: CommandLine) -> None:
     life = {"retry_exit_code": 75, "backoff_s": 0.01, "backoff_max_s": 0.01}
     job = client.submit('echo "$FOFOCA_ATTEMPT"; exit 75', cpu=0.1, retries=8, fields={"life": life})
     job.wait(TIMEOUT_S)
-    assert job.logs().split() == list("123456789")
+    assert job.logs().split() == fofoca.ok("logs", job.id).out.split() == list("123456789")
+    assert fofoca.ok("logs", job.id, "--tail", 2).out.split() == ["8", "9"]
+    assert fofoca.ok("logs", job.id, "--attempt", 2).out.split() == ["2"]
 
 
 def test_calls_do_not_wait_behind_a_slow_call_of_their_shared_job(pool: library.Executor, tmp_path: Path) -> None:

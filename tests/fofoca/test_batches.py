@@ -9,6 +9,7 @@ import pickle
 import random
 import subprocess
 import sys
+import threading
 import time
 from collections import Counter
 from concurrent.futures import CancelledError
@@ -136,8 +137,10 @@ def test_failures_among_many_short_calls_affect_only_their_own(tmp_path: Path) -
 
 
 def test_time_limit_stops_only_the_slow_call(tmp_path: Path) -> None:
-    first, slow, last = values_of(tmp_path, time.sleep, [(0,), (999,), (0,)], **{layout.CALL_LIMITS: "1.5"})
-    assert (first, last) == (None, None)
+    # The subprocess would keep the task's output open.
+    commands = [("true",), ("sleep 999; true",), ("true",)]
+    first, slow, last = values_of(tmp_path, os.system, commands, **{layout.CALL_LIMITS: "1.5"})
+    assert (first, last) == (0, 0)
     assert "time limit of 1.5 s" in str(slow)
 
 
@@ -210,6 +213,29 @@ def test_iterator_may_reuse_one_object_for_its_items(tmp_path: Path, wrap: Any) 
     items = list(map_plan.stable_items(rows(), pickling.References(None)))
     data = pickling.dumps(items, references=pickling.References(None))
     assert list(map(repr, loading.loads(data, []))) == list(map(repr, rows()))
+
+
+def test_iterator_may_first_modify_its_object_late() -> None:
+    def sweep(padding: int) -> Any:
+        settings = {"padding": "x" * padding}
+        for settings["rate"] in (1, 2):
+            yield from ((settings, seed) for seed in range(5))
+
+    references = pickling.References(None)
+    data = pickling.dumps(list(map_plan.stable_items(sweep(0), references)), references=references)
+    assert [settings["rate"] for settings, _ in loading.loads(data, [])] == [1] * 5 + [2] * 5
+    with pytest.warns(fofoca.ClusterWarning, match="Yield copies"):
+        list(map_plan.stable_items(sweep(5000), references))
+
+
+def test_batch_of_a_chosen_size_warns_if_it_continues_in_a_new_process(tmp_path: Path) -> None:
+    with pytest.warns(fofoca.ClusterWarning, match="new process and directory after 1 of"):
+        values_of(tmp_path, time.sleep, [(0.6,), (0,)], **{layout.CALL_LIMITS: "5 0 0 5 1"})
+
+
+def test_thread_of_a_call_finishes(tmp_path: Path) -> None:
+    values_of(tmp_path, lambda: threading.Timer(0.2, (tmp_path / "late").touch).start(), [()])
+    assert (tmp_path / "late").exists()
 
 
 def test_only_the_first_items_of_an_ordinary_iterator_are_copied() -> None:

@@ -226,6 +226,7 @@ def run_alone(directory: Path, function: Callable[[], Any]) -> Outcome:
     return outcome
 
 
+@pytest.mark.slow
 def test_call_may_empty_its_directory_and_leave_a_thread(tmp_path: Path) -> None:
     def untidy() -> str:
         threading.Thread(target=time.sleep, args=(999,)).start()

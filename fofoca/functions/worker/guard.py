@@ -12,7 +12,7 @@ import socket
 import threading
 import time
 
-from .layout import OBJECTS, RELEASED, path_of
+from .layout import OBJECTS, RELEASED, THREADS_WAIT_S, path_of
 
 SIGNALS = {
     signal.SIGCHLD, signal.SIGWINCH, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1,
@@ -30,7 +30,7 @@ def guard(pid: int, session: socket.socket, has_results: memoryview) -> int:
 
     def exit_without_client() -> None:
         session.recv(1)
-        if not has_exited.wait(1):  # An idle worker exits normally in the meantime.
+        if not has_exited.wait(THREADS_WAIT_S + 1):  # An idle worker exits normally in the meantime.
             os.kill(pid, signal.SIGKILL)
             os._exit(0)
 

@@ -43,6 +43,8 @@ LIBRARY = DIRECTORY + "/lib"
 PACKAGE_NAME = "_fofoca_worker"
 OFFSET_BYTES = 8
 CHUNK_BYTES = 1 << 20
+THREADS_WAIT_S = 5.0
+"""The time that a process waits at its exit for the threads of its calls. Some libraries never stop theirs."""
 UNFINISHED = 75
 """The exit code of a batch that has calls for its next attempt (EX_TEMPFAIL)."""
 

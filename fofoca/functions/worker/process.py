@@ -8,7 +8,19 @@ import sys
 from . import modules
 from .calls import run_task
 from .events import events
-from .layout import BATCHES, CALLS, CONNECT, DIRECTORY, MODULES, OWN_PYTHON, PACKAGES, ROOT, THREADS, path_of
+from .layout import (
+    BATCHES,
+    CALLS,
+    CONNECT,
+    DIRECTORY,
+    MODULES,
+    OWN_PYTHON,
+    PACKAGES,
+    ROOT,
+    THREADS,
+    THREADS_WAIT_S,
+    path_of,
+)
 
 THREAD_VARIABLES = (
     "OMP_NUM_THREADS", "OPENBLAS_NUM_THREADS", "MKL_NUM_THREADS", "NUMEXPR_NUM_THREADS", "NUMBA_NUM_THREADS",
@@ -69,15 +81,40 @@ def _main_attribute(name: str) -> str:
 
 
 def _exit_despite_threads(exit_code: int) -> None:
-    """Exit at once if a call has left a thread for which Python would wait."""
+    """Wait briefly for the threads that calls have left. Exit at once if Python would wait for longer."""
     threading = sys.modules.get("threading")
-    if not threading:
+    if not threading or all(thread.daemon or thread is threading.main_thread() for thread in threading.enumerate()):
         return
-    if any(not thread.daemon and thread is not threading.main_thread() for thread in threading.enumerate()):
-        import atexit
+    import atexit
+    import time
 
-        atexit._run_exitfuncs()
-        os._exit(exit_code)
+    for stop_pools in threading._threading_atexits:  # Idle threads of `concurrent.futures` exit only on request.
+        threading.Thread(target=stop_pools, daemon=True).start()
+    deadline = time.monotonic() + THREADS_WAIT_S
+    while threads := [
+        each for each in threading.enumerate() if not each.daemon and each is not threading.main_thread()
+    ]:
+        if time.monotonic() > deadline:
+            print(f"Stopping the thread {threads[0].name} after {THREADS_WAIT_S:g} s.", file=sys.__stderr__)
+            atexit._run_exitfuncs()
+            _flush_files()
+            os._exit(exit_code)
+        time.sleep(0.01)
+
+
+def _flush_files() -> None:
+    """Write the buffers of open files. Python does not close those to which a running thread may still refer."""
+    import gc
+    import io
+
+    for kind in (io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom):
+        for file in (each for each in gc.get_objects() if type(each) is kind):
+            try:
+                file.flush()
+            except ValueError:  # It is closed.
+                pass
+            except OSError as error:
+                print(f"Cannot write {file}: {error}", file=sys.__stderr__)
 
 
 def main(client_paths: list[str]) -> int:
@@ -93,4 +130,6 @@ def main(client_paths: list[str]) -> int:
     _set_up(client_paths)
     exit_code = run()
     _exit_despite_threads(exit_code)
+    if run is not run_task:
+        _flush_files()
     return exit_code

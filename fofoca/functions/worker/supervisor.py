@@ -18,8 +18,9 @@ import signal
 import sys
 import time
 
+from .events import events
 from .layout import DIRECTORY, JOURNAL, RESULT, UNFINISHED, path_of
-from .results import describe, dump_value
+from .results import dump_value
 from .work_directory import work_directory
 
 TYPE_CHECKING = False
@@ -39,7 +40,13 @@ class Supervisor:
     """The limits of each call, and the progress of the batch."""
 
     def __init__(
-        self, size: int = 0, time_limit_s: float = 0, retries: float = 0, backoff_s: float = 0, task_limit_s: float = 0
+        self,
+        size: int = 0,
+        time_limit_s: float = 0,
+        retries: float = 0,
+        backoff_s: float = 0,
+        task_limit_s: float = 0,
+        is_chosen: float = 0,
     ) -> None:
         # A rerun with another time limit cannot change these arguments, so its limit also applies to each call.
         self._task_limit_s = float(os.environ.get("FOFOCA_TIME_LIMIT_S", task_limit_s)) or float("inf")
@@ -49,6 +56,8 @@ class Supervisor:
         self.retries = retries
         self.has_attempts = bool(retries or time_limit_s)
         self._backoff_s = backoff_s
+        self._is_chosen = is_chosen
+        """Whether the user has chosen the size of the batch, and may rely on its calls sharing their state."""
         self._began = time.monotonic()
         self.shared = memoryview(mmap.mmap(-1, 8 * len(_FIELDS))).cast("d")
         """The child's progress, in memory that both processes share."""
@@ -98,6 +107,12 @@ class Supervisor:
             self._read_journal()
         elif self.retries:
             work_directory.remove_returned_paths(kept=self._files)
+        if self._is_chosen and self._latest[0] and None in self._latest:
+            events.notices.append(
+                f"A batch of the map continues in a new process and directory after {self._latest.index(None)} of its "
+                "calls, because its task was stopped or could not get time for all of them. The state that those calls "
+                "left is lost. If later calls need it, use a smaller time= or chunksize=."
+            )
         self._attempt_offset = self._read_bytes
         position = 0
         signal.pthread_sigmask(signal.SIG_BLOCK, self._signals)
@@ -157,11 +172,24 @@ class Supervisor:
                 return
             reason = f"it exceeded the time limit of {self._task_limit_s:g} s"
         elif reason == OUT_OF_MEMORY and position > part.start:  # They may have held the memory.
+            events.notices.append(
+                f"Call {position + 1} of a batch of the map ran out of memory, and runs again in a new process, "
+                "because earlier calls may have held the memory."
+            )
             return
         end = position + 1
         if not self.shared[IS_LOADED]:
             end, reason = part.stop, f"the function or its arguments cannot be loaded: {reason}"
-        record = (dump_value([]), *describe(ChildProcessError(CRASH, reason)), None)
+        text = f"The call left no result ({reason}).\n"
+        print(text, end="", file=sys.__stderr__)
+        record: tuple[object, ...] = (
+            dump_value([]),
+            dump_value(ChildProcessError(CRASH, reason)),
+            text,
+            None,
+            {},
+            *events.take(),
+        )
         self._journal.write(pickle.dumps((position, end, False, [], pickle.dumps(record))))
         self._journal.flush()
         self._read_journal()
@@ -176,7 +204,7 @@ class Supervisor:
         while not (waited := os.waitpid(pid, os.WNOHANG))[0]:
             remaining_s = self.shared[STARTED_AT] + self._time_limit_s - time.monotonic()
             if remaining_s <= 0:
-                os.kill(pid, signal.SIGKILL)
+                _kill_tree(pid)
                 os.waitpid(pid, 0)
                 return f"it exceeded the time limit of {self._time_limit_s:g} s", is_stopped
             received = signal.sigtimedwait(self._signals, min(remaining_s, 3600))
@@ -219,6 +247,22 @@ class Supervisor:
     def _has_succeeded(self, position: int) -> bool:
         entry = self._latest[position]
         return entry is not None and entry[2]
+
+
+def _kill_tree(pid: int) -> None:
+    """Kill a process and its descendants. A process group of its own would hide them from the task's signals."""
+    from contextlib import suppress
+
+    children: dict[int, list[int]] = {}
+    for name in filter(str.isdecimal, os.listdir("/proc")):
+        with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as file:  # The process may have exited.
+            children.setdefault(int(file.read().rpartition(b")")[2].split()[1]), []).append(int(name))
+    pending = [pid]
+    while pending:
+        pid = pending.pop()
+        pending += children.get(pid, ())
+        with suppress(OSError):
+            os.kill(pid, signal.SIGKILL)
 
 
 def _oom_kills() -> str:

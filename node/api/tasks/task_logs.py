@@ -73,7 +73,7 @@ EVICTED = (
     WAIT,
     at=at_home,
     responses=(ResponseType(BYTES),),
-    headers=("X-Next-Offset", "X-Ended", "X-Attempt", "X-Newest-Attempt", "X-Size", "X-Gaps"),
+    headers=("X-Next-Offset", "X-Ended", "X-Attempt", "X-Newest-Attempt", "X-Size", "X-Gaps", "X-Continued"),
 )
 async def show(context: RequestContext) -> Response:
     """Return a task's output. Headers give the next offset, whether more output will follow, and any gaps."""
@@ -86,8 +86,10 @@ async def show(context: RequestContext) -> Response:
         attempt = whole_number("attempt", attempt_text, 0, TASK_INDEX_MAX)
     single_attempt = context.flag("alone") or attempt_text == PREVIOUS
     spec = context.services.jobs.machine.job(context.job.id, count=0).spec
-    if spec.life.retry_exit_code and not (attempt or single_attempt or "tail" in context.request.query_params):
-        attempt = 1  # Each attempt continues the work of the one before it.
+    lines = context.integer("tail") if "tail" in context.request.query_params else None
+    is_continued = bool(spec.life.retry_exit_code) and attempt_text == "0" and (single_attempt or lines is None)
+    if is_continued:  # Each attempt continues the work of the one before it.
+        attempt, single_attempt, lines = 1, False, None
     log_request = ReadLog(
         allocation=AllocationId(context.job.id, index, attempt),
         stream=cast(Streams, context.text("stream")),
@@ -96,7 +98,7 @@ async def show(context: RequestContext) -> Response:
         wait_s=context.wait_s(),
         whole=context.flag("whole"),
         since_ms=round(1000 * (context.seconds("since") or 0.0)),
-        lines=context.integer("tail") if "tail" in context.request.query_params else None,
+        lines=lines,
         stamped=context.flag("timestamps"),
     )
     log = _TaskLog(context.services, log_request, single_attempt)
@@ -104,7 +106,8 @@ async def show(context: RequestContext) -> Response:
         log.choose(attempt_text)
     with context.services.long_polls.by(context.principal.name):
         piece = await log.read()
-    return Response(piece.data, media_type=BYTES, headers=_headers(piece, log.task.attempt))
+    headers = _headers(piece, log.task.attempt) | ({"x-continued": "1"} if is_continued else {})
+    return Response(piece.data, media_type=BYTES, headers=headers)
 
 
 def _headers(piece: LogPiece, newest: int) -> dict[str, str]:

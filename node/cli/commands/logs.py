@@ -406,6 +406,8 @@ def _copy_existing(streams: list[Stream], *, auto_selected: bool) -> None:
     for stream in streams:
         stream.attempt = attempt_by_task.get(stream.task, stream.attempt)
         stream.copy_existing()
+        if stream.is_continued:
+            continue
         if auto_selected and stream.task not in attempt_by_task and 0 < int(stream.attempt) < stream.newest:
             task_text = f" of task {task_label(stream.task)}" if stream.prefixed else ""
             print(
