@@ -75,10 +75,12 @@ class Follower:
         self._lock = threading.Lock()
         self._tasks: dict[int, _Task] = {}
         """The tasks by the identity of their receivers."""
+        self._is_running = False
 
     def add(self, job_id: int, index: int, receiver: Receiver) -> None:
         with self._lock:
-            if not self._tasks:
+            if not self._is_running:
+                self._is_running = True
                 threading.Thread(target=self._run, name="fofoca-live", daemon=True).start()
             self._tasks.setdefault(id(receiver), _Task(job_id, index, receiver, time.monotonic() + DELAY_S))
 
@@ -86,26 +88,34 @@ class Follower:
         with self._lock:
             if task := self._tasks.get(id(receiver)):
                 task.is_finished = True
+                if task.output is None:  # The receiver refers to values that the program may drop at once.
+                    del self._tasks[id(receiver)]
 
     def _run(self) -> None:
-        while True:
+        time.sleep(TICK_S)
+        while self._tick():
             time.sleep(TICK_S)
-            with self._lock:
-                self._tasks = {key: task for key, task in self._tasks.items() if task.output or not task.is_finished}
-                tasks = sorted(self._tasks.values(), key=lambda task: task.check_at)
-                if not tasks:
-                    return
-            connected = [task for task in tasks if task.output]
-            due = [task for task in tasks if not task.output and task.check_at <= time.monotonic()]
-            urgent = [task for task in due if task.receiver.awaits_report][:CHECKS_PER_TICK]
-            spare = max(0, min(CHECKS_PER_TICK, SESSIONS_MAX - len(connected)))
-            for task in dict.fromkeys([*connected, *urgent, *due[:spare]]):
-                try:
-                    self._check(task, is_surplus=len(connected) > SESSIONS_MAX and not task.receiver.awaits_report)
-                except ClientError as error:
-                    log.debug("Cannot follow task %d of job %d: %s", task.index, task.job_id, error)
-                    task.output = None
-                    task.check_at = time.monotonic() + RETRY_S
+
+    def _tick(self) -> bool:
+        """Check the tasks that are due. Return False if none is left."""
+        with self._lock:
+            self._tasks = {key: task for key, task in self._tasks.items() if task.output or not task.is_finished}
+            tasks = sorted(self._tasks.values(), key=lambda task: task.check_at)
+            if not tasks:
+                self._is_running = False
+                return False
+        connected = [task for task in tasks if task.output]
+        due = [task for task in tasks if not task.output and task.check_at <= time.monotonic()]
+        urgent = [task for task in due if task.receiver.awaits_report][:CHECKS_PER_TICK]
+        spare = max(0, min(CHECKS_PER_TICK, SESSIONS_MAX - len(connected)))
+        for task in dict.fromkeys([*connected, *urgent, *due[:spare]]):
+            try:
+                self._check(task, is_surplus=len(connected) > SESSIONS_MAX and not task.receiver.awaits_report)
+            except ClientError as error:
+                log.debug("Cannot follow task %d of job %d: %s", task.index, task.job_id, error)
+                task.output = None
+                task.check_at = time.monotonic() + RETRY_S
+        return True
 
     def _check(self, task: _Task, *, is_surplus: bool) -> None:
         cluster = self._operations.cluster
