@@ -17,7 +17,7 @@ from typing import NamedTuple
 from node.base.notation.job_components import STEP_PREFIXES, VARIABLE, step_environment
 from node.base.notation.task_ranges import parse_ranges
 from node.slurm.commands.job_containers import STEPS_FILE, JobContainers, step_agents
-from node.slurm.commands.mpi import detect_mpi, mpi_type
+from node.slurm.commands.mpi import detect_mpi, mpi_type, prefers_launcher
 from node.slurm.commands.output_files import truncate_output_files
 from node.slurm.commands.pmi_server import DESCRIPTION_VARIABLE, prepare_servers
 from node.slurm.commands.step_input import PartInput, copy_input, reads_stdin
@@ -143,6 +143,8 @@ def _child_commands(steps: Sequence[_Step], stack: ExitStack) -> Iterator[_Child
 def _is_one_mpi_program(steps: Sequence[_Step]) -> bool:
     """Return whether the steps form one communicator. A default type does not join a helper to a detected program."""
     if not all(mpi_type(step.parsed, os.environ) for step in steps):
+        return False
+    if any(prefers_launcher(step.parsed.words[0], {}) for step in steps):
         return False
     is_mixed = len({bool(detect_mpi(step.parsed.words[0])) for step in steps}) > 1
     return not is_mixed or any("mpi" in step.parsed for step in steps)

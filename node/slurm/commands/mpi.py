@@ -24,6 +24,9 @@ LIBRARIES = (
     (re.compile(rb"\0libmpi(ch)?(cxx|fort)?\.so\.12\0"), "pmi2"),
 )
 """Patterns for the library names of Open MPI, and of MPICH and its derivatives."""
+DYNAMIC_CALLS = (b"comm_spawn", b"comm_connect", b"comm_accept", b"publish_name", b"lookup_name", b"session_init")
+"""The MPI functions that only a launcher supports, in lower case. srun.c has the same list."""
+PREFERENCE_VARIABLE = "SRUN_USE_MPIRUN"
 ELF_SCAN_BYTES = 4 << 20
 """The number of bytes at the start of an ELF file that are searched for library names."""
 LAUNCHER_VARIABLE = "FOFOCA_MPI_LAUNCHER"
@@ -50,14 +53,26 @@ def chosen_mpi_type(parsed: ParsedOptions, job_variables: Mapping[str, str]) -> 
 
 def detect_mpi(program: str) -> str:
     """Detect a program's `--mpi` type from its libraries. Return "" if it has none."""
+    text = _start_of_mpi_program(program)
+    return next((kind for library_pattern, kind in LIBRARIES if library_pattern.search(text)), "")
+
+
+def prefers_launcher(program: str, job_variables: Mapping[str, str]) -> bool:
+    """Return whether the user has chosen the library's launcher, or the program calls a function that needs it."""
+    if os.environ.get(PREFERENCE_VARIABLE) or job_variables.get(PREFERENCE_VARIABLE):
+        return True
+    text = _start_of_mpi_program(program).lower()
+    return any(b"\0mpi_" + call in text for call in DYNAMIC_CALLS)
+
+
+def _start_of_mpi_program(program: str) -> bytes:
+    """Return the part of an ELF file that names its libraries and symbols, or nothing if it names no MPI library."""
     path = shutil.which(program)
     if path is None or not os.path.isfile(path) or not os.access(path, os.R_OK):
-        return ""
+        return b""
     with open(path, "rb") as file:
         text = file.read(ELF_SCAN_BYTES)
-    if not text.startswith(b"\x7fELF") or b"libmpi" not in text:  # The patterns are much slower.
-        return ""
-    return next((kind for library_pattern, kind in LIBRARIES if library_pattern.search(text)), "")
+    return text if text.startswith(b"\x7fELF") and b"libmpi" in text else b""
 
 
 def wrap_in_launcher(

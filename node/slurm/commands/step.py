@@ -11,7 +11,14 @@ from functools import partial
 from fofoca.local_process import current_umask
 from fofoca.transport.agents import Agents
 from node.slurm.commands.job_containers import STEPS_FILE, JobContainers
-from node.slurm.commands.mpi import LAUNCHER_VARIABLE, LAUNCHERS, chosen_mpi_type, mpi_type, wrap_in_launcher
+from node.slurm.commands.mpi import (
+    LAUNCHER_VARIABLE,
+    LAUNCHERS,
+    chosen_mpi_type,
+    mpi_type,
+    prefers_launcher,
+    wrap_in_launcher,
+)
 from node.slurm.commands.output_files import truncate_output_files
 from node.slurm.commands.pmi_server import DESCRIPTION_VARIABLE, prepare_servers
 from node.slurm.commands.session_guard import guarded
@@ -77,9 +84,11 @@ def _prepare_mpi(
     if request.all_tasks and not request.first_rank:
         print_messages(["each component of this step gets an MPI_COMM_WORLD of its own"])
     request = request._replace(first_rank=0, all_tasks=0)
-    servers = prepare_servers(containers, dict(zip(request.nodes, request.ranks, strict=True)), stack)
-    if servers or not _can_use_launcher(kind, parsed, request, allocation):
-        return request, servers, False
+    can_use_launcher = _can_use_launcher(kind, parsed, request, allocation)
+    if not (can_use_launcher and prefers_launcher(parsed.words[0], allocation.variables)):
+        servers = prepare_servers(containers, dict(zip(request.nodes, request.ranks, strict=True)), stack)
+        if servers or not can_use_launcher:
+            return request, servers, False
     if request.cyclic and 1 < request.node_count < request.tasks:
         print_messages(
             [f"--distribution={request.distribution.name} is ignored for an MPI program: use `mpirun --map-by`"]

@@ -23,6 +23,21 @@ pytestmark = [
 
 STOPS = ("scancel", "scontrol requeuehold")
 """Like a preemption, a requeue stops only the script's node at first."""
+SPAWNING = """
+#include <mpi.h>
+#include <stdio.h>
+int main(int count, char **arguments) {
+    MPI_Comm other;
+    MPI_Init(&count, &arguments);
+    MPI_Comm_get_parent(&other);
+    if (other == MPI_COMM_NULL) {
+        MPI_Comm_spawn("./spawning", MPI_ARGV_NULL, 1, MPI_INFO_NULL, 0, MPI_COMM_WORLD, &other, MPI_ERRCODES_IGNORE);
+    } else {
+        puts("spawned");
+    }
+    return MPI_Finalize();
+}
+"""
 FOUR_RANKS = [f"{rank} of 4, 2 here, sum 6" for rank in range(4)]
 
 
@@ -60,6 +75,13 @@ def test_default_type_leaves_a_component_without_mpi_independent(ana: User) -> N
     _, out = run_batch_job(ana, f"{components}\nSLURM_MPI_TYPE=pmix srun ./ranks : true; echo code $?")
     assert out.count("of 2, 2 here") == 2
     assert out.endswith("code 0\n")
+
+
+@pytest.mark.parametrize("command", ["srun -n2", "SRUN_USE_MPIRUN=1 srun -n2 --mpi=pmix env"])
+def test_program_that_spawns_processes_gets_the_launcher(ana: User, command: str) -> None:
+    subprocess.run(["mpicc.openmpi", "-o", ana.home / "spawning", ana.write("spawning.c", SPAWNING)], check=True)
+    script = f"#SBATCH -N1 -n2 --mem=300M\nexport OMPI_MCA_rmaps_base_oversubscribe=1\n{command} ./spawning"
+    assert run_batch_job(ana, script)[1] == "spawned\n"
 
 
 def test_abort_stops_the_ranks_of_all_nodes(ana: User) -> None:

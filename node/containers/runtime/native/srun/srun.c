@@ -116,7 +116,25 @@ static void note_ignored(int found, int index) {
     ignored[index] = 1;
 }
 
-/* Return whether a 64-bit ELF file names libmpi. Only the strings of its dynamic section are searched, for speed. */
+enum { NO_MPI, STATIC_MPI, DYNAMIC_MPI };
+
+/* Classify a program by its null-terminated names of libraries and symbols. mpi.py has the same list. */
+static int classify_names(const char *names, size_t size) {
+    const char *calls[] = {"comm_spawn", "comm_connect", "comm_accept", "publish_name", "lookup_name", "session_init"};
+    if (!memmem(names, size, "\0libmpi", 7) || names[size - 1]) {
+        return NO_MPI;
+    }
+    for (const char *name = names; name < names + size; name += strlen(name) + 1) {
+        for (size_t each = 0; !strncasecmp(name, "mpi_", 4) && each < sizeof calls / sizeof *calls; each++) {
+            if (!strncasecmp(name + 4, calls[each], strlen(calls[each]))) {
+                return DYNAMIC_MPI;
+            }
+        }
+    }
+    return STATIC_MPI;
+}
+
+/* Return how a 64-bit ELF file uses MPI. Only the strings of its dynamic section are searched, for speed. */
 static int names_mpi(const char *content, size_t size) {
     const Elf64_Ehdr *file = (const Elf64_Ehdr *)content;
     if (size < sizeof *file || memcmp(content, ELFMAG, SELFMAG) || file->e_ident[EI_CLASS] != ELFCLASS64 ||
@@ -128,8 +146,8 @@ static int names_mpi(const char *content, size_t size) {
         memcpy(&section, content + file->e_shoff + index * sizeof section, sizeof section);
         if (section.sh_type == SHT_DYNAMIC && section.sh_link < file->e_shnum) {
             memcpy(&section, content + file->e_shoff + section.sh_link * sizeof section, sizeof section);
-            return section.sh_offset < size && section.sh_size <= size - section.sh_offset &&
-                   memmem(content + section.sh_offset, section.sh_size, "\0libmpi", 7);
+            int is_inside = section.sh_offset < size && section.sh_size <= size - section.sh_offset;
+            return is_inside ? classify_names(content + section.sh_offset, section.sh_size) : NO_MPI;
         }
     }
     return 0;
@@ -148,7 +166,7 @@ static int links_mpi(const char *name) {
     if (file >= 0 && fstat(file, &status) == 0 && S_ISREG(status.st_mode) && status.st_size > 4) {
         size_t size = status.st_size;
         char *text = mmap(NULL, size, PROT_READ, MAP_PRIVATE, file, 0);
-        found = text != MAP_FAILED && names_mpi(text, size);
+        found = text != MAP_FAILED ? names_mpi(text, size) : NO_MPI;
         if (text != MAP_FAILED) {
             munmap(text, size);
         }
@@ -204,8 +222,12 @@ static void set_exported_variables(void) {
 /* Decide whether the step gets a PMI server. Return 0 if it needs a launcher, or has a type that is less common. */
 static int choose_mpi(const char *program) {
     const char *type = mpi_type ? mpi_type : env_text("SLURM_MPI_TYPE", "");
-    if (*type ? !strcmp(type, "none") : !links_mpi(program)) {
+    int linked = strcmp(type, "none") ? links_mpi(program) : NO_MPI;
+    if (*type ? !strcmp(type, "none") : linked == NO_MPI) {
         return 1;
+    }
+    if (linked == DYNAMIC_MPI || *env_text("SRUN_USE_MPIRUN", "")) {
+        return 0;
     }
     if ((*type && strcmp(type, "pmix") && strcmp(type, "pmi2")) || !can_serve_pmi()) {
         return !*type && self.tasks == 1;
