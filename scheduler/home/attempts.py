@@ -125,6 +125,8 @@ class Attempts(Component):
         self.track(fx, id_, node)
         self._admit_requests.send(node, id_)
         self._timers.set_if_unset(("response_timeout", node), self._response_deadline_s(fx))
+        if self._phase(id_) is Phase.RUNNING:  # A refusal does not end such an attempt, so its loss needs a query.
+            self._timers.set(("reconcile", node), fx.now + self._config.retry_s)
 
     def track(self, fx: Effects, id_: AllocationId, node: str) -> None:
         """Record that an attempt is assigned to a node, without sending an admission request."""
