@@ -157,7 +157,13 @@ def resolve_inside(directory: Path, name: str, seen_as: str) -> Path | None:
 
 
 def pack_matches(
-    directory: Path, names: Iterable[str], seen_as: str, results: Iterable[str] = (), report: bytes = b""
+    directory: Path,
+    names: Iterable[str],
+    seen_as: str,
+    results: Iterable[str] = (),
+    report: bytes = b"",
+    *,
+    exact: bool = False,
 ) -> Iterator[bytes]:
     """Yield an archive of paths that `find_matches` returned. Sockets, pipes and devices are omitted.
 
@@ -176,7 +182,7 @@ def pack_matches(
         (name, entry._replace(link=link_target(entry.path, name, seen_as)) if entry.link and report else entry)
         for name, entry in chain(declared, others)
     )
-    yield from _chunks(entries, exact=bool(report), last=_memory_entry(REPORT, report) if report else ())
+    yield from _chunks(entries, exact=exact or bool(report), last=_memory_entry(REPORT, report) if report else ())
 
 
 def _measure(chunks: Callable[[], Iterator[bytes]]) -> Archive:

@@ -114,17 +114,20 @@ def download(
 
     from fofoca.sync_results import merge_results
 
-    job, digests, is_stopping = _artifacts(agents, job_id)
+    job, digests, checkpoints, is_stopping = _artifacts(agents, job_id)
     deadline = time.monotonic() + STOP_WAIT_S
     while is_stopping and time.monotonic() < deadline:
         time.sleep(STOP_POLL_S)
-        job, digests, is_stopping = _artifacts(agents, job_id)
+        job, digests, checkpoints, is_stopping = _artifacts(agents, job_id)
     if is_stopping:
         warn(f"cancelled tasks have not stored their results yet. Run `fofoca job download {job_id}` later")
     if not digests:
         raise NoArtifacts(_describe_no_artifacts(job))
     has_many_tasks = bool(job["asked"].get("array") or job["asked"].get("nodes"))
     is_script = bool(job["asked"].get("directory")) and not job["asked"].get("command")  # Only rank 0 has artifacts.
+    aside = f"checkpoint-{job['id']}"
+    if checkpoints:
+        warn(f"a task that did not succeed may have left partial files. Its last complete checkpoint is in {aside}")
     paths = list[Path]()
     staged = dict[str, Path]()
     try:
@@ -132,6 +135,10 @@ def download(
             for index, digest in digests.items():
                 label = task_label(index, with_rank=is_gang_array(job) and not is_script) if has_many_tasks else ""
                 name = f"{job['id']}.{label}" if label else str(job["id"])
+                if index in checkpoints:
+                    checkpoint = fetch(agents, checkpoints[index], job["owner"], progress, name)
+                    names = extract(checkpoint, Path(directory, aside), checkpoints[index], below=label)
+                    paths += [Path(directory, aside, path) for path in names]
                 is_synced, chunks = _starts_with_manifest(fetch(agents, digest, job["owner"], progress, name))
                 if not is_synced:
                     names = extract(chunks, directory, digest, below=label, skip=CALL_JOURNAL)
@@ -195,8 +202,9 @@ def fetch(
             return
 
 
-def _artifacts(agents: Agents, job_id: int | str) -> tuple[JobDocument, dict[int, str], bool]:
-    """Return a job's document, the digest of each task's artifacts, and whether cancelled tasks will add results."""
+def _artifacts(agents: Agents, job_id: int | str) -> tuple[JobDocument, dict[int, str], dict[int, str], bool]:
+    """Return a job, the digests of its tasks' artifacts and other checkpoints, and whether results are still due."""
+    checkpoints = dict[int, str]()
     is_stopping = False
     digests = dict[int, str]()
     first = 0
@@ -210,13 +218,13 @@ def _artifacts(agents: Agents, job_id: int | str) -> tuple[JobDocument, dict[int
             result = task.get("result")
             if result and result.get("artifacts"):
                 digests[task["index"]] = result["artifacts"]
-            elif "checkpoint" in task and "sync_manifest" not in job["asked"]:  # It would bypass the merge.
-                digests[task["index"]] = task["checkpoint"]
+            if "checkpoint" in task and "sync_manifest" not in job["asked"]:  # It would bypass the merge.
+                (checkpoints if task["index"] in digests else digests)[task["index"]] = task["checkpoint"]
             if task["state"] == "cancelled" and task["node"] and not result:
                 is_stopping |= all(earlier["attempt"] != task["attempt"] for earlier in task["previous"])
         first += TASKS_PER_PAGE
         if len(job["tasks"]) < TASKS_PER_PAGE:
-            return job, digests, is_stopping and "sync_manifest" in job["asked"]
+            return job, digests, checkpoints, is_stopping and "sync_manifest" in job["asked"]
 
 
 def _describe_no_artifacts(job: JobDocument) -> str:

@@ -20,6 +20,7 @@ from scheduler.model.job import State
 from scheduler.model.task import AllocationId, Result, TaskRecord
 
 SIGNAL_EXIT_CODE_MIN = 128
+SAVED_EXIT_CODE = 75
 
 
 def checkpoints_of(job: Job, indices: Iterable[int]) -> tuple[tuple[int, str], ...]:
@@ -117,7 +118,7 @@ def _complete_results(job: Job, members: Sequence[int]) -> dict[int, Result]:
     if all(result.settled for result in results.values()):
         return results
     savers = (result for index, result in results.items() if job.task(index).checkpoint or not result.unwritten)
-    return results if all(_exited_deliberately(job, result) for result in savers) else {}
+    return results if all(_has_saved(result) for result in savers) else {}
 
 
 def _latest_result(record: TaskRecord) -> Result | None:
@@ -126,20 +127,23 @@ def _latest_result(record: TaskRecord) -> Result | None:
     return record.previous[-1].result if is_latest and not record.state.final else None
 
 
-def _exited_deliberately(job: Job, result: Result) -> bool:
-    """Return whether a command chose when to exit. Launchers such as torchrun exit with 1 after killing workers."""
+def _has_saved(result: Result) -> bool:
+    """Return whether an exit code shows that a save is complete. A failed save also ends with an error.
+
+    Launchers such as torchrun exit with 1 after killing their workers.
+    """
     if result.exit_code is None or result.exit_code >= SIGNAL_EXIT_CODE_MIN or result.signal or result.oom_killed:
         return False
-    return result.exit_code != 1 or not (result.stopped or result.timed_out or job.spec.gang is not None)
+    was_signalled = result.stopped or result.timed_out
+    return result.exit_code in (0, SAVED_EXIT_CODE) or (was_signalled and result.exit_code != 1)
 
 
 def on_final(fx: Effects, job: Job, index: int) -> None:
-    """Delete a finished task's checkpoints. A failed task without artifacts retains one, until it expires."""
+    """Delete a finished task's checkpoints. Unless it has succeeded, its newest one stays until it expires."""
     record = job.task(index)
     if _recorded(record):
-        has_failed = record.state is not State.SUCCEEDED and not job.is_cancelled(index)
-        is_only_output = has_failed and not (record.result and record.result.artifacts)
-        _record(fx, job, index, record.checkpoint if is_only_output else None, spare=None)
+        is_needed = record.state is not State.SUCCEEDED and job.spec.files.checkpoint_interval_s > 0
+        _record(fx, job, index, record.checkpoint if is_needed else None, spare=None)
 
 
 def _adopt(fx: Effects, job: Job, checkpoints: Mapping[int, Checkpoint]) -> None:

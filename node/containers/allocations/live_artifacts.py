@@ -20,7 +20,7 @@ from fofoca.archives import ENTRIES_MAX, ArchiveError, Entry, find_matches, reso
 from node.base.host.durable_file import closing_fd
 from node.base.host.mounts.mount_calls import open_beneath
 
-LOG_PATTERNS = ("*.log", "*tfevents*")
+LOG_PATTERNS = ("*.log", "log*.txt", "*log.txt", "*tfevents*")
 
 
 class Version(NamedTuple):

@@ -240,7 +240,9 @@ class WorkDirectories:
             results, report = await self._sync_results(directory, seen_as) if MANIFEST in patterns else ([], b"")
             matches = {pattern: await trio.to_thread.run_sync(find_matches, directory, pattern) for pattern in patterns}
             if names := [name for paths in matches.values() for name in paths]:
-                chunks = pack_matches(directory, names, seen_as, results, report)
+                # A program that resumes may choose its newest file by its time.
+                is_resumed = allocation.spec.files.resumes and not result.success
+                chunks = pack_matches(directory, names, seen_as, results, report, exact=is_resumed)
                 digest, _ = await self.files.add(allocation.owner, in_thread(chunks))
             if allocation.spec.rank_of(allocation.id.index) == 0:
                 problem = await trio.to_thread.run_sync(describe_missing, directory, matches, seen_as)

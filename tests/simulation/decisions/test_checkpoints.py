@@ -145,7 +145,10 @@ def test_frozen_task_stores_no_half_of_a_save(shell: Shell) -> None:
         ({"exit_code": 143}, 0, "stored"),
         ({"exit_code": 1, "timed_out": True}, 0, "stored"),
         ({"exit_code": 75, "timed_out": True}, 0, "at exit"),
-        ({"exit_code": 1}, 0, "at exit"),
+        ({"exit_code": 3, "timed_out": True}, 0, "at exit"),
+        ({"exit_code": 75}, 0, "at exit"),
+        ({"exit_code": 1}, 0, "stored"),
+        ({"exit_code": 2}, 0, "stored"),
         ({"exit_code": 137, "signal": 9}, 8, "at exit"),
     ],
 )
@@ -159,6 +162,18 @@ def test_files_at_exit_count_only_if_complete(shell: Shell, ending: dict, quiet_
     exit_with(shell, run, **ending)
     (second,) = running(shell, job, after=[run])
     assert files(shell, second) == {"model": expected}
+
+
+@pytest.mark.parametrize("option", [EVERY, ("--resume",)])
+@with_shell
+def test_retry_gets_the_modification_times(shell: Shell, option: tuple) -> None:
+    job, (run,) = start(shell, *option, "--retries", 1, hosts=1)
+    write(shell, run, model=1)
+    written_s = (directory(shell, run) / "model").stat().st_mtime
+    shell.advance(3)
+    exit_with(shell, run, exit_code=75)
+    (second,) = running(shell, job, after=[run])
+    assert (directory(shell, second) / "model").stat().st_mtime == written_s
 
 
 @with_shell
@@ -192,18 +207,24 @@ def test_checkpoints_of_outdated_attempt_are_deleted(shell: Shell) -> None:
 
 @pytest.mark.parametrize("is_running", [True, False])
 @with_shell
-def test_cancelled_job_releases_its_checkpoints(shell: Shell, is_running: bool) -> None:
+def test_cancelled_job_keeps_its_newest_checkpoint(shell: Shell, is_running: bool, tmp_path: Path) -> None:
     job, (run,) = start(shell, *EVERY, hosts=2)
     write(shell, run, model=1)
     shell.advance(30)
-    digest = shell.task(job)["checkpoint"]
+    older = shell.task(job)["checkpoint"]
+    write(shell, run, model=2)
+    shell.advance(30)
+    write(shell, run, model="trunc")
     if not is_running:
         shell.ok("job", "hold", job)
         shell.ok("job", "requeue", job)
         shell.wait_for_task(job, "pending")
     shell.ok("job", "cancel", job)
     shell.advance(15)
-    assert digest not in archives(shell)
+    assert older not in archives(shell)
+    warnings = shell.ok("job", "download", job, tmp_path).err
+    assert (f"checkpoint-{job}" in warnings) == is_running
+    assert (tmp_path / (f"checkpoint-{job}/model" if is_running else "model")).read_text() == "2"
 
 
 @with_shell
@@ -335,3 +356,18 @@ def test_option_is_refused_where_it_has_no_effect(shell: Shell, options: tuple, 
     assert result.code != 0
     assert "--checkpoint-every" in result.err
     assert message in result.err
+
+
+@pytest.mark.parametrize("options", [(), EVERY])
+@with_shell
+def test_task_on_its_failed_home_node_restarts_promptly(shell: Shell, options: tuple) -> None:
+    shell.start_cluster([HostSpec()] * 3, ha=True)
+    job = shell.submit("--array", "0-2", "--prefer-spread", "node", "--artifact", "model", *options, "--", "work")
+    runs = running(shell, job, 3)
+    (run,) = (run for run in runs if run.host == "n1")
+    write(shell, run, model=1)
+    shell.advance(30)
+    began_s = shell.cluster.clock.now_s
+    shell.cluster.hosts["n1"].power_cut()
+    running(shell, job, after=runs)
+    assert shell.cluster.clock.now_s - began_s < 40
