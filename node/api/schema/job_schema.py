@@ -205,7 +205,7 @@ def _check(job: JobBody) -> None:
     if 0 < job.retry_memory_bytes <= memory_bytes and not job.queueing.exclusive:
         expected = f"Use more than the memory of the first attempt, which is {format_size(memory_bytes)}."
         raise InvalidValue("retry_memory_bytes", format_size(job.retry_memory_bytes), expected)
-    if job.time_limit_s and job.files.checkpoint_interval_s >= job.time_limit_s:
+    if 0 < (job.time_limit_s or 0) <= job.files.checkpoint_interval_s:
         expected = "Use a shorter time than the time limit, or use --resume instead."
         raise InvalidValue("files.checkpoint_interval_s", job.files.checkpoint_interval_s, expected)
     if job.network not in NETWORKS:
