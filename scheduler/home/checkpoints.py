@@ -19,8 +19,7 @@ from scheduler.model.condition import NO_CONDITION
 from scheduler.model.job import State
 from scheduler.model.task import AllocationId, Result, TaskRecord
 
-SIGNAL_EXIT_CODE_MIN = 128
-SAVED_EXIT_CODE = 75
+SAVED_EXIT_CODES = (0, 75)
 
 
 def checkpoints_of(job: Job, indices: Iterable[int]) -> tuple[tuple[int, str], ...]:
@@ -128,14 +127,9 @@ def _latest_result(record: TaskRecord) -> Result | None:
 
 
 def _has_saved(result: Result) -> bool:
-    """Return whether an exit code shows that a save is complete. A failed save also ends with an error.
-
-    Launchers such as torchrun exit with 1 after killing their workers.
-    """
-    if result.exit_code is None or result.exit_code >= SIGNAL_EXIT_CODE_MIN or result.signal or result.oom_killed:
-        return False
-    was_signalled = result.stopped or result.timed_out
-    return result.exit_code in (0, SAVED_EXIT_CODE) or (was_signalled and result.exit_code != 1)
+    """Return whether a command has reported a complete save. Any other exit code can come from a failed one."""
+    is_interrupted = result.signal or result.oom_killed or result.has_open_file
+    return result.exit_code in SAVED_EXIT_CODES and not is_interrupted
 
 
 def on_final(fx: Effects, job: Job, index: int) -> None:

@@ -138,6 +138,8 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     """Whether the attempt of a job that resumes has only the artifacts that it received, if any."""
     settled: bool = False
     """Whether the node saw that the artifacts were a complete checkpoint, and they did not change afterwards."""
+    has_open_file: bool = False
+    """Whether the node last saw an artifact open for writing, and it did not change afterwards."""
 
     @property
     def success(self) -> bool:

@@ -6,6 +6,7 @@ left out instead. The home node decides which checkpoints count (see `scheduler/
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import AsyncIterator, Mapping
 from functools import partial
@@ -57,11 +58,15 @@ class Checkpointer:
         """The period in which the artifacts other than logs have equalled `_seen`, and the last try to store them."""
         self._scan_s = 0.0
         self._last_change = ""
+        self._limit_unix_s = math.inf
+        self.is_stopping = False
+        """Whether the node has begun to stop the attempt. Its save may then be killed during a pause."""
         self._log_changed_unix_s: dict[str, float] = {}
 
     async def run_until_exit(self, started_unix_s: float, nursery: trio.Nursery) -> Exit:
         """Store checkpoints in the background, and return the container's exit."""
         self._tried_unix_s = started_unix_s
+        self._limit_unix_s = started_unix_s + (self._allocation.spec.time_limit_s or math.inf)
         scope = trio.CancelScope()
         if runs_script(self._allocation):
             nursery.start_soon(self._run, scope)
@@ -100,7 +105,11 @@ class Checkpointer:
             return result
         unwritten = not self._is_written(_without_logs(versions) if is_periodic else versions)
         is_unchanged = _without_logs(versions) == _without_logs(self._seen)
-        return replace(result, unwritten=unwritten, settled=unwritten or (is_unchanged and self._is_complete))
+        settled = unwritten or (is_unchanged and self._is_complete)
+        # The writer may be a child process that was killed when the command exited.
+        opened = (name for name, version in _without_logs(self._seen).items() if version.is_open)
+        has_open_file = any(versions.get(name) == self._seen[name]._replace(is_open=False) for name in opened)
+        return replace(result, unwritten=unwritten, settled=settled, has_open_file=has_open_file)
 
     def _is_written(self, versions: Mapping[str, Version]) -> bool:
         """Return whether the attempt has written any of these files, as opposed to receiving all of them."""
@@ -132,6 +141,10 @@ class Checkpointer:
         )
         if is_frozen and not self._is_complete:  # The task may be in the middle of a save.
             causes.append("the task is frozen")
+        # The limit can have moved, in which case the task outlives this period.
+        is_at_limit = 0 <= now_unix_s - self._limit_unix_s <= self._allocation.spec.stop_grace_s + self._quiet_s
+        if (self.is_stopping or is_at_limit) and not self._is_complete:
+            causes.append("the task is being stopped")
         if causes:
             self._last_change = causes[0]
             self._since_unix_s = now_unix_s

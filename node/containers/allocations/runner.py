@@ -280,6 +280,8 @@ class AllocationRunner:
             self._report_exit(id, Result(error="the node has no container for this allocation"))
             return
         live.stop_grace_s = grace_s
+        if live.checkpointer is not None:
+            live.checkpointer.is_stopping = True
         live.gang_wait_over.set()
         live.fetching.cancel()
         live.watching.cancel()

@@ -145,7 +145,7 @@ def test_frozen_task_stores_no_half_of_a_save(shell: Shell) -> None:
         ({"exit_code": 143}, 0, "stored"),
         ({"exit_code": 1, "timed_out": True}, 0, "stored"),
         ({"exit_code": 75, "timed_out": True}, 0, "at exit"),
-        ({"exit_code": 3, "timed_out": True}, 0, "at exit"),
+        ({"exit_code": 3, "timed_out": True}, 0, "stored"),
         ({"exit_code": 75}, 0, "at exit"),
         ({"exit_code": 1}, 0, "stored"),
         ({"exit_code": 2}, 0, "stored"),
@@ -162,6 +162,37 @@ def test_files_at_exit_count_only_if_complete(shell: Shell, ending: dict, quiet_
     exit_with(shell, run, **ending)
     (second,) = running(shell, job, after=[run])
     assert files(shell, second) == {"model": expected}
+
+
+@with_shell
+def test_file_that_was_left_open_does_not_count_despite_the_exit_code(shell: Shell) -> None:
+    job, (run,) = start(shell, *EVERY, "--retries", 1, hosts=1)
+    write(shell, run, model="stored")
+    shell.advance(30)
+    write(shell, run, model="trunc")
+    with (directory(shell, run) / "model").open("a"):
+        shell.advance(3)
+    exit_with(shell, run, exit_code=75)
+    (second,) = running(shell, job, after=[run])
+    assert files(shell, second) == {"model": "stored"}
+
+
+@pytest.mark.parametrize("is_at_limit", [False, True])
+@with_shell
+def test_save_that_pauses_and_is_killed_after_the_stop_signal_does_not_count(shell: Shell, is_at_limit: bool) -> None:
+    shell.start_cluster([HostSpec()])
+    options = ("--artifact", "*", "--retries", 1, "--time", "60s", "--stop-grace", "30s")
+    job = shell.submit(*EVERY, *options, "--", "stubborn")
+    (run,) = running(shell, job)
+    write(shell, run, model=1, optimizer=1)
+    shell.advance(62 if is_at_limit else 30)
+    if not is_at_limit:
+        shell.ok("job", "requeue", job)
+    shell.advance(1)
+    assert shell.running(job) == [run]
+    write(shell, run, model=2)
+    (second,) = running(shell, job, after=[run])
+    assert files(shell, second) == {"model": "1", "optimizer": "1"}
 
 
 @pytest.mark.parametrize("option", [EVERY, ("--resume",)])
