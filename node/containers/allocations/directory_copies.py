@@ -112,9 +112,7 @@ def inherit(staged: Path, directory: Path, manifest: dict[str, str], layers: Seq
             _replace(staged / name, directory / name, status)
             if stat.S_ISDIR(status.st_mode):
                 directories[name] = status
-    # The task has written these names, so they could lead anywhere.
-    names = (name for name in earlier.get(DELETED, ()) if {"", ".", "..", MANIFEST}.isdisjoint(name.split("/")))
-    deleted = {name for name in names if name not in statuses and accept(name, "")}
+    deleted = {name for name in _deleted_names(earlier) if name not in statuses and accept(name, "")}
     present = {name: _received(manifest, name) for name in manifest}
     present |= {name: content_in(versions[-1]) for name, versions in report.items() if versions}
     deleted -= {parent for name, content in present.items() if content for parent in parents_of(name)}
@@ -126,6 +124,19 @@ def inherit(staged: Path, directory: Path, manifest: dict[str, str], layers: Seq
     (directory / REPORT).unlink(missing_ok=True)
     (directory / REPORT).write_bytes(encode_report(report))
     return True
+
+
+def repeat_deletions(directory: Path, layers: Sequence[Path]) -> None:
+    """Delete the paths that an earlier attempt had deleted, after its results have been extracted into a new copy."""
+    directories = {"", *(name for name, status in walk(directory) if stat.S_ISDIR(status.st_mode))}
+    for name in sorted(_deleted_names(read_report(directory)), reverse=True):
+        if name.rpartition("/")[0] in directories:
+            _delete(directory, name, layers)
+
+
+def _deleted_names(report: Report) -> list[str]:
+    """Return a report's deleted paths. A task can write the report, so its names could lead anywhere."""
+    return [name for name in report.get(DELETED, ()) if {"", ".", "..", MANIFEST}.isdisjoint(name.split("/"))]
 
 
 def _accept(

@@ -30,7 +30,7 @@ from node.base.host.mounts.idmap import idmap_error
 from node.base.host.mounts.layered_directory import MERGED, UPPER, mount_layers, visible_path
 from node.base.host.mounts.mount_calls import MountError, detach
 from node.base.host.mounts.volumes import VolumeRoot
-from node.containers.allocations.directory_copies import changed_files, inherit
+from node.containers.allocations.directory_copies import changed_files, inherit, repeat_deletions
 from node.containers.runtime.spec import ContainerSpec, VolumeMount
 from node.files.exchange import FileExchange
 from node.files.layers import LayerCache, LayerKey
@@ -114,12 +114,19 @@ class WorkDirectories:
         manifest = await trio.to_thread.run_sync(read_manifest, directory) if is_copy else {}
         for digest, subdirectory in inputs:
             await self._add_input(name, LayerKey(owner, digest, file_ids), directory, subdirectory, manifest)
-        if allocation.checkpoint:
-            await self._extract(LayerKey(owner, allocation.checkpoint, file_ids), directory)
-        if requested.resumes:
-            (self._root / f"{name}{FILLED}").touch()
+        await self._restore(allocation, directory, file_ids)
         if shared_count and not self._mounted:  # A container's runtime first applies the size limit.
             await trio.to_thread.run_sync(mount_layers, self._root / name, self._layers[name])
+
+    async def _restore(self, allocation: Allocation, directory: Path, ids: tuple[int, int] | None) -> None:
+        """Add the checkpoint of a task that resumes, and record the time after which its files are its own."""
+        name = str(allocation.id)
+        if allocation.checkpoint:
+            await self._extract(LayerKey(allocation.owner, allocation.checkpoint, ids), directory)
+            if MANIFEST in allocation.spec.files.artifacts:
+                await trio.to_thread.run_sync(repeat_deletions, directory, self._layers.get(name, ()))
+        if allocation.spec.files.resumes:
+            (self._root / f"{name}{FILLED}").touch()
 
     async def _add_input(
         self, container: str, archive: LayerKey, directory: Path, below: str, manifest: dict[str, str]

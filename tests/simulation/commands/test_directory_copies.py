@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import zipfile
 from pathlib import Path
 
@@ -395,3 +396,24 @@ def test_rerun_names_the_results_that_it_lacks(shell: Shell) -> None:
     shell.finish(repeated)
     shell.advance(5)
     assert f"lacks the results of job {repeated}, which" in shell.ok("job", "rerun", second).err
+
+
+@with_shell
+def test_attempt_that_resumes_lacks_the_paths_that_earlier_ones_deleted(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    for name in ("inbox/1", "inbox/2", "inbox/3", "old/file"):
+        (shell.home / name).parent.mkdir(exist_ok=True)
+        (shell.home / name).touch()
+    job, directory = start(shell, "--resume")
+    shutil.rmtree(directory / "old")
+    for name in "12":
+        (directory / "inbox" / name).rename(directory / name)
+        shell.ok("job", "requeue", job)
+        directory = work_directory(shell, job)
+    assert sorted(str(path.relative_to(directory)) for path in directory.rglob("[!.]*")) == [
+        "1",
+        "2",
+        "inbox",
+        "inbox/3",
+    ]
+    assert "delete them: inbox/1, inbox/2, old" in receive(shell, job)
