@@ -309,14 +309,14 @@ class Executor(concurrent.futures.Executor):
         is_ordered: bool,
     ) -> tuple[Job | None, list[Batch]]:
         self._require_open()
-        is_chosen = bool(shape.chunksize)
+        shares_state = bool(shape.chunksize or self._jobs.has_initializer or self._jobs.returned_files)
         size = shape.chunksize or -(-len(calls) // min(BATCHES_MAX, BATCHES_PER_SLOT * self.parallelism))
         size = min(size, len(calls))
         inline_bytes_max = -1.0
         if self._warm is None:
             inline_bytes_max = map_plan.ARCHIVE_BYTES_MAX if self._jobs.has_subsets else math.inf
             size = 1 if any(map(self._arguments.get, PER_TASK_OPTIONS)) else size
-            size = self._jobs.permitted_size(size, is_chosen=is_chosen)
+            size = self._jobs.permitted_size(size, shares_state=shares_state)
         needs = dict[Future[Any], int]()
         data = pickling.dumps((fn, log_levels()), needs, Future, references)
         function = Section(pickling.small(data, references), list(needs), list(references.blobs))
@@ -344,7 +344,7 @@ class Executor(concurrent.futures.Executor):
         if self._warm is not None:
             return None, batches
         batch_calls = [batch.call for batch in batches]
-        return submit_batches(self._jobs, shape, batch_calls, self._parallelism, is_chosen=is_chosen), batches
+        return submit_batches(self._jobs, shape, batch_calls, self._parallelism, shares_state=shares_state), batches
 
     def attach(self, call_id: str | SupportsInt) -> Future[Any]:
         """Return the future of a call that any process submitted earlier. `call_id` is the `id` of its future."""

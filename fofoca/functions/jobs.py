@@ -228,11 +228,11 @@ class Jobs:
         sizes = (node.allocatable for node in self.client.nodes() if node.state == "alive" and node.accepting)
         return max(1, sum(min(size.cpu_milli // cpu, size.memory_bytes // memory) for size in sizes))
 
-    def permitted_size(self, size: int, *, is_chosen: bool) -> int:
+    def permitted_size(self, size: int, *, shares_state: bool) -> int:
         """Return the number of calls, up to `size`, for which a task can have enough time or enough attempts."""
         limit_s = self._requested.get("time_limit_s") or 0
         size_max = max(1, self._attempts_max // (self.retries + 1)) if limit_s else size
-        if size <= size_max or (is_chosen and self._task_limit_s(size) > size * limit_s):
+        if size <= size_max or (shares_state and self._task_limit_s(size) > size * limit_s):
             return size
         return size_max
 
@@ -257,11 +257,11 @@ class Jobs:
         version = self.run(self.operations.cluster.call(API.get_cluster_version())).json()
         return bool(version["active"] >= 10)
 
-    def batch_fields(self, size: int, *, is_chosen: bool) -> dict[str, Any]:
+    def batch_fields(self, size: int, *, shares_state: bool) -> dict[str, Any]:
         """Return the fields of a job whose workers apply the time limit and the retries to each of `size` calls.
 
         With a time limit, each try of each call may need an attempt of its own. See `worker/supervisor.py`.
-        If the user has chosen the size, the calls may rely on sharing a process, so the task requests time for all.
+        If the calls may rely on sharing their state, the task requests time for all of them.
         """
         limit_s = self._requested.get("time_limit_s") or 0
         if size == 1:
@@ -269,15 +269,16 @@ class Jobs:
         files = {"resume": True} if limit_s or self.retries else {}
         if self.has_subsets and not self.returned_files:  # A failed call's files cannot be told from the others.
             files = {"resume": True, "resume_reruns": True}
-        if not limit_s:
-            return {"env": {layout.CALL_LIMITS: f"0 {self.retries}"}, "files": files}
-        total_s = self._task_limit_s(size if is_chosen else 1)
-        backoff_s = self._requested["life"].get("backoff_s") or BACKOFF_S_DEFAULT
-        life: dict[str, float] = {"backoff_s": CONTINUATION_DELAY_S, "backoff_max_s": CONTINUATION_DELAY_S}
-        if self.has_subsets:
+        life: dict[str, float] = {}
+        if self.has_subsets and (limit_s or self.retries):
             life["retry_exit_code"] = layout.UNFINISHED
+        if not limit_s:
+            return {"env": {layout.CALL_LIMITS: f"0 {self.retries}"}, "files": files, "life": life}
+        total_s = self._task_limit_s(size if shares_state else 1)
+        backoff_s = self._requested["life"].get("backoff_s") or BACKOFF_S_DEFAULT
+        life |= {"backoff_s": CONTINUATION_DELAY_S, "backoff_max_s": CONTINUATION_DELAY_S}
         return {
-            "env": {layout.CALL_LIMITS: f"{limit_s} {self.retries} {backoff_s} {total_s} {is_chosen:d}"},
+            "env": {layout.CALL_LIMITS: f"{limit_s} {self.retries} {backoff_s} {total_s} {shares_state:d}"},
             "time_limit_s": total_s,
             "retries": min(size * (self.retries + 1), self._attempts_max) - 1,
             "life": life,

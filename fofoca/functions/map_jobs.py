@@ -21,7 +21,7 @@ _FAILED_INPUT = "The call cannot run, because a future among its arguments has f
 
 
 def submit_batches(
-    jobs: Jobs, shape: MapShape, calls: list[Call], parallelism: int | None, *, is_chosen: bool
+    jobs: Jobs, shape: MapShape, calls: list[Call], parallelism: int | None, *, shares_state: bool
 ) -> Job | None:
     """Return the job of a map, or None if all its inputs have failed. This blocks until the job can depend on them."""
     batches = {call: (call.work, len(call.needs)) for call in calls}  # A finished call drops both.
@@ -43,7 +43,9 @@ def submit_batches(
                 break
         limit = "" if parallelism is None else f"%{parallelism}"
         fields = {"argv": jobs.command(shape), "array": f"0-{len(calls) - 1}{limit}"}
-        job = jobs.submit(batches[calls[0]][0], tasks, fields | jobs.batch_fields(shape.chunksize, is_chosen=is_chosen))
+        job = jobs.submit(
+            batches[calls[0]][0], tasks, fields | jobs.batch_fields(shape.chunksize, shares_state=shares_state)
+        )
     except BaseException:
         with event():
             for call in calls:

@@ -19,7 +19,7 @@ from itertools import zip_longest
 from fofoca import files
 from fofoca.archives import read_first
 from fofoca.client import run_blocking
-from fofoca.documents import PartialResultDocument
+from fofoca.documents import PartialResultDocument, ResultDocument
 from fofoca.errors import (
     ClientError,
     DependencyFailed,
@@ -224,13 +224,18 @@ class Watcher:
         return outcomes if is_complete else [*outcomes, Outcome([], crash)]
 
 
+def _was_lost(result: ResultDocument | None) -> bool:
+    """Return whether an attempt was lost. A node that returns after a failure reports it without an exit code."""
+    return not result or (result["exit_code"] is None and not result.get("not_started"))
+
+
 def _describe_repetitions(job: JobStatus, task: Task) -> list[str]:
     """Return a warning for each attempt of a task that was lost with its node, and with it the finished calls."""
     calls = f"The calls of {job.name} in job {job.id}"
     if shape := MapShape.of(job.raw["asked"].get("command", ())):
         first = task.index * shape.chunksize
         calls += f" for the items {first} to {min(first + shape.chunksize, shape.calls) - 1}"
-    lost = (attempt for attempt in task.raw.get("previous", ()) if not attempt["result"])
+    lost = (attempt for attempt in task.raw.get("previous", ()) if _was_lost(attempt["result"]))
     return [f"{calls} may have run twice, because the node {attempt['node']} was lost." for attempt in lost]
 
 

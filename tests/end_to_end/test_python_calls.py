@@ -104,6 +104,8 @@ def test_batch_of_a_chosen_size_requests_time_for_all_calls(client: library.Clie
         with library.Executor(client, cpu=0.1, time=100) as pool:
             jobs = [pool.map(abs, range(size), chunksize=size).job for size in (3, 8)]
         assert [job.status().raw["asked"]["time_limit_s"] for job in jobs] == [321, 421]
+        with library.Executor(client, cpu=0.1, time=100, parallelism=1, initializer=os.getpid) as pool:
+            assert pool.map(abs, range(6)).job.status().raw["asked"]["time_limit_s"] == 321
     finally:
         fofoca.ok("settings", "rm", setting)
 
@@ -120,6 +122,7 @@ def test_failed_batch_does_not_use_up_its_spare_attempts(client: library.Client)
 @pytest.mark.parametrize("artifacts", [None, ["out-*"]])
 def test_retry_has_a_fresh_directory_and_repeats_no_finished_call(client, tmp_path, artifacts) -> None:
     def call(number: int) -> int:
+        print("call", number)
         os.mkdir(f"out-{number}")
         Path(f"out-{number}/file").touch()
         with open(tmp_path / "runs", "a") as file:
@@ -132,6 +135,7 @@ def test_retry_has_a_fresh_directory_and_repeats_no_finished_call(client, tmp_pa
         warnings.simplefilter("ignore")  # The files are not returned without `artifacts`.
         results = pool.map(call, range(3), chunksize=3, timeout=TIMEOUT_S)
         assert (list(results), (tmp_path / "runs").read_text()) == ([0, 1, 2], "0121")
+    assert "call 0" in results.job.logs()
     assert sum(path.name == "file" for path in results.job.download("files")) == (3 if artifacts else 0)
 
 

@@ -286,10 +286,12 @@ def test_results_survive_an_earlier_out_of_memory_kill(tmp_path: Path, error: st
     assert values == ([fofoca.JobFailed] * 2 if error else [1, 2])
 
 
-def test_warning_names_the_calls_of_a_lost_attempt() -> None:
+@pytest.mark.parametrize("result", [None, {"exit_code": None, "error": "its supervisor was killed"}])
+def test_warning_names_the_calls_of_a_lost_attempt(result) -> None:
     command = payload.command("", True, payload.MapShape("a", 25, 10))
     job = SimpleNamespace(id=7, name="fit", raw={"asked": {"command": command}})
-    attempts = [{"node": "n1", "result": None}, {"node": "n2", "result": {"exit_code": 75}}]
+    attempts = [{"node": "n1", "result": result}, {"node": "n2", "result": {"exit_code": 75}}]
+    attempts.append({"node": "n3", "result": {"exit_code": None, "not_started": True}})
     assert _describe_repetitions(job, SimpleNamespace(index=2, raw={"previous": attempts})) == [
         "The calls of fit in job 7 for the items 20 to 24 may have run twice, because the node n1 was lost."
     ]

@@ -46,7 +46,7 @@ class Supervisor:
         retries: float = 0,
         backoff_s: float = 0,
         task_limit_s: float = 0,
-        is_chosen: float = 0,
+        shares_state: float = 0,
     ) -> None:
         # A rerun with another time limit cannot change these arguments, so its limit also applies to each call.
         self._task_limit_s = float(os.environ.get("FOFOCA_TIME_LIMIT_S", task_limit_s)) or float("inf")
@@ -56,8 +56,8 @@ class Supervisor:
         self.retries = retries
         self.has_attempts = bool(retries or time_limit_s)
         self._backoff_s = backoff_s
-        self._is_chosen = is_chosen
-        """Whether the user has chosen the size of the batch, and may rely on its calls sharing their state."""
+        self._shares_state = shares_state
+        """Whether the user may rely on the calls sharing their state, as with `chunksize` or an initializer."""
         self._began = time.monotonic()
         self.shared = memoryview(mmap.mmap(-1, 8 * len(_FIELDS))).cast("d")
         """The child's progress, in memory that both processes share."""
@@ -107,7 +107,7 @@ class Supervisor:
             self._read_journal()
         elif self.retries:
             work_directory.remove_returned_paths(kept=self._files)
-        if self._is_chosen and self._latest[0] and None in self._latest:
+        if self._shares_state and self._latest[0] and None in self._latest:
             events.notices.append(
                 f"A batch of the map continues in a new process and directory after {self._latest.index(None)} of its "
                 "calls, because its task was stopped or could not get time for all of them. The state that those calls "

@@ -131,7 +131,7 @@ def test_worker_leaves_a_cordoned_node():
     assert cluster.requested() == {worker}
 
 
-def test_another_node_is_chosen_if_one_necessary_worker_is_in_a_long_call():
+def test_another_node_shares_state_if_one_necessary_worker_is_in_a_long_call():
     cluster = Pools(nodes=2)
     for _ in range(6):
         cluster.start(330, "a")

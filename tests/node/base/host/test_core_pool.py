@@ -14,7 +14,7 @@ from node.base.host.errors import HostError
 TWO_NODES = {0: range(8), 1: range(8, 16)}
 
 
-def test_fullest_numa_node_that_fits_is_chosen_first(tmp_path: Path) -> None:
+def test_fullest_numa_node_that_fits_shares_state_first(tmp_path: Path) -> None:
     pool = CorePool(tmp_path / "cores", TWO_NODES, 15)
     assert pool.acquire("a", 3) == CoreAssignment((0, 1, 2), (0,))
     assert pool.acquire("b", 5) == CoreAssignment((3, 4, 5, 6, 7), (0,)), "what is left of node 0 fits exactly"

@@ -70,7 +70,7 @@ def test_apparmor_parser_accepts_profile(tmp_path: Path) -> None:
         ("Y\n", None, False, "unconfined"),
     ],
 )
-def test_best_available_apparmor_profile_is_chosen(
+def test_best_available_apparmor_profile_shares_state(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, enabled: str | None, loaded: str | None, loads: bool,
     expected: str | None,
 ) -> None:  # fmt: skip

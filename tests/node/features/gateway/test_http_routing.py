@@ -234,7 +234,7 @@ def test_instances_are_chosen_by_weighted_round_robin() -> None:
     assert Counter(chooser.choose("other", views[1:]).key for _ in range(10)) == {"b": 5, "c": 5}
 
 
-def test_sleeping_instance_is_chosen_only_if_none_is_awake() -> None:
+def test_sleeping_instance_shares_state_only_if_none_is_awake() -> None:
     chooser = WeightedRoundRobin()
     views = [view("a", "asleep"), view("b"), view("c", "frozen")]
     assert {chooser.choose(HOST, views).key for _ in range(5)} == {"b"}
