@@ -300,7 +300,9 @@ def test_corrected_workflow_repeats_only_its_unsuccessful_tasks_with_packages(cl
 def test_lost_result_of_a_job_is_computed_again_only_with_retries(client):
     with library.Executor(client, cpu=0.1, fetch_results=False) as pool:
         retried = pool.with_options(retries=1)
-        futures = [pool.submit(bytes, SIZE), retried.submit(lambda data: data * 2, retried.submit(bytes, SIZE + 1))]
+        argument = retried.submit(bytes, SIZE + 1)
+        assert argument.exception() is None  # A call whose result overtakes that of its argument cannot be repeated.
+        futures = [pool.submit(bytes, SIZE), retried.submit(lambda data: data * 2, argument)]
         for future in futures:
             assert future.exception() is None
             pool.attach(future.id).release()

@@ -254,10 +254,11 @@ def _use_settings(api: Agents, values: Values) -> None:
 
 def _setting_bodies(values: Values, kind: str, version: int) -> list[Body]:
     """Return a few settings that together have all fields of a kind. Some fields exclude each other."""
-    base = SETTING_EXAMPLES.get(kind, {})
+    fields = _setting_fields(KINDS[kind], version)
+    base = {name: value for name, value in SETTING_EXAMPLES.get(kind, {}).items() if name in fields}
     is_valid = partial(_is_valid_setting, kind)
     bodies = [base]
-    for field in _setting_fields(KINDS[kind], version):
+    for field in fields:
         if field in base:
             continue
         extended = next(filter(is_valid, _variants(values, bodies[0], KINDS[kind], field)), None)

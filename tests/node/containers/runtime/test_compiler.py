@@ -60,6 +60,7 @@ def test_warning_fails_the_check_but_not_the_build(tmp_path: Path, monkeypatch: 
     careless = compiler.Program("careless")
     monkeypatch.setattr(compiler, "SOURCE_DIRECTORY", tmp_path)
     monkeypatch.setattr(programs, "EXECUTABLES", (careless,))
+    monkeypatch.setattr(programs.steps, "PMI_SERVER", careless)
     assert programs.check() == 1
     assert compiler.ensure_compiled(careless, tmp_path / "cache") is not None
     (tmp_path / "careless/careless.c").write_text("int main(void) { return 2; }\n")
