@@ -144,7 +144,7 @@ def _is_one_mpi_program(steps: Sequence[_Step]) -> bool:
     """Return whether the steps form one communicator. A default type does not join a helper to a detected program."""
     if not all(mpi_type(step.parsed, os.environ) for step in steps):
         return False
-    if any(prefers_launcher(step.parsed.words[0], {}) for step in steps):
+    if any(prefers_launcher(step.parsed.words, {}) for step in steps):
         return False
     is_mixed = len({bool(detect_mpi(step.parsed.words[0])) for step in steps}) > 1
     return not is_mixed or any("mpi" in step.parsed for step in steps)

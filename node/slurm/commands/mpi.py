@@ -25,10 +25,13 @@ LIBRARIES = (
 )
 """Patterns for the library names of Open MPI, and of MPICH and its derivatives."""
 DYNAMIC_CALLS = (b"comm_spawn", b"comm_connect", b"comm_accept", b"publish_name", b"lookup_name", b"session_init")
-"""The MPI functions that only a launcher supports, in lower case. srun.c has the same list."""
+"""The MPI functions that only a launcher supports, in lower case. srun_mpi_detection.c has the same list."""
+DYNAMIC_MPI4PY = re.compile(rb"MPIPoolExecutor|\.Spawn|\.Connect\(|Open_port|Publish_name|Lookup_name|Session\.Init")
+SCANNED_WORDS = 16
+"""The number of a command's words that can name the program behind a wrapper or an interpreter."""
 PREFERENCE_VARIABLE = "SRUN_USE_MPIRUN"
-ELF_SCAN_BYTES = 4 << 20
-"""The number of bytes at the start of an ELF file that are searched for library names."""
+SCAN_BYTES = 4 << 20
+"""The number of bytes at the start of a program that are searched for the names of libraries and functions."""
 LAUNCHER_VARIABLE = "FOFOCA_MPI_LAUNCHER"
 """The variable that stops srun.c from counting the daemons as a step."""
 STARTS_DAEMONS_VARIABLE = "FOFOCA_STARTS_DAEMONS"
@@ -57,22 +60,35 @@ def detect_mpi(program: str) -> str:
     return next((kind for library_pattern, kind in LIBRARIES if library_pattern.search(text)), "")
 
 
-def prefers_launcher(program: str, job_variables: Mapping[str, str]) -> bool:
-    """Return whether the user has chosen the library's launcher, or the program calls a function that needs it."""
+def prefers_launcher(words: Sequence[str], job_variables: Mapping[str, str]) -> bool:
+    """Return whether the user has chosen the library's launcher, or the command calls a function that needs it."""
     if os.environ.get(PREFERENCE_VARIABLE) or job_variables.get(PREFERENCE_VARIABLE):
         return True
-    text = _start_of_mpi_program(program).lower()
+    if "mpi4py.futures" in words:  # This module uses the step's ranks instead of spawning workers.
+        return False
+    candidates = words[:1] if detect_mpi(words[0]) else words[:SCANNED_WORDS]
+    return any(map(_has_dynamic_call, candidates))
+
+
+def _has_dynamic_call(word: str) -> bool:
+    if word.endswith(".py"):
+        text = _start_of_file(word)
+        return b"mpi4py" in text and DYNAMIC_MPI4PY.search(text) is not None
+    text = _start_of_mpi_program(word).lower()
     return any(b"\0mpi_" + call in text for call in DYNAMIC_CALLS)
 
 
 def _start_of_mpi_program(program: str) -> bytes:
     """Return the part of an ELF file that names its libraries and symbols, or nothing if it names no MPI library."""
-    path = shutil.which(program)
-    if path is None or not os.path.isfile(path) or not os.access(path, os.R_OK):
+    text = _start_of_file(shutil.which(program) or "")
+    return text if text.startswith(b"\x7fELF") and b"libmpi" in text else b""
+
+
+def _start_of_file(path: str) -> bytes:
+    if not os.path.isfile(path) or not os.access(path, os.R_OK):
         return b""
     with open(path, "rb") as file:
-        text = file.read(ELF_SCAN_BYTES)
-    return text if text.startswith(b"\x7fELF") and b"libmpi" in text else b""
+        return file.read(SCAN_BYTES)
 
 
 def wrap_in_launcher(

@@ -85,7 +85,7 @@ def _prepare_mpi(
         print_messages(["each component of this step gets an MPI_COMM_WORLD of its own"])
     request = request._replace(first_rank=0, all_tasks=0)
     can_use_launcher = _can_use_launcher(kind, parsed, request, allocation)
-    if not (can_use_launcher and prefers_launcher(parsed.words[0], allocation.variables)):
+    if not (can_use_launcher and prefers_launcher(parsed.words, allocation.variables)):
         servers = prepare_servers(containers, dict(zip(request.nodes, request.ranks, strict=True)), stack)
         if servers or not can_use_launcher:
             return request, servers, False

@@ -38,6 +38,12 @@ int main(int count, char **arguments) {
     return MPI_Finalize();
 }
 """
+SPAWNING_SCRIPT = """
+from mpi4py.futures import MPIPoolExecutor
+if __name__ == "__main__":
+    with MPIPoolExecutor(1) as pool:
+        print(pool.submit(str.lower, "SPAWNED").result())
+"""
 FOUR_RANKS = [f"{rank} of 4, 2 here, sum 6" for rank in range(4)]
 
 
@@ -77,11 +83,28 @@ def test_default_type_leaves_a_component_without_mpi_independent(ana: User) -> N
     assert out.endswith("code 0\n")
 
 
-@pytest.mark.parametrize("command", ["srun -n2", "SRUN_USE_MPIRUN=1 srun -n2 --mpi=pmix env"])
-def test_program_that_spawns_processes_gets_the_launcher(ana: User, command: str) -> None:
+def run_spawning(ana: User, command: str) -> str:
     subprocess.run(["mpicc.openmpi", "-o", ana.home / "spawning", ana.write("spawning.c", SPAWNING)], check=True)
-    script = f"#SBATCH -N1 -n2 --mem=300M\nexport OMPI_MCA_rmaps_base_oversubscribe=1\n{command} ./spawning"
-    assert run_batch_job(ana, script)[1] == "spawned\n"
+    ana.write("pool.py", SPAWNING_SCRIPT)
+    ana.write("hides.sh", "#!/bin/sh\nexec ./spawning\n", 0o755)
+    return run_batch_job(ana, f"#SBATCH -N1 -n2 --mem=300M\nexport OMPI_MCA_rmaps_base_oversubscribe=1\n{command}")[1]
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "srun -n2 ./spawning",
+        "srun -n2 --mpi=pmix env LANG=C ./spawning",
+        "srun -n1 --mpi=pmix /usr/bin/python3 -u pool.py",
+        "SRUN_USE_MPIRUN=1 srun -n2 --mpi=pmix ./hides.sh",
+    ],
+)
+def test_program_that_spawns_processes_gets_the_launcher(ana: User, command: str) -> None:
+    assert run_spawning(ana, command) == "spawned\n"
+
+
+def test_undetected_spawn_names_the_setting(ana: User) -> None:
+    assert "Set SRUN_USE_MPIRUN=1" in run_spawning(ana, "srun -n2 --mpi=pmix ./hides.sh || true")
 
 
 def test_abort_stops_the_ranks_of_all_nodes(ana: User) -> None:

@@ -10,6 +10,8 @@
 
 enum { KEY_LENGTH = 40, NODES_MAX = 1024 };
 
+#define USE_LAUNCHER "Set SRUN_USE_MPIRUN=1"
+
 enum mpi_state { UNUSED, INITIALIZED, FINALIZED };
 
 struct task {

@@ -66,6 +66,13 @@ static pmix_status_t on_job_control(const pmix_proc_t *process, const pmix_proc_
     return PMIX_ERR_NOT_SUPPORTED;
 }
 
+/* The library's own error does not say what to do. */
+static pmix_status_t on_spawn(const pmix_proc_t *process, const pmix_info_t info[], size_t info_count,
+                              const pmix_app_t programs[], size_t count, pmix_spawn_cbfunc_t done, void *context) {
+    report_failure(1, "task %u called MPI_Comm_spawn. " USE_LAUNCHER, process->rank);
+    return PMIX_ERR_NOT_SUPPORTED;
+}
+
 /* Describe the layout in PMIx's notation, such as "n1,n2" and "0,1;2,3". The library derives the rest from it. */
 static void load_maps(pmix_info_t *node_map, pmix_info_t *rank_map) {
     static struct buffer node_ranks[NODES_MAX];
@@ -92,6 +99,7 @@ void start_pmix(const char *directory) {
                                              .client_finalized = on_finalized,
                                              .abort = on_abort,
                                              .fence_nb = on_fence,
+                                             .spawn = on_spawn,
                                              .job_control = on_job_control};
     static pmix_info_t settings[2], job[10];
     /* The tasks can have any version of the library, so use only the components that every build has. */

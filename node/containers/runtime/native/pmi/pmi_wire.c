@@ -196,6 +196,6 @@ void serve_request(struct task *task) {
         int code = *field("exitcode") ? atoi(field("exitcode")) : 1;
         report_failure(code & 0xff, "task %d called MPI_Abort with code %d", task->rank, code);
     } else {
-        report_failure(1, "task %d sent the unsupported PMI request %.40s. Use mpiexec", task->rank, request);
+        report_failure(1, "task %d sent the unsupported PMI request %.40s. " USE_LAUNCHER, task->rank, request);
     }
 }

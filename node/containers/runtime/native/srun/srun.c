@@ -29,7 +29,6 @@
  * node/containers/runtime/steps.py reads for sacct. One lock protects the table. A second lock selects the next step,
  * so only one waiting step polls, even if thousands wait. If an srun process dies, its resources become free. */
 
-#include <elf.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <getopt.h>
@@ -38,13 +37,12 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/mman.h>
 #include <sys/resource.h>
-#include <sys/stat.h>
 #include <unistd.h>
 
 #include "srun_binding.h"
 #include "srun_control.h"
+#include "srun_mpi_detection.h"
 #include "srun_pmi.h"
 #include "srun_remote.h"
 #include "srun_signals.h"
@@ -116,67 +114,6 @@ static void note_ignored(int found, int index) {
     ignored[index] = 1;
 }
 
-enum { NO_MPI, STATIC_MPI, DYNAMIC_MPI };
-
-/* Classify a program by its null-terminated names of libraries and symbols. mpi.py has the same list. */
-static int classify_names(const char *names, size_t size) {
-    const char *calls[] = {"comm_spawn", "comm_connect", "comm_accept", "publish_name", "lookup_name", "session_init"};
-    if (!memmem(names, size, "\0libmpi", 7) || names[size - 1]) {
-        return NO_MPI;
-    }
-    for (const char *name = names; name < names + size; name += strlen(name) + 1) {
-        for (size_t each = 0; !strncasecmp(name, "mpi_", 4) && each < sizeof calls / sizeof *calls; each++) {
-            if (!strncasecmp(name + 4, calls[each], strlen(calls[each]))) {
-                return DYNAMIC_MPI;
-            }
-        }
-    }
-    return STATIC_MPI;
-}
-
-/* Return how a 64-bit ELF file uses MPI. Only the strings of its dynamic section are searched, for speed. */
-static int names_mpi(const char *content, size_t size) {
-    const Elf64_Ehdr *file = (const Elf64_Ehdr *)content;
-    if (size < sizeof *file || memcmp(content, ELFMAG, SELFMAG) || file->e_ident[EI_CLASS] != ELFCLASS64 ||
-        file->e_shoff > size || file->e_shnum > (size - file->e_shoff) / sizeof(Elf64_Shdr)) {
-        return 0;
-    }
-    Elf64_Shdr section;
-    for (int index = 0; index < file->e_shnum; index++) {
-        memcpy(&section, content + file->e_shoff + index * sizeof section, sizeof section);
-        if (section.sh_type == SHT_DYNAMIC && section.sh_link < file->e_shnum) {
-            memcpy(&section, content + file->e_shoff + section.sh_link * sizeof section, sizeof section);
-            int is_inside = section.sh_offset < size && section.sh_size <= size - section.sh_offset;
-            return is_inside ? classify_names(content + section.sh_offset, section.sh_size) : NO_MPI;
-        }
-    }
-    return 0;
-}
-
-static int links_mpi(const char *name) {
-    static char path[PATH_LENGTH];
-    const char *at = strchr(name, '/') || !getenv("PATH") ? "" : getenv("PATH");
-    struct stat status;
-    for (int length, there = 0; !there; at += length + (at[length] == ':')) {
-        length = strcspn(at, ":");
-        snprintf(path, sizeof path, "%.*s%s%s", length, at, length ? "/" : "", name);
-        there = access(path, X_OK) == 0 || !at[length];
-    }
-    int file = open(path, O_RDONLY | O_CLOEXEC | O_NONBLOCK), found = 0;
-    if (file >= 0 && fstat(file, &status) == 0 && S_ISREG(status.st_mode) && status.st_size > 4) {
-        size_t size = status.st_size;
-        char *text = mmap(NULL, size, PROT_READ, MAP_PRIVATE, file, 0);
-        found = text != MAP_FAILED ? names_mpi(text, size) : NO_MPI;
-        if (text != MAP_FAILED) {
-            munmap(text, size);
-        }
-    }
-    if (file >= 0) {
-        close(file);
-    }
-    return found;
-}
-
 /* Return a size such as 500, 500M or 2G in megabytes, or -1 for any other spelling. */
 static int64_t parse_megabytes(const char *text) {
     size_t digits = strspn(text, "0123456789");
@@ -219,14 +156,14 @@ static void set_exported_variables(void) {
     }
 }
 
-/* Decide whether the step gets a PMI server. Return 0 if it needs a launcher, or has a type that is less common. */
-static int choose_mpi(const char *program) {
+/* Decide whether the step gets a PMI server. Return 0 if it may need a launcher, or has a type that is less common. */
+static int choose_mpi(char **words) {
     const char *type = mpi_type ? mpi_type : env_text("SLURM_MPI_TYPE", "");
-    int linked = strcmp(type, "none") ? links_mpi(program) : NO_MPI;
+    int linked = strcmp(type, "none") ? links_mpi(words[0]) : NO_MPI;
     if (*type ? !strcmp(type, "none") : linked == NO_MPI) {
         return 1;
     }
-    if (linked == DYNAMIC_MPI || *env_text("SRUN_USE_MPIRUN", "")) {
+    if (linked == DYNAMIC_MPI || *env_text("SRUN_USE_MPIRUN", "") || (!linked && may_wrap_dynamic_mpi(words))) {
         return 0;
     }
     if ((*type && strcmp(type, "pmix") && strcmp(type, "pmi2")) || !can_serve_pmi()) {
@@ -395,7 +332,7 @@ static int is_simple(int count, char **arguments) {
         }
     }
     return !(verbose && passed) && optind < count && self.tasks > 0 && self.tasks <= TASKS_MAX && cpus > 0 &&
-           choose_mpi(arguments[optind]);
+           choose_mpi(arguments + optind);
 }
 
 /* Execute fofoca-slurm, which can contact other nodes. */
