@@ -80,6 +80,8 @@ def submit_all(agent: AgentProcess) -> dict[str, int]:
         agent.wait(job)
     long = {"argv": ["sleep", "1000"]}
     first = agent.submit(name="service", kind="service", cpu_milli=300, **long)
+    # The reason for which a dependent job waits has the state of the other job at its submission.
+    eventually("the service runs", lambda: agent.task(first)["state"] == "running")
     unfinished = {
         "service": first,
         "single": agent.submit(name="single", on_lost="single", cpu_milli=300, **long),
@@ -91,9 +93,7 @@ def submit_all(agent: AgentProcess) -> dict[str, int]:
         "keyed": call_api(agent, "POST", "/v1/jobs", KEYED, idempotency_key="one")["id"],
     }
     agent.cancel(unfinished["cancelled"])
-    eventually(
-        "both run", lambda: all(agent.task(unfinished[one])["state"] == "running" for one in ("service", "single"))
-    )
+    eventually("the single task runs", lambda: agent.task(unfinished["single"])["state"] == "running")
     return {**ended, **unfinished}
 
 
