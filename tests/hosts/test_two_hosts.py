@@ -144,7 +144,21 @@ def test_ingress_keeps_running_through_agent_restart(hosts: list[Host], shop: No
     assert first.run("pgrep -x caddy") == caddy
 
 
-def test_project_is_restored_after_the_loss_of_its_host(hosts: list[Host], shop: None) -> None:
+@pytest.fixture(scope="module")
+def saving_job(hosts: list[Host]) -> str:
+    """Return a job on n2 that has stored one checkpoint, and is in the middle of its next save."""
+    first = hosts[0]
+    script = "cat state && exit; echo whole >state; until test -e go; do sleep 1; done; (echo half; sleep 9999) >state"
+    options = "--image busybox --cpu 100m --memory 32M --artifact state --checkpoint-every 4s"
+    first.run("fofoca node cordon n1")
+    job = first.run(f"fofoca submit {options} -- sh -c '{script}'").strip()
+    first.wait_until(f"fofoca job show {job} | grep 'last checkpoint'")
+    first.run(f"fofoca node uncordon n1 && fofoca exec {job} -- touch /run/work/go")
+    first.wait_until(f"fofoca job show {job} | grep 'state is open for writing'")
+    return job
+
+
+def test_project_is_restored_after_the_loss_of_its_host(hosts: list[Host], shop: None, saving_job: str) -> None:
     first, second = hosts
     first.wait_until("fofoca volume backup set data --every never && fofoca volume backup create data")
     first.run("fofoca exec shop-web -- sh -c 'echo saved >/d/index.html'")
@@ -154,3 +168,9 @@ def test_project_is_restored_after_the_loss_of_its_host(hosts: list[Host], shop:
     first.wait_until("fofoca nodes | grep -E '^n2 +failed'")
     first.run("fofoca volume restore --lost-host n2")
     assert first.wait_until(FETCH) == "saved\n"
+
+
+def test_job_of_the_lost_host_resumes_from_its_complete_checkpoint(hosts: list[Host], saving_job: str) -> None:
+    hosts[1].cut_power()
+    hosts[0].wait_until(f"fofoca job show {saving_job} | grep succeeded")
+    assert hosts[0].run(f"fofoca logs {saving_job}") == "whole\n"
