@@ -18,10 +18,10 @@ pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 SMALL = ("--image", "busybox", "--cpu", "100m", "--memory", "32M", "--checkpoint-every", "1s")
 STALLED_SAVE = """
 addresses=$(grep $(hostname) /etc/hosts | cut -d' ' -f1 | xargs)
-echo "attempt $FOFOCA_ATTEMPT has $(cat out/model out/optimizer | xargs) at $addresses"
+echo "attempt $FOFOCA_ATTEMPT has $(cat out/model out/optimizer out/done/input | xargs) at $addresses"
 exec 3>> out/train.log
 if [ "$RANK" = 0 -a ! -e out/optimizer ]; then
-    echo one > out/model; echo one > out/optimizer.tmp; mv out/optimizer.tmp out/optimizer
+    rm -r out/done; echo one > out/model; echo one > out/optimizer.tmp; mv out/optimizer.tmp out/optimizer
     until [ -e go ]; do echo waiting >&3; sleep 0.1; done
     echo two > out/model; exec 4> out/optimizer; printf t >&4
 fi
@@ -44,7 +44,8 @@ def printed(lab, job, rank, pattern):
 def test_gang_resumes_from_complete_save_after_agent_restart_and_interrupted_save(lab, tmp_path: Path, monkeypatch):
     lab.ok("lab", "up", "--nodes", 2)
     monkeypatch.chdir(tmp_path)
-    (tmp_path / "out").mkdir()
+    (tmp_path / "out/done").mkdir(parents=True)
+    (tmp_path / "out/done/input").write_text("deleted")
     (tmp_path / "out/data").write_bytes(os.urandom(2 << 20))  # A large upload makes the work directory an overlay.
     job = lab.submit(*SMALL, "--nodes", 2, "--upload", "out", "--artifact", "out", "--", "sh", "-c", STALLED_SAVE)
     task = eventually("a checkpoint is stored", lambda: "checkpoint" in lab.task(job) and lab.task(job))

@@ -36,6 +36,7 @@ from fofoca.sync_manifest import (
     stamp,
     walk,
 )
+from node.containers.allocations.live_artifacts import declared_paths
 
 Report = dict[str, list[str]]
 
@@ -134,6 +135,33 @@ def repeat_deletions(directory: Path, layers: Sequence[Path]) -> None:
             _delete(directory, name, layers)
 
 
+def remove_artifacts(directory: Path, patterns: Sequence[str]) -> None:
+    """Delete the uploaded versions of the artifacts. A checkpoint has all of them that the task has not deleted."""
+    for name in reversed(declared_paths(directory, patterns)):
+        _delete(directory, name, ())
+
+
+def hide_deleted_artifacts(directory: Path, layers: Sequence[Path], patterns: Sequence[str]) -> None:
+    """Hide the artifacts in the lower layers that are missing from the checkpoint in the upper `directory`."""
+    pending = [(layer, name) for layer in layers for name in declared_paths(layer, patterns)]
+    while pending:
+        layer, name = pending.pop()
+        for parent in sorted(parents_of(name)):
+            if not os.path.lexists(directory / parent):
+                _replace(layer / parent, directory / parent, (layer / parent).lstat())
+            elif not _is_directory(directory / parent):
+                break
+        else:
+            if not os.path.lexists(directory / name):
+                _delete(directory, name, layers)
+            elif _is_directory(directory / name) and _is_directory(layer / name):
+                pending += [(layer, f"{name}/{child}") for child in os.listdir(layer / name)]
+
+
+def _is_directory(path: Path) -> bool:
+    return not path.is_symlink() and path.is_dir()
+
+
 def _deleted_names(report: Report) -> list[str]:
     """Return a report's deleted paths. A task can write the report, so its names could lead anywhere."""
     return [name for name in report.get(DELETED, ()) if {"", ".", "..", MANIFEST}.isdisjoint(name.split("/"))]
@@ -186,7 +214,7 @@ def _file_times(manifest: dict[str, str]) -> list[int]:
 
 def _delete(directory: Path, name: str, layers: Sequence[Path]) -> None:
     path = directory / name
-    if not path.is_symlink() and path.is_dir():
+    if _is_directory(path):
         shutil.rmtree(path)
     path.unlink(missing_ok=True)
     if any(os.path.lexists(layer / name) for layer in layers):
@@ -205,7 +233,7 @@ def _received(manifest: dict[str, str], name: str) -> str:
 
 def _replace(source: Path, target: Path, status: os.stat_result) -> None:
     """Replace `target` with a file or a link, or make it a directory with the owner and mode of `source`."""
-    has_directory = not target.is_symlink() and target.is_dir()
+    has_directory = _is_directory(target)
     if not stat.S_ISDIR(status.st_mode):
         if has_directory:
             shutil.rmtree(target)

@@ -8,19 +8,21 @@ from __future__ import annotations
 
 import fcntl
 import os
+import re
 import signal
 import stat
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
-from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import NamedTuple
 
 from fofoca.archives import ENTRIES_MAX, ArchiveError, Entry, find_matches, resolve_inside
 from node.base.host.durable_file import closing_fd
 from node.base.host.mounts.mount_calls import open_beneath
+from scheduler.model.spec.files import INTERNAL_PATH
 
-LOG_PATTERNS = ("*.log", "log*.txt", "*log.txt", "*tfevents*")
+LOG_NAME = re.compile(r".*\.log|(.*[._-])?logs?([._-].*)?\.txt|.*tfevents.*")
+TEMPORARY_NAME = re.compile(r"(.*[._-])?te?mp([._-].*)?|tmp\w{8}|.*\.(part|partial|new)")
 
 
 class Version(NamedTuple):
@@ -37,12 +39,29 @@ class Version(NamedTuple):
 
 
 def is_log(name: str) -> bool:
-    return any(fnmatchcase(name.rpartition("/")[2], pattern) for pattern in LOG_PATTERNS)
+    return LOG_NAME.fullmatch(name.rpartition("/")[2]) is not None
+
+
+def declared_paths(directory: Path, patterns: Sequence[str]) -> list[str]:
+    """Return the paths that match the artifacts' patterns, except for Fofoca's own files."""
+    expanded = (pattern if Path(pattern).parts else "*" for pattern in patterns)
+    names = {name for pattern in expanded for name in find_matches(directory, pattern)}
+    return sorted(name for name in names if not INTERNAL_PATH.match(name))
+
+
+def temporary_files(directory: Path, patterns: Sequence[str]) -> set[tuple[str, int]]:
+    """Return the name and inode of each file beside the artifacts that a program may rename to one of them."""
+    files = set()
+    for name in declared_paths(directory, list({str(Path(pattern).parent / "*") for pattern in patterns})):
+        if TEMPORARY_NAME.fullmatch(name.rpartition("/")[2]):
+            with suppress(FileNotFoundError), _pinned(directory, name) as path:
+                files.add((name, path.lstat().st_ino))
+    return files
 
 
 def scan(directory: Path, patterns: Sequence[str], seen_as: str, *, find_open: bool = True) -> dict[str, Version]:
     """Return the artifacts by name, with each directory before its content. Raises ArchiveError or OSError."""
-    names = sorted({name for pattern in patterns for name in find_matches(directory, pattern)}, reverse=True)
+    names = reversed(declared_paths(directory, patterns))
     targets = ((name, resolve_inside(directory, name, seen_as) or directory / name) for name in names)
     pending = [(name, str(target.relative_to(directory))) for name, target in targets]
     versions: dict[str, Version] = {}

@@ -30,7 +30,13 @@ from node.base.host.mounts.idmap import idmap_error
 from node.base.host.mounts.layered_directory import MERGED, UPPER, mount_layers, visible_path
 from node.base.host.mounts.mount_calls import MountError, detach
 from node.base.host.mounts.volumes import VolumeRoot
-from node.containers.allocations.directory_copies import changed_files, inherit, repeat_deletions
+from node.containers.allocations.directory_copies import (
+    changed_files,
+    hide_deleted_artifacts,
+    inherit,
+    remove_artifacts,
+    repeat_deletions,
+)
 from node.containers.runtime.spec import ContainerSpec, VolumeMount
 from node.files.exchange import FileExchange
 from node.files.layers import LayerCache, LayerKey
@@ -122,9 +128,12 @@ class WorkDirectories:
         """Add the checkpoint of a task that resumes, and record the time after which its files are its own."""
         name = str(allocation.id)
         if allocation.checkpoint:
+            patterns, layers = allocation.spec.files.artifacts, self._layers.get(name, ())
+            await trio.to_thread.run_sync(remove_artifacts, directory, patterns)
             await self._extract(LayerKey(allocation.owner, allocation.checkpoint, ids), directory)
-            if MANIFEST in allocation.spec.files.artifacts:
-                await trio.to_thread.run_sync(repeat_deletions, directory, self._layers.get(name, ()))
+            await trio.to_thread.run_sync(hide_deleted_artifacts, directory, layers, patterns)
+            if MANIFEST in patterns:
+                await trio.to_thread.run_sync(repeat_deletions, directory, layers)
         if allocation.spec.files.resumes:
             (self._root / f"{name}{FILLED}").touch()
 

@@ -29,8 +29,8 @@ BUILD_CACHE_VOLUME = "build-cache"
 ROOT_TARGET = "/"
 """The target of the user volume that holds the writable layer of the root file system."""
 CHECKPOINT_INTERVAL_S_MAX = 7 * 86_400
-SYNC_MANIFEST = ".fofoca-sync"
-"""The artifact that `--sync` adds to a job."""
+INTERNAL_PATH = re.compile(r"\.fofoca($|[-/])")
+"""Matches the start of the paths that `--sync` and Python calls add to a work directory and to the artifacts."""
 MOUNTS_MAX = 64
 SECRETS_MAX = 128
 SECRET_BYTES_MAX = 500 * 1024
@@ -291,7 +291,7 @@ def _check_resume(files: Files) -> None:
     if interval_s := files.checkpoint_interval_s:
         field = "files.checkpoint_interval_s"
         require(1 <= interval_s <= CHECKPOINT_INTERVAL_S_MAX, field, interval_s, "Use a time from 1 second to 7 days.")
-        is_declared = any(path != SYNC_MANIFEST for path in files.artifacts)
+        is_declared = not all(map(INTERNAL_PATH.match, files.artifacts))
         require(is_declared, field, interval_s, "Declare the files of the checkpoint with --artifact.")
 
 
