@@ -121,24 +121,26 @@ def download(
         job, digests, checkpoints, is_stopping = _artifacts(agents, job_id)
     if is_stopping:
         warn(f"cancelled tasks have not stored their results yet. Run `fofoca job download {job_id}` later")
-    if not digests:
+    if not (digests or checkpoints):
         raise NoArtifacts(_describe_no_artifacts(job))
     has_many_tasks = bool(job["asked"].get("array") or job["asked"].get("nodes"))
     is_script = bool(job["asked"].get("directory")) and not job["asked"].get("command")  # Only rank 0 has artifacts.
     aside = f"checkpoint-{job['id']}"
     if checkpoints:
-        warn(f"a task that did not succeed may have left partial files. Its last complete checkpoint is in {aside}")
+        warn(f"only {aside} has the last complete checkpoint of a task that has not succeeded")
     paths = list[Path]()
     staged = dict[str, Path]()
     try:
         with ExitStack() as cleanup:
-            for index, digest in digests.items():
+            for index in digests | checkpoints:
                 label = task_label(index, with_rank=is_gang_array(job) and not is_script) if has_many_tasks else ""
                 name = f"{job['id']}.{label}" if label else str(job["id"])
                 if index in checkpoints:
                     checkpoint = fetch(agents, checkpoints[index], job["owner"], progress, name)
                     names = extract(checkpoint, Path(directory, aside), checkpoints[index], below=label)
                     paths += [Path(directory, aside, path) for path in names]
+                if not (digest := digests.get(index)):
+                    continue
                 is_synced, chunks = _starts_with_manifest(fetch(agents, digest, job["owner"], progress, name))
                 if not is_synced:
                     names = extract(chunks, directory, digest, below=label, skip=CALL_JOURNAL)
@@ -218,8 +220,9 @@ def _artifacts(agents: Agents, job_id: int | str) -> tuple[JobDocument, dict[int
             result = task.get("result")
             if result and result.get("artifacts"):
                 digests[task["index"]] = result["artifacts"]
-            if "checkpoint" in task and "sync_manifest" not in job["asked"]:  # It would bypass the merge.
-                (checkpoints if task["index"] in digests else digests)[task["index"]] = task["checkpoint"]
+            if "checkpoint" in task:  # With --sync, it must not bypass the merge and replace local files.
+                is_aside = task["index"] in digests or "sync_manifest" in job["asked"]
+                (checkpoints if is_aside else digests)[task["index"]] = task["checkpoint"]
             if task["state"] == "cancelled" and task["node"] and not result:
                 is_stopping |= all(earlier["attempt"] != task["attempt"] for earlier in task["previous"])
         first += TASKS_PER_PAGE

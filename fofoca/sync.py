@@ -22,7 +22,7 @@ from fofoca.command_words import named_paths
 from fofoca.errors import ApiProblem, ClientError
 from fofoca.files import Progress, Warn, fetch, upload_archive
 from fofoca.sync_cache import SentArchive, SyncCache, version_of
-from fofoca.sync_differences import command_of, missing_results, unreachable_paths
+from fofoca.sync_differences import command_of, missing_results, unreachable_paths, unsaved_results
 from fofoca.sync_manifest import (
     DIRECTORY,
     INHERITED,
@@ -102,7 +102,7 @@ def with_directory(
             files["inputs"] = [*files.get("inputs", ()), *inputs]
             inherited += [entry["job"] for entry in inputs]
         bodies.append({**job, "files": files})
-    for text in (*unreachable_paths(jobs, root), *missing_results(agents, known, inherited)):
+    for text in (*unreachable_paths(jobs, root), *unsaved_results(jobs), *missing_results(agents, known, inherited)):
         warn(text)
     # An executor's body has no command yet, and its results arrive by themselves.
     if any("argv" in job or "script" in job for job in jobs):

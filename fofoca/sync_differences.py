@@ -50,6 +50,11 @@ def missing_results(agents: Agents, known: SyncCache, inherited: Sequence[int] =
         )
 
 
+def unsaved_results(bodies: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    if any(body.get("files", {}).get("checkpoint_interval_s") for body in bodies):
+        yield "checkpoints have only the artifacts. Declare each file that the job needs or appends to after it resumes"
+
+
 def unreachable_paths(bodies: Sequence[Mapping[str, Any]], root: Path) -> Iterator[str]:
     """Warn about the local paths that the jobs are likely to use, but that do not lead into their copy."""
     top = gitignore.ancestry(root)[0]
