@@ -97,6 +97,7 @@ def on_exit(fx: Effects, job: Job, index: int) -> None:
         result = _latest_result(job.task(index))
         results = {index: result} if result is not None and job.spec.rank_of(index) else {}
     else:
+        _discard_doubtful(fx, job, index, _latest_result(job.task(index)))
         results = _complete_results(job, _writers(job, index))
     written = {
         member: Checkpoint(result.artifacts, job.task(member).attempt, result.ended_unix_s, is_result=True)
@@ -104,6 +105,17 @@ def on_exit(fx: Effects, job: Job, index: int) -> None:
         if result.artifacts and not result.unwritten
     }
     _adopt(fx, job, written)
+
+
+def _discard_doubtful(fx: Effects, job: Job, index: int, result: Result | None) -> None:
+    """Return a task or its gang to the checkpoints before a save that this result puts in doubt."""
+    if result is None or not result.doubtful_since_unix_s:
+        return
+    for member in _writers(job, index):
+        recorded = _recorded(job.task(member))
+        trusted = [each for each in recorded if each.stored_unix_s < result.doubtful_since_unix_s]
+        if trusted != recorded:
+            _record(fx, job, member, next(iter(trusted), None), spare=None)
 
 
 def _complete_results(job: Job, members: Sequence[int]) -> dict[int, Result]:
@@ -134,6 +146,7 @@ def _has_saved(result: Result) -> bool:
 
 def on_final(fx: Effects, job: Job, index: int) -> None:
     """Delete a finished task's checkpoints. Unless it has succeeded, its newest one stays until it expires."""
+    _discard_doubtful(fx, job, index, job.task(index).result)
     record = job.task(index)
     if _recorded(record):
         is_needed = record.state is not State.SUCCEEDED and job.spec.files.checkpoint_interval_s > 0

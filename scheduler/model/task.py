@@ -140,6 +140,8 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     """Whether the node saw that the artifacts were a complete checkpoint, and they did not change afterwards."""
     has_open_file: bool = False
     """Whether the node last saw an artifact open for writing, and it did not change afterwards."""
+    doubtful_since_unix_s: float = 0.0
+    """The time of a save during which the attempt's program may have been killed, or 0."""
 
     @property
     def success(self) -> bool:

@@ -1,14 +1,14 @@
 """Store the artifacts of a running task as checkpoints, whenever they are due, changed and complete.
 
-Artifacts are complete if none is open for writing, and none has changed for `quiet_s`. A log that is being written is
-left out instead. The home node decides which checkpoints count (see `scheduler/home/checkpoints.py`).
+Artifacts are complete if none is open for writing, none has changed for `quiet_s`, and the save has no temporary file
+left. Logs only grow, so they are stored as they are. `scheduler/home/checkpoints.py` decides which checkpoints count.
 """
 
 from __future__ import annotations
 
 import math
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Mapping, Sequence
 from functools import partial
 
 import trio
@@ -19,7 +19,7 @@ from fofoca.sync_manifest import MANIFEST
 from node.base import logs
 from node.base.errors import NodeError
 from node.base.host.mounts.mount_calls import MountError
-from node.containers.allocations.live_artifacts import Version, entries, is_log, scan
+from node.containers.allocations.live_artifacts import Version, entries, is_log, scan, temporary_files
 from node.containers.allocations.monitoring.conditions import Conditions
 from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.work_directories import in_thread
@@ -33,6 +33,8 @@ POLLS_PER_QUIET = 4
 IDLE_PER_SCAN = 20
 """The minimum ratio of the pause between scans to their duration, which limits the load of large directories."""
 EARLIER_MAX = 4
+CLEANUP_S = 120.0
+"""The time for which a wrapper script may continue after its program was killed."""
 NOT_DUE = "the first interval of the attempt is not over"
 UNWRITTEN = "the attempt has not written any artifact yet, apart from logs"
 _ERRORS = (NodeError, ArchiveError, MountError, OSError)
@@ -50,7 +52,7 @@ class Checkpointer:
         self._conditions = conditions
         self._interval_s = allocation.spec.files.checkpoint_interval_s
         self._quiet_s = quiet_s(self._interval_s)
-        self._patterns = [pattern for pattern in allocation.spec.files.artifacts if pattern != MANIFEST]
+        self._patterns = allocation.spec.files.artifacts
         self._report = CheckpointReport()
         self._seen: dict[str, Version] = {}
         self._stored: dict[str, Version] | None = None
@@ -61,7 +63,8 @@ class Checkpointer:
         self._limit_unix_s = math.inf
         self.is_stopping = False
         """Whether the node has begun to stop the attempt. Its save may then be killed during a pause."""
-        self._log_changed_unix_s: dict[str, float] = {}
+        self._temporaries = self._older_temporaries = set[tuple[str, int]]()
+        """The temporary files at the latest scan, and before the latest change of an artifact."""
 
     async def run_until_exit(self, started_unix_s: float, nursery: trio.Nursery) -> Exit:
         """Store checkpoints in the background, and return the container's exit."""
@@ -77,11 +80,13 @@ class Checkpointer:
 
     async def _run(self, scope: trio.CancelScope) -> None:
         name = str(self._allocation.id)
+        directory, _ = self._work.paths(self._allocation)
         with scope:
             self._update(problem=NOT_DUE)
             while True:
                 try:
-                    self._observe(await self._scan(), is_frozen=self._runtime.freezer.is_frozen(name))
+                    temporaries = await trio.to_thread.run_sync(temporary_files, directory, self._patterns)
+                    self._observe(await self._scan(), temporaries, is_frozen=self._runtime.freezer.is_frozen(name))
                     await self._store_if_due()
                 except _ERRORS as error:
                     self._update(problem=shorten_text(str(error)))
@@ -97,7 +102,7 @@ class Checkpointer:
         if not is_periodic and self._allocation.spec.rank_of(self._allocation.id.index) == 0:
             return result
         # Without an interval, --sync makes every file of the work directory a part of the checkpoint.
-        patterns = ["*"] if MANIFEST in self._allocation.spec.files.artifacts and not is_periodic else self._patterns
+        patterns = ("*",) if MANIFEST in self._allocation.spec.files.artifacts and not is_periodic else self._patterns
         try:
             versions = await self._scan(patterns, find_open=False)
         except _ERRORS as error:
@@ -109,7 +114,13 @@ class Checkpointer:
         # The writer may be a child process that was killed when the command exited.
         opened = (name for name, version in _without_logs(self._seen).items() if version.is_open)
         has_open_file = any(versions.get(name) == self._seen[name]._replace(is_open=False) for name in opened)
-        return replace(result, unwritten=unwritten, settled=settled, has_open_file=has_open_file)
+        result = replace(result, unwritten=unwritten, settled=settled, has_open_file=has_open_file)
+        # A kill closes the files, so a truncated save looks complete while the wrapper script continues.
+        reports_kill = not result.signal and ((result.exit_code or 0) > 128 or result.oom_killed)
+        is_recent = time.time() - self._since_unix_s < CLEANUP_S
+        if is_periodic and reports_kill and is_recent and not (unwritten or self.is_stopping or result.timed_out):
+            return replace(result, settled=False, doubtful_since_unix_s=self._since_unix_s if is_unchanged else 0.0)
+        return result
 
     def _is_written(self, versions: Mapping[str, Version]) -> bool:
         """Return whether the attempt has written any of these files, as opposed to receiving all of them."""
@@ -120,7 +131,7 @@ class Checkpointer:
     def _is_complete(self) -> bool:
         return self._until_unix_s - self._since_unix_s >= self._quiet_s
 
-    async def _scan(self, patterns: list[str] | None = None, *, find_open: bool = True) -> dict[str, Version]:
+    async def _scan(self, patterns: Sequence[str] = (), *, find_open: bool = True) -> dict[str, Version]:
         directory, seen_as = self._work.paths(self._allocation)
         scanning = partial(scan, directory, patterns or self._patterns, seen_as, find_open=find_open)
         began_s = trio.current_time()
@@ -129,16 +140,18 @@ class Checkpointer:
         finally:
             self._scan_s = trio.current_time() - began_s
 
-    def _observe(self, versions: dict[str, Version], *, is_frozen: bool) -> None:
+    def _observe(self, versions: dict[str, Version], temporaries: set[tuple[str, int]], *, is_frozen: bool) -> None:
         now_unix_s = time.time()
-        changed = [name for name in {*versions, *self._seen} if versions.get(name) != self._seen.get(name)]
-        opened = [name for name, version in versions.items() if version.is_open]
-        self._log_changed_unix_s = {name: at for name, at in self._log_changed_unix_s.items() if name in versions}
-        self._log_changed_unix_s |= {name: now_unix_s for name in (*changed, *opened) if is_log(name)}
-        causes = [f"{name} is open for writing" for name in opened if not is_log(name)]
-        causes += (
-            f"{name} has changed in the last {self._quiet_s:g} s" for name in sorted(changed) if not is_log(name)
-        )
+        files, former = _without_logs(versions), _without_logs(self._seen)
+        changed = sorted(name for name in {*files, *former} if files.get(name) != former.get(name))
+        causes = [f"{name} is open for writing" for name, version in files.items() if version.is_open]
+        causes += (f"{name} has changed in the last {self._quiet_s:g} s" for name in changed)
+        if changed:
+            self._older_temporaries = self._temporaries
+        self._temporaries = temporaries
+        if changed or not self._is_complete:  # The program may write its next file under another name.
+            unfinished = sorted(name for name, _ in temporaries - self._older_temporaries if name not in versions)
+            causes += (f"the save has the temporary file {name}" for name in unfinished)
         if is_frozen and not self._is_complete:  # The task may be in the middle of a save.
             causes.append("the task is frozen")
         # The limit can have moved, in which case the task outlives this period.
@@ -172,10 +185,8 @@ class Checkpointer:
 
     async def _store(self, files: dict[str, Version]) -> None:
         now_unix_s = time.time()
-        busy_logs = {name for name, at in self._log_changed_unix_s.items() if now_unix_s - at < self._quiet_s}
-        versions = {name: version for name, version in self._seen.items() if name not in busy_logs}
         try:
-            digest = await self._work.files.add_replicated(self._allocation.owner, self._chunks(versions))
+            digest = await self._work.files.add_replicated(self._allocation.owner, self._chunks(self._seen))
         except NodeError:  # A lack of space lasts. In contrast, files that have changed are stored after their save.
             self._tried_unix_s = now_unix_s
             raise
@@ -197,7 +208,7 @@ class Checkpointer:
         label = f"checkpoint of {self._allocation.id} at {time.time()}"
         async for chunk in in_thread(pack_labelled(entries(directory, versions), label)):
             yield chunk
-        self._observe(await self._scan(), is_frozen=False)
+        self._observe(await self._scan(), self._temporaries, is_frozen=False)
         if not self._is_complete:
             raise ArchiveError("the artifacts changed while they were being stored")
 

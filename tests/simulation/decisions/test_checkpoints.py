@@ -113,7 +113,7 @@ def test_checkpoints_are_not_stored_more_often_than_the_interval(shell: Shell) -
 
 
 @with_shell
-def test_open_file_delays_checkpoint_but_open_log_does_not(shell: Shell) -> None:
+def test_open_file_delays_checkpoint_but_open_log_is_stored(shell: Shell) -> None:
     job, (run,) = start(shell, *EVERY)
     write(shell, run, model=1, train_log="line", old_log="closed")
     with (directory(shell, run) / "train.log").open("a"):
@@ -123,7 +123,106 @@ def test_open_file_delays_checkpoint_but_open_log_does_not(shell: Shell) -> None
             shell.advance(60)
             assert "It has no newer checkpoint: model is open for writing." in shell.ok("job", "show", job).out
             (second,) = fail_host(shell, job, [run])
-    assert files(shell, second) == {"model": "1", "old.log": "closed"}
+    assert files(shell, second) == {"model": "1", "old.log": "closed", "train.log": "line"}
+
+
+@pytest.mark.parametrize("name", ["logits.txt", "catalog.txt"])
+@with_shell
+def test_data_with_a_name_like_that_of_a_log_delays_the_checkpoint(shell: Shell, name: str) -> None:
+    job, (run,) = start(shell, *EVERY, hosts=1)
+    write(shell, run, model=1)
+    with (directory(shell, run) / name).open("a"):
+        shell.advance(60)
+        assert shell.task(job)["checkpoint_problem"] == f"{name} is open for writing"
+
+
+@with_shell
+def test_own_files_of_a_python_call_do_not_delay_the_checkpoint(shell: Shell) -> None:
+    job, (run,) = start(shell, *EVERY, "--artifact", ".fofoca/result")
+    write(shell, run, model=1)
+    (directory(shell, run) / ".fofoca").mkdir()
+    with (directory(shell, run) / ".fofoca/result").open("a"):
+        shell.advance(30)
+        (second,) = fail_host(shell, job, [run])
+    assert files(shell, second) == {"model": "1"}
+
+
+@with_shell
+def test_new_temporary_file_continues_a_save_but_an_older_one_does_not(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()] * 3)
+    job = shell.submit("--constraint", "node!=n1", "--artifact", "*.pt", *EVERY, "--", "work")
+    (run,) = running(shell, job)
+    write(shell, run, scratch_tmp=0)
+    shell.advance(3)
+    write(shell, run, model_pt=1, optimizer_pt=1)
+    shell.advance(30)
+    write(shell, run, model_pt=2, optimizer_pt_tmp=2)
+    shell.advance(60)
+    assert "optimizer.pt.tmp" in shell.task(job)["checkpoint_problem"]
+    (second,) = fail_host(shell, job, [run])
+    assert files(shell, second) == {"model.pt": "1", "optimizer.pt": "1"}
+
+
+@pytest.mark.parametrize(
+    "options", [(*EVERY, "--sync"), (*EVERY, "--upload", "todo"), ("--resume", "--upload", "todo")]
+)
+@with_shell
+def test_deleted_artifacts_do_not_return_with_the_uploads(shell: Shell, options: tuple) -> None:
+    shell.start_cluster([HostSpec()] * 3)
+    (shell.home / "todo").mkdir()
+    for name in "ab":
+        (shell.home / "todo" / name).write_text(name)
+        os.utime(shell.home / "todo" / name, (0, 0))
+    job = shell.submit("--constraint", "node!=n1", "--artifact", "todo", "--artifact", "total", *options, "--", "work")
+    (run,) = running(shell, job)
+    (directory(shell, run) / "todo/a").unlink()
+    write(shell, run, total=1)
+    shell.advance(30)
+    if "--resume" in options:
+        shell.ok("job", "requeue", job)
+    else:
+        shell.cluster.hosts[run.host].power_cut()
+    (second,) = running(shell, job, after=[run])
+    assert os.listdir(directory(shell, second) / "todo") == ["b"]
+
+
+@pytest.mark.parametrize(
+    ("ending", "delay_s", "expected"),
+    [
+        ({"exit_code": 137}, 30, "1"),
+        ({"exit_code": 1, "oom_killed": True}, 30, "1"),
+        ({"exit_code": 137}, 200, "2"),
+        ({"exit_code": 1}, 30, "2"),
+    ],
+)
+@pytest.mark.parametrize("nodes", [1, 2])
+@with_shell
+def test_save_before_a_wrapper_reports_a_kill_does_not_count(
+    shell: Shell, nodes: int, ending: dict, delay_s: float, expected: str
+) -> None:
+    job, runs = start(shell, *EVERY, "--nodes", nodes, "--retries", 1, tasks=nodes)
+    for step, pause_s in ((1, 30), (2, delay_s)):
+        for run in runs:
+            write(shell, run, shard=step)
+        shell.advance(pause_s)
+    exit_with(shell, runs[-1], **ending)
+    assert [files(shell, run) for run in running(shell, job, nodes, after=runs)] == [{"shard": expected}] * nodes
+
+
+@with_shell
+def test_failed_job_with_sync_offers_its_last_trusted_checkpoint(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    submitted = shell.ok("submit", "--image", "busybox", "--sync", "--artifact", "model", *EVERY, "--", "work")
+    assert "checkpoints have only the artifacts" in submitted.err
+    job = int(submitted.out)
+    (run,) = running(shell, job)
+    for text in ("whole", "trunc"):
+        write(shell, run, model=text)
+        shell.advance(30)
+    exit_with(shell, run, exit_code=137)
+    shell.wait_for_task(job, "failed")
+    assert f"checkpoint-{job}" in shell.ok("job", "download", job).err
+    assert (shell.home / f"checkpoint-{job}/model").read_text() == "whole"
 
 
 @with_shell
@@ -305,13 +404,10 @@ def test_rank_in_array_of_gangs_follows_rank_0_of_its_own_element(shell: Shell) 
 
 @pytest.mark.parametrize("has_own", [False, True])
 @with_shell
-def test_rank_with_sync_follows_rank_0_unless_it_has_written_any_file(
-    shell: Shell, has_own: bool, tmp_path, monkeypatch
-) -> None:
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "source").write_text("code")
-    os.utime(tmp_path / "source", (0, 0))
+def test_rank_with_sync_follows_rank_0_unless_it_has_written_any_file(shell: Shell, has_own: bool) -> None:
     shell.start_cluster([HostSpec()] * 2)
+    (shell.home / "source").write_text("code")
+    os.utime(shell.home / "source", (0, 0))
     job = shell.submit("--sync", "--resume", "--nodes", 2, "--", "work")
     runs = running(shell, job, 2)
     for run in runs[: 1 + has_own]:
