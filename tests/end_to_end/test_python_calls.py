@@ -139,6 +139,23 @@ def test_retry_has_a_fresh_directory_and_repeats_no_finished_call(client, tmp_pa
     assert sum(path.name == "file" for path in results.job.download("files")) == (3 if artifacts else 0)
 
 
+@pytest.mark.parametrize("failing", [0, 1])
+def test_retry_keeps_a_file_that_a_failed_call_shares_with_finished_ones(client, failing: int) -> None:
+    def append(number: int) -> None:
+        with open("rows", "a") as file:
+            if number == failing and os.environ["FOFOCA_ATTEMPT"] == "1":
+                file.write("x")
+                raise OSError
+            file.write(str(number))
+
+    with library.Executor(client, cpu=0.1, retries=1, artifacts=["rows"]) as pool:
+        results = pool.map(append, range(3), chunksize=3, timeout=TIMEOUT_S)
+        with pytest.warns(library.ClusterWarning, match="failed try.* rows"):
+            list(results)
+    (rows,) = (path for path in results.job.download("files") if path.name == "rows")
+    assert rows.read_text() == ("x120", "0x21")[failing]
+
+
 def test_map_over_futures_is_one_job_whose_tasks_wait_separately(pool: library.Executor, tmp_path: Path) -> None:
     os.mkfifo("gate")
     slow = pool.submit(lambda: len((tmp_path / "gate").read_text()))

@@ -70,7 +70,9 @@ class Supervisor:
         self._job_id: bytes | None = None
         """The job that has written the latest entries."""
         self._files: set[str] = set()
-        """The files of the uploads and of the finished calls."""
+        """The files of the uploads, and those that finished calls have changed."""
+        self._failed_files: dict[int, list[str]] = {}
+        """The files that each unfinished call has changed in its latest try."""
 
     # --- The child
 
@@ -81,7 +83,7 @@ class Supervisor:
             window_s = START_WINDOW * self._time_limit_s
             self.shared[LAST_START_AT] = max(self._began + spare_s - 1, time.monotonic() + window_s)
         if self.retries:
-            work_directory.new_returned_paths()
+            work_directory.changed_paths()
 
     def begin_attempt(self, position: int) -> None:
         attempt = self._failures.get(position, 0) + 1
@@ -91,7 +93,7 @@ class Supervisor:
 
     def append(self, position: int, end: int, record: bytes, has_succeeded: bool) -> None:
         """Add the record of a range of calls to the journal."""
-        paths = work_directory.new_returned_paths() if self.retries else []
+        paths = work_directory.changed_paths() if self.retries else []
         self._journal.write(pickle.dumps((position, end, has_succeeded, paths, record), pickle.HIGHEST_PROTOCOL))
         self._journal.flush()  # The next call may crash the process.
 
@@ -106,7 +108,7 @@ class Supervisor:
             self.append(0, 0, job_id, True)  # This entry has no calls, and lists the uploads.
             self._read_journal()
         elif self.retries:
-            work_directory.remove_returned_paths(kept=self._files)
+            work_directory.remove_failed_paths(set().union(*self._failed_files.values()), kept=self._files)
         if self._shares_state and self._latest[0] and None in self._latest:
             events.notices.append(
                 f"A batch of the map continues in a new process and directory after {self._latest.index(None)} of its "
@@ -159,6 +161,10 @@ class Supervisor:
                 self._failures[failed] = self._failures.get(failed, 0) + 1
             if has_succeeded or self._is_finished(position):
                 self._files.update(paths)
+                for finished in range(position, end) if self._failed_files else ():
+                    self._failed_files.pop(finished, None)
+            else:
+                self._failed_files[position] = paths
             self._read_bytes = self._journal.tell()
 
     def _record_crash(self, part: range, reason: str, is_stopped: bool) -> None:

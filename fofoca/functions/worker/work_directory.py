@@ -27,17 +27,26 @@ class _WorkDirectory:
         self._may_warn = not self._is_enabled and "*" not in self._returned
         self._began_ns = self._checked_ns = 0
         self.returns_files = bool(self._returned)
-        self._known: set[str] = set()
+        self._known: Entries = {}
 
-    def new_returned_paths(self) -> list[str]:
-        """Return the relative paths that are new since the previous call, if the user receives any files."""
-        paths = {path.removeprefix(ROOT) for path in _scan(skip_errors=True)} if self._returned else set()
-        new, self._known = paths - self._known, paths
-        return list(new)
+    def changed_paths(self) -> list[str]:
+        """Return the relative paths that were added, changed or removed since the previous call, if files return."""
+        former, self._known = self._known, _scan(skip_errors=True) if self._returned else {}
+        return list({path.removeprefix(ROOT) for path, _ in former.items() ^ self._known.items()})
 
-    def remove_returned_paths(self, kept: set[str]) -> None:
-        """Delete the files of failed calls, which a retry has received together with those of the finished calls."""
-        for path in sorted(set(self.new_returned_paths()) - kept, reverse=True):
+    def remove_failed_paths(self, failed: set[str], kept: set[str]) -> None:
+        """Delete the files of failed calls, which a retry has received together with those of the finished calls.
+
+        If they have changed any path in `kept`, everything stays, because undoing only a part could lose data.
+        """
+        names = (path.lstrip("/") for path in failed & kept)
+        if shared := sorted(name for name in names if _matches(name, self._returned)):
+            events.notices.append(
+                f"A call is retried with the files of its failed try, which changed {', '.join(shared[:NAMED_MAX])}. "
+                "The other calls of its batch share them. To give each try a fresh directory, pass chunksize=1."
+            )
+            return
+        for path in sorted(set(self.changed_paths()) - kept, reverse=True):
             if os.path.islink(ROOT + path) or not os.path.isdir(ROOT + path):
                 os.unlink(ROOT + path)
             elif not os.listdir(ROOT + path):
