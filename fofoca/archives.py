@@ -156,6 +156,18 @@ def resolve_inside(directory: Path, name: str, seen_as: str) -> Path | None:
     return path
 
 
+def artifact_sources(directory: Path, names: Iterable[str], seen_as: str, *, keeps_links: bool) -> dict[str, Path]:
+    """Return the path to store for each name. With `keeps_links`, a link stays one if its target is also stored."""
+    sources = {name: resolve_inside(directory, name, seen_as) or directory / name for name in names}
+    stored = {path for name, path in sources.items() if path == directory / name}
+    for name, path in sources.items() if keeps_links else ():
+        link = directory / name
+        is_direct = path != link and os.path.normpath(link.parent / link_target(link, name, seen_as)) == str(path)
+        if is_direct and not stored.isdisjoint((path, *path.parents)):
+            sources[name] = link
+    return sources
+
+
 def pack_matches(
     directory: Path,
     names: Iterable[str],
@@ -168,21 +180,22 @@ def pack_matches(
     """Yield an archive of paths that `find_matches` returned. Sockets, pipes and devices are omitted.
 
     A path that is itself a symbolic link is replaced with its target if `resolve_inside` finds it, because the target
-    is deleted with `directory`. All other links stay links.
+    is deleted with `directory`. All other links stay links. `exact` is for a task that resumes from the archive.
 
     `results` and `report` come from `--sync`. A report makes the entries exact, and the results are then packed as they
     are, without the content of the directories among them.
     """
     ordered = sorted({*names, *(() if report else results)}, key=lambda name: (name != MANIFEST, name))
-    roots = [(resolve_inside(directory, name, seen_as) or directory / name, name) for name in ordered]
+    roots = [(path, name) for name, path in artifact_sources(directory, ordered, seen_as, keeps_links=exact).items()]
+    exact = exact or bool(report)
     seen = set[str]()
     declared = _entries(roots, seen, skip_special=True)
     others = (entry for name in results for entry in _entries([(directory / name, name)], seen, recursive=False))
     entries = (
-        (name, entry._replace(link=link_target(entry.path, name, seen_as)) if entry.link and report else entry)
+        (name, entry._replace(link=link_target(entry.path, name, seen_as)) if entry.link and exact else entry)
         for name, entry in chain(declared, others)
     )
-    yield from _chunks(entries, exact=exact or bool(report), last=_memory_entry(REPORT, report) if report else ())
+    yield from _chunks(entries, exact=exact, last=_memory_entry(REPORT, report) if report else ())
 
 
 def _measure(chunks: Callable[[], Iterator[bytes]]) -> Archive:

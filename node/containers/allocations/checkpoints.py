@@ -7,22 +7,22 @@ left. Logs only grow, so they are stored as they are. `scheduler/home/checkpoint
 from __future__ import annotations
 
 import math
+import stat
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Mapping
 from functools import partial
 
 import trio
 from msgspec.structs import replace
 
 from fofoca.archives import ArchiveError, pack_labelled
-from fofoca.sync_manifest import MANIFEST
 from node.base import logs
 from node.base.errors import NodeError
 from node.base.host.mounts.mount_calls import MountError
 from node.containers.allocations.live_artifacts import Version, entries, is_log, scan, temporary_files
 from node.containers.allocations.monitoring.conditions import Conditions
 from node.containers.allocations.services import RunnerServices
-from node.containers.allocations.work_directories import in_thread
+from node.containers.allocations.work_directories import in_thread, watched_patterns
 from node.containers.runtime.protocol import Exit
 from scheduler.model.checkpoint import Checkpoint, CheckpointReport, quiet_s
 from scheduler.model.condition import shorten_text
@@ -52,7 +52,8 @@ class Checkpointer:
         self._conditions = conditions
         self._interval_s = allocation.spec.files.checkpoint_interval_s
         self._quiet_s = quiet_s(self._interval_s)
-        self._patterns = allocation.spec.files.artifacts
+        self._patterns = watched_patterns(allocation)
+        self._filled_ns, self._received = self._work.received(allocation)
         self._report = CheckpointReport()
         self._seen: dict[str, Version] = {}
         self._stored: dict[str, Version] | None = None
@@ -99,12 +100,10 @@ class Checkpointer:
     async def describe_exit(self, result: Result) -> Result:
         """Return a result with the facts from which the home node decides whether its artifacts are a checkpoint."""
         is_periodic = self._interval_s > 0
-        if not is_periodic and self._allocation.spec.rank_of(self._allocation.id.index) == 0:
+        if not self._patterns:
             return result
-        # Without an interval, --sync makes every file of the work directory a part of the checkpoint.
-        patterns = ("*",) if MANIFEST in self._allocation.spec.files.artifacts and not is_periodic else self._patterns
         try:
-            versions = await self._scan(patterns, find_open=False)
+            versions = await self._scan(find_open=False)
         except _ERRORS as error:
             log.warning("cannot read a task's artifacts", allocation=str(self._allocation.id), why=str(error))
             return result
@@ -124,16 +123,18 @@ class Checkpointer:
 
     def _is_written(self, versions: Mapping[str, Version]) -> bool:
         """Return whether the attempt has written any of these files, as opposed to receiving all of them."""
-        filled_ns = self._work.filled_ns(self._allocation)
-        return any(version.modified_ns > filled_ns for version in versions.values())
+        # A renamed file keeps its time. The names below a followed link were not recorded.
+        files = (name for name, version in versions.items() if stat.S_ISREG(version.kind) and version.source == name)
+        is_modified = any(version.modified_ns > self._filled_ns for version in versions.values())
+        return is_modified or not self._received.issuperset(files)
 
     @property
     def _is_complete(self) -> bool:
         return self._until_unix_s - self._since_unix_s >= self._quiet_s
 
-    async def _scan(self, patterns: Sequence[str] = (), *, find_open: bool = True) -> dict[str, Version]:
+    async def _scan(self, *, find_open: bool = True) -> dict[str, Version]:
         directory, seen_as = self._work.paths(self._allocation)
-        scanning = partial(scan, directory, patterns or self._patterns, seen_as, find_open=find_open)
+        scanning = partial(scan, directory, self._patterns, seen_as, find_open=find_open)
         began_s = trio.current_time()
         try:
             return await trio.to_thread.run_sync(scanning)
@@ -203,10 +204,10 @@ class Checkpointer:
 
     async def _chunks(self, versions: dict[str, Version]) -> AsyncIterator[bytes]:
         """Yield an archive of the artifacts. Raises ArchiveError if one of them changes before all have been read."""
-        directory, _ = self._work.paths(self._allocation)
+        directory, seen_as = self._work.paths(self._allocation)
         # The label makes the digest unique, so that deleting a checkpoint cannot delete other data of the owner.
         label = f"checkpoint of {self._allocation.id} at {time.time()}"
-        async for chunk in in_thread(pack_labelled(entries(directory, versions), label)):
+        async for chunk in in_thread(pack_labelled(entries(directory, versions, seen_as), label)):
             yield chunk
         self._observe(await self._scan(), self._temporaries, is_frozen=False)
         if not self._is_complete:

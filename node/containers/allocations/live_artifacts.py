@@ -16,7 +16,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from fofoca.archives import ENTRIES_MAX, ArchiveError, Entry, find_matches, resolve_inside
+from fofoca.archives import ENTRIES_MAX, ArchiveError, Entry, artifact_sources, find_matches
+from fofoca.sync_manifest import link_target
 from node.base.host.durable_file import closing_fd
 from node.base.host.mounts.mount_calls import open_beneath
 from scheduler.model.spec.files import INTERNAL_PATH
@@ -49,6 +50,14 @@ def declared_paths(directory: Path, patterns: Sequence[str]) -> list[str]:
     return sorted(name for name in names if not INTERNAL_PATH.match(name))
 
 
+def file_names(directory: Path, patterns: Sequence[str]) -> Iterator[str]:
+    """Yield the names of the artifacts' files in a directory that no task is changing."""
+    for name in declared_paths(directory, patterns):
+        yield name
+        for parent, _, files in () if (directory / name).is_symlink() else os.walk(directory / name):
+            yield from (str(Path(parent, file).relative_to(directory)) for file in files)
+
+
 def temporary_files(directory: Path, patterns: Sequence[str]) -> set[tuple[str, int]]:
     """Return the name and inode of each file beside the artifacts that a program may rename to one of them."""
     files = set()
@@ -62,7 +71,7 @@ def temporary_files(directory: Path, patterns: Sequence[str]) -> set[tuple[str, 
 def scan(directory: Path, patterns: Sequence[str], seen_as: str, *, find_open: bool = True) -> dict[str, Version]:
     """Return the artifacts by name, with each directory before its content. Raises ArchiveError or OSError."""
     names = reversed(declared_paths(directory, patterns))
-    targets = ((name, resolve_inside(directory, name, seen_as) or directory / name) for name in names)
+    targets = artifact_sources(directory, names, seen_as, keeps_links=True).items()
     pending = [(name, str(target.relative_to(directory))) for name, target in targets]
     versions: dict[str, Version] = {}
     while pending:
@@ -84,14 +93,14 @@ def scan(directory: Path, patterns: Sequence[str], seen_as: str, *, find_open: b
     return versions
 
 
-def entries(directory: Path, versions: Mapping[str, Version]) -> Iterator[tuple[str, Entry]]:
+def entries(directory: Path, versions: Mapping[str, Version], seen_as: str) -> Iterator[tuple[str, Entry]]:
     """Yield the entries to pack. Each is valid until the next one. Raises ArchiveError if a file has changed."""
     for name, version in versions.items():
         with _pinned(directory, version.source) as path:
             status = path.lstat()
             if _version(version.source, status) != version and not is_log(name):
                 raise ArchiveError(f"{name} changed while it was being stored")
-            yield name, Entry(path, status, os.readlink(path) if stat.S_ISLNK(status.st_mode) else "")
+            yield name, Entry(path, status, link_target(path, name, seen_as) if stat.S_ISLNK(status.st_mode) else "")
 
 
 def _version(source: str, status: os.stat_result) -> Version:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import os
 import shutil
 import stat
-from collections.abc import AsyncIterator, Collection, Iterator, Mapping
+from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -37,6 +37,7 @@ from node.containers.allocations.directory_copies import (
     remove_artifacts,
     repeat_deletions,
 )
+from node.containers.allocations.live_artifacts import file_names
 from node.containers.runtime.spec import ContainerSpec, VolumeMount
 from node.files.exchange import FileExchange
 from node.files.layers import LayerCache, LayerKey
@@ -52,7 +53,7 @@ ARTIFACTS_CALL = Method("job.artifacts", msgpack(tuple[str, Input]), msgpack(lis
 ARTIFACTS_TIMEOUT_S = 30.0
 VARIABLE = "FOFOCA_WORK_DIR"
 FILLED = ".filled"
-"""The suffix of an empty file beside a work directory. All newer files in the directory come from the task."""
+"""The suffix of a file beside a work directory, which lists the received artifacts. Newer files come from the task."""
 SHARED_BYTES_MIN = 1 << 20
 """The size from which an upload is shared. Extracting a smaller one costs about as much as a mount."""
 
@@ -127,15 +128,17 @@ class WorkDirectories:
     async def _restore(self, allocation: Allocation, directory: Path, ids: tuple[int, int] | None) -> None:
         """Add the checkpoint of a task that resumes, and record the time after which its files are its own."""
         name = str(allocation.id)
+        patterns, layers = allocation.spec.files.artifacts, self._layers.get(name, ())
         if allocation.checkpoint:
-            patterns, layers = allocation.spec.files.artifacts, self._layers.get(name, ())
             await trio.to_thread.run_sync(remove_artifacts, directory, patterns)
             await self._extract(LayerKey(allocation.owner, allocation.checkpoint, ids), directory)
             await trio.to_thread.run_sync(hide_deleted_artifacts, directory, layers, patterns)
             if MANIFEST in patterns:
                 await trio.to_thread.run_sync(repeat_deletions, directory, layers)
-        if allocation.spec.files.resumes:
-            (self._root / f"{name}{FILLED}").touch()
+        if watched := watched_patterns(allocation):
+            names = (each for root in (*layers, directory) for each in file_names(root, watched))
+            listing = await trio.to_thread.run_sync("\0".join, names)
+            await trio.Path(self._root / f"{name}{FILLED}").write_bytes(os.fsencode(listing))
 
     async def _add_input(
         self, container: str, archive: LayerKey, directory: Path, below: str, manifest: dict[str, str]
@@ -236,10 +239,12 @@ class WorkDirectories:
         directory = visible_path(self._root / str(allocation.id))
         return directory, WORK_TARGET if self._mounted else str(directory.absolute())
 
-    def filled_ns(self, allocation: Allocation) -> int:
-        """Return the time at which a resuming task had received its files, or 0 if an older release started it."""
+    def received(self, allocation: Allocation) -> tuple[int, set[str]]:
+        """Return when a resuming task had received its files, and their names. An older release recorded neither."""
         marker = self._root / f"{allocation.id}{FILLED}"
-        return marker.stat().st_mtime_ns if marker.exists() else 0
+        if not marker.exists():
+            return 0, set()
+        return marker.stat().st_mtime_ns, set(os.fsdecode(marker.read_bytes()).split("\0"))
 
     async def collect(self, allocation: Allocation, result: Result) -> Result:
         """Store the artifacts of a task that has exited, and return its result with their digest.
@@ -336,6 +341,17 @@ def _read(path: Path) -> Iterator[bytes]:
         while chunk := file.read(CHUNK_BYTES):
             trio.from_thread.check_cancelled()
             yield chunk
+
+
+def watched_patterns(allocation: Allocation) -> Sequence[str]:
+    """Return the artifacts for which the home node needs to know whether the attempt has written them, if any."""
+    files = allocation.spec.files
+    if files.checkpoint_interval_s:
+        return files.artifacts
+    if not (files.resume and allocation.spec.rank_of(allocation.id.index)):
+        return ()
+    # Without an interval, --sync makes every file of the work directory a part of the checkpoint.
+    return ("*",) if MANIFEST in files.artifacts else files.artifacts
 
 
 async def in_thread(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:

@@ -416,6 +416,38 @@ def test_rank_with_sync_follows_rank_0_unless_it_has_written_any_file(shell: She
     assert [files(shell, run)["model"] for run in running(shell, job, 2, after=runs)] == ["0", "1" if has_own else "0"]
 
 
+@pytest.mark.parametrize("option", [EVERY, ("--resume",)])
+@with_shell
+def test_rank_that_renames_a_file_has_written_it_but_one_that_deletes_has_not(shell: Shell, option: tuple) -> None:
+    shell.start_cluster([HostSpec()] * 3)
+    (shell.home / "input").write_text("input")
+    os.utime(shell.home / "input", (0, 0))
+    job = shell.submit(*option, "--nodes", 3, "--upload", "input", "--artifact", "*", "--", "work")
+    runs = running(shell, job, 3)
+    write(shell, runs[0], shard=0)
+    os.utime(directory(shell, runs[1]) / "input", (0, 0))
+    (directory(shell, runs[1]) / "input").rename(directory(shell, runs[1]) / "shard")
+    (directory(shell, runs[2]) / "input").unlink()
+    shell.advance(30)
+    shell.ok("job", "requeue", job)
+    assert [files(shell, run)["shard"] for run in running(shell, job, 3, after=runs)] == ["0", "input", "0"]
+
+
+@pytest.mark.parametrize("option", [EVERY, ("--resume",)])
+@with_shell
+def test_link_to_another_artifact_stays_a_link(shell: Shell, option: tuple) -> None:
+    job, (run,) = start(shell, *option)
+    write(shell, run, model=1)
+    (directory(shell, run) / "latest").symlink_to("model")
+    shell.advance(30)
+    if option == EVERY:
+        shell.cluster.hosts[run.host].power_cut()
+    else:
+        shell.ok("job", "requeue", job)
+    (second,) = running(shell, job, after=[run])
+    assert (directory(shell, second) / "latest").readlink() == Path("model")
+
+
 @pytest.mark.parametrize("fails_host", [True, False])
 @with_shell
 def test_gang_does_not_resume_from_save_that_one_rank_has_not_finished(shell: Shell, fails_host: bool) -> None:

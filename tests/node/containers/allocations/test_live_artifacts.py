@@ -18,7 +18,7 @@ def work(tmp_path):
 
 
 def packed(work, versions, label="label"):
-    return b"".join(pack_labelled(entries(work, versions), label))
+    return b"".join(pack_labelled(entries(work, versions, "/run/work"), label))
 
 
 @pytest.mark.parametrize("pattern", ["*", "."])
@@ -63,3 +63,9 @@ def test_directory_that_became_a_link_after_the_scan_is_not_followed(work, tmp_p
     (work / "out").symlink_to(tmp_path / "outside")
     with pytest.raises(OSError, match="symbolic links"):
         packed(work, versions)
+
+
+def test_absolute_link_to_another_artifact_becomes_relative(work, tmp_path):
+    (work / "latest").symlink_to("/run/work/out/model")
+    extract([packed(work, scan(work, ["latest", "out"], "/run/work"))], tmp_path / "next")
+    assert os.readlink(tmp_path / "next/latest") == "out/model"
