@@ -156,6 +156,22 @@ def test_retry_keeps_a_file_that_a_failed_call_shares_with_finished_ones(client,
     assert rows.read_text() == ("x120", "0x21")[failing]
 
 
+def test_second_retry_keeps_a_returned_upload_that_the_first_try_has_renamed(client) -> None:
+    def rename(number: int) -> None:
+        if number:
+            os.rename("data/input", "data/renamed")
+            raise OSError
+
+    Path("data").mkdir()
+    Path("data/input").touch()
+    with library.Executor(client, cpu=0.1, retries=2, upload=["data"], artifacts=["data"]) as pool:
+        results = pool.map(rename, range(2), chunksize=2, return_exceptions=True, timeout=TIMEOUT_S)
+        with pytest.warns(library.ClusterWarning, match="failed try.* data/input"):
+            list(results)
+    with pytest.warns(library.ClusterWarning, match="incomplete"):
+        assert "renamed" in [path.name for path in results.job.download("files")]
+
+
 def test_map_over_futures_is_one_job_whose_tasks_wait_separately(pool: library.Executor, tmp_path: Path) -> None:
     os.mkfifo("gate")
     slow = pool.submit(lambda: len((tmp_path / "gate").read_text()))

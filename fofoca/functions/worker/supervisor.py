@@ -72,7 +72,7 @@ class Supervisor:
         self._files: set[str] = set()
         """The files of the uploads, and those that finished calls have changed."""
         self._failed_files: dict[int, list[str]] = {}
-        """The files that each unfinished call has changed in its latest try."""
+        """The files that each unfinished call has changed in its tries."""
 
     # --- The child
 
@@ -164,7 +164,7 @@ class Supervisor:
                 for finished in range(position, end) if self._failed_files else ():
                     self._failed_files.pop(finished, None)
             else:
-                self._failed_files[position] = paths
+                self._failed_files.setdefault(position, []).extend(paths)
             self._read_bytes = self._journal.tell()
 
     def _record_crash(self, part: range, reason: str, is_stopped: bool) -> None:
