@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from node.agent.data_directory import DataDirectory
+from node.containers.allocations import checkpoints
 from node.containers.runtime.protocol import Exit
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
@@ -124,6 +125,27 @@ def test_open_file_delays_checkpoint_but_open_log_is_stored(shell: Shell) -> Non
             assert "It has no newer checkpoint: model is open for writing." in shell.ok("job", "show", job).out
             (second,) = fail_host(shell, job, [run])
     assert files(shell, second) == {"model": "1", "old.log": "closed", "train.log": "line"}
+
+
+@with_shell
+def test_save_that_begins_while_the_files_are_read_is_not_stored_in_part(shell: Shell, monkeypatch) -> None:
+    job, (run,) = start(shell, *EVERY)
+    write(shell, run, model=1, optimizer=1)
+    shell.advance(30)
+    write(shell, run, model=2)
+    read_entries = checkpoints.entries
+    resumed_save = []
+
+    def read_and_resume_save(*arguments):
+        yield from read_entries(*arguments)
+        write(shell, run, optimizer=2)
+        resumed_save.append(True)
+
+    monkeypatch.setattr(checkpoints, "entries", read_and_resume_save)
+    eventually("the agent reads the files", lambda: resumed_save)
+    shell.advance(2)
+    (second,) = fail_host(shell, job, [run])
+    assert files(shell, second) == {"model": "1", "optimizer": "1"}
 
 
 @pytest.mark.parametrize("name", ["logits.txt", "catalog.txt"])
