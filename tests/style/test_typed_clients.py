@@ -32,6 +32,7 @@ EXCEPTIONS = {
     ("fofoca/requirements.py", "tools"): "a part of a pyproject.toml",
     ("fofoca/submitter.py", "job"): "a job's body",
     ("fofoca/sync.py", "jobs"): "the bodies of jobs",
+    ("fofoca/sync_differences.py", "bodies"): "the bodies of jobs",
     ("fofoca/workflows.py", "document"): "a workflow file",
     ("node/cli/commands/compose_volumes.py", "mount"): "a part of a job's body",
     ("node/cli/commands/queue.py", "row"): "sums with a column for each custom resource",
