@@ -33,6 +33,7 @@ _NEW_REQUESTS = "It fakes the responses to the console's own requests, and this 
 _SAME_PID = "It expects the process ID 2. Jobs with equal IDs overwrote each other's files on a shared file system."
 _REWORDED = "It depends on the wording of a message."
 _PATCHES_SOURCES = "It replaces an internal method for stored results. The current test checks the same rule."
+_INTERNAL = "It uses an internal name that has changed. The current test with this name checks the same rule."
 _CONSOLE = "end_to_end/test_console_in_browser.py"
 DIFFERENCES: dict[str, tuple[Difference, ...]] = {
     "ca3f6de": (
@@ -111,11 +112,6 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
             "It expects a call to fail because another call of its batch has crashed, which was a wrong result.",
         ),
         Difference(
-            "fofoca/test_dispatcher.py::test_calls_of_a_batch_do_not_share",
-            "batches_archive() takes",
-            "It builds the internal archive of a batch. tests/fofoca/test_batches.py checks the same rule.",
-        ),
-        Difference(
             "fofoca/test_keyword_options.py::test_public_names_exist_and_are_documented",
             "`ResultLost",
             "It looks up every current name in the release's manual, which lacks the new ones.",
@@ -136,11 +132,32 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
         Difference("end_to_end/test_python_results.py::test_value_that_is_left", "'_save'", _PATCHES_SOURCES),
         Difference("end_to_end/test_python_results.py::test_values_pass_through", "'_save'", _PATCHES_SOURCES),
         Difference("end_to_end/test_python_results.py::test_only_delivered", "are dropped", _PATCHES_SOURCES),
+        Difference(
+            "end_to_end/test_python_results.py::test_release_waits",
+            "not in {'sha256:",
+            "It expects a deletion before the client has seen both calls finish. Their results arrive in any order.",
+            is_intermittent=True,
+        ),
+        Difference(
+            "end_to_end/slurm/test_unequal_hosts.py::test_mpi_step_reports_only_true_facts",
+            "not enough values",
+            "It expects the warning that an MPI step ignores `--distribution`. The option now takes effect.",
+        ),
+        Difference("fofoca/test_objects.py::test_objects_beyond_the_limit", "no attribute 'digest'", _INTERNAL),
+        Difference("fofoca/test_sync.py::test_damaged_manifest", "changed_files() missing", _INTERNAL),
+        Difference("fofoca/test_sync.py::test_results_replace_neither", "changed_files() missing", _INTERNAL),
+        Difference("fofoca/test_sync.py::test_oversized_directory", "no attribute 'BYTES_MAX'", _INTERNAL),
+        Difference("fofoca/test_sync.py::test_selection_equals_gits", "no attribute '_list_directory'", _INTERNAL),
+        Difference("fofoca/test_sync.py::test_subdirectory_inherits", "no attribute '_list_directory'", _INTERNAL),
     ),
 }
 
 _NEEDS_CHECKOUT = "It builds a package from its own checkout, which contains only links to the current code."
+_OLD_EXECUTOR = "It drives the executor's former internal classes. The current file checks the same rules."
 OMITTED = {
+    "tests/fofoca/test_batches.py": _OLD_EXECUTOR,
+    "tests/fofoca/test_callbacks.py": _OLD_EXECUTOR,
+    "tests/fofoca/test_dispatcher.py": _OLD_EXECUTOR,
     "tests/end_to_end/test_debian_package.py": _NEEDS_CHECKOUT,
     "tests/end_to_end/test_pip_install.py": _NEEDS_CHECKOUT,
     "tests/end_to_end/test_package_upgrade.py": (

@@ -55,6 +55,12 @@ EDITS = {
             '"node.containers.runtime.lxc.filesystems.LEFTOVER_BYTES_MAX"',
         ),
     ),
+    "6a51c10": (
+        Edit("tests/fofoca/test_own_modules.py", '[])], b"")', "[])])"),
+        Edit("tests/end_to_end/test_lxc_files.py", "BASE + 1000}, BASE)", "BASE + 1000}, (BASE, BASE))"),
+        Edit("tests/end_to_end/test_lxc_files.py", "BASE), BASE, modes)", "BASE), (BASE, BASE), modes)"),
+        Edit("tests/end_to_end/test_lxc_files.py", '{"0": BASE}, BASE,', '{"0": BASE}, (BASE, BASE),'),
+    ),
 }
 
 
