@@ -19,8 +19,10 @@ import trio
 
 import fofoca as library
 from fofoca.functions import sources
+from fofoca.functions.driver import graph
 from fofoca.functions.session import Session
 from fofoca.functions.transfers import WorkerFiles
+from fofoca.functions.watcher import Watcher
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.end_to_end.test_python_client import publish_wheel
 
@@ -107,12 +109,32 @@ def test_release_waits_for_dependent_calls_and_spares_artifacts(client):
         with_artifact = other.submit(lambda: Path("a.txt").write_text("a"))
         assert (length.result(), with_artifact.result()) == (SIZE, 1)
         with_artifact.release()
-        # The result of the dependent job can arrive first.
-        eventually("the value is deleted", lambda: future.job.tasks()[0].artifacts not in stored(client))
+        assert future.job.tasks()[0].artifacts not in stored(client)
         assert with_artifact.job.tasks()[0].artifacts in stored(client)
         for released in (future, pool.submit(len, future)):
             with pytest.raises(library.ResultLost, match="released"):
                 released.result()
+
+
+@pytest.mark.parametrize("method", ["submit", "map"])
+def test_result_waits_for_the_delayed_result_of_its_input(client, monkeypatch, method):
+    def deliver(watcher, job_id, index, outcomes):
+        if outcomes[0].content.member:
+            eventually("the dependent result has arrived", lambda: reported)
+        return original_deliver(watcher, job_id, index, outcomes)
+
+    def report(*arguments):
+        original_report(*arguments)
+        reported.append(True)
+
+    reported, original_deliver, original_report = [], Watcher._with_files, graph.report
+    monkeypatch.setattr(Watcher, "_with_files", deliver)
+    monkeypatch.setattr(graph, "report", report)
+    with library.Executor(client, cpu=0.1, fetch_results=False) as pool:
+        future = pool.submit(bytes, SIZE)
+        (length,) = pool.map(len, [future]) if method == "map" else [pool.submit(len, future).result()]
+    assert length == SIZE
+    assert future._call.value.content.source.is_expendable
 
 
 def test_only_delivered_results_and_arguments_of_successful_calls_become_expendable(client, monkeypatch):
@@ -301,7 +323,6 @@ def test_lost_result_of_a_job_is_computed_again_only_with_retries(client):
     with library.Executor(client, cpu=0.1, fetch_results=False) as pool:
         retried = pool.with_options(retries=1)
         argument = retried.submit(bytes, SIZE + 1)
-        assert argument.exception() is None  # A call whose result overtakes that of its argument cannot be repeated.
         futures = [pool.submit(bytes, SIZE), retried.submit(lambda data: data * 2, argument)]
         for future in futures:
             assert future.exception() is None

@@ -38,6 +38,7 @@ class Function:
     kind: str
     inputs: list[Function]
     completions: int = 0
+    is_reported: bool = False
     has_crashed: bool = False
 
     def apply(self, inputs):
@@ -114,6 +115,10 @@ class World:
             match self.graph.actions.pop(0):
                 case model.Finish(handle, _, outcome):
                     handle.finishes.append(outcome and outcome._replace(content=Content()))
+                    function = handle.functions[0]
+                    function.is_reported = True
+                    if outcome and not (outcome.error or handle.is_batch):
+                        assert all(need.is_reported for need in function.inputs), "A result has overtaken its input."
                 case model.Deliver(handle, _, number, piece):
                     assert number == len(handle.pieces)
                     handle.pieces.append(piece)

@@ -99,27 +99,26 @@ class Graph:
         return True
 
     def report(self, call: Call, outcomes: Sequence[Outcome]) -> None:
-        """Finish a call or a batch with the result of its task. The last outcome stands for the calls without one."""
+        """Finish a call or a batch with the result of its task. The last outcome stands for the calls without one.
+
+        The results of jobs arrive in any order, so this is deferred until those of the relevant inputs have arrived.
+        """
+        last = outcomes[-1]
+        failed_id = last.error.job_id if isinstance(last.error, DependencyFailed) else None
+        causes = [need for need in call.needs if need.has_own_job and need.job_id == failed_id]
+        has_used_inputs = any(outcome.error is None for outcome in outcomes)
+        if (has_used_inputs and call.awaited) or any(need.call is not None for need in causes):
+            call.deferred = outcomes
+            return
+        if last.error is not None and causes:
+            last.error.__cause__ = last.error.__cause__ or next(filter(None, map(_cause_of, causes)), None)
         start = 0
         for outcome in outcomes[:-1]:
             self.deliver(call, outcome, start, start + outcome.calls)
             start += outcome.calls
-        last = outcomes[-1]
         if call.batch is not None:
             self.deliver(call, last, start, call.end)
-            self.finish(call, Outcome([]))
-        elif isinstance(last.error, DependencyFailed) and not call.is_finished:
-            call.outcome = last
-            self._add_cause(call, last.error)
-        else:
-            self.finish(call, last)
-
-    def _add_cause(self, call: Call, error: DependencyFailed) -> None:
-        """Finish a call whose job the cluster has cancelled, once the exception of the failed input has arrived."""
-        causes = [need for need in call.needs if need.has_own_job and need.job_id == error.job_id]
-        if all(need.call is None for need in causes):
-            error.__cause__ = error.__cause__ or next(filter(None, map(_cause_of, causes)), None)
-            self.finish(call, call.outcome)
+        self.finish(call, last if call.batch is None else Outcome([]))
 
     def deliver(self, call: Call, outcome: Outcome, start: int, end: int) -> Value | None:
         """Accept the outcome of a range of a batch's calls, unless all have one. Return its value if it is large."""
@@ -183,7 +182,7 @@ class Graph:
             self._free_if_unused(need)
         call.value.call = call.future = call.batch = call.outcome = call.queue = None
         call.work = call.work._replace(sections=(), blobs=(), code=None)
-        call.needs = ()
+        call.needs = call.deferred = ()
         call.uploads = []
         call.awaited = set()
         call.is_waiting = False
@@ -195,8 +194,8 @@ class Graph:
                 self.requeue(call)
             elif call.is_waiting and call.queue is not None:
                 call.queue.enqueue(call)
-            elif call.outcome is not None and isinstance(call.outcome.error, DependencyFailed):
-                self._add_cause(call, call.outcome.error)
+            elif call.deferred:
+                self.report(call, call.deferred)
         self._free_if_unused(value)
 
     # --- Values
@@ -227,8 +226,6 @@ class Graph:
         """Return the recipe of a call's large value, or None if it may not or cannot be repeated."""
         if call.queue is None or not call.queue.repetitions_max:
             return None
-        if any(need.call is not None and need.recipe is None for need in call.needs):
-            return None  # The result of an input's job can arrive after that of its dependent job.
         if any(need.has_failed for need in call.needs):
             return None
         # The copy of a small input is not affected by its release, and does not retain its job's artifacts.

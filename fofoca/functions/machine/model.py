@@ -166,7 +166,9 @@ class Call:
     awaited: set[Value] = field(default_factory=set)
     uploads: list[Source] = field(default_factory=list)
     outcome: Outcome | None = None
-    """The latest outcome while the call is unfinished."""
+    """The latest outcome from a warm worker while the call is unfinished."""
+    deferred: Sequence[Outcome] = ()
+    """The result of its task, if that has arrived before the result of an input."""
     has_failures: bool = False
     deliveries: int = 0
     losses: int = 0

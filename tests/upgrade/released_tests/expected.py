@@ -133,12 +133,6 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
         Difference("end_to_end/test_python_results.py::test_values_pass_through", "'_save'", _PATCHES_SOURCES),
         Difference("end_to_end/test_python_results.py::test_only_delivered", "are dropped", _PATCHES_SOURCES),
         Difference(
-            "end_to_end/test_python_results.py::test_release_waits",
-            "not in {'sha256:",
-            "It expects a deletion before the client has seen both calls finish. Their results arrive in any order.",
-            is_intermittent=True,
-        ),
-        Difference(
             "end_to_end/slurm/test_unequal_hosts.py::test_mpi_step_reports_only_true_facts",
             "not enough values",
             "It expects the warning that an MPI step ignores `--distribution`. The option now takes effect.",
