@@ -17,7 +17,8 @@ from typing import NamedTuple
 from node.base.notation.job_components import STEP_PREFIXES, VARIABLE, step_environment
 from node.base.notation.task_ranges import parse_ranges
 from node.slurm.commands.job_containers import STEPS_FILE, JobContainers, step_agents
-from node.slurm.commands.mpi import detect_mpi, mpi_type, prefers_launcher
+from node.slurm.commands.mpi import mpi_type, prefers_launcher
+from node.slurm.commands.mpi_detection import detect_mpi
 from node.slurm.commands.output_files import truncate_output_files
 from node.slurm.commands.pmi_server import DESCRIPTION_VARIABLE, prepare_servers
 from node.slurm.commands.step_input import PartInput, copy_input, reads_stdin

@@ -7,10 +7,9 @@ receive Slurm's task variables.
 from __future__ import annotations
 
 import os
-import re
-import shutil
 from collections.abc import Mapping, Sequence
 
+from node.slurm.commands.mpi_detection import detect_mpi, has_dynamic_call
 from node.slurm.options.option_parser import OptionError, ParsedOptions
 from node.slurm.options.steps import PROGRAM, StepRequest, binding_directives
 
@@ -19,19 +18,7 @@ HYDRA = ("mpiexec.hydra", "-genvnone", "-n")
 """-genvnone makes each daemon use its own node's environment instead of the first node's."""
 LAUNCHERS = {"pmix": OPENMPI, "pmix_v3": OPENMPI, "pmix_v4": OPENMPI, "pmi2": HYDRA, "pmi1": HYDRA}
 NO_MPI_TYPES = ("none", "openmpi", "")
-LIBRARIES = (
-    (re.compile(rb"\0libmpi(_\w+)?\.so\.40\0"), "pmix"),
-    (re.compile(rb"\0libmpi(ch)?(cxx|fort)?\.so\.12\0"), "pmi2"),
-)
-"""Patterns for the library names of Open MPI, and of MPICH and its derivatives."""
-DYNAMIC_CALLS = (b"comm_spawn", b"comm_connect", b"comm_accept", b"publish_name", b"lookup_name", b"session_init")
-"""The MPI functions that only a launcher supports, in lower case. srun_mpi_detection.c has the same list."""
-DYNAMIC_MPI4PY = re.compile(rb"MPIPoolExecutor|\.Spawn|\.Connect\(|Open_port|Publish_name|Lookup_name|Session\.Init")
-SCANNED_WORDS = 16
-"""The number of a command's words that can name the program behind a wrapper or an interpreter."""
 PREFERENCE_VARIABLE = "SRUN_USE_MPIRUN"
-SCAN_BYTES = 4 << 20
-"""The number of bytes at the start of a program that are searched for the names of libraries and functions."""
 LAUNCHER_VARIABLE = "FOFOCA_MPI_LAUNCHER"
 """The variable that stops srun.c from counting the daemons as a step."""
 STARTS_DAEMONS_VARIABLE = "FOFOCA_STARTS_DAEMONS"
@@ -54,41 +41,11 @@ def chosen_mpi_type(parsed: ParsedOptions, job_variables: Mapping[str, str]) -> 
     return parsed.get("mpi") or os.environ.get("SLURM_MPI_TYPE") or job_variables.get("SLURM_MPI_TYPE", "")
 
 
-def detect_mpi(program: str) -> str:
-    """Detect a program's `--mpi` type from its libraries. Return "" if it has none."""
-    text = _start_of_mpi_program(program)
-    return next((kind for library_pattern, kind in LIBRARIES if library_pattern.search(text)), "")
-
-
 def prefers_launcher(words: Sequence[str], job_variables: Mapping[str, str]) -> bool:
     """Return whether the user has chosen the library's launcher, or the command calls a function that needs it."""
     if os.environ.get(PREFERENCE_VARIABLE) or job_variables.get(PREFERENCE_VARIABLE):
         return True
-    if "mpi4py.futures" in words:  # This module uses the step's ranks instead of spawning workers.
-        return False
-    candidates = words[:1] if detect_mpi(words[0]) else words[:SCANNED_WORDS]
-    return any(map(_has_dynamic_call, candidates))
-
-
-def _has_dynamic_call(word: str) -> bool:
-    if word.endswith(".py"):
-        text = _start_of_file(word)
-        return b"mpi4py" in text and DYNAMIC_MPI4PY.search(text) is not None
-    text = _start_of_mpi_program(word).lower()
-    return any(b"\0mpi_" + call in text for call in DYNAMIC_CALLS)
-
-
-def _start_of_mpi_program(program: str) -> bytes:
-    """Return the part of an ELF file that names its libraries and symbols, or nothing if it names no MPI library."""
-    text = _start_of_file(shutil.which(program) or "")
-    return text if text.startswith(b"\x7fELF") and b"libmpi" in text else b""
-
-
-def _start_of_file(path: str) -> bytes:
-    if not os.path.isfile(path) or not os.access(path, os.R_OK):
-        return b""
-    with open(path, "rb") as file:
-        return file.read(SCAN_BYTES)
+    return has_dynamic_call(words)
 
 
 def wrap_in_launcher(

@@ -40,7 +40,7 @@ int main(int count, char **arguments) {
 """
 SPAWNING_SCRIPT = """
 from mpi4py.futures import MPIPoolExecutor
-if __name__ == "__main__":
+def main():
     with MPIPoolExecutor(1) as pool:
         print(pool.submit(str.lower, "SPAWNED").result())
 """
@@ -86,7 +86,9 @@ def test_default_type_leaves_a_component_without_mpi_independent(ana: User) -> N
 def run_spawning(ana: User, command: str) -> str:
     subprocess.run(["mpicc.openmpi", "-o", ana.home / "spawning", ana.write("spawning.c", SPAWNING)], check=True)
     ana.write("pool.py", SPAWNING_SCRIPT)
-    ana.write("hides.sh", "#!/bin/sh\nexec ./spawning\n", 0o755)
+    ana.write("main.py", "import pool\nif __name__ == '__main__':\n    pool.main()\n")
+    ana.write("wrapper", "#!/bin/sh\nexec ./spawning\n", 0o755)
+    ana.write("hides.sh", "#!/bin/sh\nexec ./spaw?ing\n", 0o755)
     return run_batch_job(ana, f"#SBATCH -N1 -n2 --mem=300M\nexport OMPI_MCA_rmaps_base_oversubscribe=1\n{command}")[1]
 
 
@@ -95,7 +97,9 @@ def run_spawning(ana: User, command: str) -> str:
     [
         "srun -n2 ./spawning",
         "srun -n2 --mpi=pmix env LANG=C ./spawning",
-        "srun -n1 --mpi=pmix /usr/bin/python3 -u pool.py",
+        "srun -n2 --mpi=pmix ./wrapper",
+        "srun -n2 --mpi=pmix sh -c 'exec ./spawning'",
+        "srun -n1 --mpi=pmix /usr/bin/python3 -u main.py",
         "SRUN_USE_MPIRUN=1 srun -n2 --mpi=pmix ./hides.sh",
     ],
 )

@@ -29,7 +29,7 @@ static size_t read_text(int file, size_t size, off_t offset) {
     return size;
 }
 
-/* Classify a program by the null-terminated names of libraries and symbols in `text`. mpi.py has the same list. */
+/* Classify a program by the null-terminated library and symbol names in `text`. mpi_detection.py has this list. */
 static enum mpi_use classify_names(size_t size) {
     const char *calls[] = {"comm_spawn", "comm_connect", "comm_accept", "publish_name", "lookup_name", "session_init"};
     if (!memmem(text, size, "\0libmpi", 7)) {
@@ -63,7 +63,8 @@ static size_t read_names(int file) {
     return 0;
 }
 
-enum mpi_use links_mpi(const char *name) {
+/* Open an executable file, or return -1. A name without a slash is searched in PATH. */
+static int open_program(const char *name) {
     static char path[PATH_LENGTH];
     const char *at = strchr(name, '/') || !getenv("PATH") ? "" : getenv("PATH");
     for (int length, there = 0; !there; at += length + (at[length] == ':')) {
@@ -71,26 +72,32 @@ enum mpi_use links_mpi(const char *name) {
         snprintf(path, sizeof path, "%.*s%s%s", length, at, length ? "/" : "", name);
         there = access(path, X_OK) == 0;
         if (!there && !at[length]) {
-            return NO_MPI;
+            return -1;
         }
     }
-    int file = open_regular(path);
+    return open_regular(path);
+}
+
+enum mpi_use links_mpi(const char *name) {
+    int file = open_program(name);
     size_t size = read_names(file);
     close_file(&file);
     return classify_names(size);
 }
 
-static int uses_mpi4py(const char *name) {
-    const char *suffix = strrchr(name, '.');
-    int file = suffix && !strcmp(suffix, ".py") ? open_regular(name) : -1;
-    size_t size = read_text(file, SCAN_BYTES, 0);
+/* Return whether a word names a script, or is an interpreter's option for a command or a module. */
+static int is_script(const char *word) {
+    const char *suffix = strrchr(word, '.') ? strrchr(word, '.') : word;
+    int file = open_program(word);
+    read_text(file, 2, 0);
     close_file(&file);
-    return memmem(text, size, "mpi4py", 6) != NULL;
+    return !strcmp(text, "#!") || !strcmp(suffix, ".py") || !strcmp(suffix, ".sh") || !strcmp(word, "-c") ||
+           !strcmp(word, "-m");
 }
 
 int may_wrap_dynamic_mpi(char **words) {
     for (int index = 0; index < SCANNED_WORDS && words[index]; index++) {
-        if (uses_mpi4py(words[index]) || (index && links_mpi(words[index]) == DYNAMIC_MPI)) {
+        if (is_script(words[index]) || (index && links_mpi(words[index]) == DYNAMIC_MPI)) {
             return 1;
         }
     }

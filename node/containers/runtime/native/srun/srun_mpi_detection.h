@@ -1,4 +1,4 @@
-/* Finds out from a step's files whether it uses MPI. node/slurm/commands/mpi.py does so for all other steps. */
+/* Finds out from a step's files whether it uses MPI. mpi_detection.py does so for scripts and all other steps. */
 
 #ifndef FOFOCA_SRUN_MPI_DETECTION_H
 #define FOFOCA_SRUN_MPI_DETECTION_H
@@ -9,7 +9,7 @@ enum mpi_use { NO_MPI, STATIC_MPI, DYNAMIC_MPI };
 /* Return how a program uses MPI. A name without a slash is searched in PATH. */
 enum mpi_use links_mpi(const char *name);
 
-/* Return whether one of a command's first words is a program with DYNAMIC_MPI, or a script that uses mpi4py. */
+/* Return whether one of a command's first words is a program with DYNAMIC_MPI, or a script. */
 int may_wrap_dynamic_mpi(char **words);
 
 #endif
