@@ -516,3 +516,16 @@ def test_simulation_finds_a_value_that_is_repeated_by_the_index_of_its_record(mo
     with pytest.raises(AssertionError, match="wrong value"):  # noqa: PT012
         for seed in range(SEEDS):
             World(seed).run()
+
+
+def test_failed_dependency_waits_for_its_cause_but_not_for_other_inputs():
+    graph = Graph()
+    failing, slow = (Call(value=model.Value(job_id=job_id, has_own_job=True)) for job_id in (1, 2))
+    dependent = Call(needs=[failing.value, slow.value])
+    for call in (failing, slow, dependent):
+        graph.add(call)
+        graph.check_inputs(call)
+    graph.report(dependent, [Outcome([], DependencyFailed(1, "failed", ""))])
+    assert not dependent.is_finished
+    graph.report(failing, [Outcome([], KeyError("cause"))])
+    assert dependent.value.error.__cause__ is failing.value.error

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from node.slurm.commands.mpi_detection import detect_mpi, has_dynamic_call
+from node.slurm.commands.mpi_detection import SCANNED_FILES, detect_mpi, has_dynamic_call
 
 
 @pytest.mark.skipif(not (shutil.which("mpif90.mpich") and shutil.which("gfortran")), reason="needs MPICH and gfortran")
@@ -26,6 +26,7 @@ PROJECT = {
     "bin/beside.sh": '#!/bin/sh\nexec "$(dirname "$0")/spawning"\n',
     "bin/tool": "#!/usr/bin/env python3\nimport mpi4py, os as system, pool\n",
     "bin/pool.py": SPAWN,
+    "notes": "#!/bin/sh\nbin/spawning\n",
     "outer.sh": "module load mpi\nbin/beside.sh; ./outer.sh\n",
     "comment.sh": "#!/bin/sh\n./bin/static  # unlike bin/spawning\n",
     "launches.sh": "#!/bin/sh\n/usr/bin/mpirun bin/spawning\n",
@@ -55,6 +56,8 @@ PROJECT = {
         ("python uses_path.py", True),
         ("bin/static bin/spawning", False),
         ("./comment.sh", False),
+        ("cat notes", False),
+        ("./app", False),
         ("./launches.sh", False),
         ("./futures.sh", False),
         ("python -m mpi4py.futures main.py", False),
@@ -67,6 +70,15 @@ def test_dynamic_call_is_found_behind_scripts_and_imports(tmp_path, monkeypatch,
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
         (tmp_path / name).chmod(0o755 if text.startswith(("#!", "\x7fELF")) else 0o644)
+    (tmp_path / "notes").chmod(0o644)
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("PYTHONPATH", "lib")
     assert has_dynamic_call(shlex.split(command)) is expected
+
+
+@pytest.mark.parametrize(("depth", "expected"), [(SCANNED_FILES - 1, True), (SCANNED_FILES, False)])
+def test_search_for_dynamic_calls_is_limited(tmp_path, depth, expected) -> None:
+    for number in range(depth):
+        (tmp_path / f"m{number}.py").write_text(f"import mpi4py, m{number + 1}\n")
+    (tmp_path / f"m{depth}.py").write_text(SPAWN)
+    assert has_dynamic_call(["--unbuffered", str(tmp_path / "m0.py")]) is expected
