@@ -462,7 +462,7 @@ class Executor(Component):
         self._results.resend_all(name)
         self.ranges.on_up(name)
         self.reporter.leader_updates.on_up(name)
-        self._statuses.on_up(fx, name)
+        self._statuses.send_now(fx, name)
 
     def on_home_unreachable(self, fx: Effects, name: str) -> None:
         """Drop the capacity holds and preemption requests that depend on a home node that has become unreachable."""
@@ -524,9 +524,11 @@ class Executor(Component):
         """Start an attempt or reserve capacity for it. Return the reason if the attempt is refused."""
         local = self._allocations.get(id_)
         if local is not None:
-            if matches_request(local.allocation, home, request):
-                return None
-            return ("held for another job", 0, 0)
+            if not matches_request(local.allocation, home, request):
+                return ("held for another job", 0, 0)
+            if local.running:  # The home may have restarted, and its ledger does not record starts.
+                self._statuses.send_now(fx, home)
+            return None
         refusal = self.admission.decide(fx, home, request, id_)
         older = self._current.get((id_.job, id_.index))
         if (

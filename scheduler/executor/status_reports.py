@@ -43,7 +43,7 @@ class StatusReports(NodePart):
         for home in self._homes:
             self._timers.set_if_unset(("allocation_status", home), fx.now)
 
-    def on_up(self, fx: Effects, home: str) -> None:
+    def send_now(self, fx: Effects, home: str) -> None:
         if home in self._homes:
             self._timers.set(("allocation_status", home), fx.now)
 

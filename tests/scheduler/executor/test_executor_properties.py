@@ -243,6 +243,19 @@ def test_allocation_status_is_sent_to_home_periodically():
     )
 
 
+@pytest.mark.parametrize("is_running", [True, False])
+def test_repeated_admission_of_running_task_is_followed_by_its_status(is_running):
+    node = Node(holding_interval_s=10.0)
+    node.admit(ID, spec(10))
+    if is_running:
+        node.handle(ContainerStarted(ID, 1700.0))
+    node.now += 1.0
+    node.admit(ID, spec(10))
+    node.handle(Timer())
+    statuses = [item.running for item in node.sent_items(node.actions, "n1") if isinstance(item, AllocationStatus)]
+    assert statuses == [(True,)] * is_running
+
+
 def test_unknown_container_is_stopped_and_removed():
     node = Node()
     unknown_id = AllocationId(5001, 0, 1)
