@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 import warnings
@@ -274,9 +275,9 @@ class Operations:
         position.offset = response.headers["x-next-offset"]
         position.attempt = int(response.headers["x-attempt"])
         position.is_complete = response.headers["x-ended"] == "1" or not (follow or response.body)
-        gaps = response.headers.get("x-gaps")
-        if gaps:
-            warn_caller(f"Part of the output of job {job_id} is missing: {gaps}")
+        reasons = dict.fromkeys(gap["why"] for gap in json.loads(response.headers.get("x-gaps", "[]")))
+        if reasons:
+            warn_caller(f"Part of the output of job {job_id} is missing: {'; '.join(reasons)}.")
         return response.body
 
     def logs(self, job_id: int, task: int | None, stream: Stream, rank: int = 0) -> Operation[str]:
