@@ -529,3 +529,6 @@ def test_failed_dependency_waits_for_its_cause_but_not_for_other_inputs():
     assert not dependent.is_finished
     graph.report(failing, [Outcome([], KeyError("cause"))])
     assert dependent.value.error.__cause__ is failing.value.error
+    late = Call(needs=[dependent.value])
+    graph.check_inputs(late)
+    assert (late.value.error.state, late.value.error.__cause__) == ("cancelled", failing.value.error)

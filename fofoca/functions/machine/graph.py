@@ -281,7 +281,7 @@ def _dependency_error(need: Value) -> BaseException | None:
         return ResultLost(released) if need.is_freed else None
     cause = _cause_of(need)
     detail = "" if cause is None else f" The cause is {type(cause).__name__}: {str(cause)[:200]}"
-    state = "cancelled" if need.is_cancelled else "failed"
+    state = "cancelled" if need.is_cancelled or isinstance(need.error, DependencyFailed) else "failed"
     error = DependencyFailed(need.job_id, state, f"Its future is an argument of the call.{detail}")
     if need.is_warm:  # The job is the worker, which has not failed.
         error.args = (f"The call did not run, because a future among its arguments did not succeed.{detail}",)
