@@ -22,7 +22,7 @@ from fofoca.functions.machine.model import Need, Outcome, Source, Work
 from fofoca.functions.objects import Blob
 from fofoca.functions.payload import decode_results
 from fofoca.functions.task_events import show_live
-from fofoca.functions.transfers import SessionOutput, WorkerFiles
+from fofoca.functions.transfers import RETRY_PAUSE_S, SessionOutput, WorkerFiles
 from fofoca.functions.worker import layout
 from fofoca.functions.worker.results import held_member
 from fofoca.functions.worker.warm import encode_message, read_chunks, read_message
@@ -35,7 +35,6 @@ IDLE_S = 60
 LONG_POLL_S = 5.0
 MARGIN_S = 10.0
 RETRY_S = 30.0
-RETRY_PAUSE_S = 0.5
 RESTART_S = 600.0
 """The longest time for which a running call waits for its agent. The scheduler waits as long for a stopped agent."""
 FAILED_HOME_S = 60.0
@@ -80,7 +79,7 @@ class Session:
         self._code: Code | None = None
         self._objects = {blob.name: weakref.ref(blob) for blob in blobs if blob.name not in jobs.initializer_objects}
         """The objects that the worker has and may delete, in the order of their last use."""
-        self.files = WorkerFiles(self._cluster, job.id)
+        self.files = WorkerFiles(self._cluster, job.id, task.attempt)
         self._versions: dict[str, str] = {}
         self._unreachable: set[tuple[str, int]] = set()
         """The peers from which the worker could not fetch, for example in the network mode `nat`."""

@@ -14,14 +14,16 @@ from typing import Any, NamedTuple
 from fofoca.api import Decoded, Request
 from fofoca.client import run_blocking
 from fofoca.documents import SourceBody
-from fofoca.errors import ClientError
+from fofoca.errors import ClientError, NotFound
 from fofoca.failover import Failover
 from fofoca.functions.worker import layout
+from fofoca.results import FINAL_STATES, Task
 from fofoca.routes import API
 from fofoca.transport.agents import AgentAddress, ApiResponse
 
 RETRY_S = 10.0
 """The time for which an unreachable worker is retried. Its results are then computed again."""
+RETRY_PAUSE_S = 0.5
 LONG_POLL_S = 5.0
 TRANSFER_TIMEOUT_S = 3600.0
 
@@ -54,6 +56,7 @@ class WorkerFiles(NamedTuple):
 
     cluster: Failover
     job_id: int
+    attempt: int
 
     def read(self, name: str) -> Iterator[bytes]:
         """Download an archive to this process."""
@@ -102,12 +105,25 @@ class WorkerFiles(NamedTuple):
     @contextmanager
     def _session(self, script: str) -> Iterator[str]:
         argv = ["sh", "-c", f'cd "$FOFOCA_WORK_DIR" && {script}']
-        session = self._call(API.exec_job(self.job_id, {"argv": argv})).json()["session"]
+        session = self._open(argv)
         try:
             yield session
         finally:
             with suppress(ClientError):  # The session expires by itself.
                 self.cluster.agents().remove_session(session)
+
+    def _open(self, argv: list[str]) -> str:
+        """Start a command. A home node that has just restarted refuses that until it has the task's status."""
+        deadline = time.monotonic() + RETRY_S
+        while True:
+            try:
+                return self._call(API.exec_job(self.job_id, {"argv": argv})).json()["session"]
+            except NotFound:
+                task = Task.from_json(self._call(API.get_job(self.job_id)).json()["tasks"][0])
+                is_placed = task.node and task.attempt == self.attempt and task.state not in FINAL_STATES
+                if not is_placed or time.monotonic() >= deadline:
+                    raise
+            time.sleep(RETRY_PAUSE_S)
 
     def _output(self, session: str) -> Iterator[bytes]:
         output = SessionOutput(session)

@@ -172,6 +172,20 @@ def test_value_of_a_lost_worker_is_computed_again_from_dropped_inputs(client, mo
         assert doubled.result() == bytes(2 * SIZE)
 
 
+def test_value_is_read_although_the_home_of_its_worker_has_just_restarted(client, monkeypatch):
+    def refuse(files, request):
+        if "/exec" in request.target and next(refusals, False):
+            client.job(999_001).status()  # Raises NotFound, as the home does until it has the task's status.
+        return original(files, request)
+
+    refusals, original = iter([True] * 3), WorkerFiles._call
+    monkeypatch.setattr(WorkerFiles, "_call", refuse)
+    with library.Executor(client, cpu=0.1, keep_warm="1m") as pool:
+        future = pool.submit(bytes, SIZE)
+        assert future.result() == bytes(SIZE)
+    assert (list(refusals), future._call.value.repetitions) == ([], 0)
+
+
 @pytest.mark.parametrize("route", ["peers", "agents"])
 def test_values_move_between_workers_without_the_client(client, downloads, monkeypatch, tmp_path, route):
     fed, receive = [], WorkerFiles.receive
