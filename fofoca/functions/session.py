@@ -114,7 +114,7 @@ class Session:
             self._seek_shortcut()
         module_files = {} if work.code is self._code else work.code.files
         self._code = work.code
-        call = (needs, work.sections, part, work.keep_going)
+        call = (needs, work.sections, part, work.keep_going, work.is_inline)
         request = encode_message((call, module_files, {blob.name: blob.size_bytes for blob in added}, dropped, None))
         self._write(chain([request], chain.from_iterable(map(self._content, added))))
         self._is_call_running = True

@@ -160,7 +160,7 @@ def _fetch(value: Value) -> Content:
     """Download a value, and repeat its call first if it is lost. Raises ClientError or that call's exception."""
 
     def available() -> Content | None:
-        if error := graph.demand(value):
+        if error := graph.demand(value, for_program=True):
             raise error
         if value.is_cancelled or value.is_freed:
             raise ResultLost("The call's result has been released, or was lost and its repetition was cancelled.")

@@ -186,6 +186,21 @@ def test_value_is_read_although_the_home_of_its_worker_has_just_restarted(client
     assert (list(refusals), future._call.value.repetitions) == ([], 0)
 
 
+@pytest.mark.parametrize("method", ["submit", "map"])
+def test_value_arrives_although_the_home_of_its_worker_has_failed(client, monkeypatch, downloads, method):
+    def refuse(*_):
+        raise library.ClientError("The job's home node is unreachable.")
+
+    with library.Executor(client, cpu=0.1, parallelism=1, keep_warm="1m") as pool:
+        with monkeypatch.context() as patch:
+            patch.setattr(WorkerFiles, "_call", refuse)
+            with pytest.warns(library.ClusterWarning, match="finished call"):
+                (value,) = pool.map(bytes, [SIZE]) if method == "map" else [pool.submit(bytes, SIZE).result()]
+        assert (value, downloads) == (bytes(SIZE), [])
+        assert pool.submit(bytes, SIZE).result() == value
+        assert len(downloads) == 1, "Later values stay on the worker again."
+
+
 @pytest.mark.parametrize("route", ["peers", "agents"])
 def test_values_move_between_workers_without_the_client(client, downloads, monkeypatch, tmp_path, route):
     fed, receive = [], WorkerFiles.receive

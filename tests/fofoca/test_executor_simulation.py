@@ -275,7 +275,7 @@ class World:
         value = self.complete(function, inputs)
         if function.kind == "raise":
             return Outcome([], KeyError(function.name))
-        if function.kind != "large":
+        if function.kind != "large" or worker.call.work.is_inline:
             return Outcome([value], content=Content(value))
         source = self.new_source(undelivered={"value"})
         self.disks[worker.job.id][source.name] = {"value": value}
@@ -453,7 +453,7 @@ class World:
 
     def load(self, value):
         while True:
-            if error := self.graph.demand(value):
+            if error := self.graph.demand(value, for_program=True):
                 return error
             if value.call is None and not value.content.member:
                 return value.content.data

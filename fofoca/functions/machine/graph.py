@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Sequence
 from concurrent.futures import CancelledError
+from dataclasses import replace
 from weakref import ref
 
 from fofoca.errors import DependencyFailed, ResultLost
@@ -236,8 +237,12 @@ class Graph:
         depth = 1 + max((item.depth for item in inputs if isinstance(item, Recipe)), default=0)
         return Recipe(call.work, position, call.queue, inputs, ref(value), depth) if depth < DEPTH_MAX else None
 
-    def demand(self, value: Value) -> BaseException | None:
-        """Repeat the call of a value that has no copy left. Return an exception if that is impossible."""
+    def demand(self, value: Value, *, for_program: bool = False) -> BaseException | None:
+        """Repeat the call of a value that has no copy left. Return an exception if that is impossible.
+
+        A warm worker outlives its job's home node, but its files are then unreadable. The last repetition therefore
+        sends the value at once if the program is waiting for it.
+        """
         source = value.content.large_source
         if value.call is not None or source is None or not source.is_lost:
             return value.error
@@ -246,7 +251,9 @@ class Graph:
                 "The cluster no longer has the call's result. It was released or evicted, it has expired, "
                 "or its worker or its nodes have failed. Submit the call again."
             )
-        self._repeat(value.recipe, value, "its result was lost with its worker or its nodes")
+        is_last = value.repetitions + 1 == value.recipe.queue.repetitions_max
+        recipe = replace(value.recipe, work=value.recipe.work._replace(is_inline=for_program and is_last))
+        self._repeat(recipe, value, "its result was lost with its worker or its nodes")
         return value.error
 
     def _repeat(self, recipe: Recipe, value: Value, reason: str) -> None:

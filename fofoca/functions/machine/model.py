@@ -127,6 +127,8 @@ class Work(NamedTuple):
     """For a batch, the index of its first call in the map."""
     keep_going: bool = False
     """Whether a batch continues after an exception."""
+    is_inline: bool = False
+    """Whether a warm worker sends even a large value with its outcome."""
     check_versions: Any = None
     number: int = 1
     """The position among this process's calls of `submit`, or among its maps, with a function of this name."""

@@ -9,12 +9,12 @@ import sys
 import time
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
 
-from . import modules
+from . import modules, results
 from .budget import Budget
 from .copies import isolated
 from .events import events
 from .initializer import initializer
-from .layout import BATCHES, CALL_LIMITS, CALLS, CHUNK_BYTES, DIRECTORY, OFFSET_BYTES, RESULT, ROOT, path_of
+from .layout import BATCHES, CALL_LIMITS, CALLS, DIRECTORY, OFFSET_BYTES, RESULT, ROOT, path_of
 from .loading import loads, run_initializer, stored
 from .module_state import module_state
 from .results import describe, dump_value, module_versions
@@ -69,7 +69,7 @@ def _records(values: list[object], error: BaseException | None, seconds: float |
     global _reported_modules
     call_count = len(values) or 1
     try:
-        pickled = dump_value(values, CHUNK_BYTES)
+        pickled = dump_value(values, results.inline_bytes_max)
     except Exception as failure:  # noqa: BLE001 (the client re-raises it)
         pickled = dump_value([])
         error = failure

@@ -7,7 +7,7 @@ import os
 import pickle
 import sys
 
-from .layout import OBJECTS, RESULT, path_of
+from .layout import CHUNK_BYTES, OBJECTS, RESULT, path_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -19,6 +19,8 @@ MAPPED_BYTES_MIN = 8 << 20
 _TAR_BLOCK_BYTES = 512
 
 is_warm = False
+inline_bytes_max: float = CHUNK_BYTES
+"""The size above which a call's value goes to a file instead of its record."""
 
 
 def held_member(path: str) -> str:

@@ -4,10 +4,10 @@ A message is a length followed by a pickle. The client first sends the address a
 and their certificate. The worker responds with the port and its time limit.
 
 A request is (call, module files, new objects, dropped names, archive to fetch), where the call is (needs, sections,
-part of a batch, keep_going) or None. New objects are sizes by name, and their contents follow the message. The worker
-responds with live entries as bytes, a list with each record and the size of its large value, and finally the tuple
-(whether it can run another call, whether its disk is low, whether the fetch has succeeded). A worker that yields sends
-None, and exits at the end of the session, so that the client can first move its results.
+part of a batch, keep_going, is_inline) or None. New objects are sizes by name, and their contents follow the message.
+The worker responds with live entries as bytes, a list with each record and the size of its large value, and finally the
+tuple (whether it can run another call, whether its disk is low, whether the fetch has succeeded). A worker that yields
+sends None, and exits at the end of the session, so that the client can first move its results.
 """
 
 from __future__ import annotations
@@ -183,8 +183,9 @@ class _Server:
             is_disk_low = disk.f_bavail * disk.f_frsize < min(FREE_BYTES_MIN, disk.f_blocks * disk.f_frsize // 2)
         self._send((work_directory.restore(), is_disk_low, has_fetched))
 
-    def _run_call(self, needs: list[Any], sections: list[bytes], part: Any, keep_going: bool) -> None:
+    def _run_call(self, needs: list[Any], sections: list[bytes], part: Any, keep_going: bool, is_inline: bool) -> None:
         os.chdir(ROOT)
+        results.inline_bytes_max = float("inf") if is_inline else CHUNK_BYTES
         self._has_results[0] |= any(isinstance(need, tuple) for need in needs)  # Their other copies may be gone.
         if part is None:
             records = run_calls([(sections[0], needs)])
