@@ -43,9 +43,16 @@ def chosen_mpi_type(parsed: ParsedOptions, job_variables: Mapping[str, str]) -> 
 
 def prefers_launcher(words: Sequence[str], job_variables: Mapping[str, str]) -> bool:
     """Return whether the user has chosen the library's launcher, or the command calls a function that needs it."""
-    if os.environ.get(PREFERENCE_VARIABLE) or job_variables.get(PREFERENCE_VARIABLE):
-        return True
-    return has_dynamic_call(words)
+    return _has_chosen_launcher(job_variables) or has_dynamic_call(words)
+
+
+def is_launcher_unexpected(parsed: ParsedOptions, job_variables: Mapping[str, str]) -> bool:
+    """Return whether only a default type and a guess select the launcher, so that the tasks may not use MPI at all."""
+    return not ("mpi" in parsed or _has_chosen_launcher(job_variables) or detect_mpi(parsed.words[0]))
+
+
+def _has_chosen_launcher(job_variables: Mapping[str, str]) -> bool:
+    return bool(os.environ.get(PREFERENCE_VARIABLE) or job_variables.get(PREFERENCE_VARIABLE))
 
 
 def wrap_in_launcher(

@@ -15,6 +15,7 @@ from node.slurm.commands.mpi import (
     LAUNCHER_VARIABLE,
     LAUNCHERS,
     chosen_mpi_type,
+    is_launcher_unexpected,
     mpi_type,
     prefers_launcher,
     wrap_in_launcher,
@@ -89,6 +90,9 @@ def _prepare_mpi(
         servers = prepare_servers(containers, dict(zip(request.nodes, request.ranks, strict=True)), stack)
         if servers or not can_use_launcher:
             return request, servers, False
+    elif is_launcher_unexpected(parsed, allocation.variables):
+        advice = "Pass --mpi=none if the tasks do not use MPI, or any other --mpi type to hide this message"
+        print_messages([f"using {LAUNCHERS[kind][0]}, because the command seems to spawn MPI processes. {advice}"])
     if request.cyclic and 1 < request.node_count < request.tasks:
         print_messages(
             [f"--distribution={request.distribution.name} is ignored for an MPI program: use `mpirun --map-by`"]

@@ -107,6 +107,12 @@ def test_program_that_spawns_processes_gets_the_launcher(ana: User, command: str
     assert run_spawning(ana, command) == "spawned\n"
 
 
+def test_launcher_for_a_default_type_is_announced(ana: User) -> None:
+    notice, output = run_spawning(ana, "SLURM_MPI_TYPE=pmix srun -n2 ./wrapper").splitlines()
+    assert notice.startswith("srun: using mpirun, because")
+    assert output == "spawned"
+
+
 def test_undetected_spawn_names_the_setting(ana: User) -> None:
     assert "Set SRUN_USE_MPIRUN=1" in run_spawning(ana, "srun -n2 --mpi=pmix ./hides.sh || true")
 
