@@ -323,10 +323,12 @@ class Jobs:
             files.setdefault("subsets", []).append(subset)
             indices = subset["first"], subset["last"]
             after += ({"kind": "afterok", "job": each["job"], "for_tasks": indices} for each in subset["inputs"])
+        input_ids = {dependency["job"] for dependency in after}
         if after:
             after += body.get("queueing", {}).get("after", ())
             body = merged(body, {"queueing": {"after": after, "unmet": "cancel"}})
         job_id = self.run(self.operations.submit_body(merged(body, {"files": files})))
+        self.watcher.inputs.by_job[job_id] = input_ids
         with event(is_query=True):
             for task in tasks:
                 for call in task.calls:

@@ -14,7 +14,6 @@ from collections.abc import Callable, Mapping
 from contextlib import closing
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import zip_longest
 
 from fofoca import files
 from fofoca.archives import read_first
@@ -22,13 +21,13 @@ from fofoca.client import run_blocking
 from fofoca.documents import PartialResultDocument, ResultDocument
 from fofoca.errors import (
     ClientError,
-    DependencyFailed,
     JobFailed,
     NotFound,
     OutOfMemory,
     PythonMismatch,
     ResultLost,
 )
+from fofoca.functions.job_inputs import JobInputs
 from fofoca.functions.live import Follower, Receiver
 from fofoca.functions.machine.model import Outcome
 from fofoca.functions.payload import MapShape, decode_results
@@ -45,8 +44,6 @@ READERS_MAX = 4
 RESYNC_S = 10.0
 RESYNC_JOBS_PER_S = 50
 RETRY_S = 1.0
-
-_CAUSE = "The future of the failed call has the cause."
 
 log = logging.getLogger("fofoca")
 
@@ -71,6 +68,7 @@ class Watcher:
     def __init__(self, operations: Operations, receive_files: Callable[[int, int], None] | None = None) -> None:
         self._receive_files = receive_files
         self._follower = Follower(operations)
+        self.inputs = JobInputs(operations)
         self._operations = operations
         self.sources = Sources(operations.cluster)
         self._lock = threading.Lock()
@@ -150,6 +148,8 @@ class Watcher:
                 unfinished_watches = [watch for watch in state.receivers.pop(job_id, ()) if watch]
                 if unfinished_watches:
                     state.receivers[job_id] = unfinished_watches
+                else:
+                    self.inputs.by_job.pop(job_id, None)
 
     def _read(self, job_id: int, receivers: dict[int, Receiver]) -> None:
         status, tasks = run_blocking(self._operations.cluster, self._operations.tasks(job_id))
@@ -165,6 +165,8 @@ class Watcher:
                     receiver.fail(outcome)
             elif task.state == "running":
                 self._mark_started(job_id, task.index, receivers)
+        if status.state == "pending":
+            run_blocking(self._operations.cluster, self.inputs.cancel_if_lost(status, self._state.receivers))
 
     def _with_files(self, job_id: int, index: int, outcomes: list[Outcome]) -> list[Outcome]:
         """Download a task's files if necessary. Return its outcomes, which are errors if that has failed."""
@@ -188,15 +190,7 @@ class Watcher:
 
     def _outcome(self, job: JobStatus, task: Task) -> Operation[list[Outcome] | ClientError | None]:
         if task.state == "cancelled":
-            asked = job.raw["asked"]
-            for dependency, tasks in zip_longest(asked.get("after", ()), asked.get("after_for_tasks", ())):
-                if not dependency.startswith("afterok:") or (tasks and not tasks[0] <= task.index <= tasks[1]):
-                    continue
-                needed_id, _, _ = dependency.split(":")[1].partition("+")
-                needed = yield from self._operations.status(int(needed_id))
-                if needed.is_finished and needed.state != "succeeded":
-                    return DependencyFailed(needed.id, needed.state, f"Job {job.id} needs its result. {_CAUSE}")
-            return None
+            return (yield from self.inputs.failure(job, task.index))
         crash = crash_of(job, task)
         if not task.artifacts:
             return crash

@@ -23,6 +23,7 @@ from fofoca.functions.driver import graph
 from fofoca.functions.session import Session
 from fofoca.functions.transfers import WorkerFiles
 from fofoca.functions.watcher import Watcher
+from fofoca.routes import API
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.end_to_end.test_python_client import publish_wheel
 
@@ -170,6 +171,33 @@ def test_value_of_a_lost_worker_is_computed_again_from_dropped_inputs(client, mo
         with pytest.warns(library.ClusterWarning, match="finished call \\d+ of (bytes|lambda) runs again"):
             assert pool.submit(len, doubled).result() == 2 * SIZE
         assert doubled.result() == bytes(2 * SIZE)
+
+
+def test_call_fails_only_if_it_waits_for_a_job_that_its_home_has_lost(client, monkeypatch):
+    monkeypatch.setattr("fofoca.functions.job_inputs.CHECK_S", 0.0)
+    monkeypatch.setattr("fofoca.functions.watcher.RESYNC_S", 0.0)
+    lost = client.submit(["true"], hold=True)
+    get_job = API.get_job
+    with library.Executor(client, cpu=0.1) as pool, contextlib.ExitStack() as cleanup:
+        cleanup.callback(lambda: (monkeypatch.undo(), lost.cancel()))
+        argument = pool.submit(bytes, SIZE)
+        assert argument.exception() is None
+        hidden = (lost.id, argument.job.id)
+        monkeypatch.setattr(API, "get_job", lambda id_, **query: get_job(999_001 if id_ in hidden else id_, **query))
+        held = pool.with_options(hold=True).submit(len, argument)
+        cleanup.callback(held.cancel)
+        assert held.job.status().state == "pending"
+        ordered = pool.with_options(fields={"queueing": {"after": [{"kind": "afterok", "job": lost.id}]}}).submit(
+            abs, -1
+        )
+        cleanup.callback(ordered.cancel)
+        argument._call.value.content.source.job_id = lost.id
+        error = pool.submit(len, argument).exception(timeout=100)
+        assert (type(error), error.job_id, error.state) == (library.DependencyFailed, lost.id, "lost")
+        held.job.release()
+        assert held.result() == SIZE
+        lost.release()
+        assert ordered.result() == 1
 
 
 def test_value_is_read_although_the_home_of_its_worker_has_just_restarted(client, monkeypatch):
