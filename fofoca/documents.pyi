@@ -1099,6 +1099,7 @@ class PowerDocument(TypedDict):
     stop_timeout_s: float
     retry_s: float
     pack: bool
+    start_rate: int
 
 class PowerRequestBody(TypedDict):
     nodes: Sequence[str]

@@ -348,6 +348,8 @@ class Power(Setting, frozen=True, tag="power"):
     retry_s: float = 600.0
     """The pause after a failure to switch a host. It doubles with each further failure, up to eight times as long."""
     pack: bool = False
+    start_rate: int = 0
+    """The maximum number of hosts that are switched on within one minute, for any reason. 0 is no limit."""
     """Whether automatic rebalancing also moves services to empty their hosts."""
 
 
@@ -442,6 +444,7 @@ BOUNDS: dict[str, tuple[float, float, str]] = {
     "idle_s": SECONDS,
     "boot_timeout_s": (1, 86_400, "Use a duration from one second to one day."),
     "stop_timeout_s": (1, 86_400, "Use a duration from one second to one day."),
+    "start_rate": (0, 100_000, "Use up to 100000 hosts per minute, or 0 for no limit."),
     "retry_s": (1, 86_400, "Use a duration from one second to one day."),
     "batch_lost_grace_s": (0, LOST_GRACE_MAX_S, "Use a duration of up to one day."),
 }
@@ -591,6 +594,7 @@ FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
     (Policy, "slurm_compatible"): 8,
     (Policy, "reserve_usage"): 9,
     (Partition, "mpi"): 10,
+    (Power, "start_rate"): 10,
 }
 """The cluster version that introduced each field that the previous release rejects, by kind of setting and field."""
 
@@ -600,10 +604,10 @@ KIND_VERSIONS: dict[type[Setting], int] = {Power: 9}
 
 
 def gated_fields(value: Setting) -> dict[str, int]:
-    """Return the cluster version of a new kind, or of each field in FIELD_VERSIONS that differs from its default."""
-    if type(value) in KIND_VERSIONS:
-        return {f"{value.__struct_config__.tag}/default": KIND_VERSIONS[type(value)]}
+    """Return the cluster version of a new kind, and of each field in FIELD_VERSIONS that differs from its default."""
     versions = {}
+    if type(value) in KIND_VERSIONS:
+        versions[f"{value.__struct_config__.tag}/default"] = KIND_VERSIONS[type(value)]
     for field in msgspec.structs.fields(value):
         since = FIELD_VERSIONS.get((type(value), field.name))
         default = field.default_factory() if callable(field.default_factory) else field.default

@@ -28,6 +28,7 @@ KILL_MARGIN_S = 2.0
 """The time that an agent gets to kill a program after its deadline."""
 RETRY_FACTOR_MAX = 8
 PLAN_INTERVAL_S = 1.0
+RATE_WINDOW_S = 60.0
 
 
 class PowerController(Component):
@@ -43,6 +44,8 @@ class PowerController(Component):
         """The first sighting of each host's current state."""
         self._started: dict[str, int] = {}
         """The serial of the latest start for which this node has run the program, by host."""
+        self._recent_starts: dict[tuple[str, int], float] = {}
+        """The time of each start that counts against `start_rate`, by host and serial."""
         self._now = 0.0
         self.next_s = inf
         shared.view.on_use = self._restart_idle_time
@@ -73,7 +76,9 @@ class PowerController(Component):
                 self._has_passed(reservation.due_s - self._standby.typical_boot_s)
                 self._has_passed(reservation.due_s)
         wanted = dict(self._reserved_hosts()) | dict.fromkeys(needed, "the cluster needs it") | demand.wanted
-        changes = [self._advance(record, wanted.get(name, "")) for name, record in records.items()]
+        self._count_starts()
+        in_turn = sorted(records, key=lambda name: name not in needed)  # Jobs must not use up the start rate first.
+        changes = [self._advance(records[name], wanted.get(name, "")) for name in in_turn]
         for node in sorted(sleepy, key=lambda node: -node.keep_rank):
             if node.name not in wanted and not self._is_held_soon(node) and demand.give_up(node):
                 reason = f"idle for {format_duration(setting.idle_s)}"
@@ -85,6 +90,14 @@ class PowerController(Component):
         if time_s > self._now:
             self.next_s = min(self.next_s, time_s)
         return time_s <= self._now
+
+    def _count_starts(self) -> None:
+        """Update the starts of the last minute. A new leader finds those of its predecessor in the records."""
+        starts = self._recent_starts
+        for record in self._standby.records.values() if self._settings.power.start_rate else ():
+            if record.state is PowerState.STARTING:
+                starts.setdefault((record.name, record.serial), self._wall.to_monotonic(record.since_unix_s))
+        self._recent_starts = {key: at_s for key, at_s in starts.items() if not self._has_passed(at_s + RATE_WINDOW_S)}
 
     def _has_been_idle(self, node: Node) -> bool:
         idle_s = self._settings.power.idle_s
@@ -207,7 +220,13 @@ class PowerController(Component):
             return self._start(record, record.reason)
         return None
 
-    def _start(self, record: HostPower, reason: str) -> PowerChange:
+    def _start(self, record: HostPower, reason: str) -> PowerChange | None:
+        """Return the change that switches a host on, or None if the start rate does not allow that yet."""
+        if rate := self._settings.power.start_rate:
+            key = record.name, record.serial + 1
+            if key not in self._recent_starts and len(self._recent_starts) >= rate:
+                return None
+            self._recent_starts[key] = self._now
         failures = record.failures if record.state is PowerState.FAILED else 0
         starting = self._change(record.name, PowerState.STARTING, reason=reason, by=record.by, failures=failures)
         self._started[record.name] = starting.new.serial

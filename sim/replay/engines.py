@@ -54,7 +54,7 @@ _PREEMPTION = _features("preemption", "mode run_min_s patience_s times_max by_qo
 _NOTICES = _features("partition qos", "preempt_notice_s") | _features("preemption", "grace_s warn_signal")
 _RESTARTS = frozenset({"partition.requeue", "job.requeued"})
 
-SLEEP = _features("power", "enabled idle_s spare excluded_nodes excluded_partitions stop_timeout_s")
+SLEEP = _features("power", "enabled idle_s spare excluded_nodes excluded_partitions stop_timeout_s start_rate")
 """The features of sleeping hosts. The agent simulation of a trace has no programs that switch hosts."""
 
 PLANNER = Engine("planner", frozenset({"scheduler.queue_policy", "node.failures"}))

@@ -101,6 +101,21 @@ def test_gang_wakes_the_fewest_hosts_and_explain_names_them():
     assert 1 <= cluster.world.records["n2"].boot_s < SETTING.boot_timeout_s
 
 
+@pytest.mark.parametrize("cause", ["job", "operator"])
+def test_start_rate_limits_the_starts_of_each_minute(cause):
+    cluster = SleepingCluster(start_rate=2)
+    cluster.set("power/default", replace(SETTING, start_rate=2, idle_s=1000.0))
+    if cause == "job":
+        cluster.submit("n1", gang(6))
+    else:
+        cluster.world.operate(list(cluster.world.states()), PowerRequest.WAKE)
+    starts = []
+    for _ in range(3):
+        cluster.run(55.0)
+        starts.append(cluster.starts)
+    assert starts == [2, 4, 5]
+
+
 def test_small_jobs_share_the_hosts_that_they_wake():
     cluster = SleepingCluster()
     jobs = [cluster.submit("n1", replace(SPEC, time_limit_s=1000.0 + number)) for number in range(10)]
