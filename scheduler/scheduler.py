@@ -222,6 +222,7 @@ class Scheduler(Queries):
             events.RootFilled: executor.disk_guard.on_root_filled,
             events.SetAccepting: executor.drain_state.on_accepting,
             events.Drain: self._on_drain,
+            events.CordonStored: self._on_cordon_stored,
             events.SuspendTask: executor.freezer.on_suspend_task,
             events.StopOrphans: executor.on_stop_orphans,
             events.ObjectsStored: self._on_objects_stored,
@@ -381,6 +382,10 @@ class Scheduler(Queries):
     def _on_drain(self, fx: Effects, event: events.Drain) -> None:
         self._parts.executor.drain_state.on_drain(fx, event)
         self._parts.home.batch_grace.end_if_set_down(fx, self.node, event.reason)
+
+    def _on_cordon_stored(self, fx: Effects, event: events.CordonStored) -> None:
+        self._parts.view.set_cordoned(event.node, is_cordoned=event.is_cordoned)
+        self._parts.home.batch_grace.end_if_set_down(fx, event.node, event.reason)
 
     def _begin_timeline(self, fx: Effects, event: events.BeginTimeline) -> None:
         self._parts.home.on_begin_timeline(fx, event)

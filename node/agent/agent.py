@@ -314,7 +314,7 @@ class Agent:
                 HaStatusTable(base.gossip).publish(failover_status(self._location.now, self._failover_host))
             await nursery.start(base.version_monitor.check_cluster)
             number = await identity.number(base.members, base.gossip.boot_epoch, self._excluded_number)
-            if not number.before:  # Without a ledger, only the peers have this node's cordon.
+            if not number.before or not base.store.has_quorum_writes:  # Only the peers may have this node's cordon.
                 await base.store.refresh(base.members.started())
             await base.version_monitor.settle(is_founder=base.members.homes.complete)
             parts = await self._start_scheduler(record, rows, base, identity, number, nursery)
@@ -386,6 +386,7 @@ class Agent:
         parts.handlers.objects.follow()
         base.suspensions.follow(driver.post)
         base.hosts.power.follow(driver.post)
+        base.hosts.cordons.follow(self._name, driver.post)
         base.volumes.follow(scheduler, driver.post)
         if timeline is not None:
             driver.enqueue(scheduler.handle(trio.current_time(), timeline))
@@ -433,6 +434,7 @@ class Agent:
         else:
             address = self._assembly.api_address
             nursery.start_soon(base.hosts.keep_recorded, parts.driver.machine, address, base.events.local.emit)
+            nursery.start_soon(base.hosts.cordons.delete_obeyed, parts.driver)
         nursery.start_soon(delete_earlier_files, base.store, self._directory.root)
         nursery.start_soon(self._stop_on_number_conflict, base.members)
         nursery.start_soon(identity.publish_newest_sequence, base.gossip)

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from cluster.hosts import KIND, Host, HostProfile, HostRecorder, HostState, Sighting, corrected, has_returned, removed
 from node.base import logs
 from node.base.errors import NodeError
+from node.driver.cordons import Cordons
 from node.driver.members import ANNOUNCEMENT_KEY
 from node.driver.power_records import PowerRecords
 from node.peers.events.log import EventSink
@@ -57,6 +58,7 @@ class HostList:
         self._ever_seen = ever_seen
         self._table = Table(store, HOSTS)
         self.power = PowerRecords(store)
+        self.cordons = Cordons(store, self.power)
         self._changed = trio.Event()
         self._removed: dict[str, Host] = {}
         self._table.subscribe(self._on_records)
@@ -76,7 +78,7 @@ class HostList:
     def recorded_cordon(self, name: str) -> SetAccepting | None:
         """Return the event that restores a host's cordon. A new host does not inherit that of a removed one."""
         profile = self.profile(name)
-        if profile is None or profile.cordon is None or name in self._removed:
+        if profile is None or profile.cordon is None or name in self._removed or self.cordons.table.get(name):
             return None
         reason, operator = profile.cordon
         return SetAccepting(accepting=False, by=operator, reason=reason, unix_s=time.time())
@@ -177,6 +179,7 @@ class HostList:
             name, lambda old: removed(old, name, number, time.time(), has_work=has_work, is_final=is_final)
         )
         await self.power.forget(name)
+        await self.cordons.table.update(name, lambda _: None)
 
     async def set_has_work(self, name: str, *, has_work: bool) -> None:
         """Record whether a removed host still needs a failover agent. This has no effect if the host has returned."""

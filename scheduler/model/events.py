@@ -506,6 +506,14 @@ class SetAccepting(Event, frozen=True, gc=False):
     unix_s: float = 0.0
 
 
+class CordonStored(Event, frozen=True, gc=False):
+    """Whether the store has a cordon or drain that another node has not received yet, and with which reason."""
+
+    node: str
+    is_cordoned: bool
+    reason: str = ""
+
+
 class EnsureSite(Event, frozen=True, gc=False):
     """Define a site and, with `wake`, wake it for a request. A gateway sends this event.
 

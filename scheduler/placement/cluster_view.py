@@ -136,6 +136,13 @@ class ClusterView:
         """Register a host that belongs to the cluster, although gossip may not have reported it yet."""
         self._nodes.setdefault(name, Node(name, number))
 
+    def set_cordoned(self, name: str, *, is_cordoned: bool) -> None:
+        """Set whether a node has a cordon that its report may not show yet."""
+        if is_cordoned != self._nodes.get(name, UNKNOWN).is_cordoned:
+            node = self._nodes.setdefault(name, Node(name))
+            node.is_cordoned = is_cordoned
+            self._on_availability(node)
+
     def may_lead(self, name: str) -> bool:
         """Return whether a node may control services and schedules.
 

@@ -62,6 +62,8 @@ class Node:
     """The memory that the claims are expected to need beyond their requests. It is part of `unbacked_bytes`."""
     is_limited: bool = False
     """Whether the headroom is less than the free capacity."""
+    is_cordoned: bool = False
+    """Whether an operator cordoned the host while it was asleep or unreachable, and it has not confirmed that yet."""
     power: PowerState = PowerState.AWAKE
     drained_report: Report | None = None
     """The last report of a host that may be off."""
@@ -83,7 +85,8 @@ class Node:
     @property
     def usable(self) -> bool:
         """Whether the node accepts new tasks."""
-        return self.alive and self.report is not None and self.report.accepting and self.power is PowerState.AWAKE
+        is_open = self.power is PowerState.AWAKE and not self.is_cordoned
+        return is_open and self.alive and self.report is not None and self.report.accepting
 
     @property
     def is_standby(self) -> bool:

@@ -56,7 +56,7 @@ def test_sleeping_host_is_no_failure_and_its_history_stays_readable(shell, shutd
     assert "n5" not in shell.ok("events", "--kind", "node.lost,node.left").out
     listed = shell.ok("job", "ls", "--all")
     assert (str(job) in listed.out, listed.err) == (True, "")
-    for words in (("logs", job), ("volume", "rm", "--lost", "data"), ("job", "rerun", job), ("node", "cordon", "n5")):
+    for words in (("logs", job), ("volume", "rm", "--lost", "data"), ("job", "rerun", job)):
         assert "is asleep. Wake it with `fofoca node wake n5 --wait`" in shell(*words).err, words
     shell.ok("wait", shell.submit("--image", IMAGE, "--dependency", f"afterok:{job}", "--", "exit", "0"))
     shell.call(shell.cluster.request, "n1", "PUT", "/v1/images/unused", content=image_archive(b"unused"))

@@ -15,15 +15,18 @@ from node.api.framework.forward import JOB_ID_MAX, at_node
 from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler, ResponseType, route
+from node.api.framework.services import Services
 from node.api.schema.documents import MemberDocument, NodeDocument, NodeOrderDocument, VersionDocument
 from node.api.storage.images import list_cluster_images
-from node.base.errors import Conflict, NotFound, shorten
+from node.base import logs
+from node.base.errors import Conflict, HostUnreachable, NotFound, shorten
+from node.driver import cordons
+from node.driver.cordons import Cordon
 from node.driver.host_removal import HostRemoval
 from node.features.backup.collector import BackupCollector
 from node.features.backup.volumes.runner import VolumeBackups
 from node.images.exchange import ImageExchange
 from node.peers.gossip import GossipService
-from scheduler.model.events import Drain, SetAccepting
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.reduction import Reducer
 from scheduler.model.released_names import RELEASED_NAMES
@@ -33,6 +36,8 @@ from scheduler.snapshot import JOBS_PER_PAGE_MAX, NodeSnapshot
 NAMED_MAX = 5
 DEADLINE_MAX_S = 366 * 86_400.0
 REASON = Parameter("reason", "string", "reason to record with the change")
+
+log = logs.get("api")
 
 
 class AcceptingBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -175,43 +180,77 @@ async def members(context: RequestContext, *, gossip: GossipService) -> list[Mem
     return node_documents.members(context.services, gossip)
 
 
-@route("POST /v1/nodes/{name}/cordon", REASON, at=at_node, status=202, operators="cordon a node")
+def _can_store(services: Services, name: str) -> bool:
+    return name in services.hosts.records.names() and services.jobs.machine.version.allows(cordons.VERSION)
+
+
+async def _at_node_if_running(context: RequestContext, handle_locally: LocalHandler) -> Any:
+    """Forward a directive to a running host. For another host of the cluster, this node stores the directive."""
+    services = context.services
+    name = context.path("name")
+    if not _can_store(services, name):
+        return await at_node(context, handle_locally)
+    if services.hosts.status(name).is_running and not context.forwarded:
+        try:
+            return await at_node(context, handle_locally)
+        except HostUnreachable as error:
+            log.info("storing a directive for a host that did not respond", host=name, why=str(error))
+    return await handle_locally()
+
+
+async def _direct(context: RequestContext, name: str, directive: Cordon) -> None:
+    """Cordon, drain or uncordon this host, or store the directive until the host `name` returns."""
+    services = context.services
+    records = services.hosts.records
+    can_store = _can_store(services, name)
+    is_own_host = name == services.node and services.hosts.status(name).is_running
+    if name != services.node or (can_store and (not is_own_host or name in records.power.off)):
+        await records.cordons.request(name, directive)
+        return
+    await services.jobs.request(directive.event(directive.unix_s))
+    if can_store:
+        records.cordons.withdraw(name)
+
+
+@route("POST /v1/nodes/{name}/cordon", REASON, at=_at_node_if_running, status=202, operators="cordon a node")
 async def cordon(context: RequestContext) -> NodeOrderDocument:
     """Mark a node as unschedulable."""
-    return await _set_accepting(context, accepting=False, reason=context.text("reason"))
+    return await _set_accepting(context, context.path("name"), accepting=False, reason=context.text("reason"))
 
 
-@route("POST /v1/nodes/{name}/uncordon", at=at_node, status=202, operators="uncordon a node")
+@route("POST /v1/nodes/{name}/uncordon", at=_at_node_if_running, status=202, operators="uncordon a node")
 async def uncordon(context: RequestContext) -> NodeOrderDocument:
     """Mark a node as schedulable again. This also stops a drain."""
-    return await _set_accepting(context, accepting=True)
+    return await _set_accepting(context, context.path("name"), accepting=True)
 
 
 @route("POST /v1/node/accepting", operators="cordon a node")
 async def accepting(context: RequestContext, body: AcceptingBody) -> NodeOrderDocument:
     """Set whether this node accepts new tasks."""
-    return await _set_accepting(context, body.accepting)
+    return await _set_accepting(context, context.services.node, body.accepting)
 
 
-async def _set_accepting(context: RequestContext, accepting: bool, reason: str = "") -> NodeOrderDocument:
-    await context.services.jobs.request(SetAccepting(accepting, context.principal.name, reason, time.time()))
-    return NodeOrderDocument(node=context.services.node, accepting=accepting)
+async def _set_accepting(context: RequestContext, name: str, accepting: bool, reason: str = "") -> NodeOrderDocument:
+    await _direct(context, name, Cordon(accepting, context.principal.name, reason, time.time()))
+    return NodeOrderDocument(node=name, accepting=accepting)
 
 
 @route(
     "POST /v1/nodes/{name}/drain",
     REASON,
     Parameter("deadline_s", "number", "seconds for which batch tasks may continue to run", DEADLINE_MAX_S),
-    at=at_node,
+    at=_at_node_if_running,
     status=202,
     operators="drain a node",
 )
 async def drain(context: RequestContext) -> DrainedDocument:
     """Cordon a node and move its work to other nodes."""
+    node = context.path("name")
     deadline_s = context.seconds("deadline_s")
-    reason = context.text("reason")
-    stranded = context.services.jobs.machine.stranded_services(trio.current_time())
-    await context.services.jobs.request(Drain(deadline_s, time.time(), context.principal.name, reason))
+    directive = Cordon(False, context.principal.name, context.text("reason"), time.time(), True, deadline_s)
+    machine = context.services.jobs.machine
+    stranded = machine.stranded_services(trio.current_time()) if node == context.services.node else ()
+    await _direct(context, node, directive)
     instance_counts = Counter(
         (
             allocation.owner,
@@ -220,7 +259,6 @@ async def drain(context: RequestContext) -> DrainedDocument:
         )
         for allocation in stranded
     )
-    node = context.services.node
     warnings = []
     codes = []
     for (owner, name, volumes), count in instance_counts.items():

@@ -25,6 +25,7 @@ from node.api.schema.documents import (
 )
 from node.api.schema.power_documents import NodePowerDocument
 from node.api.schema.render import to_document
+from node.driver.cordons import Cordon
 from node.peers.dependents import Dependents
 from node.peers.gossip import GossipService
 from scheduler.model.power import HostPower
@@ -56,6 +57,7 @@ class NodeFacts(NamedTuple):
     failed_host: HostProfile | None
     """The node's own host, if the other facts describe a failover agent."""
     power: HostPower | None
+    cordon: Cordon | None
 
 
 def archived_homes(services: Services, job_homes: Collection[str] | None = None) -> list[str]:
@@ -168,6 +170,7 @@ def _facts(
         home=services.homes.status(name),
         failed_host=_profile(services, name) if describes_failover_agent else None,
         power=power,
+        cordon=services.hosts.records.cordons.table.get(name),
     )
 
 
@@ -202,6 +205,8 @@ def _document(facts: NodeFacts) -> NodeDocument:
         failover_node = facts.home.holder
     failed_host = facts.failed_host
     report = _failed_host_report(failed_host, failover_node) if failed_host else facts.report
+    if facts.cordon is not None and not (failed_host and facts.cordon.accepting):
+        report = facts.cordon.shown_in(report)
     closed_for, closed_by, closed_unix_s = report.closed_for
     labels = {**dict(report.labels), "node": facts.name}
     partitions = [

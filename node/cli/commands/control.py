@@ -14,6 +14,7 @@ from fofoca.documents import DrainBody, JobAction, JobSummaryDocument, NodeActio
 from fofoca.routes import API
 from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem
+from node.base.notation.host_lists import expand_hosts
 from node.base.notation.quantities import parse_duration
 from node.base.plain_text import printable
 from node.cli.arguments import JOB_TASKS, JobTasks, parse_task, with_job_id
@@ -25,7 +26,14 @@ from node.command_support.job_actions import JobResult
 
 IDS = click.argument("ids", nargs=-1, required=True, type=JOB_TASKS, metavar="ID[.TASKS]...")
 TASKS = click.argument("tasks", nargs=-1, required=True, type=TASK, metavar="ID[.INDEX]...")
-NODES = click.argument("names", nargs=-1, required=True, type=NODE, metavar="NODE...")
+NODES = click.argument(
+    "names",
+    nargs=-1,
+    required=True,
+    type=NODE,
+    metavar="NODE...",
+    callback=lambda _context, _parameter, names: tuple(expand_hosts(",".join(names), "NODE")),
+)
 REASON = click.option(
     "--reason", metavar="TEXT", help="Reason to show in `fofoca node ls`, the console and `sinfo -R`."
 )
@@ -147,9 +155,9 @@ def _running_tasks(agents: Agents, job: int) -> list[int]:
 @REASON
 @connect.connection_options
 def cordon(names: tuple[str, ...], reason: str | None) -> None:
-    """Mark nodes as unschedulable. Running tasks continue.
+    """Mark nodes, such as n4 or n[4-9], as unschedulable. Running tasks continue.
 
-    A node stays cordoned, even across restarts, until you run `fofoca node uncordon`.
+    A node stays cordoned, even across restarts, until you run `fofoca node uncordon`. It can be asleep or unreachable.
     """
     _send_node_action(connect.agents(), names, "cordon", reason=reason)
 
