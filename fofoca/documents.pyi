@@ -996,6 +996,7 @@ class PartialTaskDocument(TypedDict, total=False):
     frozen_times: ReadOnly[int]
     frozen_s: ReadOnly[float]
     started_unix_s: ReadOnly[float]
+    eligible_unix_s: ReadOnly[float]
     preempted_unix_s: ReadOnly[float]
     time_limit_s: ReadOnly[float | None]
     asked: ReadOnly[TermsDocument]
@@ -1647,6 +1648,7 @@ class TaskDocument(TypedDict):
     frozen_times: int
     frozen_s: float
     started_unix_s: float
+    eligible_unix_s: NotRequired[float]
     preempted_unix_s: NotRequired[float]
     time_limit_s: NotRequired[float | None]
     asked: NotRequired[TermsDocument]

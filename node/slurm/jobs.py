@@ -361,10 +361,11 @@ class JobRow:
 
     @property
     def eligible_unix_s(self) -> float:
-        """The time from which no hold, dependency or start time delays the job, or 0 if that is unknown."""
+        """The time from which no hold, dependency, start time or throttle delays the job, or 0 if that is unknown."""
         if self.held and not self.attempt:
             return 0.0
         eligible_unix_s = self.job.get("eligible_unix_s", self.job["submitted_unix_s"])
+        eligible_unix_s = max(eligible_unix_s, self.task.get("eligible_unix_s", 0.0))
         return min(eligible_unix_s, self.start_unix_s or eligible_unix_s)
 
     @property

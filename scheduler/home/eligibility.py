@@ -33,6 +33,7 @@ from scheduler.home.jobs import Job
 from scheduler.home.known_homes import KnownHomes
 from scheduler.home.partition_choice import follow_partitions
 from scheduler.home.singletons import Singletons, singleton_name
+from scheduler.home.task_eligibility import note_eligible
 from scheduler.home.user_holds import (
     OPERATOR,
     RESTORED,
@@ -176,7 +177,10 @@ class Eligibility(Component):
             job.exclusive_demand = self._job_policy.exclusive_demand(job.record.owner, job.spec)
         was_blocked = bool(job.pending_reasons) and is_blocked(job)
         job.pending_reasons = () if job.finished else tuple(self._pending_reasons(fx, job))
-        if was_blocked and not (is_blocked(job) or job.finished or job.tasks):
+        is_unblocked = was_blocked and not (is_blocked(job) or job.finished)
+        if is_unblocked and job.tasks:
+            note_eligible(job, self._clock.unix_s(fx.now), was_blocked=True)
+        elif is_unblocked:
             job.record = msgspec.structs.replace(job.record, unblocked_unix_s=self._clock.unix_s(fx.now))
             put_job(fx, job.record)
         if self._recheck_times:
@@ -214,6 +218,10 @@ class Eligibility(Component):
         """Record a local job's start time if all its tasks have started, and notify the jobs that depend on it."""
         if job.begun_s is None and job.all_started:
             job.begun_s = fx.now
+        if job.finished:
+            job.eligible_times = None
+        elif job.spec.array is not None:
+            note_eligible(job, self._clock.unix_s(fx.now))
         self.job_watches.job_changed(fx, job)
 
     def pop_cancellations(self) -> Iterator[tuple[Job, str, Ranges]]:

@@ -1,16 +1,18 @@
 """List the finished tasks of jobs, page by page, for accounting and replays.
 
-Each task has one row, for its last attempt. Only `held_s` and the mean request include the earlier ones.
+Each task has one row, for its last attempt. `earlier_runs`, `held_s` and the mean size include the earlier ones.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache, partial
+from math import inf
 
 import msgspec
 
 from scheduler.home.jobs import Job
+from scheduler.home.task_eligibility import eligible_unix_s
 from scheduler.model.allocated import occupied, task_request
 from scheduler.model.attempt_terms import differing_terms
 from scheduler.model.job import State
@@ -60,6 +62,10 @@ class EndedTask(msgspec.Struct, frozen=True, kw_only=True):
     """The task's rank, if its gang is flexible or in an array. The rank in any other gang is the index."""
     gang_total: tuple[int, int, int] | msgspec.UnsetType = msgspec.UNSET
     """For a flexible gang, the millicores, memory and GPUs of all members in the last attempt."""
+    eligible_unix_s: float = 0.0
+    """The time from which no hold, dependency, start time or throttle delayed the first attempt, or 0 if unknown."""
+    earlier_runs: tuple[tuple[float, float], ...] = ()
+    """The start and end times of the stored attempts before the last one, oldest first."""
 
     @property
     def is_first_rank(self) -> bool:
@@ -143,6 +149,8 @@ def _make_row(
     nodes = 1
     if spec.gang is not None:
         nodes = len(job.task(spec.element_of(index)).layout_of(last.attempt)) or spec.gang.nodes
+    earlier = [old.result for old in task.previous if old is not last and old.result and old.result.run_s]
+    first_start_unix_s = (earlier[0] if earlier else result).started_unix_s
     return EndedTask(
         job=job.id,
         index=index,
@@ -170,6 +178,8 @@ def _make_row(
         held_s=held_s,
         rank=spec.rank_of(index) if spec.has_layouts else msgspec.UNSET,
         gang_total=total_of(spec.element_of(index), nodes) if spec.has_layouts else msgspec.UNSET,
+        eligible_unix_s=min(eligible_unix_s(job, index), first_start_unix_s or inf),
+        earlier_runs=tuple((run.started_unix_s, run.ended_unix_s) for run in earlier),
     )
 
 

@@ -17,6 +17,7 @@ import msgspec
 
 from scheduler.core.records import JOBS, Rows, read_table, read_tasks_by_job
 from scheduler.home.bound_range import SAMPLES_MAX, BoundRange, RangeSizer
+from scheduler.home.eligible_times import EligibleTimes
 from scheduler.home.failure_streaks import FailureStreaks, Streak, UnfitNode
 from scheduler.home.gang_phases import GangBarrier, GangPhases
 from scheduler.home.lifecycle import FINAL, LIVE, Phase, phase_of, state_of
@@ -137,6 +138,7 @@ class Job:
     range_sizer: RangeSizer = field(default_factory=RangeSizer)
     size_bytes: int = 0
     """The approximate amount of data that the submission added to the home."""
+    eligible_times: EligibleTimes | None = None
     _failures: int = 0
     indices: Sequence[int] = field(init=False)
     _counts: Counter[Phase] = field(default_factory=Counter)
@@ -587,6 +589,11 @@ class Job:
     def never_released(self) -> Ranges:
         """The positions of the tasks that still wait for their own dependencies."""
         return self._untried.locked
+
+    def pop_released(self) -> Ranges:
+        """Return the positions of the tasks whose own hold or dependency has ended since the last call."""
+        released, self._untried.released = self._untried.released, ()
+        return released
 
     def next_index(self) -> int:
         """Remove and return the index of the next task to attempt. Retries come before unattempted tasks."""

@@ -26,6 +26,7 @@ from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Transition, advance, reinstated, with_late_result
 from scheduler.home.meters import Meters
 from scheduler.home.notices import notify_step, placed_notice, started_notice
+from scheduler.home.task_eligibility import eligible_time_in_range, take_eligible_time
 from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.job import OnLost, State
 from scheduler.model.messages import Stop
@@ -129,7 +130,8 @@ class TaskActions(Component):
             if job.is_cancelled(index):
                 self._cancel_in_range(fx, job, index, bound, result)
                 continue
-            job.put(index, running)
+            since_unix_s = job.eligible_times and eligible_time_in_range(job, index, result.started_unix_s)
+            job.put(index, replace(running, eligible_unix_s=since_unix_s) if since_unix_s else running)
             fx.count(COUNTED[Transition.REQUEST])
             for notice in notices:
                 fx.notify(msgspec.structs.replace(notice, tasks=((index, index),)))
@@ -228,8 +230,6 @@ class TaskActions(Component):
         is_resumed = index in job.resumed and old.state is not State.RUNNING
         boot_epoch = self._view.boot_epoch(node)
         follows_first_rank = job.spec.rank_of(index) > 0
-        if step is Transition.REQUEST and terms is None:
-            terms = _starting_terms(job, index)
         new = advance(
             old,
             step,
@@ -242,6 +242,8 @@ class TaskActions(Component):
             is_continued=bool(job.spec.life.retry_exit_code),
             may_have_run=index in job.resumed and result is None and (is_lost or step is Transition.RETRY),
         )
+        if step is Transition.REQUEST:
+            new = self._as_placed(fx, job, index, new)
         if step is Transition.LOSE and new.result is None:  # No later result replaces this estimate.
             new = replace(new, result=self._meters.estimate(fx.now, job, id_, reason))
         is_missing = result is None and new.previous is not old.previous and self._may_return(job, index)
@@ -275,6 +277,14 @@ class TaskActions(Component):
             self.attempts.ended(old.node, id_)
             self._leases.attempt_ended(id_)
         self.mark_changed(fx, job)
+
+    def _as_placed(self, fx: Effects, job: Job, index: int, record: TaskRecord) -> TaskRecord:
+        """Return the record of a new attempt with its terms, and that of a first attempt with its eligible time."""
+        terms = record.terms or _starting_terms(job, index)
+        eligible_unix_s = take_eligible_time(job, index, self._wall.unix_s(fx.now))
+        if record.attempt > FIRST_ATTEMPT:
+            eligible_unix_s = record.eligible_unix_s
+        return replace(record, terms=terms, eligible_unix_s=eligible_unix_s)
 
     def _may_return(self, job: Job, index: int) -> bool:
         """Return whether an attempt that is being given up may continue if its host returns.

@@ -12,7 +12,7 @@ from scheduler.model.ranges import Ranges, intersect_ranges, size, subtract_rang
 class UntriedTasks:
     """The unattempted tasks of one job. Initially they are all open, or all locked."""
 
-    __slots__ = ("_open", "held", "locked", "open_count")
+    __slots__ = ("_open", "held", "locked", "open_count", "released")
 
     def __init__(self, count: int, *, locked: bool) -> None:
         everything: Ranges = ((0, count - 1),)
@@ -21,6 +21,8 @@ class UntriedTasks:
         self._open = [] if locked else list(everything)
         """The open ranges in descending order. A deque would add 600 bytes to every job."""
         self.open_count = 0 if locked else count
+        self.released: Ranges = ()
+        """The tasks whose hold or dependency has ended since the job last read this field."""
 
     @property
     def all_positions(self) -> Ranges:
@@ -55,6 +57,7 @@ class UntriedTasks:
         """Mark tasks as no longer waiting for a dependency. They become ready unless `holds` has them on hold."""
         unlocked = intersect_ranges(self.locked, positions)
         self.locked = subtract_ranges(self.locked, unlocked)
+        self.released = union_ranges(self.released, unlocked)
         self.add(unlocked, holds)
 
     def apply_holds(self, holds: Ranges) -> None:
@@ -62,6 +65,7 @@ class UntriedTasks:
 
         Tasks that wait for a dependency are not affected.
         """
+        self.released = union_ranges(self.released, subtract_ranges(self.held, holds))
         self._split_by_holds(union_ranges(self._open, self.held), holds)
 
     def remove(self, positions: Ranges) -> None:

@@ -321,6 +321,8 @@ class TaskRecord(msgspec.Struct, frozen=True, gc=False):
     """The checkpoint from which the task resumes (see `scheduler/home/checkpoints.py`)."""
     spare_checkpoint: Checkpoint | None = None
     """The preceding checkpoint, or a newer one that waits for those of the gang's other ranks."""
+    eligible_unix_s: float = 0.0
+    """For an array task, the time until which its own hold or dependency or the throttle delayed it. Otherwise 0."""
 
     def terms_of(self, attempt: int) -> AttemptTerms | None:
         for previous in self.previous:

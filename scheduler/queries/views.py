@@ -76,6 +76,7 @@ class TaskView(msgspec.Struct, frozen=True):
     own_terms: dict[int, FormerTerms] = {}
     """By attempt, the terms that differ from what the job and `former_terms` imply."""
     continued: tuple[AttemptOutput, ...] = ()
+    eligible_unix_s: float = 0.0
 
     @property
     def freeze_totals(self) -> FreezeTotals:
@@ -540,6 +541,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         started_unix_s=since_unix_s,
         previous=record.previous,
         continued=record.continued,
+        eligible_unix_s=record.eligible_unix_s,
         attempts_with_lost_member=_attempts_with_lost_member(job, index, record) if record.previous else (),
         time_limit_s=msgspec.UNSET if limit_s == job.spec.time_limit_s else limit_s,
         preempted_unix_s=record.preempted_unix_s,

@@ -29,7 +29,7 @@ COLUMNS = (
     "job", "index", "name", "owner", "account", "kind", "batch", "state", "node", "attempt", "exit_code",
     "submit_unix_s", "start_unix_s", "end_unix_s", "run_s", "limit_s", "processors", "cpu_milli", "memory_bytes",
     "gang", "cpu_used_s", "memory_peak_bytes", "ran", "partition", "nodes", "gpus", "job_memory_bytes", "job_gpus",
-    "qos", "held_s",
+    "qos", "held_s", "eligible_unix_s", "earlier_runs",
 )  # fmt: skip
 NOTE_COLUMN = "export_note"
 BATCH = Mapping(
@@ -154,6 +154,8 @@ def _row(task: EndedTask) -> Iterator[object]:
     _, memory_bytes, gpus = task.total
     yield from (task.partition, task.nodes, task.gpus, memory_bytes, gpus, task.qos)
     yield round(task.held_s, 3)
+    yield _time(task.eligible_unix_s)
+    yield " ".join(f"{_time(start_s)}/{_time(end_s)}" for start_s, end_s in task.earlier_runs)
 
 
 def _time(unix_s: float) -> object:

@@ -238,6 +238,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `frozen_unix_s`: the time since which that is so.
     - `frozen_times`, `frozen_s`: the number and total duration of earlier freezes by preemption or suspension.
     - `preempted_unix_s`: present if preemption is stopping the latest attempt, or has ended the task.
+    - `eligible_unix_s`: the time until which an array task's own hold or dependency or the throttle delayed it.
     - `previous`: the most recent earlier attempts, oldest first.
     - `time_limit_s`: present if the task's time limit differs from the job's.
     - `asked`: the `account`, `partition` and `qos` of a running task, if the job was updated after it had started.
@@ -268,6 +269,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     frozen_times: int = 0
     frozen_s: float = 0.0
     started_unix_s: float = 0.0
+    eligible_unix_s: float | msgspec.UnsetType = msgspec.UNSET
     preempted_unix_s: float | msgspec.UnsetType = msgspec.UNSET
     time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
     asked: TermsDocument | msgspec.UnsetType = msgspec.UNSET

@@ -246,6 +246,7 @@ def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:
         frozen_times=task.freeze_totals.times,
         frozen_s=round(task.freeze_totals.sum_s, 3),
         preempted_unix_s=task.preempted_unix_s or msgspec.UNSET,
+        eligible_unix_s=task.eligible_unix_s or msgspec.UNSET,
         asked=_running_terms(task) or msgspec.UNSET,
         resize=task.resize or msgspec.UNSET,
         evictions=tuple(eviction.describe() for eviction in task.evictions) or msgspec.UNSET,
