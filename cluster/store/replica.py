@@ -14,7 +14,7 @@ import msgspec
 BUCKETS = 256
 """Keys are hashed into this many buckets. Two replicas exchange only the buckets that differ."""
 TOMBSTONE_TTL_S = 366 * 86_400.0
-"""A host that was off for longer can restore a removed object. That includes permissions, so the time is generous."""
+"""Without high availability, a host that was off for longer can restore a removed object, such as a permission."""
 EXPIRING_MAX = 100_000
 """The maximum number of tombstones and other expiring records of one kind."""
 VERSION_STEP = 1_000
@@ -130,9 +130,13 @@ class Replica:
     def expire(self, unix_s: float) -> list[str]:
         """Discard the expired records and those beyond `EXPIRING_MAX`, and return their keys."""
         keys = [key for records in self._kinds.values() for key in _expired(records.values(), unix_s)]
+        self.discard(keys)
+        return keys
+
+    def discard(self, keys: Iterable[str]) -> None:
+        """Delete records without leaving tombstones."""
         for key in keys:
             self._replace(key, None)
-        return keys
 
     def _replace(self, key: str, record: Record | None) -> None:
         bucket = bucket_of(key)

@@ -57,6 +57,7 @@ from node.base.config.agent import AgentConfig
 from node.base.errors import IdentityTaken
 from node.base.host.boot import BootRecord
 from node.base.supervision import start_supervised
+from node.driver.cluster_objects import drop_removed_objects
 from node.driver.driver import SchedulerDriver
 from node.driver.home_registry import HomeRegistry
 from node.driver.members import Members
@@ -75,6 +76,7 @@ from node.network.remote.task_names import serve_locations
 from node.operations.runner import Send
 from node.peers.events.log import EventSink
 from node.peers.gossip import DISKLESS_KEY, HOST_ID_KEY, STATE_NAMES, WAITING_KEY, GossipService
+from node.store.store import Store
 from scheduler.core.records import ALLOCATIONS, META, USAGE, AllocationRecord, read_table
 from scheduler.executor.draining import DRAIN_KEY
 from scheduler.home.job_ids import last_sequence
@@ -306,6 +308,7 @@ class Agent:
                 base.gossip.require_name_check()
             await nursery.start(base.gossip.run)
             nursery.start_soon(base.store.run, partial(base.gossip.set_state, often=True))
+            nursery.start_soon(self._restart_after_adoption, base.store, nursery.cancel_scope)
             await base.store.refresh()
             is_replacement = False
             if not self._failover_host:
@@ -376,6 +379,8 @@ class Agent:
             rows, await runner.find_allocations(), ledger, scheduler.encoder, replaced=identity.directory_replaced
         )
         rows = await parts.handlers.interventions.recover(rows, ledger, scheduler.encoder)
+        if record.in_etcd:
+            rows = await drop_removed_objects(rows, scheduler.object_tables, ledger, base.store)
         # A large ledger takes longer than its lease lasts. Unless the lease is renewed meanwhile, the next node takes
         # over, and so on forever. Nothing else uses the scheduler yet.
         driver.enqueue(await trio.to_thread.run_sync(scheduler.restore, trio.current_time(), time.time(), rows))
@@ -485,6 +490,14 @@ class Agent:
                 await self._prepare_network_for_stop()
             base.events.finish()
             serving.cancel_scope.cancel()
+
+    async def _restart_after_adoption(self, store: Store, running: trio.CancelScope) -> None:
+        """Restart once the store has discarded removed objects, because the components have copies of them."""
+        await store.adopted.wait()
+        while await store.cache.save():  # noqa: ASYNC110 - on a full disk, the next start would load them again
+            await trio.sleep(STOP_TIMEOUT_S)
+        self.must_restart = True
+        running.cancel()
 
     async def _stop_on_number_conflict(self, members: Members) -> None:
         """Restart with a new node number if an older node turns out to have the same number."""

@@ -2,20 +2,48 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 
 import trio
 
+from cluster.store import heartbeat
 from cluster.store.quorum import Change
 from cluster.store.replica import Record
+from node.base import logs
 from node.base.errors import OutcomeUnknown
 from node.driver.driver import SchedulerDriver
-from node.store.store import Store
-from scheduler.model.actions import Outcome, ShareObjects
+from node.ledger.protocol import Content, Ledger
+from node.store.authority import CATCH_UP_TIMEOUT_S, HORIZON_S
+from node.store.store import RETRY_S, Store
+from scheduler.model.actions import Delete, Outcome, ShareObjects
 from scheduler.model.events import Event, ObjectsStored, ProposalCommitted
+
+log = logs.get("store")
+
+
+async def drop_removed_objects(rows: Content, tables: Iterable[str], ledger: Ledger, store: Store) -> Content:
+    """Delete the objects that were removed long ago from a ledger in etcd, and return its remaining rows.
+
+    The scheduler passes its ledger's objects to the store, which has no tombstones for these any more.
+    """
+
+    def is_lacking(table: str, name: str) -> bool:
+        record = store.cache.replica.get(f"{table}/{name}")
+        return record is None or record.has_expired(time.time())
+
+    lacking = [(table, name) for table in tables for name in rows.get(table, ()) if is_lacking(table, name)]
+    while lacking and not await store.confirm_current(CATCH_UP_TIMEOUT_S):
+        log.warning("waiting for a quorum of etcd, to check the settings, services and schedules in the ledger")
+        await trio.sleep(RETRY_S)
+    removed = {row for row in lacking if is_lacking(*row)}
+    if not removed or not heartbeat.is_established(store.cache.replica, time.time(), HORIZON_S):
+        return rows
+    await ledger.commit([Delete(table, name) for table, name in sorted(removed)])
+    return {table: {name: row for name, row in rows[table].items() if (table, name) not in removed} for table in rows}
 
 
 @dataclass

@@ -84,6 +84,11 @@ class Cache:
         self._notify(newer, ())
         return newer
 
+    def discard(self, keys: Sequence[str]) -> None:
+        """Delete records as if they had expired."""
+        self.replica.discard(keys)
+        self._notify((), keys)
+
     async def commit(self, records: Sequence[Record]) -> None:
         """Write records to the file, and only then apply them. Raises OSError, with nothing changed, on failure."""
         with trio.CancelScope(shield=True):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable
 
 import trio
 
@@ -29,9 +29,15 @@ log = logs.get("store")
 
 
 class Exchange:
-    """One node's side of the replication. `alive` returns the other reachable nodes."""
+    """One node's side of the replication. `alive` returns the other reachable nodes.
 
-    def __init__(self, cache: Cache, peers: Peers, alive: Callable[[], Iterable[str]]) -> None:
+    `catch_up` returns False while the replica may have objects that were removed long ago.
+    """
+
+    def __init__(
+        self, cache: Cache, peers: Peers, alive: Callable[[], Iterable[str]], catch_up: Callable[[], Awaitable[bool]]
+    ) -> None:
+        self._catch_up = catch_up
         self.digests = PeerDigests()
         self._cache = cache
         self._peers = peers
@@ -106,6 +112,8 @@ class Exchange:
 
     async def send(self, node: str, first: Sync, timeout_s: float = SEND_TIMEOUT_S) -> bool:
         """Send a message and all replies that follow, and return whether the node has written them to its disk."""
+        if not await self._catch_up():
+            return False
         message: Sync | None = first
         try:
             while message is not None:
@@ -123,6 +131,8 @@ class Exchange:
         return reply_to(self._cache.replica, message)
 
     async def _on_call(self, _sender: str, message: Sync) -> Sync | None:
+        if not await self._catch_up():
+            raise Busy("its cluster objects are outdated, and it cannot reach a quorum of etcd")
         reply = self._receive(message)
         if reply is not None:
             return reply

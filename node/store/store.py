@@ -65,7 +65,9 @@ class Store:
         self, path: Path | None, peers: Peers, alive: Callable[[], Iterable[str]], etcd: Quorum | None = None
     ) -> None:
         self.cache = Cache(path)
-        self.exchange = Exchange(self.cache, peers, alive)
+        self.exchange = Exchange(self.cache, peers, alive, self._catch_up)
+        self.adopted = trio.Event()
+        """Set when the replica has discarded removed objects. Listeners still have them, so the agent must restart."""
         self.tables: dict[str, OpenTable] = {}
         """The open tables, by the name of their kind."""
         self._quorum_failures = 0
@@ -73,7 +75,7 @@ class Store:
         if etcd is None:
             self._authority = None
         else:
-            self._authority = Authority(self.cache, etcd, lambda: 1 + len(list(alive())))
+            self._authority = Authority(self.cache, etcd, lambda: 1 + len(list(alive())), self.adopted)
         self._locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._unsent: dict[str, None] = {}
         self._unpromoted: dict[str, None] = {}
@@ -186,6 +188,10 @@ class Store:
             return self._authority
         return None
 
+    async def _catch_up(self) -> bool:
+        authority = self._active_authority()
+        return authority is None or await authority.catch_up()
+
     async def _commit_to_etcd(self, authority: Authority, changes: Sequence[Change]) -> bool:
         outcome = await authority.commit(changes)
         if outcome is Outcome.NO_QUORUM:
@@ -226,6 +232,8 @@ class Store:
 
     async def _send(self, keys: Iterable[str]) -> list[str]:
         """Send the current records of some keys to all reachable nodes, and return those that did not confirm."""
+        if not await self._catch_up():  # This can discard some of the records.
+            return sorted(self._alive())
         records = list(filter(None, map(self.cache.replica.get, keys)))
         messages = list(split(records))
 

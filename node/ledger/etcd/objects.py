@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import trio
 
 from cluster.store.quorum import Read, Result, Scan, Step, Swap
@@ -35,7 +37,8 @@ class EtcdObjects:
         self._reading = trio.Lock()
         self._stored: dict[str, Record] = {}
         self._revision = 0
-        self._full_read_due_s = 0.0
+        self._full_read_unix_s = 0.0
+        """The time of the latest full read. The monotonic clock would not count a suspension of the host."""
         self._scanned: dict[str, int] = {}
         """etcd's revision at the latest scan of each kind."""
         self._damaged: dict[bytes, bytes] = {}
@@ -140,12 +143,12 @@ class EtcdObjects:
                 return records, revision
 
     async def _read_changes(self, etcd: EtcdClient) -> None:
-        since = 0 if trio.current_time() >= self._full_read_due_s else self._revision
+        since = self._revision if abs(time.time() - self._full_read_unix_s) < FULL_READ_INTERVAL_S else 0
         records, revision = await self._read_range(etcd, self._prefix, since)
         self._stored = self._stored | records if since else records
         self._revision = revision
         if not since:
-            self._full_read_due_s = trio.current_time() + FULL_READ_INTERVAL_S
+            self._full_read_unix_s = time.time()
         elif revision < since:  # etcd was restored
             self._revision = 0
             self._scanned.clear()
