@@ -89,6 +89,8 @@ class Scenario(Record):
     """The time that a sleeping host needs to become ready."""
     slows_jobs: bool = False
     """Whether a submission rule has lengthened the run times of the workload."""
+    is_pessimistic: bool = False
+    """Whether overcommitted jobs have the worst usage that the history allows, as `contention.py` describes."""
 
     @property
     def processors(self) -> int:
@@ -281,7 +283,8 @@ class Scenario(Record):
             work = work.select(range(len(work)))  # The replay changes the run times.
         planner: AgentsQueue | FastQueue
         if self.overcommits:
-            planner = OvercommittedQueue(self.hosts, self._rules(on_start), self._physical_sizes(), work)
+            rules = self._rules(on_start)
+            planner = OvercommittedQueue(self.hosts, rules, self._physical_sizes(), work, self.is_pessimistic)
         else:
             planner = self._replay_queue(on_start)
         return replay_jobs(

@@ -5,6 +5,9 @@ the jobs' requests, as by the kernel's CPU weights, and each job advances at the
 
 A history has only the peak of a job's memory. The model assumes half of the peak in the first half of the run, and the
 peak in the second. A job never uses more than its request, and it uses all of it if the history has no measurement.
+
+In a pessimistic replay, a job holds its peak memory throughout, and uses all its cores until it has used its CPU time.
+A job with a partial measurement uses its full request.
 """
 
 from __future__ import annotations
@@ -63,6 +66,7 @@ class Member:
     demand_milli: int
     peak_bytes: int
     used_bytes: int
+    later_demand_milli: int
     speed: float = 1.0
 
 
@@ -97,9 +101,11 @@ class SharedNode:
         self.used_bytes -= member.used_bytes
         self.capacity.release(job)
 
-    def grow(self, job: int) -> None:
-        """Raise a job's memory to its peak."""
+    def begin_second_phase(self, job: int) -> None:
+        """Raise a job's memory to its peak, and end its burst of CPU demand."""
         member = self.members[job]
+        self.demand_milli += member.later_demand_milli - member.demand_milli
+        member.demand_milli = member.later_demand_milli
         self.used_bytes += member.peak_bytes - member.used_bytes
         member.used_bytes = member.peak_bytes
 

@@ -30,7 +30,7 @@ from sim.replay.contention import Member, SharedNode, overcommits_memory
 from sim.replay.job_resolver import Rules
 from sim.replay.job_shapes import MIB, Host, JobShapes
 from sim.replay.overcommit_rules import UsageGossip
-from sim.replay.workload import UNMEASURED, Details, Workload
+from sim.replay.workload import UNMEASURED, Details, PartialUsage, Workload
 
 OUT_OF_MEMORY = "used more memory than its node has"
 RESTART_S = 10.0
@@ -47,8 +47,8 @@ class _Progress:
     nodes: list[SharedNode]
     updated_s: float
     remaining_s: float
-    """The progress that is missing for the next milestone, which is the growth of its memory or its end."""
-    after_growth_s: float
+    """The progress that is missing for the next milestone, which is the end of a phase."""
+    second_phase_s: float
     speed: float = 1.0
     delay_s: float = 0.0
     due_s: float = inf
@@ -72,8 +72,11 @@ class OvercommittedQueue(AgentsQueue):
     The queue ends the jobs itself, and writes the duration of each job's last run to `work.run_s`.
     """
 
-    def __init__(self, hosts: Sequence[Host], rules: Rules, sizes: Mapping[str, Resources], work: Workload) -> None:
+    def __init__(
+        self, hosts: Sequence[Host], rules: Rules, sizes: Mapping[str, Resources], work: Workload, is_pessimistic: bool
+    ) -> None:
         super().__init__(hosts, rules)
+        self._is_pessimistic = is_pessimistic
         self.evicted: Counter[int] = Counter()
         self.slowed: set[int] = set()
         self.overruns: set[int] = set()
@@ -140,6 +143,8 @@ class OvercommittedQueue(AgentsQueue):
         super()._start(now_s, job, number, nodes)
         resolved, _ = self._jobs[job]
         usage = self._work.usage[job] if self._work.usage else UNMEASURED
+        if self._is_pessimistic and isinstance(usage, PartialUsage):
+            usage = UNMEASURED
         relatives = relatives_of(resolved.owner, resolved.spec) if self._learns else ()
         evicted_bytes = self._evicted_bytes.get(job, 0)
         for name in nodes:
@@ -147,14 +152,19 @@ class OvercommittedQueue(AgentsQueue):
             node = self._changed[name] = self._nodes[name]
             demand_milli = _used(request.cpu_milli, usage.cpu)
             peak_bytes = _used(request.memory_bytes, usage.memory) if self._has_memory else 0
-            node.add(job, Member(request, demand_milli, peak_bytes, used_bytes=peak_bytes // 2))
+            if self._is_pessimistic:
+                node.add(job, Member(request, request.cpu_milli, peak_bytes, peak_bytes, later_demand_milli=0))
+            else:
+                node.add(job, Member(request, demand_milli, peak_bytes, peak_bytes // 2, demand_milli))
             node.capacity.reserve(job, Claim(request, relatives=relatives), inf, evicted_bytes)
             node.capacity.load.on_started(now_s, job)
             heappush(self._measurements, (now_s + (PEAK_SETTLE_S if evicted_bytes else SETTLE_S), name))
         run_s = self._work.run_s[job]
-        after_growth_s = run_s / 2 if self._has_memory else 0.0
+        second_phase_s = run_s / 2 if self._has_memory else 0.0
+        if self._is_pessimistic:
+            second_phase_s = run_s * max(0.0, 1 - (usage.cpu or 1.0))
         self._progress[job] = _Progress(
-            [self._nodes[name] for name in nodes], now_s, run_s - after_growth_s, after_growth_s
+            [self._nodes[name] for name in nodes], now_s, run_s - second_phase_s, second_phase_s
         )
         self._set_speed(now_s, job)
 
@@ -180,13 +190,13 @@ class OvercommittedQueue(AgentsQueue):
 
     def _reach_milestone(self, now_s: float, job: int) -> None:
         progress = self._progress[job]
-        if progress.after_growth_s:
-            progress.remaining_s += progress.after_growth_s
-            progress.after_growth_s = 0.0
+        if progress.second_phase_s:
+            progress.remaining_s += progress.second_phase_s
+            progress.second_phase_s = 0.0
             progress.due_s = inf
             self._set_speed(now_s, job)
             for node in progress.nodes:
-                node.grow(job)
+                node.begin_second_phase(job)
                 self._changed[node.name] = node
             return
         delay_s = progress.delay_s + (now_s - progress.updated_s) * (1 - progress.speed)

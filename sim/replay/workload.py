@@ -66,14 +66,24 @@ class JobUsage(NamedTuple):
     memory: float | None = None
 
 
+class PartialUsage(JobUsage):
+    """An estimate from a measurement that missed some nodes or steps of the job."""
+
+    __slots__ = ()
+
+
 UNMEASURED = JobUsage()
 
 
-def job_usage(cpu_s: float, requested_core_s: float, peak_mib: float, requested_mib: float) -> JobUsage:
+def job_usage(
+    cpu_s: float, requested_core_s: float, peak_mib: float, requested_mib: float, *, is_partial: bool = False
+) -> JobUsage:
     """Convert recorded amounts to fractions. Schedulers record 0 or a negative number if they measured nothing."""
     cpu = cpu_s / requested_core_s if 0 < cpu_s < math.inf and requested_core_s > 0 else None
     memory = peak_mib / requested_mib if 0 < peak_mib < math.inf and requested_mib > 0 else None
-    return UNMEASURED if cpu is None and memory is None else JobUsage(cpu, memory)
+    if cpu is None and memory is None:
+        return UNMEASURED
+    return PartialUsage(cpu, memory) if is_partial else JobUsage(cpu, memory)
 
 
 class Workload:

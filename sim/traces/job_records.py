@@ -93,7 +93,8 @@ class JobRecords:
                 eligible_s = max(eligible_s, previous_end_s)
             previous_ends_s[run.job, run.submit_s] = run.end_s
             run_s = run.end_s - run.start_s
-            usage = job_usage(run.cpu_s, run.need * run_s, run.peak_mib, run.details.memory_mib)
+            is_partial = run.details.nodes > 1  # The log does not show whether the other nodes reported their usage.
+            usage = job_usage(run.cpu_s, run.need * run_s, run.peak_mib, run.details.memory_mib, is_partial=is_partial)
             times = run.submit_s, run.start_s, run_s, run.limit_s
             rows.append(builder.make(run.job, run.details, *times, run.need, eligible_s, usage))
         return rows

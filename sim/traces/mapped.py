@@ -518,7 +518,7 @@ class _JobParser:
         memory_mib = details.memory_mib / tasks if details else 0
         requested_cpu = {OF_REQUEST: 1, CORE_S: cpu_milli * job.run_s}.get(values.units.get("cpu_used", ""), cpu_milli)
         requested_memory = 1 if values.units.get("memory_used") == OF_REQUEST else memory_mib
-        return job_usage(cpu_used, requested_cpu, memory_used, requested_memory)
+        return job_usage(cpu_used, requested_cpu, memory_used, requested_memory, is_partial=tasks > 1)
 
     def _note_unserved(self, row: Row, submit_s: float, waited_s: float, requested: float) -> None:
         """Record a job that has no start. Without an end, it may not have waited, so its demand is unknown."""

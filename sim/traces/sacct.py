@@ -9,11 +9,10 @@ Columns are located by name (see "Job Accounting Fields" in sacct(1)). Times are
 `[days-]hours:minutes:seconds`. The processor count is either a number or the `cpu` entry of a resource list such as
 AllocTRES. Allocated CPUs are preferred, because they exceed the request with whole nodes or hyperthreads.
 
-Job steps such as `123.batch` only supply MaxRSS.
-Jobs that never ran or are larger than the cluster are skipped and counted by
-reason. A job's estimate is its time limit, or its run time if that is longer or there is no limit. Array elements,
-components of heterogeneous jobs and each run of a requeued job (`--duplicates`) are separate jobs. A job that is still
-running counts with its elapsed time. Jobs that waited and never started are listed in `BatchTrace.unserved`.
+Job steps such as `123.batch` only supply usage. Jobs that never ran or are larger than the cluster are skipped and
+counted by reason. A job's estimate is its time limit, or its run time if that is longer or there is no limit.
+Array elements, components of heterogeneous jobs and each run of a requeued job (`--duplicates`) are separate jobs. A
+job that is still running counts with its elapsed time. `BatchTrace.unserved` lists the jobs that waited in vain.
 
 Times are relative to the first submission. Dates are local times without a zone. If job IDs increase while submission
 times decrease within the hour that is repeated in autumn, the reader assumes that daylight saving time has ended.
@@ -22,7 +21,7 @@ times decrease within the hour that is repeated in autumn, the reader assumes th
 from __future__ import annotations
 
 import re
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
@@ -51,6 +50,7 @@ from sim.traces.batch_trace import (
     mark_requeued,
 )
 from sim.traces.job_records import measured_mib, measured_s
+from sim.traces.steps import Step, usage_with_steps
 from sim.values import DIGITS_MAX, MISSING_TIMES, NO_ZONE, QUOTED_CHARS_MAX, parse_duration_s
 
 HOUR_S = 3600
@@ -95,6 +95,7 @@ SIGNATURE_COLUMNS = frozenset(chain(("jobname", "partition", "state", "exitcode"
 NO_NODES = ("none", "none assigned", "none assi+", "(null)")
 WAITING_STATES = ("PENDING", "PD", "CA", "DEADLINE", "DL")
 """The beginnings of the states that a job can have without ever starting. CA also matches CANCELLED."""
+OUT_OF_MEMORY_STATES = ("OUT_OF_ME", "OOM")
 CLUSTERS_SHOWN = 5
 ROUNDED_MAX = 0.1
 """The share of a partition's core time above which its jobs count as receiving whole nodes."""
@@ -170,8 +171,8 @@ def _read_rows(
     if reader.steps:
         kind = "job steps" if rows else "job steps, whose IDs contain a period"
         findings.ignore(kind, reader.steps)
-    if reader.step_peaks_mib:
-        rows = list(map(reader.with_step_peak, rows))
+    if reader.has_usage:
+        rows = list(map(reader.with_steps, rows))
     return reader, rows
 
 
@@ -231,8 +232,9 @@ class _Reader:
         self.core_s = Counter[str]()
         self.rounded_s = Counter[str]()
         """By partition, the core time of all jobs, and of those that received more than twice their request."""
-        self.step_peaks_mib: dict[str, float] = {}
-        self._has_usage = any(context[name] >= 0 for name in ("totalcpu", "usercpu", "maxrss"))
+        self._steps: dict[str, list[Step]] = defaultdict(list)
+        self._out_of_memory: set[str] = set()
+        self.has_usage = any(context[name] >= 0 for name in ("totalcpu", "usercpu", "maxrss"))
         self._decimal_ids = decimal_ids
         self._by_end = normalize_name(table.names[table.columns["run"]]) == "end"
         if self._by_end and table.columns["start"] < 0:
@@ -248,7 +250,8 @@ class _Reader:
             self.steps += 1
             if row[columns["job"]].strip().endswith(".0"):
                 self.decimals += 1
-            self._note_step_peak(row)
+            if self.has_usage:
+                self._note_step(row)
             return None
         run_s = self._ran_s(row)
         need = self._cpus(row[columns["need"]].strip()) or self._cpus(row[columns["requested_cpus"]].strip())
@@ -272,32 +275,39 @@ class _Reader:
             requested_cpus = self._cpus(row[columns["requested_cpus"]].strip())
             if 0 < 2 * requested_cpus < need:
                 self.rounded_s[details.partition] += need * run_s
-        usage = self._usage(row, need * run_s, details.memory_mib) if self._has_usage else UNMEASURED
+        usage = self._usage(row, need * run_s, details.memory_mib) if self.has_usage else UNMEASURED
         return self._rows.make(self._job_key(row), details, submit_s, start_s, run_s, limit_s, need, eligible_s, usage)
 
     def _usage(self, row: Cells, core_s: int, memory_mib: int) -> JobUsage:
+        if self._cell(row, "state").upper().startswith(OUT_OF_MEMORY_STATES):
+            self._out_of_memory.add(self._job_key(row))
         cpu_s = measured_s(self._cell(row, "totalcpu"))
         if not cpu_s and (user_s := measured_s(self._cell(row, "usercpu"))):
             cpu_s = user_s + (measured_s(self._cell(row, "systemcpu")) or 0)
         return job_usage(cpu_s, core_s, measured_mib(self._cell(row, "maxrss")), memory_mib)
 
-    def _note_step_peak(self, row: Cells) -> None:
-        """Record a step's memory. MaxRSS is that of its largest task. Without NTasks, each CPU may have run a task."""
-        peak_mib = measured_mib(self._cell(row, "maxrss"))
-        if not peak_mib:
-            return
-        job, _, step = self._cell(row, "job").partition(".")
-        cpus = self._cell(row, "need") if step.isdecimal() else ""
+    def _note_step(self, row: Cells) -> None:
+        """Record a step. MaxRSS is that of its largest task. Without NTasks, each CPU may have run a task."""
+        job, _, name = self._cell(row, "job").partition(".")
+        cpus = self._cell(row, "need") if name.isdecimal() else ""
         tasks = _COUNT.search(self._cell(row, "ntasks") or cpus)
-        key = f"{job} {self._cell(row, 'cluster')}"
-        self.step_peaks_mib[key] = max(self.step_peaks_mib.get(key, 0.0), peak_mib * (int(tasks[1]) if tasks else 1))
+        peak_mib = measured_mib(self._cell(row, "maxrss")) * (int(tasks[1]) if tasks else 1)
+        try:
+            start_s = self._optional_time_s(row, "start")
+            run_s = self._ran_s(row)
+        except ValueError:  # Steps are optional, and one without times makes its job's usage partial.
+            start_s, run_s = None, 0
+        step = Step(name.isdecimal(), start_s, run_s, self._node_count(row), peak_mib)
+        self._steps[f"{job} {self._cell(row, 'cluster')}"].append(step)
 
-    def with_step_peak(self, row: TraceRow) -> TraceRow:
+    def with_steps(self, row: TraceRow) -> TraceRow:
         assert isinstance(row.key, tuple)
-        peak_mib = self.step_peaks_mib.get(row.key[0])
-        if not (peak_mib and row.details and row.details.memory_mib):
-            return row
-        return row._replace(usage=JobUsage(row.usage.cpu, peak_mib / row.details.memory_mib))
+        assert row.details is not None
+        key = row.key[0]
+        usage = usage_with_steps(row.usage, row.details, row.job.run_s, self._steps.get(key, ()))
+        if key in self._out_of_memory:  # Slurm samples the memory, so it misses the peak that killed the job.
+            usage = usage._replace(memory=max(1.0, usage.memory or 0.0))
+        return row if usage is row.usage else row._replace(usage=usage)
 
     def _reason_for_no_run_time(self, row: Cells, run_s: int) -> str:
         if self._by_end and self._optional_time_s(row, "end") is None:
@@ -369,15 +379,11 @@ class _Reader:
 
     def _details(self, row: Cells, need: int) -> Details:
         """Return the job's owner, account, partition and resources other than processors."""
-        user, account, partitions, memory, nodes, qos = (
-            self._cell(row, name) for name in ("user", "account", "partition", "memory", "nodes", "qos")
+        user, account, partitions, memory, qos = (
+            self._cell(row, name) for name in ("user", "account", "partition", "memory", "qos")
         )
         resources = self._cell(row, "resources") or self._cell(row, "requested")
-        nodes_match = _NODES.search(resources)
-        if nodes_match:
-            node_count = int(nodes_match[1])
-        else:
-            node_count = int(nodes) if nodes.isdecimal() and len(nodes) < DIGITS_MAX else 0
+        node_count = self._node_count(row)
         gpus = {kind: int(number) for kind, number in _GPUS.findall(resources)}
         gpu_count = gpus.get("") or sum(gpus.values())
         memory_match = _MEMORY.search(resources) or _REQUESTED_MEMORY.fullmatch(memory)
@@ -400,6 +406,13 @@ class _Reader:
             gpu_model=model,
             qos=qos,
         )
+
+    def _node_count(self, row: Cells) -> int:
+        """Return the number of nodes, or 0 if it is unknown."""
+        if match := _NODES.search(self._cell(row, "resources") or self._cell(row, "requested")):
+            return int(match[1])
+        nodes = self._cell(row, "nodes")
+        return int(nodes) if nodes.isdecimal() and len(nodes) < DIGITS_MAX else 0
 
     def _check_width(self, row: Cells) -> None:
         width = len(self._names)

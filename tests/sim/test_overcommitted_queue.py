@@ -14,7 +14,7 @@ from sim.planning.scenario import Scenario
 from sim.replay.fast_queue import JobCache
 from sim.replay.outages import Outage
 from sim.replay.overcommitted_queue import OUT_OF_MEMORY
-from sim.replay.workload import UNMEASURED, Details, Job, JobUsage, Workload
+from sim.replay.workload import UNMEASURED, Details, Job, JobUsage, PartialUsage, Workload
 from sim.results.measures import costs_of, outcomes
 from sim.text_files import Findings
 from sim.traces.batch_trace import BatchTrace
@@ -112,3 +112,16 @@ def test_every_job_finishes_and_nodes_never_do_more_work_than_they_can(seed: int
     assert all(outcome.run_s >= run_s for outcome, (_, run_s, *_) in zip(finished, rows, strict=True))
     used_core_s = sum(run_s * need * (usage.cpu or 0) for _, run_s, need, _, usage in rows)
     assert used_core_s <= 12 * max(outcome.end_s for outcome in finished)
+
+
+@pytest.mark.parametrize(("usage", "end_s"), [(JobUsage(0.5), 150), (JobUsage(0.25), 125), (PartialUsage(0.5), 200)])
+def test_pessimistic_jobs_use_their_cpu_time_in_one_burst(usage: JobUsage, end_s: float) -> None:
+    scenario = scenario_of([(0, 100, 4, 0, usage)] * 2, cpu_ratio_permille=2000)
+    assert ends_s(scenario) == [100, 100]
+    assert ends_s(scenario._replace(is_pessimistic=True)) == [end_s, end_s]
+
+
+def test_pessimistic_jobs_hold_their_peak_memory_from_the_start() -> None:
+    scenario = scenario_of([(0, 1000, 1, 600, BUSY), (600, 1000, 1, 600, BUSY)], memory_ratio_permille=1500)
+    assert costs_of(scenario.replay()).evictions == 0
+    assert costs_of(scenario._replace(is_pessimistic=True).replay()).evictions == 1

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from sim.replay.workload import JobUsage
+from sim.replay.workload import JobUsage, PartialUsage
 from sim.traces.batch import read_batch
 from sim.traces.swf import write_swf
 from tests.sim import history_formats
@@ -67,3 +67,43 @@ def test_cpu_time_is_read_from_sacct_json_and_survives_an_export_to_swf(tmp_path
 @pytest.mark.parametrize("cpu_time", ["00:00:00", "", "INVALID", "-1"])
 def test_job_with_zero_or_invalid_cpu_time_counts_as_unmeasured(cpu_time: str, tmp_path: Path) -> None:
     assert usage_in(SACCT.replace("01:40.000", cpu_time), tmp_path) == [(None, 0.5)]
+
+
+def steps_usage(directory: Path, nodes: int, *steps: tuple[str, int, int, int], state: str = "COMPLETED") -> JobUsage:
+    """Return the usage of a job of 100 s that requests 8 GiB. A step has a name, a start, an end and a node count."""
+    rows = ["JobIDRaw|User|Submit|Start|ElapsedRaw|AllocTRES|TotalCPU|MaxRSS|NTasks|State"]
+    rows.append(f"1|ana|{BEGIN_S}|{BEGIN_S}|100|cpu=8,mem=8G,node={nodes}|100|||{state}")
+    for name, start_s, end_s, step_nodes in steps:
+        rows.append(f"1.{name}||{BEGIN_S}|{BEGIN_S + start_s}|{end_s - start_s}|cpu=1,node={step_nodes}||1G|1|")
+    (usage,) = usage_in("\n".join(rows), directory)
+    return usage
+
+
+@pytest.mark.parametrize(
+    ("nodes", "steps", "expected"),
+    [
+        (4, [("batch", 0, 100, 1)], PartialUsage(0.5, 0.5)),
+        (4, [("0", 0, 80, 4)], JobUsage(0.125, 0.125)),
+        (4, [("0", 0, 1, 4), ("batch", 0, 100, 1)], PartialUsage(0.125, 0.25)),
+        (4, [("0", 0, 100, 1)], PartialUsage(0.125, 0.125)),
+        (4, [], PartialUsage(0.125, None)),
+        (1, [("0", 0, 50, 1), ("1", 50, 100, 1)], JobUsage(0.125, 0.125)),
+        (1, [("0", 0, 60, 1), ("1", 50, 100, 1), ("2", 55, 56, 1)], JobUsage(0.125, 0.375)),
+    ],
+)
+def test_steps_add_up_and_show_whether_all_nodes_were_measured(
+    nodes: int, steps: list[tuple[str, int, int, int]], expected: JobUsage, tmp_path: Path
+) -> None:
+    usage = steps_usage(tmp_path, nodes, *steps)
+    assert (usage, type(usage)) == (expected, type(expected))
+
+
+@pytest.mark.parametrize("state", ["OUT_OF_MEMORY", "OUT_OF_ME+"])
+def test_job_that_ran_out_of_memory_used_its_request(state: str, tmp_path: Path) -> None:
+    assert steps_usage(tmp_path, 1, ("batch", 0, 100, 1), state=state).memory == 1
+
+
+@pytest.mark.parametrize(("name", "is_partial"), [("sacct", True), ("fofoca gang", True), ("pbs", False)])
+def test_steps_without_times_and_gangs_have_partial_usage(name: str, is_partial: bool, tmp_path: Path) -> None:
+    (usage,) = usage_in(HISTORIES[name], tmp_path)
+    assert isinstance(usage, PartialUsage) == is_partial
