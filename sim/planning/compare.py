@@ -9,24 +9,28 @@ from __future__ import annotations
 
 import random
 from collections import Counter, defaultdict
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from functools import partial
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
 from math import ceil, sqrt
 from statistics import fmean, stdev
 from typing import NamedTuple
 
 from sim.agents.many_homes import ManyHomesConfig
+from sim.planning.loads import CPU, GPUS, MEMORY, RESOURCES
 from sim.planning.scenario import Scenario
 from sim.planning.sweep import parallel_map
-from sim.replay.engines import AGENT_SIMULATION, FAST_QUEUE, FOFOCA_QUEUE, Engine, fastest_engine
+from sim.replay.contention import changes_ratios
+from sim.replay.engines import AGENT_SIMULATION, FAST_QUEUE, FOFOCA_QUEUE, PLANNER, Engine, fastest_engine
 from sim.replay.fast_queue import JobCache
 from sim.replay.job_resolver import NOT_REQUEUED
-from sim.replay.jobs import Schedule, StartTimes
+from sim.replay.jobs import Schedule
+from sim.replay.sleeping import IdleTime
 from sim.replay.workload import Workload
-from sim.results.lost_work import LostWork, lost_jobs, lost_work
-from sim.results.measures import costs_of, mean, percentile, summarise
-from sim.results.validation import Validation, compare_waits
-from sim.results.waits import NOTABLE, NOTABLE_S, describe_costs
+from sim.results.lost_work import LostWork, lost_jobs, lost_work, work_share
+from sim.results.measures import Costs, costs_of, mean, outcomes, percentile
+from sim.results.validation import Validation, compare_waits, validate
+from sim.results.waits import NOTABLE, NOTABLE_S
 
 RUNS = 5
 FAST_JOBS_MIN = 5000
@@ -42,30 +46,32 @@ _STUDENT_95 = {2: 12.71, 3: 4.30, 4: 3.18, 5: 2.78, 6: 2.57, 8: 2.36, 10: 2.26, 
 _STUDENT_99 = {2: 63.66, 3: 9.92, 4: 5.84, 5: 4.60, 6: 4.03, 8: 3.50, 10: 3.25, 20: 2.86}
 """The quantile for groups. A comparison shows the extremes of many groups, so 95% would select some by chance."""
 
+Members = dict[tuple[str, str], list[int]]
+
 
 class Measure(NamedTuple):
     """A figure of a whole replay. A comparison shows it unless it is 0 on both sides."""
 
     label: str
     format: Callable[[float], str]
-    of: Callable[[Scenario, Schedule], float]
+    of: Callable[[Replay], float]
 
 
-def _harm(count: Callable[[StartTimes], float]) -> Callable[[Scenario, Schedule], float]:
-    return lambda _, schedule: count(schedule.starts_s) if isinstance(schedule.starts_s, StartTimes) else 0
-
-
-MEASURES: dict[str, Measure] = {
-    "lost_core_hours": Measure("lost work", "{:,.1f} core hours".format, _harm(lambda run: run.lost_core_s / 3600)),
-    "evictions": Measure("number of evictions", "{:,.0f}".format, _harm(lambda run: sum(run.evicted.values()))),
-    "overruns": Measure(
-        "number of jobs slowed past their limit", "{:,.0f}".format, _harm(lambda run: len(run.overruns))
-    ),
-    "host_hours_saved": Measure("host time saved", "{:,.0f} h".format, lambda _, run: run.idle_time.asleep_s / 3600),
-    "idle_time_asleep": Measure("idle time asleep", "{:.1%}".format, lambda _, run: run.idle_time.asleep_share),
-    "host_time_asleep": Measure("all host time asleep", "{:.1%}".format, lambda _, run: run.idle_time.saved_share),
+HARMS: dict[str, Measure] = {
+    "lost_core_hours": Measure("lost work", "{:,.1f} core hours".format, lambda run: run.costs.lost_core_s / 3600),
+    "evictions": Measure("number of evictions", "{:,.0f}".format, lambda run: run.costs.evictions),
+    "overruns": Measure("number of jobs slowed past their limit", "{:,.0f}".format, lambda run: run.costs.overruns),
 }
-"""The further figures, by their key in the JSON output. The headline states those that change clearly."""
+"""The headline states those of these figures that change clearly."""
+MEASURES: dict[str, Measure] = {
+    **HARMS,
+    "memory_utilisation": Measure("memory utilisation", "{:.1%}".format, lambda run: run.utilisation[MEMORY]),
+    "gpu_utilisation": Measure("GPU utilisation", "{:.1%}".format, lambda run: run.utilisation[GPUS]),
+    "host_hours_saved": Measure("host time saved", "{:,.0f} h".format, lambda run: run.idle_time.asleep_s / 3600),
+    "idle_time_asleep": Measure("idle time asleep", "{:.1%}".format, lambda run: run.idle_time.asleep_share),
+    "host_time_asleep": Measure("all host time asleep", "{:.1%}".format, lambda run: run.idle_time.saved_share),
+}
+"""The further figures, by their key in the JSON output."""
 
 
 class Change(NamedTuple):
@@ -111,42 +117,97 @@ class Replay(NamedTuple):
     waits_s: Mapping[int, float]
     not_run: Mapping[int, str]
     preempted: Mapping[int, int]
-    utilisation: float
+    utilisation: Mapping[str, float]
+    """The requested share of each resource."""
     finishes_s: Mapping[int, float]
     """The time from each job's submission to its end."""
-    measures: Mapping[str, float]
+    costs: Costs
+    idle_time: IdleTime
     lost: Mapping[int, str]
     """The jobs of `not_run`, and those that finish only after their time limits."""
+    added_waits_s: Sequence[float | None]
+    """The waits of the jobs that the history lacks, with None for a job that does not run."""
 
     @property
     def rejections(self) -> int:
         return sum(reason != NOT_REQUEUED for reason in self.not_run.values())
 
 
-class ClusterComparison(NamedTuple):
-    """The effect of a change. Waits cover only the jobs that run on both clusters."""
+@dataclass(frozen=True)
+class ClusterComparison:
+    """The effect of a change. Waits cover only the recorded jobs that run on both clusters."""
 
-    workload: Workload
-    engine: Engine
-    runs: int
-    delay_s: float
-    figures: Mapping[str, Change]
-    groups: Sequence[GroupChange]
-    """All groups, starting with the one that gains most."""
-    before: Replay
-    """The first cluster's replay of the unchanged history."""
-    after: Replay
+    past: Scenario
+    future: Scenario
+    pairs: Sequence[tuple[Replay, Replay]]
+    """The replays of each run. The first run has the recorded arrival times."""
     validation: Validation
-    losses: Sequence[GroupLoss] = ()
-    """The groups that lose jobs, starting with the largest loss. A shorter wait does not make them winners."""
     not_simulated: Sequence[str] = ()
     """The parts of the change that the replays lack."""
     change: str = "the change"
     """The name of the change."""
-    assumptions: Sequence[str] = ()
-    """The assumptions that could reverse the result, as clauses."""
-    sleeps: bool = False
-    """Whether hosts may sleep on either side."""
+    node_hour_price: float = 0.0
+    """The cost of keeping one node on for an hour, or 0 if it is unknown."""
+
+    @property
+    def workload(self) -> Workload:
+        return self.past.source.workload
+
+    @property
+    def engine(self) -> Engine:
+        return self.past.engine
+
+    @property
+    def before(self) -> Replay:
+        return self.pairs[0][0]
+
+    @property
+    def after(self) -> Replay:
+        return self.pairs[0][1]
+
+    @property
+    def period_s(self) -> float:
+        return self.workload.submit_s[-1] - self.workload.submit_s[0]
+
+    @cached_property
+    def figures(self) -> dict[str, Change]:
+        figures = _figures(range(len(self.workload)), self.pairs)
+        if self.node_hour_price:
+            costs = [(self._cost(self.past, old), self._cost(self.future, new)) for old, new in self.pairs]
+            figures["running_cost"] = _change(costs)
+        return figures
+
+    def _cost(self, scenario: Scenario, replay: Replay) -> float:
+        assert scenario.cluster is not None
+        awake_s = scenario.cluster.node_count * self.period_s - replay.idle_time.asleep_s
+        return self.node_hour_price * awake_s / 3600
+
+    @cached_property
+    def _members(self) -> Members:
+        return jobs_by_group(self.workload)
+
+    @cached_property
+    def groups(self) -> list[GroupChange]:
+        """All groups, starting with the one that gains most."""
+        return _groups(self._members, self.pairs)
+
+    @cached_property
+    def losses(self) -> list[GroupLoss]:
+        """The groups that lose jobs, starting with the largest loss. A shorter wait does not make them winners."""
+        return _losses(self._members, self.pairs)
+
+    @cached_property
+    def pessimistic(self) -> ClusterComparison | None:
+        """The comparison with the worst usage that the history allows, if the change sets other overcommit ratios.
+
+        The first access replays the history.
+        """
+        if not changes_ratios(self.past.config, self.future.config) or not self.future.overcommits:
+            return None
+        past, future = (side._replace(is_pessimistic=True) for side in (self.past, self.future))
+        before = replay_of(past, past.replay(), self.workload) if past.overcommits else self.before
+        after = replay_of(future, future.replay(), self.workload)
+        return ClusterComparison(past, future, [(before, after)], self.validation)
 
     @property
     def changes_run_times(self) -> bool:
@@ -154,9 +215,29 @@ class ClusterComparison(NamedTuple):
         wait = self.figures["mean_wait_s"]
         return abs(self.figures["mean_finish_s"].difference - wait.difference) >= RUN_TIME_CHANGE_MIN_S
 
-    @property
+    def figure_of(self, group: GroupChange) -> Change:
+        """Return the figure by which a group gains or loses."""
+        return group.finish_s if self.changes_run_times else group.wait_s
+
+    @cached_property
     def lost(self) -> LostWork:
-        return lost_work(self.workload, self.before.lost, self.after.lost)
+        replayed = [*self.after.waits_s, *self.after.not_run]  # A decline or a sample omits some jobs.
+        lost = lost_work(self.workload, replayed, self.before.lost, self.after.lost)
+        if not (self.newly_rejected and self.future.engine is not PLANNER):
+            return lost
+        resolver = self.future.resolver()
+        work = self.future.source.workload
+        originals = _originals(self.workload, work)
+        avoidable = []
+        for job, original in enumerate(originals):
+            if original is not None and original in self.after.not_run and original not in self.before.lost:
+                as_requested, as_needed = (
+                    resolver.resolve(0.0, work.needs[job], limit_s, work.details_of(job))
+                    for limit_s in (work.estimate_s[job], work.run_s[job])
+                )
+                if isinstance(as_requested, str) and not isinstance(as_needed, str):
+                    avoidable.append(original)
+        return lost._replace(long_request_share=work_share(self.workload, avoidable, replayed))
 
     @property
     def newly_killed(self) -> dict[int, str]:
@@ -184,7 +265,9 @@ def on_common_engine(scenarios: Sequence[Scenario], engine: Engine | None = None
     """Return the scenarios on one engine, which by default is the fastest that honours all of them."""
     if engine is None:
         is_long = len(scenarios[0].source.workload) >= FAST_JOBS_MIN
-        permitted = (FAST_QUEUE, FOFOCA_QUEUE) if is_long else (FOFOCA_QUEUE, AGENT_SIMULATION)
+        permitted: Sequence[Engine] = (FAST_QUEUE, FOFOCA_QUEUE) if is_long else (FOFOCA_QUEUE, AGENT_SIMULATION)
+        if any(changes_ratios(scenarios[0].config, scenario.config) for scenario in scenarios):
+            permitted = (FOFOCA_QUEUE,)
         engine = fastest_engine(permitted, {feature for scenario in scenarios for feature in scenario.rule_features})
     fast = JobCache() if engine is FAST_QUEUE else None
     homes = ManyHomesConfig(homes=1, home_first=1) if engine is AGENT_SIMULATION else None
@@ -205,56 +288,50 @@ def compare_clusters(
     each side's `physical_cores`, or if that is 0, to the scenario's cores, which depend on overcommit and services.
     """
     work = before.source.workload
-    mean_gap_s = (work.submit_s[-1] - work.submit_s[0]) / len(work)
-    shortest_s, longest_s = DELAY_RANGE_S
-    delay_s = min(longest_s, max(shortest_s, mean_gap_s))
 
     def play(number: int) -> Replay:
         run, side = divmod(number, 2)
         scenario = (before, after)[side]
         jobs = scenario.source.workload
-        submit_s = delayed_arrivals(jobs, delay_s, seed=run) if run else jobs.submit_s
-        replay = replay_at(scenario, submit_s, partial(progress, number), _originals(work, jobs))
+        submit_s = delayed_arrivals(jobs, longest_delay_s(work), seed=run) if run else jobs.submit_s
+        replay = replay_at(scenario, submit_s, partial(progress, number), work)
         if not physical_cores[side]:
             return replay
-        return replay._replace(utilisation=replay.utilisation * scenario.processors / physical_cores[side])
+        cores = replay.utilisation[CPU] * scenario.processors / physical_cores[side]
+        return replay._replace(utilisation={**replay.utilisation, CPU: cores})
 
     replays = parallel_map(play, range(2 * runs), processes)
     pairs = list(zip(replays[::2], replays[1::2], strict=True))
     first_waits_s = replays[0].waits_s
     starts_s = [at_s + first_waits_s[job] if job in first_waits_s else None for job, at_s in enumerate(work.submit_s)]
-    return ClusterComparison(
-        workload=work,
-        engine=before.engine,
-        runs=runs,
-        delay_s=delay_s,
-        figures=_figures(range(len(work)), pairs),
-        groups=_groups(work, pairs),
-        before=replays[0],
-        after=replays[1],
-        validation=compare_waits(work, starts_s),
-        losses=_losses(work, pairs),
-        sleeps=(before.sleeps or after.sleeps) and before.engine is FOFOCA_QUEUE,
-        assumptions=list(dict.fromkeys(filter(None, (side.overcommit_assumption for side in (before, after))))),
-    )
+    return ClusterComparison(before, after, pairs, compare_waits(work, starts_s))
 
 
-def overcommit_caveats(after: Scenario, past: Schedule, future: Schedule) -> list[str]:
-    """If `after` overcommits or slows jobs, describe the costs that the waits in its replay `future` do not show."""
-    if not ((after.overcommits or after.slows_jobs) and len(after.source.workload)):
-        return []
-    costs = describe_costs(costs_of(past), costs_of(future))
-    assumption = after.overcommit_assumption
-    return [costs, f"This assumes that {assumption}."] if assumption else [costs]
+def compare_once(
+    past: Scenario, future: Scenario, before: Schedule | None = None, after: Schedule | None = None
+) -> ClusterComparison:
+    """Compare one run with the recorded arrival times. Pass the schedules that have already been replayed."""
+    work = past.source.workload
+    before = before or past.replay()
+    pair = replay_of(past, before, work), replay_of(future, after or future.replay(), work)
+    return ClusterComparison(past, future, [pair], validate(before, past.source.left_out))
 
 
-def _originals(work: Workload, grown: Workload) -> Mapping[int, int]:
-    """Map the indexes of the jobs in `grown` to those in `work`, without the copies that growth has added."""
+def _originals(work: Workload, changed: Workload) -> Sequence[int | None]:
+    """Return the index in `work` of each job in `changed`, or None for a job that growth or another history added."""
+    if changed is work:
+        return range(len(work))
     unmatched = defaultdict(list)
     for job in reversed(range(len(work))):
         unmatched[work.ids[job], work.submit_s[job]].append(job)
-    keys = zip(grown.ids, grown.submit_s, strict=True)
-    return {job: unmatched[key].pop() for job, key in enumerate(keys) if unmatched[key]}
+    keys = zip(changed.ids, changed.submit_s, strict=True)
+    return [unmatched[key].pop() if unmatched[key] else None for key in keys]
+
+
+def longest_delay_s(work: Workload) -> float:
+    mean_gap_s = (work.submit_s[-1] - work.submit_s[0]) / len(work)
+    shortest_s, longest_s = DELAY_RANGE_S
+    return min(longest_s, max(shortest_s, mean_gap_s))
 
 
 def delayed_arrivals(work: Workload, delay_s: float, seed: int) -> list[float]:
@@ -273,26 +350,33 @@ def delayed_arrivals(work: Workload, delay_s: float, seed: int) -> list[float]:
 
 
 def replay_at(
-    scenario: Scenario,
-    submit_s: Sequence[float],
-    progress: Callable[[int], None],
-    originals: Mapping[int, int] | None = None,
+    scenario: Scenario, submit_s: Sequence[float], progress: Callable[[int], None], history: Workload | None = None
 ) -> Replay:
-    """Replay a scenario with the given submission times. `originals` selects and numbers the jobs of the result."""
+    """Replay a scenario with the given submission times. `history` selects and numbers the jobs of the result."""
     order = sorted(range(len(submit_s)), key=submit_s.__getitem__)
     work = scenario.source.workload.select(order)
     work.submit_s = sorted(submit_s)
     schedule = scenario.with_workload(work).replay(lambda submitted, _now_s: progress(submitted))
     progress(len(work))
+    return replay_of(scenario, schedule, history or scenario.source.workload, order)
+
+
+def replay_of(scenario: Scenario, schedule: Schedule, history: Workload, order: Sequence[int] = ()) -> Replay:
+    """Collect the results of a schedule. `order` has the scenario's index of each job, if the order has changed."""
+    originals = _originals(history, scenario.source.workload)
+    work = schedule.workload
     waits_s = {}
     finishes_s = {}
     not_run = {}
     preempted = {}
     lost = {}
+    added_waits_s = []
     reasons = lost_jobs(schedule)
+    preemptions = schedule.preempted
     for index, start_s in enumerate(schedule.starts_s):
-        job = order[index] if originals is None else originals.get(order[index])
+        job = originals[order[index] if order else index]
         if job is None:
+            added_waits_s.append(None if start_s is None else start_s - work.submit_s[index])
             continue
         if index in reasons:
             lost[job] = reasons[index]
@@ -300,24 +384,37 @@ def replay_at(
             not_run[job] = reasons[index]
         else:
             waits_s[job] = start_s - work.submit_s[index]
-            finishes_s[job] = waits_s[job] + schedule.workload.run_s[index]
-        if index in schedule.preempted:
-            preempted[job] = schedule.preempted[index]
-    measures = {name: measure.of(scenario, schedule) for name, measure in MEASURES.items()}
-    return Replay(waits_s, not_run, preempted, _utilisation(schedule), finishes_s, measures, lost)
+            finishes_s[job] = waits_s[job] + work.run_s[index]
+        if index in preemptions:
+            preempted[job] = preemptions[index]
+    utilisation = _utilisation(scenario, schedule)
+    costs = costs_of(schedule)
+    return Replay(waits_s, not_run, preempted, utilisation, finishes_s, costs, schedule.idle_time, lost, added_waits_s)
 
 
-def _utilisation(schedule: Schedule) -> float:
-    """Return the busy fraction of the cores until the last submission. One long job would dominate the makespan."""
+def _utilisation(scenario: Scenario, schedule: Schedule) -> dict[str, float]:
+    """Return the requested share of each resource until the last submission. One long job would dominate the makespan.
+
+    If all jobs arrive at about the same time, the period lasts until the last job finishes.
+    """
     work = schedule.workload
     last_s = work.submit_s[-1]
-    capacity_core_s = schedule.processors * (last_s - work.submit_s[0])
-    busy_core_s = 0.0
+    if last_s - work.submit_s[0] <= max(DELAY_RANGE_S):
+        last_s = max((outcome.end_s for outcome in outcomes(schedule)), default=last_s)
+    core_s = mib_s = gpu_s = 0.0
     for job, start_s in enumerate(schedule.starts_s):
         if start_s is not None and start_s < last_s:
-            cores = work.details_of(job).cpu_milli / 1000 or work.needs[job]
-            busy_core_s += cores * min(work.run_s[job], last_s - start_s)
-    return busy_core_s / capacity_core_s if capacity_core_s else summarise(schedule).utilisation
+            details = work.details_of(job)
+            busy_s = min(work.run_s[job], last_s - start_s)
+            core_s += busy_s * (details.cpu_milli / 1000 or work.needs[job])
+            mib_s += busy_s * details.memory_mib
+            gpu_s += busy_s * details.gpus
+    hosts = scenario.hosts if scenario.cluster else []
+    physical_mib = sum(host.memory_mib for host in hosts) * 1000 / scenario.config.memory_ratio_permille
+    capacities = schedule.processors, physical_mib, sum(host.gpus for host in hosts)
+    period_s = last_s - work.submit_s[0]
+    amounts = zip(RESOURCES, (core_s, mib_s, gpu_s), capacities, strict=True)
+    return {name: busy / (capacity * period_s) if capacity * period_s else 0.0 for name, busy, capacity in amounts}
 
 
 def common_waits(jobs: Iterable[int], before: Replay, after: Replay) -> tuple[list[float], list[float]]:
@@ -333,7 +430,7 @@ def _common_finishes(jobs: Iterable[int], before: Replay, after: Replay) -> tupl
 
 def _figures(jobs: range, pairs: Sequence[tuple[Replay, Replay]]) -> dict[str, Change]:
     waits = [common_waits(jobs, *pair) for pair in pairs]
-    utilisations = [(before.utilisation, after.utilisation) for before, after in pairs]
+    utilisations = [(before.utilisation[CPU], after.utilisation[CPU]) for before, after in pairs]
     return {
         "mean_wait_s": _wait_change(waits, mean),
         "mean_finish_s": _wait_change([_common_finishes(jobs, *pair) for pair in pairs], mean),
@@ -342,11 +439,11 @@ def _figures(jobs: range, pairs: Sequence[tuple[Replay, Replay]]) -> dict[str, C
         "utilisation": _change(utilisations, NOTABLE_UTILISATION),
         "jobs_rejected": _change([(before.rejections, after.rejections) for before, after in pairs]),
         "jobs_preempted": _change([(len(before.preempted), len(after.preempted)) for before, after in pairs]),
-        **{name: _change([(old.measures[name], new.measures[name]) for old, new in pairs]) for name in MEASURES},
+        **{name: _change([(kind.of(old), kind.of(new)) for old, new in pairs]) for name, kind in MEASURES.items()},
     }
 
 
-def jobs_by_group(work: Workload) -> dict[tuple[str, str], list[int]]:
+def jobs_by_group(work: Workload) -> Members:
     """Return the jobs of each user, account, partition and size, by (kind, name)."""
     members = defaultdict(list)
     for job in range(len(work)):
@@ -365,9 +462,9 @@ def _size_class(cores: int) -> str:
     return "1 core" if largest == 1 else f"{largest // 4 + 1}-{largest} cores"
 
 
-def _groups(work: Workload, pairs: Sequence[tuple[Replay, Replay]]) -> list[GroupChange]:
+def _groups(members: Members, pairs: Sequence[tuple[Replay, Replay]]) -> list[GroupChange]:
     groups = []
-    for (kind, name), jobs in jobs_by_group(work).items():
+    for (kind, name), jobs in members.items():
         waits = [common_waits(jobs, *pair) for pair in pairs]
         counts = [len(before_s) for before_s, _ in waits]
         if all(counts):
@@ -376,19 +473,19 @@ def _groups(work: Workload, pairs: Sequence[tuple[Replay, Replay]]) -> list[Grou
     return sorted(groups, key=lambda group: group.finish_s.difference)
 
 
-def _losses(work: Workload, pairs: Sequence[tuple[Replay, Replay]]) -> list[GroupLoss]:
+def _losses(members: Members, pairs: Sequence[tuple[Replay, Replay]]) -> list[GroupLoss]:
     losses = []
-    for (kind, name), jobs in jobs_by_group(work).items():
-        unfinished = _increase(jobs, [(before.lost, after.lost) for before, after in pairs])
-        preempted = _increase(jobs, [(before.preempted, after.preempted) for before, after in pairs])
+    for (kind, name), jobs in members.items():
+        unfinished = _increase(set(jobs), [(before.lost, after.lost) for before, after in pairs])
+        preempted = _increase(set(jobs), [(before.preempted, after.preempted) for before, after in pairs])
         if unfinished or preempted:
             losses.append(GroupLoss(kind, name, len(jobs), unfinished, preempted))
     return sorted(losses, key=lambda loss: (-loss.unfinished, -loss.preempted))
 
 
-def _increase(jobs: Sequence[int], affected: Sequence[tuple[Container[int], Container[int]]]) -> int:
+def _increase(jobs: set[int], affected: Sequence[tuple[Iterable[int], Iterable[int]]]) -> int:
     """Return how many more of the jobs are affected after the change on average, or 0 if that may be chance."""
-    counts = [(sum(job in before for job in jobs), sum(job in after for job in jobs)) for before, after in affected]
+    counts = [(len(jobs.intersection(before)), len(jobs.intersection(after))) for before, after in affected]
     change = _change(counts)
     if change.before and not change.is_clear:
         return 0
@@ -407,8 +504,10 @@ def _wait_change(
 def _change(
     samples: Sequence[tuple[float, float]], notable: float = 0.0, quantiles: Mapping[int, float] = _STUDENT_95
 ) -> Change:
-    """Summarize the (before, after) values of all runs."""
-    quantile = quantiles[max(count for count in quantiles if count <= len(samples))]
-    noise = quantile * stdev(after - before for before, after in samples) * sqrt(1 + 1 / len(samples))
+    """Summarize the (before, after) values of all runs. A single run cannot show the noise."""
+    noise = 0.0
+    if len(samples) > 1:
+        quantile = quantiles[max(count for count in quantiles if count <= len(samples))]
+        noise = quantile * stdev(after - before for before, after in samples) * sqrt(1 + 1 / len(samples))
     befores, afters = zip(*samples, strict=True)
     return Change(fmean(befores), fmean(afters), max(noise, notable))

@@ -1,4 +1,4 @@
-"""Present the comparison of two clusters as sentences, tables, a JSON document and an HTML page."""
+"""Present the comparison of two clusters as tables, a JSON document and an HTML page."""
 
 from __future__ import annotations
 
@@ -6,7 +6,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from scheduler.model.formatting import pluralize
 from sim.planning.compare import (
     GROUP_KINDS,
     MEASURES,
@@ -16,12 +15,14 @@ from sim.planning.compare import (
     GroupChange,
     GroupLoss,
     common_waits,
+    longest_delay_s,
 )
+from sim.planning.scenario import Scenario
+from sim.planning.verdict import Verdict, count_jobs
 from sim.replay.workload import Workload
 from sim.results.lost_work import OVER_LIMIT
 from sim.results.measures import format_wait
 from sim.results.report import Part, page, waits_plot
-from sim.results.validation import NOT_RUN_GOOD_MAX, UNRELIABLE
 
 LEADERS = {"user": 3, "account": 2, "partition": 2, "size": 2}
 """The number of groups of each kind that the summary shows among the gains, and again among the losses."""
@@ -51,76 +52,20 @@ def question(comparison: ClusterComparison) -> str:
     return f"What would change with {comparison.change}?"
 
 
-def headline(comparison: ClusterComparison) -> str:
-    """Return the answer, with everything that could reverse it."""
-    gaps = comparison.not_simulated
-    lost = comparison.lost
-    loss = lost.sentences() if lost.is_material else []
-    result = " ".join([*_doubts(comparison), *loss, _describe_result(comparison)])
-    result += "".join(f" This assumes that {assumption}." for assumption in comparison.assumptions)
-    if not gaps:
-        return result
-    names = "; ".join(gaps[:EXAMPLES])
-    if len(gaps) > EXAMPLES:
-        names += f"; and {len(gaps) - EXAMPLES} more, which --json lists"
-    if comparison.before == comparison.after:
-        return f"The effect is unknown, because these changes were not simulated: {names}."
-    return f"The result is incomplete, because these changes were not simulated: {names}. {result}"
-
-
-def _doubts(comparison: ClusterComparison) -> list[str]:
-    """Return a sentence if the replay of the recorded cluster contradicts the history."""
-    not_run = comparison.before.not_run
-    jobs = len(comparison.workload)
-    validation = comparison.validation
-    if len(not_run) > NOT_RUN_GOOD_MAX * jobs:
-        ((reason, _),) = Counter(not_run.values()).most_common(1)
-        cause = f"{len(not_run):,} of the {_count(jobs)} do not run even before the change ({reason.removesuffix('.')})"
-    elif validation.verdict == UNRELIABLE:
-        cause = (
-            f"the replay does not reproduce the recorded mean wait of {format_wait(validation.recorded_mean_wait_s)}"
-        )
-    else:
-        return []
-    return [f"The result is unreliable, because {cause}."]
-
-
-def _describe_figure(label: str, change: Change, formatter: Callable[[float], str] = format_wait) -> str:
-    before = formatter(change.before)
-    after = formatter(change.after)
-    if change.is_clear:
-        return f"{label} {'falls' if change.difference < 0 else 'rises'} from {before} to {after}"
-    return f"{label} does not change clearly ({before} before, {after} after)"
-
-
-def _describe_result(comparison: ClusterComparison) -> str:
-    if not comparison.before.waits_s.keys() & comparison.after.waits_s.keys():
-        return "No job runs on both sides, so their waits cannot be compared."
-    figures = comparison.figures
-    sentence = _describe_figure("The mean wait", figures["mean_wait_s"])
-    if comparison.changes_run_times:
-        sentence = _describe_figure("The mean time from submission to finish", figures["mean_finish_s"])
-        sentence += _describe_figure(". The mean wait", figures["mean_wait_s"])
-    if comparison.newly_rejected:
-        sentence += f", and {_count(len(comparison.newly_rejected))} would no longer run"
-    if comparison.newly_killed:
-        sentence += f", and preemption would kill {_count(len(comparison.newly_killed))}"
-    for name, measure in MEASURES.items():
-        if figures[name].is_clear and name not in _SLEEP_MEASURES:
-            sentence += _describe_figure(f". The {measure.label}", figures[name], measure.format)
-    hours, _, share = (figures[name] for name in _SLEEP_MEASURES)
-    if comparison.sleeps:
-        period = format_wait(comparison.workload.submit_s[-1] - comparison.workload.submit_s[0])
-        sentence += f". Hosts sleep for {hours.after:,.0f} h, which is {share.after:.1%} of all host time in {period}"
-        sentence += f", instead of {share.before:.1%}" if hours.before else ""
-    return f"{sentence}."
-
-
 def method(comparison: ClusterComparison) -> str:
+    work = comparison.workload
     return (
-        f"The {comparison.engine.name} replayed {_count(len(comparison.workload))} {comparison.runs} times on each "
-        f"side, with arrivals delayed by up to {format_wait(comparison.delay_s)}."
+        f"The {comparison.engine.name} replayed {count_jobs(len(work))} {len(comparison.pairs)} times on each "
+        f"side, with arrivals delayed by up to {format_wait(longest_delay_s(work))}."
     )
+
+
+def describe_size(scenario: Scenario) -> str:
+    """Return the capacity that batch jobs may use."""
+    specs = scenario.cluster.specs if scenario.cluster else []
+    gib = sum(spec.memory_mib for spec in specs) / 1024
+    gpus = sum(spec.gpus for spec in specs)
+    return f"nodes: {len(specs):,}, cores: {scenario.processors:,}, memory: {gib:,.0f} GiB, GPUs: {gpus:,}"
 
 
 def summary_tables(comparison: ClusterComparison) -> list[Table]:
@@ -146,10 +91,7 @@ def summary_tables(comparison: ClusterComparison) -> list[Table]:
 
 
 def _group_figure(comparison: ClusterComparison) -> tuple[str, Callable[[GroupChange], Change]]:
-    """Return the label and the figure by which groups gain or lose."""
-    if comparison.changes_run_times:
-        return "mean time to finish", lambda group: group.finish_s
-    return "mean wait", lambda group: group.wait_s
+    return "mean time to finish" if comparison.changes_run_times else "mean wait", comparison.figure_of
 
 
 def _lost_jobs_table(losses: Sequence[GroupLoss]) -> Table:
@@ -177,7 +119,7 @@ def affected_jobs(comparison: ClusterComparison) -> list[str]:
     return lines
 
 
-def comparison_document(comparison: ClusterComparison) -> dict[str, Any]:
+def comparison_document(comparison: ClusterComparison, verdict: Verdict) -> dict[str, Any]:
     work = comparison.workload
     groups: dict[str, list[dict[str, Any]]] = {f"{kind}s": [] for kind in GROUP_KINDS}
     for group in comparison.groups:
@@ -185,11 +127,11 @@ def comparison_document(comparison: ClusterComparison) -> dict[str, Any]:
         groups[f"{group.kind}s"].append(entry | {"mean_finish_s": _change_document(group.finish_s)})
     return {
         "question": question(comparison),
-        "headline": headline(comparison),
+        "headline": verdict.text,
         "engine": comparison.engine.name,
         "jobs": len(work),
-        "runs": comparison.runs,
-        "delay_s": comparison.delay_s,
+        "runs": len(comparison.pairs),
+        "delay_s": longest_delay_s(work),
         "figures": {name: _change_document(change) for name, change in comparison.figures.items()},
         **groups,
         "newly_rejected": _job_documents(work, "reason", comparison.newly_rejected),
@@ -203,26 +145,28 @@ def comparison_document(comparison: ClusterComparison) -> dict[str, Any]:
     }
 
 
-def comparison_report(comparison: ClusterComparison, before: str, after: str, notes: Sequence[str]) -> str:
+def comparison_report(
+    comparison: ClusterComparison, verdict: Verdict, before: str, after: str, notes: Sequence[str]
+) -> str:
     """Return the HTML page. `before` and `after` are the names of the clusters."""
     work = comparison.workload
     figure = comparison.figures["mean_finish_s" if comparison.changes_run_times else "mean_wait_s"]
     is_worse = bool(comparison.lost.jobs) or (figure.is_clear and figure.difference > 0)
     text = "\n".join(affected_jobs(comparison))
-    *overall, gains, losses = map(_part, summary_tables(comparison))
+    *overall, gains, losses = map(table_part, summary_tables(comparison))
     parts: list[Part] = [
         {
             "kind": "headline",
-            "title": headline(comparison),
+            "title": verdict.text,
             "text": text,
-            "warning": is_worse or bool(comparison.not_simulated or comparison.assumptions or _doubts(comparison)),
+            "warning": is_worse or bool(verdict.warnings or comparison.future.overcommit_assumption),
         },
         *overall,
         {"kind": "tables", "parts": [gains, losses]},
         {"kind": "answers", "pairs": [("Reliability", f"{method(comparison)}\n{comparison.validation.describe()}")]},
         waits_plot(["before", "after"], common_waits(range(len(work)), comparison.before, comparison.after)),
     ]
-    parts += [_part(table) for table in _detail_tables(comparison) if table.rows]
+    parts += [table_part(table) for table in _detail_tables(comparison) if table.rows]
     return page(question(comparison), f"History: {work.name}. Before: {before}. After: {after}.", parts, notes)
 
 
@@ -245,7 +189,7 @@ def _detail_tables(comparison: ClusterComparison) -> list[Table]:
     return tables
 
 
-def _part(table: Table) -> Part:
+def table_part(table: Table) -> Part:
     rows = [{"name": name, "values": cells, "faint": WITHIN_NOISE in cells} for name, *cells in table.rows[:ROWS_MAX]]
     part: Part = {"kind": "table", "title": table.title, "columns": table.columns, "rows": rows}
     if not rows:
@@ -290,11 +234,7 @@ def _describe_jobs(work: Workload, jobs: Sequence[int]) -> str:
     if len(owners) > EXAMPLES:
         users += " and others"
     ids = ", ".join(str(work.ids[job]) for job in sorted(jobs)[:EXAMPLES])
-    return f"{_count(len(jobs))} ({users}), first IDs {ids}"
-
-
-def _count(jobs: int) -> str:
-    return f"{jobs:,} {pluralize('job', jobs)}"
+    return f"{count_jobs(len(jobs))} ({users}), first IDs {ids}"
 
 
 def _change_document(change: Change) -> dict[str, Any]:

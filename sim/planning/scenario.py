@@ -18,6 +18,7 @@ from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import JobSpec, Operator
 from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Partition
+from scheduler.placement.fit import first_unmet
 from scheduler.power.standby import ASSUMED_BOOT_S
 from scheduler.services.global_mode import is_global
 from scheduler.settings.job_policy import NODE
@@ -363,6 +364,19 @@ def hosts_of(cluster: Cluster, source: BatchTrace) -> list[Host]:
         for spec in kind.specs()
         if spec.cpu_milli >= 1000
     ]
+
+
+def partition_members(scenario: Scenario, *, with_full_nodes: bool = False) -> dict[str, list[str]]:
+    """Return the names of the nodes in each partition. A full node has less than one core left for batch jobs."""
+    labels = [{NODE: host.name, **dict(host.labels)} for host in scenario.hosts]
+    if with_full_nodes and scenario.cluster is not None:
+        labels = [{NODE: spec.name, **kind.labels} for kind in scenario.cluster.types for spec in kind.specs()]
+    members = {}
+    for name, value in scenario.effective_settings:
+        if isinstance(value, Partition):
+            partition = name.partition("/")[2]
+            members[partition] = [node[NODE] for node in labels if first_unmet(value.constraints, node) is None]
+    return members
 
 
 def with_added_nodes(settings: Settings, cluster: Cluster) -> Settings:

@@ -1,11 +1,8 @@
-"""Replay a Slurm site's history through the agents' queue, both unchanged and with one change at a time.
-
-This module defines the scenarios, phrases each as a question, and builds the report with the answers.
-"""
+"""The typical changes that `fofoca sim site` tries on a Slurm site, each with its question."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator
 from datetime import UTC, datetime
 from math import inf
 from typing import NamedTuple
@@ -14,15 +11,8 @@ import msgspec
 
 from scheduler.model.settings import EVERYONE, Partition, Preemption, PreemptMode, User
 from sim.planning.cluster import Cluster
-from sim.planning.compare import overcommit_caveats
 from sim.planning.scenario import Scenario, Settings
-from sim.planning.sweep import Parameters, sweep
-from sim.replay.jobs import Schedule, Watch
 from sim.replay.outages import Outage
-from sim.results.lost_work import newly_lost
-from sim.results.report import batch_report
-from sim.results.validation import UNRELIABLE, validate
-from sim.results.waits import ALL, Groups, describe_change, waits_of, waits_table, with_caveats
 from sim.traces.batch_trace import BatchTrace
 
 MORE_TYPES_MAX = 3
@@ -38,7 +28,6 @@ class Alternative(NamedTuple):
     name: str
     question: str
     scenario: Scenario
-    caveats: Sequence[str] = ()
 
 
 def build_alternatives(source: BatchTrace, cluster: Cluster, settings: Settings) -> Iterator[Alternative]:
@@ -108,63 +97,3 @@ def _preemption_scenario(baseline: Scenario) -> Iterator[Alternative]:
     question = f"What if jobs in partition {tiers[max(tiers)]} preempted jobs in lower tiers?"
     rule = ("preemption/default", Preemption(mode=PreemptMode.REQUEUE))
     yield Alternative("preemption", question, baseline._replace(settings=[*other_settings, rule]))
-
-
-def replay_site(change: Alternative, watch: Watch | None = None) -> Schedule:
-    return change.scenario.replay(watch)._replace(policy=change.name)
-
-
-def replay_all(changes: Sequence[Alternative]) -> Iterator[Schedule]:
-    """Replay all alternatives in parallel and yield their schedules.
-
-    The last alternative is the slowest, so it starts first.
-    """
-
-    def play(run: Parameters) -> dict[str, Schedule]:
-        return {"schedule": replay_site(changes[run["change"]])}
-
-    for _, played in sweep(({"change": index} for index in reversed(range(len(changes)))), play):
-        yield played["schedule"]
-
-
-def answers_of(
-    changes: Sequence[Alternative], schedules: Sequence[Schedule], columns: Mapping[str, Groups]
-) -> list[tuple[str, str]]:
-    """Return a (question, answer) pair for each alternative scenario."""
-    answers = []
-    for alternative, schedule in zip(changes[1:], schedules[1:], strict=True):
-        waits = columns[alternative.name]
-        before = _waits_of_remaining_jobs(schedules[0], schedule)
-        grown = len(alternative.scenario.source.workload) - len(changes[0].scenario.source.workload)
-        waits = {**waits, ALL: waits[ALL]._replace(jobs=waits[ALL].jobs - grown)}
-        lost = newly_lost(alternative.scenario.source.workload, schedules[0], schedule)
-        loss = lost.sentences() if lost.is_material else []
-        costs = overcommit_caveats(alternative.scenario, schedules[0], schedule)
-        answer = " ".join([*loss, *alternative.caveats, with_caveats(describe_change(before, waits), costs)])
-        answers.append((alternative.question, answer))
-    return answers
-
-
-def _waits_of_remaining_jobs(past: Schedule, future: Schedule) -> Groups:
-    """Return the past waits of the jobs that the future does not reject. The count of all jobs stays unchanged."""
-    rejected_ids = {future.workload.ids[job] for job in future.dropped}
-    starts = zip(past.workload.ids, past.starts_s, strict=True)
-    waits = waits_of(past._replace(starts_s=[None if job_id in rejected_ids else at_s for job_id, at_s in starts]))
-    return {**waits, ALL: waits[ALL]._replace(jobs=waits_of(past)[ALL].jobs)}
-
-
-def site_report(
-    name: str,
-    source: BatchTrace,
-    changes: Sequence[Alternative],
-    schedules: Sequence[Schedule],
-    columns: Mapping[str, Groups],
-    notes: Sequence[str],
-) -> str:
-    """Return an HTML report that compares each scenario with the baseline cluster, including wait times."""
-    waits = [waits_table(columns, columns[BASELINE])]
-    validation = validate(schedules[0], source.left_out)
-    trust = ("How far can these answers be trusted?", validation.describe())
-    answers = answers_of(changes, schedules, columns)
-    answers.insert(0 if validation.verdict == UNRELIABLE else 1, trust)
-    return batch_report(schedules, name or source.workload.name, notes, waits, source.begin_unix_s, answers)

@@ -18,7 +18,7 @@ from sim.replay.overcommit import NO_OVERCOMMIT, Ratios, overcommit
 from sim.replay.tasks import PlacementOutcome, Visit, visit
 from sim.replay.usage import TraceUsage, Usage
 from sim.replay.workload import Workload
-from sim.results.measures import Summary, summarise
+from sim.results.measures import Summary, costs_of, summarise
 from sim.traces.batch_trace import BatchTrace
 
 BATCH_FIGURES = tuple(name for name in Summary._fields if name not in ("policy", "clairvoyant"))
@@ -47,7 +47,8 @@ class BatchInputs:
         """The mean number of busy processors in a cluster of unlimited size."""
         times = self.workload.submit_s
         processor_seconds = sum(map(float.__mul__, map(float, self.workload.run_s), map(float, self.workload.needs)))
-        return processor_seconds / ((times[-1] - times[0]) or 1.0)
+        # Jobs that arrive together still need the time of the longest one.
+        return processor_seconds / max(times[-1] - times[0], max(self.workload.run_s), 1.0)
 
     def get(self, number: int) -> Workload:
         if number not in self._inputs:
@@ -71,8 +72,10 @@ class BatchInputs:
 
 def batch_figures(scenario: Scenario) -> dict[str, float]:
     """Replay a scenario and return its metrics by name."""
-    summary = summarise(scenario.replay())
-    return {name: getattr(summary, name) for name in BATCH_FIGURES}
+    schedule = scenario.replay()
+    summary = summarise(schedule)
+    figures = {name: getattr(summary, name) for name in BATCH_FIGURES}
+    return {**figures, "overruns": costs_of(schedule).overruns} if scenario.overcommits else figures
 
 
 class NodeInputs:

@@ -15,8 +15,8 @@ from math import exp, log, sqrt
 from statistics import NormalDist, fmean, median, stdev
 from typing import Any, NamedTuple
 
+from sim.planning.loads import covered_s
 from sim.purchase.calibration import JOBS_MIN
-from sim.purchase.demand import covered_s
 from sim.purchase.periods import split
 from sim.purchase.request import WaitTarget
 from sim.replay.workload import DAY_S, Workload

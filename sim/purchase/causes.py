@@ -16,16 +16,20 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from scheduler.model.config import SchedulerConfig
 from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Licence, Partition, Reservation
 from scheduler.placement.fit import fits
-from sim.planning.cluster import Cluster
+from sim.planning.cluster import Cluster, with_ratios
+from sim.planning.compare import compare_once
+from sim.planning.loads import CPU, GPUS, MEMORY, RESOURCES
+from sim.planning.ratio_advice import is_advisable
 from sim.planning.scenario import Scenario
 from sim.purchase.calibration import independent_groups
-from sim.purchase.demand import CPU, GPUS, MEMORY, RESOURCES
 from sim.purchase.request import WaitTarget
 from sim.replay.job_shapes import GPU, Host
 from sim.replay.jobs import AGENTS, Schedule
+from sim.results.lost_work import cpu_use
 from sim.results.measures import mean
 from sim.results.validation import NEGLIGIBLE_S
 
@@ -57,7 +61,6 @@ def without_limits(scenario: Scenario) -> Scenario:
 
 def free_changes(scenario: Scenario) -> Iterator[tuple[str, Scenario]]:
     """Yield the changes that need no new hardware and apply to this cluster, each with its description."""
-    assert scenario.cluster is not None
     unlimited = without_limits(scenario)
     if unlimited.settings != list(scenario.settings):
         yield "Remove the limits on users, accounts and licences", unlimited
@@ -71,13 +74,22 @@ def free_changes(scenario: Scenario) -> Iterator[tuple[str, Scenario]]:
     work = scenario.source.workload
     if work.estimate_s != work.run_s:
         yield "Have users request exact time limits", scenario._replace(clairvoyant=True)
-    types = scenario.cluster.types
-    caveat = f"safe only if jobs use at most {1 / OVERCOMMIT:.0%} of their requests"
-    cpu = tuple(replace(node_type, cpu=f"{int(node_type.cpu_milli * OVERCOMMIT)}m") for node_type in types)
-    yield f"Overcommit CPU by {OVERCOMMIT:g} ({caveat})", scenario.with_size(Cluster(cpu))
-    if scenario.source.knows_memory:
-        memory = tuple(replace(node_type, memory=int(node_type.memory_bytes * OVERCOMMIT)) for node_type in types)
-        yield f"Overcommit memory by {OVERCOMMIT:g} ({caveat})", scenario.with_size(Cluster(memory))
+
+
+def safe_overcommit(scenario: Scenario) -> Iterator[tuple[str, Scenario]]:
+    """Yield the higher ratios that `fofoca sim overcommit` would recommend for the scenario's jobs."""
+    if cpu_use(scenario.source.workload) is None:
+        return
+    scenario = scenario._replace(policy=AGENTS, fast=None)
+    assert scenario.cluster is not None
+    plain = scenario.replay()
+    for label, resource in (("CPU", CPU), ("memory", MEMORY))[: 1 + scenario.source.knows_memory]:
+        factor = with_ratios(SchedulerConfig(), {resource: OVERCOMMIT})
+        ratio = getattr(scenario.config, f"{resource}_ratio_permille") / 1000 * OVERCOMMIT
+        nodes = Cluster(tuple(kind.overcommitted(factor) for kind in scenario.cluster.types))
+        changed = scenario._replace(cluster=nodes, config=with_ratios(scenario.config, {resource: ratio}))
+        if is_advisable(compare_once(scenario, changed, plain)):
+            yield f"Overcommit {label} by {OVERCOMMIT:g}", changed
 
 
 class Causes(NamedTuple):

@@ -7,12 +7,12 @@ from functools import cache
 from itertools import pairwise
 from typing import NamedTuple
 
-from sim.planning.scenario import Scenario
+from sim.planning.scenario import Scenario, partition_members
 from sim.purchase.demand import unknown_jobs
 from sim.purchase.hidden_limits import apply_limits
 from sim.purchase.hidden_rules import HiddenRules
 from sim.purchase.margin import MEASURED_CONFIDENCE
-from sim.purchase.offers import Offer, partition_members
+from sim.purchase.offers import Offer
 from sim.purchase.request import WaitTarget
 from sim.replay.jobs import AGENTS
 from sim.replay.workload import Workload

@@ -8,9 +8,9 @@ from functools import cached_property
 from itertools import chain, pairwise
 from typing import NamedTuple
 
+from sim.planning.loads import covered_s
 from sim.planning.scenario import Scenario
 from sim.purchase.calibration import WaitModel
-from sim.purchase.demand import covered_s
 from sim.purchase.downtime import Uptime
 from sim.purchase.hidden_rules import HiddenRules
 from sim.purchase.periods import Periods, split

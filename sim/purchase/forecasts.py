@@ -6,11 +6,11 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from sim.planning.fleet_search import Fleet, Score
+from sim.planning.loads import Demand, Load
 from sim.planning.scenario import Scenario
 from sim.planning.sweep import parallel_map
 from sim.purchase.baseline import Baseline
 from sim.purchase.calibration import WaitModel
-from sim.purchase.demand import Demand, Load
 from sim.purchase.draws import Draw, Measured, can_replay
 from sim.purchase.future import Future, place_services
 from sim.purchase.offers import Expansion

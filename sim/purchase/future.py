@@ -13,8 +13,8 @@ from msgspec.structs import replace
 from scheduler.model.resources import Resources
 from sim.errors import BadValue
 from sim.planning.cluster import Cluster, NodeType
+from sim.planning.loads import growth_factor
 from sim.planning.scenario import Replica, Scenario
-from sim.purchase.growth import growth_factor
 from sim.purchase.periods import ROUNDING
 from sim.purchase.request import PurchaseRequest
 from sim.purchase.services import ServicePlacer, is_global, kinds_by_node, size_of

@@ -8,20 +8,15 @@ from math import sqrt
 from random import Random
 from statistics import variance
 
-from sim.replay.workload import DAY_S, Workload
+from sim.planning.loads import EVERY_ACCOUNT, growth_factor
+from sim.replay.workload import DAY_S, UNMEASURED, Workload
 
-EVERY_ACCOUNT = ""
 GOLDEN_RATIO = 0.6180339887498949
 """The fractional parts of this number's multiples are spread evenly between 0 and 1."""
 PATTERN_DAYS_MIN = 4
 SIGNIFICANT_SIGMAS = 4.0
 SHIFT_S = 3_600.0
 """How far a copy on the same day can be from its original. Simultaneous copies would be an artificial burst."""
-
-
-def growth_factor(growth: Mapping[str, float], account: str, share: float) -> float:
-    """Return the factor by which an account's jobs have multiplied after `share` of the growth period."""
-    return float((1 + growth.get(account, growth.get(EVERY_ACCOUNT, 0.0))) ** share)
 
 
 def pattern_share(work: Workload) -> float:
@@ -43,6 +38,27 @@ def pattern_share(work: Workload) -> float:
     if ratio and ratio > 1 + SIGNIFICANT_SIGMAS * sqrt(2 / (len(totals) - 1)):
         return 1 - 1 / ratio
     return 0.0
+
+
+def with_added_jobs(work: Workload, added: Workload) -> Workload:
+    """Return the workload with the jobs of another history, which repeats after whole days until `work` ends."""
+    merged = work.select(range(len(work)))
+    merged.details = [work.details_of(job) for job in range(len(work))]
+    merged.usage = merged.usage or [UNMEASURED] * len(work)
+    first_id = max(work.ids) + 1
+    first_user = max(work.users) + 2  # An unknown user has the number -1.
+    period_s = (added.submit_s[-1] // DAY_S + 1) * DAY_S
+    for begin_s in range(int(work.submit_s[0]), int(work.submit_s[-1]) + 1, int(period_s)):
+        for index, job in enumerate(added):
+            submit_s = begin_s + job.submit_s
+            if submit_s > work.submit_s[-1]:
+                break
+            merged.append(job._replace(id=first_id + len(merged), submit_s=submit_s, user=first_user + job.user))
+            merged.details.append(added.details_of(index))
+            merged.usage[-1] = added.usage[index] if added.usage else UNMEASURED
+    merged.recorded_waits_s = []
+    merged.sort()
+    return merged
 
 
 def grow(

@@ -7,8 +7,7 @@ from math import floor, inf, sqrt
 from statistics import fmean, linear_regression, stdev
 from typing import NamedTuple
 
-from sim.purchase.demand import CPU, GPUS, MEMORY
-from sim.purchase.growth import growth_factor
+from sim.planning.loads import CPU, GPUS, MEMORY, growth_factor
 from sim.purchase.periods import ROUNDING, WEEK_DAYS, WEEK_S, Periods, split
 from sim.replay.workload import DAY_S, Workload
 from sim.traces.batch_trace import BatchTrace

@@ -10,11 +10,10 @@ from msgspec.structs import replace
 
 from scheduler.model.job import Constraint, Operator
 from scheduler.model.settings import Partition
-from scheduler.placement.fit import first_unmet
 from scheduler.settings.job_policy import NODE
 from sim.errors import BadValue
 from sim.planning.cluster import Cluster, NodeType, UnknownKey, parse_node_type
-from sim.planning.scenario import Scenario
+from sim.planning.scenario import Scenario, partition_members
 
 NEW_PREFIX = "new."
 EXAMPLE = "cpu:cpu=64,memory=256G,price=9000"
@@ -60,19 +59,6 @@ def parse_offer(text: str, *, needs_price: bool = True) -> Offer:
     if (needs_price and not has_price) or node.cpu_milli < 1000:
         raise BadValue("node-type", repr(text), f"A node needs a price and at least one core, as in {EXAMPLE}.")
     return offer
-
-
-def partition_members(scenario: Scenario, *, with_full_nodes: bool = False) -> dict[str, list[str]]:
-    """Return the names of the nodes in each partition. A full node has less than one core left for batch jobs."""
-    labels = [{NODE: host.name, **dict(host.labels)} for host in scenario.hosts]
-    if with_full_nodes and scenario.cluster is not None:
-        labels = [{NODE: spec.name, **kind.labels} for kind in scenario.cluster.types for spec in kind.specs()]
-    members = {}
-    for name, value in scenario.effective_settings:
-        if isinstance(value, Partition):
-            partition = name.partition("/")[2]
-            members[partition] = [node[NODE] for node in labels if first_unmet(value.constraints, node) is None]
-    return members
 
 
 class Expansion:

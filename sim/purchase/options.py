@@ -6,9 +6,10 @@ from collections.abc import Callable, Sequence
 from math import ceil
 
 from sim.planning.fleet_search import Fleet, FleetSearch, Score
-from sim.purchase.demand import GPUS, Load
+from sim.planning.loads import GPUS, Load
 from sim.purchase.offers import Offer
 
+MINIMUM = "minimum"
 CHEAPER = "cheaper"
 RECOMMENDED = "recommended"
 SAFER = "safer"

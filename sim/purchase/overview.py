@@ -7,13 +7,14 @@ from math import inf
 from statistics import fmean
 from typing import NamedTuple
 
+from sim.planning.loads import RESOURCE_LABELS
 from sim.purchase.demand import SERVICES
 from sim.purchase.history import WeeklyDemand
-from sim.purchase.options import RECOMMENDED, SPREADSHEET
+from sim.purchase.options import MINIMUM, RECOMMENDED, SPREADSHEET
 from sim.purchase.outlook import Forecast
 from sim.purchase.periods import ROUNDING
 from sim.purchase.result import CANNOT_TELL, Option, PurchasePlan
-from sim.purchase.wording import RESOURCE_LABELS, RESOURCE_UNITS, describe_chance, describe_nodes, money, plural
+from sim.purchase.wording import RESOURCE_UNITS, describe_chance, describe_nodes, money, plural
 from sim.replay.workload import DAY_S
 from sim.results.measures import format_wait
 
@@ -146,6 +147,7 @@ def _wait(forecast: Forecast, metric: int) -> str:
 def _rows(plan: PurchasePlan) -> dict[str, Option]:
     """Return the options by label. A plan with chances lists each purchase once, in order of cost."""
     options = dict(plan.options)
+    minimum = options.pop(MINIMUM, None)
     if plan.chances:
         shown = {RECOMMENDED: options[RECOMMENDED]}
         for level, option in reversed(list(plan.chances.purchases.items())):
@@ -155,6 +157,8 @@ def _rows(plan: PurchasePlan) -> dict[str, Option]:
         options = dict(sorted(shown.items(), key=lambda pair: pair[1].purchase.cost))
         if SPREADSHEET in plan.options:
             options[SPREADSHEET] = plan.options[SPREADSHEET]
+    if minimum and all(minimum.purchase.add != option.purchase.add for option in options.values()):
+        options = {MINIMUM: minimum, **options}
     budget = inf if plan.request.budget is None else plan.request.budget + ROUNDING
     rows = {}
     for name, option in options.items():
@@ -188,6 +192,8 @@ def _options(plan: PurchasePlan) -> Table | None:
             columns[metric.label] = [_wait(purchase.forecast, index) for purchase in purchases]
     if any(option.load is not None for option in options):
         columns["load"] = ["none" if option.load is None else f"{option.load:.0%}" for option in options]
+    if MINIMUM in labelled:
+        lines.append("The minimum meets the targets only on the history as a whole, without any margin.")
     if SPREADSHEET in plan.options:
         lines.append(f"A spreadsheet grows the capacity in proportion to the demand. {plan.spreadsheet_difference}")
     rows = [list(cells) for cells in zip(labelled, *columns.values(), strict=True)]

@@ -11,7 +11,7 @@ from itertools import accumulate
 from math import floor
 from typing import NamedTuple
 
-from sim.purchase.demand import covered_s
+from sim.planning.loads import covered_s
 from sim.purchase.request import WaitTarget
 from sim.replay.workload import DAY_S, Workload
 

@@ -6,14 +6,16 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from sim.planning.compare import overcommit_caveats
+from sim.planning.compare import compare_once
 from sim.planning.fleet_search import Fleet, with_count
+from sim.planning.loads import BATCH, Load
 from sim.planning.node_fit import describe_oversized
-from sim.planning.scenario import Scenario
+from sim.planning.scenario import Scenario, partition_members
+from sim.planning.verdict import verdict_of
 from sim.purchase.advice import EVEN, LIKELY, SAFE, advise, chance_of, required_margin
 from sim.purchase.backtest import COVERAGE
-from sim.purchase.causes import CAUSES, Attribution, Causes, Shortage, free_changes, without_limits
-from sim.purchase.demand import BATCH, Load, service_loads, unknown_jobs
+from sim.purchase.causes import CAUSES, Attribution, Causes, Shortage, free_changes, safe_overcommit, without_limits
+from sim.purchase.demand import service_loads, unknown_jobs
 from sim.purchase.doubts import confidence_doubts
 from sim.purchase.draws import can_replay
 from sim.purchase.estimate import Estimate
@@ -23,10 +25,11 @@ from sim.purchase.future import Future, future_of, place_services, retired_nodes
 from sim.purchase.growth import pattern_share
 from sim.purchase.history import HISTORY_WEEKS, WeeklyDemand, weekly_demand
 from sim.purchase.margin import load_table
-from sim.purchase.offers import PARTITIONS_HELP, partition_members
+from sim.purchase.offers import PARTITIONS_HELP
 from sim.purchase.options import (
     CHEAPER,
     EXTRA_DEMAND,
+    MINIMUM,
     RECOMMENDED,
     SAFER,
     SPREADSHEET,
@@ -43,7 +46,7 @@ from sim.purchase.services import is_pinned
 from sim.purchase.study import Study
 from sim.purchase.wording import plural
 from sim.replay.jobs import AGENTS
-from sim.results.lost_work import NO_LOSS, LostWork, cpu_use, newly_lost
+from sim.results.lost_work import NO_LOSS, LostWork, cpu_use
 from sim.results.measures import percentile
 
 ALL_MODELS_JOBS_MAX = 500
@@ -129,7 +132,7 @@ class _Planner(Study):
         alternatives: dict[str, Forecast] = {}
         if choice.needed or choice.fleet != self.nothing:
             alternatives = self._alternatives(history)
-        return PurchasePlan(
+        plan = PurchasePlan(
             request=self.request,
             metrics=self.metrics,
             recommendation=self.purchase(history, chosen),
@@ -171,6 +174,16 @@ class _Planner(Study):
             cpu_use=None if self.proposed.overcommits else cpu_use(source.workload),
             shortage=None if self.is_declined else self._remaining_shortage(history, chosen),
         )
+        # This search comes last, because other results depend on the purchases that were tried.
+        return plan._replace(options=options | self._minimum()) if options and self.request.targets else plan
+
+    def _minimum(self) -> dict[str, Option]:
+        """Return the cheapest purchase that meets the targets on the history as a whole, if there is one."""
+        if self.is_thorough and self.choice.fleet is not None:
+            self.search.cheapest(self.trial)
+        tried = self.forecaster.tried(self.trial)
+        sufficient = [fleet for fleet in tried if self.forecaster.get(self.trial, fleet).forecast.score.met]
+        return {MINIMUM: self._option(min(sufficient, key=self.request.cost))} if sufficient else {}
 
     # --- The recommendation
 
@@ -281,13 +294,15 @@ class _Planner(Study):
         if self.is_declined or not can_replay(bought) or (self.proposed is self.today and not bought.overcommits):
             return NO_LOSS, []
         bought = bought.with_workload(self.trial.draws[0].work)
-        replays = self.today.replay(), bought.replay()
-        caveats = overcommit_caveats(bought, *replays)
-        lost = newly_lost(bought.source.workload, *replays)
+        comparison = compare_once(self.today, bought)
+        lost = comparison.lost
+        # The plan has its own validation, loads and waits, which start from the record and not from one replay.
+        verdict = verdict_of(comparison)
+        caveats = [*verdict.finish, *verdict.caveats] if bought.overcommits or bought.slows_jobs else []
         if lost.is_material and not self.forecaster.get(self.trial, fleet).forecast.score.unrunnable:
             return lost, caveats
         # Jobs that lack nodes already miss the targets, and the plan then names the nodes or the budget to add.
-        return lost._replace(is_material=False), [*lost.sentences(), *caveats]
+        return lost._replace(is_material=False), list(dict.fromkeys([*lost.sentences(), *verdict.loss, *caveats]))
 
     def _record(self) -> Recorded | None:
         if self.evidence.recorded is None:
@@ -421,7 +436,10 @@ class _Planner(Study):
         scenario, unplaced = self.forecaster.bought(self.future, self.nothing)
         if unplaced or not can_replay(scenario):
             return {}
-        trials = {name: self._changed(history, name, changed) for name, changed in free_changes(scenario)}
+        changes = list(free_changes(scenario))
+        if self.is_thorough:  # The fast queue cannot overcommit.
+            changes += safe_overcommit(scenario.with_workload(history.draws[0].work))
+        trials = {name: self._changed(history, name, changed) for name, changed in changes}
         if not self.is_thorough:
             # A change that leaves the cluster overloaded cannot suffice, and its long queue is slow to replay.
             trials = {

@@ -6,11 +6,12 @@ from collections.abc import Sequence
 from statistics import fmean
 from typing import Any
 
+from sim.planning.loads import RESOURCE_LABELS
 from sim.purchase.history import MONTH_WEEKS, WeeklyDemand
 from sim.purchase.overview import appendix_tables, describe_demand, overview
 from sim.purchase.result import CANNOT_TELL, PurchasePlan
 from sim.purchase.summary import describe_load, summary
-from sim.purchase.wording import RESOURCE_LABELS, RESOURCE_UNITS, describe_chance, money
+from sim.purchase.wording import RESOURCE_UNITS, describe_chance, money
 from sim.results.report import Part, page
 
 CAUTION = "Caution: "

@@ -6,10 +6,10 @@ from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, NamedTuple
 
+from sim.planning.loads import BATCH, CPU, GPUS, MEMORY, Load
 from sim.purchase.backtest import Backtest
 from sim.purchase.calibration import Calibration
 from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED, Shortage
-from sim.purchase.demand import BATCH, CPU, GPUS, MEMORY, Load
 from sim.purchase.doubts import Doubt
 from sim.purchase.hidden_rules import HiddenRules
 from sim.purchase.history import WeeklyDemand

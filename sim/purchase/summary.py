@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from datetime import UTC, datetime
 
+from sim.planning.loads import BATCH, CPU, GPUS, MEMORY, RESOURCE_LABELS
 from sim.purchase.advice import LIKELY
 from sim.purchase.calibration import PLAIN
 from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED
-from sim.purchase.demand import BATCH, CPU, GPUS, MEMORY
 from sim.purchase.doubts import MISSING_INPUTS, UNEXPLAINED_MAX
 from sim.purchase.evidence import RECORDED
 from sim.purchase.history import HISTORY_WEEKS, MONTH_WEEKS
@@ -16,7 +16,6 @@ from sim.purchase.outlook import Forecast
 from sim.purchase.request import GROWTH_MAX
 from sim.purchase.result import BURSTS, CANNOT_TELL, HIGH_LOAD, LOW_CONFIDENCE, OVERLOAD, PurchasePlan
 from sim.purchase.wording import (
-    RESOURCE_LABELS,
     describe_chance,
     describe_nodes,
     describe_period,
@@ -26,7 +25,6 @@ from sim.purchase.wording import (
 )
 from sim.results.measures import format_wait
 from sim.results.validation import NEGLIGIBLE_S, UNRELIABLE
-from sim.results.waits import with_caveats
 
 DECLINE_MAX = -0.9
 SHORT_HISTORY_S = 13 * 86_400.0
@@ -140,7 +138,7 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
     best = plan.recommendation
     request = plan.request
     lines = _headline(plan)
-    lines[0] = with_caveats(lines[0], [*plan.caveats, *_pinned_caveats(plan)])
+    lines[0] = " ".join([*plan.caveats, lines[0], *_pinned_caveats(plan)])
     if best.add and request.spare:
         lines.append(f"This includes {plural(request.spare, 'spare node')} of each type.")
     if best.add and not plan.basis.jobs:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from sim.purchase.demand import CPU, GPUS, MEMORY
+from sim.planning.loads import MEMORY, RESOURCE_LABELS
 from sim.purchase.request import WaitTarget
 from sim.purchase.result import Chances, Purchase, PurchasePlan
 from sim.results.measures import format_wait
 
-RESOURCE_LABELS = {CPU: "cores", MEMORY: "memory", GPUS: "GPUs"}
 RESOURCE_UNITS = RESOURCE_LABELS | {MEMORY: "GiB"}
 
 

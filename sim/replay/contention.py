@@ -15,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from math import inf
+from operator import attrgetter
 
 from msgspec import structs
 
@@ -39,6 +40,11 @@ def overcommits_memory(config: SchedulerConfig) -> bool:
 
 def overcommits(config: SchedulerConfig) -> bool:
     return overcommits_cpu(config) or overcommits_memory(config)
+
+
+def changes_ratios(before: SchedulerConfig, after: SchedulerConfig) -> bool:
+    ratios = attrgetter("cpu_ratio_permille", "memory_ratio_permille", "learn_cpu", "learn_memory")
+    return bool(ratios(before) != ratios(after))
 
 
 def usage_assumption(work: Workload, config: SchedulerConfig) -> str:

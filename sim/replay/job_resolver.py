@@ -156,6 +156,8 @@ class JobResolver:
         try:
             spec = self.policy.apply(owner, spec, self.policy.wall.unix_s(now_s))
         except (InvalidSpec, OperationNotAllowed) as error:
+            if isinstance(error, InvalidSpec) and error.field == "time_limit_s":
+                return f"the requested time limit is too long. {error.expected}"
             return str(error)
         if violation := next(describe_exceeded_quotas(settings, owner, spec), ""):
             return violation

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Container, Mapping
+from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from sim.replay.jobs import Schedule, StartTimes
@@ -30,6 +30,8 @@ class LostWork(NamedTuple):
     """Whether the loss rules out the change, after subtracting the jobs that only the past loses."""
     is_assumed: bool = False
     """Whether the jobs are lost only because their usage is unknown, so that they use all that they request."""
+    long_request_share: float = 0.0
+    """The part of `work_share` that is rejected only because it requests more time than it needs."""
 
     def sentences(self, subject: str = "The change") -> list[str]:
         """Describe the loss and the losers. The list is empty if no job is lost."""
@@ -44,7 +46,11 @@ class LostWork(NamedTuple):
         if self.is_assumed:
             doubt = "Cannot tell whether overcommit is safe, because the history has no CPU time."
             return [doubt, f"{loss[:-1]} if jobs use all that they request.", EXPORT_USAGE]
-        return [loss, f"Most frequent reason: {self.reason.removesuffix('.')}."]
+        sentences = [loss, f"Most frequent reason: {self.reason.removesuffix('.')}."]
+        if self.long_request_share:
+            unavoidable = max(0.0, self.work_share - self.long_request_share)
+            sentences.append(f"If users request only the time that they need, it loses {unavoidable:.1%} of the work.")
+        return sentences
 
 
 NO_LOSS = LostWork()
@@ -59,31 +65,30 @@ def lost_jobs(schedule: Schedule) -> dict[int, str]:
     return lost | {job: str(reason) for job, reason in schedule.dropped.items()}
 
 
-def lost_work(work: Workload, before: Container[int], after: Mapping[int, str]) -> LostWork:
-    """Compare the jobs of `work` that are lost before and after a change."""
+def lost_work(work: Workload, jobs: Sequence[int], before: Container[int], after: Mapping[int, str]) -> LostWork:
+    """Compare which of the `jobs` of `work` are lost before and after a change."""
     lost = {job: reason for job, reason in after.items() if job not in before}
     if not lost:
         return NO_LOSS
-    core_s = [need * run_s for need, run_s in zip(work.needs, work.run_s, strict=True)]
-    total_core_s = sum(core_s) or 1.0
-    added = [(job in after) - (job in before) for job in range(len(work))]
-    added_core_s = sum(sign * amount for sign, amount in zip(added, core_s, strict=True))
+    rescued = [job for job in jobs if job in before and job not in after]
+    share = work_share(work, lost, jobs)
+    net_shares = (len(lost) - len(rescued)) / len(jobs), share - work_share(work, rescued, jobs)
     reasons = Counter(lost.values())
     return LostWork(
         jobs=len(lost),
-        job_share=len(lost) / len(work),
-        work_share=sum(core_s[job] for job in lost) / total_core_s,
+        job_share=len(lost) / len(jobs),
+        work_share=share,
         users=dict(Counter(work.details_of(job).user or f"u{work.users[job]}" for job in lost)),
         reason=reasons.most_common(1)[0][0],
-        is_material=sum(added) > HARM_MAX * len(work) or added_core_s > HARM_MAX * total_core_s,
+        is_material=max(net_shares) > HARM_MAX,
         is_assumed=set(reasons) == {OVER_LIMIT} and cpu_use(work) is None,
     )
 
 
-def newly_lost(work: Workload, past: Schedule, future: Schedule) -> LostWork:
-    """Compare two replays. `work` is the future's input. Growth changes the indexes, so jobs are matched by ID."""
-    lost_ids = {past.workload.ids[job] for job in lost_jobs(past)}
-    return lost_work(work, {job for job, job_id in enumerate(work.ids) if job_id in lost_ids}, lost_jobs(future))
+def work_share(work: Workload, part: Iterable[int], whole: Iterable[int]) -> float:
+    """Return the share of the requested core time that some jobs have among others."""
+    part_s, whole_s = (sum(work.needs[job] * work.run_s[job] for job in jobs) for jobs in (part, whole))
+    return part_s / (whole_s or 1.0)
 
 
 def cpu_use(work: Workload) -> float | None:

@@ -1,4 +1,4 @@
-"""Summarize wait times by partition and user, as statistics, report tables and comparison sentences."""
+"""Summarize wait times by partition and user, as statistics and report tables."""
 
 from __future__ import annotations
 
@@ -8,13 +8,12 @@ from typing import Any, NamedTuple
 
 from sim.replay.jobs import Schedule
 from sim.replay.workload import DAY_S, Details
-from sim.results.measures import Costs, format_wait, mean, outcomes, percentile
+from sim.results.measures import format_wait, mean, outcomes, percentile
 from sim.text_files import Findings
 
 GROUPS_SHOWN = 8
 """The maximum number of partitions, and of users, in a table."""
 ALL = "all"
-FINISHES_LATER = "The mean time from submission to finish rises"
 NOTABLE_S = 60.0
 NOTABLE = 0.05
 """A mean wait counts as changed only if the difference exceeds both this many seconds and this fraction."""
@@ -103,61 +102,3 @@ def waits_table(columns: Mapping[str, Groups], baseline: Groups) -> dict[str, An
     """Return the mean waits as a table for an HTML report."""
     rows = [{"name": name, "values": values, "unit": "", "better": ""} for name, *values in rows_of(columns, baseline)]
     return {"kind": "table", "title": "Mean wait", "columns": ["", "jobs", *columns], "rows": rows}
-
-
-def describe_change(now: Groups, changed: Groups) -> str:
-    """Describe the effect of a change on the mean wait, overall and for the most affected partition."""
-    all_now = now[ALL]
-    all_changed = changed[ALL]
-    if not all_changed.jobs:
-        return "No job would run."
-    sentence = f"On average, jobs would wait {_compare_waits(all_now, all_changed)}"
-    differences = {
-        name: abs(changed[name].mean_s - waits.mean_s)
-        for name, waits in now.items()
-        if name.startswith("partition ") and name in changed and not _is_same(waits, changed[name])
-    }
-    if differences and len([name for name in now if name.startswith("partition ")]) > 1:
-        most_affected = max(differences, key=lambda name: differences[name])
-        sentence += f"; in {most_affected} {_compare_waits(now[most_affected], changed[most_affected])}"
-    if lost := all_now.jobs - all_changed.jobs:
-        noun = "job" if abs(lost) == 1 else "jobs"
-        direction = "more" if lost > 0 else "fewer"
-        sentence += f"; {abs(lost):,} {direction} {noun} would not run"
-    return f"{sentence}."
-
-
-def describe_costs(before: Costs, after: Costs) -> str:
-    """Describe the effect of a change on the time from submission to finish, and the harm that overcommit does."""
-    old = format_wait(before.mean_turnaround_s)
-    new = format_wait(after.mean_turnaround_s)
-    verb = "rises" if after.mean_turnaround_s > before.mean_turnaround_s else "falls"
-    change = f"stays at {old}" if old == new else f"{verb} from {old} to {new}"
-    sentence = f"The mean time from submission to finish {change}."
-    harms = []
-    if after.slowed:
-        harms.append(f"slows down {after.slowed:,} of the jobs")
-    if after.overruns:
-        harms.append(f"pushes {after.overruns:,} past their time limits")
-    if after.evictions:
-        harms.append(f"causes {after.evictions:,} {'eviction' if after.evictions == 1 else 'evictions'}")
-    return f"{sentence} Overcommit {' and '.join(harms)}." if harms else sentence
-
-
-def with_caveats(answer: str, caveats: Sequence[str]) -> str:
-    """Join an answer and its caveats. If jobs finish later, that comes first, because a shorter wait is no gain."""
-    return " ".join(sorted([answer, *caveats], key=lambda text: not text.startswith(FINISHES_LATER)))
-
-
-def _compare_waits(now: Waits, changed: Waits) -> str:
-    before = format_wait(now.mean_s)
-    after = format_wait(changed.mean_s)
-    if before == after:
-        return f"as long as now ({before})"
-    if _is_same(now, changed):
-        return f"about as long as now ({after} instead of {before})"
-    return f"{after} instead of {before}"
-
-
-def _is_same(now: Waits, changed: Waits) -> bool:
-    return abs(changed.mean_s - now.mean_s) <= max(NOTABLE_S, NOTABLE * now.mean_s)

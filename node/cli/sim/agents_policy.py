@@ -156,7 +156,7 @@ def _lacks_memory_data(source: BatchTrace) -> bool:
 
 def note_unused_nodes(scenario: Scenario, findings: Findings) -> None:
     """Record the nodes that belong to no partition, such as a node type that was added only to the cluster file."""
-    from sim.purchase.offers import partition_members
+    from sim.planning.scenario import partition_members
 
     if scenario.cluster is None:
         return

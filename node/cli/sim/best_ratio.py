@@ -3,23 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from node.cli import output
 from node.cli.sim.agents_policy import settings_option
-from node.cli.sim.inputs import findings_document, print_findings, strict_option
+from node.cli.sim.changes import replay_each
+from node.cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
 from node.cli.sim.overcommit import parse_ratios
 from node.cli.sim.period import period_options, select_period
-from node.cli.sim.progress import progress_counter
+from node.cli.sim.progress import check_writable, open_result
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
+    from sim.planning.compare import Replay
+    from sim.planning.ratio_advice import Trials
     from sim.planning.scenario import Scenario
     from sim.replay.overcommit import Ratios
-    from sim.results.ratio_advice import Trial
-    from sim.results.validation import Validation
+    from sim.results.lost_work import LostWork
 
 AUTO = "auto"
 CPU_RATIOS = "auto,1.5:1,2:1,4:1"
@@ -44,6 +47,7 @@ COLUMNS = ["CPU", "MEMORY", "TO FINISH", "WAIT", "SLOWED", "OVER LIMIT", "EVICTE
 @click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file.")
 @strict_option
 @click.option("--json", "as_json", is_flag=True, help="Print the results as JSON.")
+@click.option("--report", metavar="OUT.html", help="Write a self-contained HTML report.")
 def overcommit(
     history: str,
     cluster: str,
@@ -54,12 +58,14 @@ def overcommit(
     mapping: str | None,
     strict: bool,
     as_json: bool,
+    report: str | None,
 ) -> None:
     """Replay HISTORY at several overcommit ratios, and recommend the one at which jobs finish soonest.
 
     CLUSTER is a cluster file, a snapshot or slurm.conf. Jobs use the CPU time and peak memory that HISTORY records, or
     else their full requests. A ratio is ruled out if more jobs fail, if 1% of the jobs or of the work exceeds its time
-    limit, or if evictions lose 1% of the work.
+    limit, or if evictions lose 1% of the work. The recommended ratio must also pass a pessimistic replay, in which CPU
+    demand comes in bursts, memory peaks last the whole run, and jobs with incomplete usage use their full requests.
 
     Replaying `auto` takes much longer than a fixed ratio. For a large cluster, select a few weeks with --since.
 
@@ -68,10 +74,13 @@ def overcommit(
     """
     from node.cli.sim.loader import load_description
     from node.cli.sim.scenario_files import ANY_SIZE, note_queue_assumptions
+    from sim.planning.compare_report import Table, table_part
+    from sim.planning.ratio_advice import choose_ratios, describe_advice
     from sim.results.lost_work import cpu_use
-    from sim.results.ratio_advice import best_trial, describe_advice, objection
+    from sim.results.report import page
     from sim.traces.batch import read_batch
 
+    check_writable("--report", report)
     ratios = _parse_candidates(",".join(candidates)) if candidates else None
     description = load_description(cluster, settings=settings, as_operated=True)
     source = read_batch(history, ANY_SIZE, strict=strict, mapping=mapping, slurm=description.slurm)
@@ -82,29 +91,29 @@ def overcommit(
     note_queue_assumptions(recorded)
     futures = {pair: description.with_ratios(*pair).scenario(source) for pair in ratios}
     print_findings(source.bad, description.findings, rows="jobs")
-    trials, validation = _replay(recorded, futures)
-    if not trials[0].jobs:
+    trials = _compare(recorded, futures)
+    if not trials[ratios[0]].before.waits_s:
         raise CommandError(f"No job of {history} can run on {cluster}. Specify the cluster on which the jobs ran.")
-    knows_usage = cpu_use(source.workload) is not None
-    advice = describe_advice(trials, knows_usage=knows_usage)
-    answer = " ".join([advice, *_caveats(recorded, list(futures.values()), validation)])
-    best = best_trial(trials)
-    label = "recommended" if knows_usage or best is not trials[0] else "safe"
-    remarks = [label if trial is best else objection(trial, trials[0]) for trial in trials]
-    if not as_json:
+    best, objections = choose_ratios(trials)
+    answer = _headline(recorded, trials, best, describe_advice(trials, best, objections))
+    remarks = {**objections, best: "safe" if best == ratios[0] and cpu_use(source.workload) is None else "recommended"}
+    rows = {pair: _row(pair, trial.after, trial.lost, remarks[pair]) for pair, trial in trials.items()}
+    table = Table("Ratios", COLUMNS, list(map(_cells, rows.values())))
+    findings = source.bad, description.findings
+    if report is not None:
+        parts = [{"kind": "headline", "title": answer, "text": ""}, table_part(table)]
+        with open_result(report) as out:
+            out.write(page("Overcommit", f"History: {history}.", parts, format_findings(*findings, rows="jobs")))
+    if as_json:
+        worst = trials[best].pessimistic
+        document: dict[str, Any] = {"answer": answer, "recommended": rows[best], "ratios": list(rows.values())}
+        document["pessimistic"] = worst and _row(best, worst.after, worst.lost, remark="")
+        output.print_json(
+            {**document, "validation": trials[best].validation.document(), **findings_document(*findings)}
+        )
+    else:
         print(answer, end="\n\n")
-        output.print_table(COLUMNS, [[*_cells(trial), remark] for trial, remark in zip(trials, remarks, strict=True)])
-        return
-    rows = [
-        {"cpu": trial.cpu, "memory": trial.memory, "mean_wait_s": trial.mean_wait_s, "remark": remark}
-        | {"lost_work": trial.lost._asdict()}
-        | trial.costs._asdict()
-        for trial, remark in zip(trials, remarks, strict=True)
-    ]
-    document = {"answer": answer, "recommended": rows[trials.index(best)], "ratios": rows}
-    output.print_json(
-        {**document, "validation": validation.document(), **findings_document(source.bad, description.findings)}
-    )
+        output.print_table(COLUMNS, table.rows)
 
 
 def _parse_candidates(text: str) -> list[Ratios]:
@@ -125,50 +134,50 @@ def _is_fixed(ratio: float | str) -> bool:
     return not isinstance(ratio, str) and ratio >= 1
 
 
-def _replay(recorded: Scenario, futures: dict[Ratios, Scenario]) -> tuple[list[Trial], Validation]:
-    """Replay the futures in parallel, and validate the recorded cluster, which is usually one of them."""
-    from sim.planning.sweep import sweep
-    from sim.results.lost_work import lost_jobs, lost_work
-    from sim.results.ratio_advice import trial_of
+def _compare(recorded: Scenario, futures: dict[Ratios, Scenario]) -> Trials:
+    """Compare each future with the ratio 1. Only the recorded cluster, which usually has that ratio, is validated."""
+    from sim.planning.compare import compare_once
+    from sim.replay.overcommit import NO_OVERCOMMIT
     from sim.results.validation import validate
 
-    def replay(run: dict[str, Ratios]) -> dict[str, Any]:
-        schedule = futures[run["ratios"]].replay()
-        trial = trial_of(*run["ratios"], schedule)
-        return {"trial": trial, "lost": lost_jobs(schedule), "validation": validate(schedule)}
-
-    results = {}
-    advance = progress_counter(len(futures))
-    for run, result in sweep([{"ratios": ratios} for ratios in futures], replay):
-        results[run["ratios"]] = result
-        advance()
-    validation = validate(recorded.replay()) if recorded.overcommits else results[1.0, 1.0]["validation"]
-    trials = []
-    for ratios in futures:
-        lost = lost_work(recorded.source.workload, results[1.0, 1.0]["lost"], results[ratios]["lost"])
-        trials.append(results[ratios]["trial"]._replace(lost=lost))
-    return trials, validation
+    schedules = dict(replay_each(futures))
+    plain = schedules[NO_OVERCOMMIT]
+    validation = validate(recorded.replay() if recorded.overcommits else plain)
+    return {
+        ratios: replace(compare_once(futures[NO_OVERCOMMIT], future, plain, schedules[ratios]), validation=validation)
+        for ratios, future in futures.items()
+    }
 
 
-def _caveats(recorded: Scenario, futures: Sequence[Scenario], validation: Validation) -> list[str]:
-    """Return a sentence for each fact that could reverse the advice."""
+def _headline(recorded: Scenario, trials: Trials, best: Ratios, advice: Sequence[str]) -> str:
+    from sim.planning.verdict import verdict_of
     from sim.results.validation import GOOD
 
-    clauses = list(dict.fromkeys(filter(None, (future.overcommit_assumption for future in futures))))
+    verdict = verdict_of(trials[best])
+    clauses = [trial.future.overcommit_assumption for trial in trials.values()]
     if recorded.overcommits:
         clauses.append("the recorded jobs got all the CPU that they needed, although the cluster overcommits")
-    sentences = [f"This assumes that {clause}." for clause in clauses]
-    return sentences if validation.verdict == GOOD else [*sentences, validation.describe()]
+    caveats = [*verdict.caveats, *(f"This assumes that {clause}." for clause in clauses if clause)]
+    if trials[best].validation.verdict != GOOD:
+        caveats.append(trials[best].validation.describe())
+    return verdict._replace(finish=(), answer=advice, caveats=list(dict.fromkeys(caveats))).text
 
 
-def _cells(trial: Trial) -> list[str]:
+def _row(ratios: Ratios, replay: Replay, lost: LostWork, remark: str) -> dict[str, Any]:
+    from sim.results.measures import mean
+
+    figures = {"mean_wait_s": mean(list(replay.waits_s.values())), **replay.costs._asdict()}
+    return {**ratios._asdict(), **figures, "remark": remark, "lost_work": lost._asdict()}
+
+
+def _cells(row: dict[str, Any]) -> list[str]:
     from sim.results.measures import format_wait
 
-    costs = trial.costs
+    counts = row["slowed"], row["overruns"], row["evictions"], row["lost_core_s"] / 3600, row["rejected"]
     return [
-        *(ratio if isinstance(ratio, str) else f"{ratio:g}" for ratio in (trial.cpu, trial.memory)),
-        format_wait(costs.mean_turnaround_s),
-        format_wait(trial.mean_wait_s),
-        *(f"{count:.0f}" for count in (costs.slowed, costs.overruns, costs.evictions, costs.lost_core_s / 3600)),
-        str(costs.rejected),
+        *(ratio if isinstance(ratio, str) else f"{ratio:g}" for ratio in (row["cpu"], row["memory"])),
+        format_wait(row["mean_turnaround_s"]),
+        format_wait(row["mean_wait_s"]),
+        *(f"{count:.0f}" for count in counts),
+        row["remark"],
     ]

@@ -8,9 +8,9 @@ from __future__ import annotations
 import functools
 import re
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 import click
 
@@ -18,17 +18,21 @@ from node.base.notation.host_lists import expand_hosts
 from node.base.notation.quantities import parse_duration
 from node.cli.sim.inputs import Command, print_findings
 from node.cli.sim.overcommit import parse_ratios, read_scenario_failures
+from node.cli.sim.progress import progress_counter
 from node.command_support.exit_codes import CommandError
+from scheduler.model.formatting import pluralize
 
 if TYPE_CHECKING:
     from node.cli.sim.description import Description
     from sim.planning.cluster import NodeType
     from sim.planning.scenario import Scenario
     from sim.purchase.offers import Offer
+    from sim.replay.jobs import Schedule
     from sim.traces.batch_trace import BatchTrace
 
 _ADDITION = re.compile(r"([1-9][0-9]{0,5})x([A-Za-z0-9][A-Za-z0-9._-]{0,62})")
 
+Key = TypeVar("Key")
 Changes = Mapping[str, Any]
 """The value of each option of `KINDS` that the user gave, by its name."""
 
@@ -60,12 +64,34 @@ class Study(NamedTuple):
         if self.proposed.config.learn_cpu or self.proposed.config.learn_memory:
             raise CommandError("This command needs one fixed ratio, such as 2. To test auto, use `fofoca sim compare`.")
 
-    def caveats(self, past: Scenario, future: Scenario) -> list[str]:
-        """Return a sentence for a headline if the replays lack a part of the change."""
+    def require_simulated_ratios(self, future: Scenario) -> None:
+        """Raise CommandError if the change overcommits nodes, and the engine cannot slow down or evict jobs."""
+        from sim.replay.contention import changes_ratios
+        from sim.replay.engines import FOFOCA_QUEUE
+
+        is_new = future.overcommits and changes_ratios(self.recorded.config, self.proposed.config)
+        if is_new and future.engine is not FOFOCA_QUEUE:
+            raise CommandError(
+                f"Cannot simulate another overcommit ratio, because the {future.engine.name} does not slow down or "
+                "evict jobs. Remove --policy sjbf, --homes or --engine agents."
+            )
+
+    def gaps(self, past: Scenario, future: Scenario) -> list[str]:
+        """Return the parts of the change that the replays lack."""
         from node.cli.sim.compare_gaps import unsimulated_changes
 
-        gaps = unsimulated_changes([self.recorded, self.proposed], past, future)
-        return [f"These changes were not simulated: {'; '.join(gaps)}."] if gaps else []
+        return unsimulated_changes([self.recorded, self.proposed], past, future)
+
+
+def replay_each(scenarios: Mapping[Key, Scenario]) -> Iterator[tuple[Key, Schedule]]:
+    """Replay the scenarios in parallel with a progress bar, and yield their schedules as they finish."""
+    from sim.planning.sweep import sweep
+
+    advance = progress_counter(len(scenarios))
+    runs = [{"key": key} for key in scenarios]
+    for run, result in sweep(runs, lambda run: {"schedule": scenarios[run["key"]].replay()}):
+        advance()
+        yield run["key"], result["schedule"]
 
 
 def begin_study(
@@ -143,6 +169,23 @@ def _grow(scenario: Scenario, texts: Sequence[str], study: Study) -> Scenario:
     return scenario.with_workload(grow(scenario.source.workload, growth))
 
 
+def _add_jobs(scenario: Scenario, paths: Sequence[str], study: Study) -> Scenario:
+    from node.cli.sim.scenario_files import ANY_SIZE
+    from sim.purchase.growth import with_added_jobs
+    from sim.traces.batch import read_batch
+
+    if not len(scenario.source.workload):
+        raise CommandError("--add-jobs adds to a history of batch jobs, but there is none. Specify a TRACE.")
+    for path in paths:
+        added = read_batch(path, ANY_SIZE)
+        added.bad.assume("these jobs begin with the history, and repeat until its last submission")
+        print_findings(added.bad, rows="jobs")
+        if not scenario.source.knows_memory:
+            added = added.without_memory()
+        scenario = scenario.with_workload(with_added_jobs(scenario.source.workload, added.workload))
+    return scenario
+
+
 def _submit_rule(scenario: Scenario, name: str, study: Study) -> Scenario:
     from scheduler.model.errors import InvalidSpec
     from scheduler.policy_loading import load_function
@@ -206,6 +249,13 @@ KINDS = {
         multiple=True,
     ),
     "remove": Kind("NODES", "Remove nodes, such as c[1-4].", "the removal of {}", on_scenario=_remove, multiple=True),
+    "add-jobs": Kind(
+        "TRACE",
+        "Add the jobs of another history, such as those of a new group.",
+        "the jobs of {}",
+        on_scenario=_add_jobs,
+        multiple=True,
+    ),
     "growth": Kind(
         "[ACCOUNT=]PERCENT",
         "Growth in the number of jobs, such as 30% or physics=80%.",
@@ -258,6 +308,9 @@ def describe_changes(changes: Changes) -> list[str]:
     for name, values in changes.items():
         kind = KINDS[name]
         for value in values if kind.multiple else [values]:
+            if name == "add" and (match := _ADDITION.fullmatch(value)):
+                phrases.append(f"{match[1]} new {pluralize('node', int(match[1]))} like {match[2]}")
+                continue
             phrases.append(kind.phrase.format(value if kind.nargs == 1 else " ".join(value)))
     return phrases
 

@@ -7,6 +7,8 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import replace
+from math import isfinite
 from operator import itemgetter
 from typing import TYPE_CHECKING
 
@@ -44,6 +46,10 @@ REFRESH_S = 0.5
     help="Number of replays on each side, with slightly different arrival times.")  # fmt: skip
 @click.option("--engine", type=click.Choice(["auto", "queue", "agents"]), default="auto", show_default=True,
     help="The fastest engine that honours both sides, the Fofoca queue, or the agent simulation.")  # fmt: skip
+@click.option("--node-hour-price", type=click.FloatRange(0), default=0, metavar="PRICE",
+    help="Cost of keeping one node on for an hour. The result then states the cost or the saving.")  # fmt: skip
+@click.option("--energy-price", type=click.FloatRange(0), nargs=2, default=(0, 0), metavar="PRICE WATTS",
+    help="Price of a kWh and the power of an idle node, which add to --node-hour-price.")  # fmt: skip
 @click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file given as TRACE.")
 @strict_option
 @click.option("--json", "as_json", is_flag=True, help="Print all groups and affected jobs as one JSON document.")
@@ -59,6 +65,8 @@ def compare(
     until: str | None,
     runs: int,
     engine: str,
+    node_hour_price: float,
+    energy_price: tuple[float, float],
     mapping: str | None,
     strict: bool,
     as_json: bool,
@@ -76,10 +84,10 @@ def compare(
     fofoca sim compare DUMP live --set user/ana cpu_max=64
     fofoca sim compare DUMP slurm.conf --growth 30% --add 4xc1 --since 90d
     """
-    from node.cli.sim.compare_gaps import unsimulated_changes
     from node.cli.sim.compare_sides import load_sides
     from sim.planning.compare import compare_clusters
-    from sim.planning.compare_report import comparison_document, comparison_report
+    from sim.planning.compare_report import comparison_document, comparison_report, describe_size
+    from sim.planning.verdict import verdict_of
     from sim.purchase.offers import parse_offer
     from sim.traces.batch import SlurmRules, read_batch
 
@@ -87,6 +95,10 @@ def compare(
         raise CommandError("There is nothing to compare. Add a second cluster, or a change such as --set or --add.")
     if type_texts and "add" not in changes:
         raise CommandError("--node-type has no effect without --add. Add nodes of this type with --add COUNTxTYPE.")
+    kwh_price, watts = energy_price
+    hourly_price = node_hour_price + kwh_price * watts / 1000
+    if not isfinite(hourly_price):
+        raise CommandError("A price is not a finite number. Use values such as --energy-price 0.25 150.")
     check_writable("--report", report)
     sides = load_sides(before, after, changes, report, [parse_offer(text, needs_price=False) for text in type_texts])
     descriptions = [sides.study.recorded, sides.study.proposed]
@@ -98,22 +110,30 @@ def compare(
     try:
         with _progress(2 * runs, len(first.source.workload)) as progress:
             comparison = compare_clusters(first, second, runs, progress=progress, physical_cores=cores)
+        gaps = sides.study.gaps(first, second)
+        comparison = replace(comparison, change=sides.change, not_simulated=gaps, node_hour_price=hourly_price)
+        verdict = verdict_of(comparison)
     except KeyboardInterrupt:
         raise CommandError("The comparison was interrupted. Fewer --runs are faster.", exit_codes.INTERRUPTED) from None
-    comparison = comparison._replace(
-        change=sides.change, not_simulated=unsimulated_changes(descriptions, first, second)
-    )
     record_dropped_jobs(comparison.rejected_by_both, first.source.bad)
     print_findings(*findings, rows="jobs")
     print_validation(comparison.validation)
-    names = {"before": sides.before, "after": sides.after}
+    before = f"{sides.before} ({describe_size(first)})"
+    after = f"{sides.after} ({describe_size(second)})"
     if report is not None:
         with open_result(report) as out:
-            out.write(comparison_report(comparison, **names, notes=format_findings(*findings, rows="jobs")))
+            out.write(comparison_report(comparison, verdict, before, after, format_findings(*findings, rows="jobs")))
     if as_json:
-        print_json({**names, **comparison_document(comparison), **findings_document(*findings)})
+        print_json(
+            {
+                "before": sides.before,
+                "after": sides.after,
+                **comparison_document(comparison, verdict),
+                **findings_document(*findings),
+            }
+        )
     else:
-        _print(comparison, **names)
+        _print(comparison, verdict.text, before, after)
 
 
 def _scenarios(source: BatchTrace, study: Study, engine: str) -> list[Scenario]:
@@ -147,6 +167,7 @@ def _scenarios(source: BatchTrace, study: Study, engine: str) -> list[Scenario]:
     scenarios = on_common_engine(scenarios, {"queue": FOFOCA_QUEUE, "agents": AGENT_SIMULATION}.get(engine))
     for description, scenario in zip(descriptions, scenarios, strict=True):
         scenario.note_omissions(description.findings)
+    study.require_simulated_ratios(scenarios[1])
     return scenarios
 
 
@@ -175,10 +196,10 @@ def _progress(replays: int, jobs: int) -> Iterator[Callable[[int, int], None]]:
             thread.join()
 
 
-def _print(comparison: ClusterComparison, before: str, after: str) -> None:
-    from sim.planning.compare_report import affected_jobs, headline, method, question, summary_tables
+def _print(comparison: ClusterComparison, headline: str, before: str, after: str) -> None:
+    from sim.planning.compare_report import affected_jobs, method, question, summary_tables
 
-    print(f"Before: {before}\nAfter:  {after}\n\n{question(comparison)} {headline(comparison)}")
+    print(f"Before: {before}\nAfter:  {after}\n\n{question(comparison)} {headline}")
     for line in affected_jobs(comparison):
         print(line)
     for table in summary_tables(comparison):

@@ -237,9 +237,9 @@ def _print_cautions(result: PurchasePlan) -> None:
 
 
 def _print_plan(result: PurchasePlan) -> None:
+    from sim.planning.loads import RESOURCE_LABELS
     from sim.purchase.overview import Table, appendix_tables, demand_lines, describe_demand, overview
     from sim.purchase.summary import summary
-    from sim.purchase.wording import RESOURCE_LABELS
 
     def format_table(table: Table) -> str:
         return "\n".join([table.title, *(f"  {line}" for line in table.lines()), _indent(table.text)]).rstrip()

@@ -19,7 +19,7 @@ from node.cli.progress import replace_line
 from node.command_support.exit_codes import CommandError
 
 REFRESH_S = 0.1
-_FILE_METAVAR = re.compile(r"TRACE|FILE|DUMP|[A-Z]\.[A-Za-z]")
+_FILE_METAVAR = re.compile(r"TRACE|FILE|DUMP|HISTORY|CLUSTER|[A-Z]\.[A-Za-z]")
 
 
 def check_writable(option: str, path: str | None) -> None:
@@ -41,7 +41,8 @@ def _check_not_in_use(path: str, option: str = "") -> None:
         return
     for parameter in context.command.params:
         value = context.params.get(parameter.name or "")
-        if option in parameter.opts or not isinstance(value, str) or not _FILE_METAVAR.search(parameter.metavar or ""):
+        metavar = parameter.metavar or parameter.human_readable_name
+        if option in parameter.opts or not isinstance(value, str) or not _FILE_METAVAR.search(metavar):
             continue
         if is_same_file(path, value):
             if isinstance(parameter, click.Option):

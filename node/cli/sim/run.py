@@ -33,9 +33,9 @@ from node.command_support.exit_codes import CommandError
 from scheduler.model.job_id import NODE_NUMBER_MAX
 
 if TYPE_CHECKING:
+    from sim.planning.compare import ClusterComparison
     from sim.planning.scenario import Scenario
     from sim.replay.jobs import Schedule
-    from sim.results.lost_work import LostWork
     from sim.results.validation import Validation
     from sim.text_files import Findings
     from sim.traces.batch_trace import BatchTrace
@@ -225,6 +225,7 @@ def _batch(
 ) -> bool:
     from sim.planning.scenario import Scenario
     from sim.replay.jobs import AGENTS, check_policy
+    from sim.results.validation import validate
     from sim.results.waits import warn_about_long_tail
     from sim.text_files import Findings
     from sim.traces.batch import read_batch
@@ -259,32 +260,28 @@ def _batch(
         scenario = _through_agents(scenario, queue_findings, gossip, homes=homes, loss=loss, seed=seed, faster=faster)
     default_policy = scenario.default_policy() if settings is None and placement is None else AGENTS
     scenarios = scenario.with_policies(policies or [default_policy])
+    if study is not None:
+        for future in scenarios:
+            study.require_simulated_ratios(future)
     placements: Placements = [{} for _ in scenarios]
     schedules = _play_all(scenarios, queue_findings, placements if files["csv"] else None)
     warn_about_long_tail(schedules[0], queue_findings)
     print_findings(queue_findings, rows="jobs")
-    validation, lost = _validate(schedules[0], scenarios[0], study if overcommit else None)
+    is_changed = overcommit and schedules[0].complete
+    comparison = _compare_with_recorded(schedules[0], scenarios[0], study) if study and is_changed else None
+    validation = comparison.validation if comparison else validate(schedules[0], source.left_out)
     print_validation(validation)
     findings = [source.bad, *failure_findings, queue_findings]
     _write_files(schedules, source, findings, files, validation, placements)
-    _print(schedules, scenarios, findings, as_json, strong, validation, lost)
+    _print(schedules, scenarios, findings, as_json, strong, validation, comparison)
     return schedules[-1].complete
 
 
-def _validate(schedule: Schedule, scenario: Scenario, study: Study | None) -> tuple[Validation, LostWork]:
-    """Validate a replay, and find the work that it loses.
+def _compare_with_recorded(schedule: Schedule, scenario: Scenario, study: Study) -> ClusterComparison:
+    from sim.planning.compare import compare_once
 
-    With a study of overcommit, the recorded cluster needs a replay of its own.
-    """
-    from sim.results.lost_work import newly_lost
-    from sim.results.validation import validate
-
-    source = scenario.source
-    past = schedule
-    if study and schedule.complete:
-        recorded = study.past(source)
-        past = scenario._replace(cluster=recorded.cluster, config=recorded.config).replay()
-    return validate(past, source.left_out), newly_lost(source.workload, past, schedule)
+    recorded = study.past(scenario.source)
+    return compare_once(scenario._replace(cluster=recorded.cluster, config=recorded.config), scenario, after=schedule)
 
 
 def _play_all(scenarios: Sequence[Scenario], findings: Findings, placements: Placements | None) -> list[Schedule]:
@@ -386,9 +383,10 @@ def _print(
     as_json: bool,
     strong: str,
     validation: Validation,
-    lost: LostWork,
+    comparison: ClusterComparison | None,
 ) -> None:
-    from sim.replay.engines import format_features
+    from sim.planning.verdict import verdict_of
+    from sim.replay.engines import FOFOCA_QUEUE, format_features
     from sim.results.measures import Summary, summarise
 
     summaries = [summarise(schedule) for schedule in schedules]
@@ -399,19 +397,21 @@ def _print(
             "filter": strong,
             "complete": schedules[-1].complete,
             "validation": validation.document(),
-            **({"lost_work": lost._asdict()} if lost.jobs else {}),
+            **({"lost_work": comparison.lost._asdict()} if comparison and comparison.lost.jobs else {}),
             **findings_document(*findings),
         }
         runs = [{**summary._asdict(), "engine": engine} for summary, engine in zip(summaries, engines, strict=True)]
         print_json({**runs[0], **metadata} if len(runs) == 1 else {**metadata, "runs": runs})
         return
-    if lost.jobs:
-        print(" ".join(lost.sentences()), end="\n\n")
+    if comparison and comparison.lost.jobs:
+        print(verdict_of(comparison).text, end="\n\n")
     rows = [[name, *(_cell(name, getattr(summary, name)) for summary in summaries)] for name in Summary._fields[1:]]
     print_table(["", *(summary.policy for summary in summaries)], [*rows, ["engine", *engines]])
     honoured = {feature for scenario in scenarios for feature in scenario.rule_features & scenario.engine.honours}
     for scenario in scenarios:
         ignored = honoured - scenario.engine.honours
+        if scenario.overcommits and scenario.engine is not FOFOCA_QUEUE:
+            ignored.add("the slowdowns and evictions of overcommit")
         if ignored:
             print(
                 f"The column {scenario.policy_name} is not comparable, because it ignores {format_features(ignored)}."

@@ -114,6 +114,7 @@ def read_inputs(
 
 
 def _inputs(study: Study, source: BatchTrace, live_history: tuple[Live, Sequence[EndedTask]] | None) -> Inputs:
+    from sim.planning.verdict import describe_gaps
     from sim.purchase.live import with_excess_waiting
     from sim.replay.jobs import AGENTS
 
@@ -143,9 +144,8 @@ def _inputs(study: Study, source: BatchTrace, live_history: tuple[Live, Sequence
         if proposed is not None:
             proposed.note_omissions(source.bad)
     name = description.slurm.cluster_name or source.workload.name
-    return Inputs(
-        scenario, name, [findings, source.bad], live_history, proposed, study.caveats(scenario, proposed or scenario)
-    )
+    caveats = describe_gaps(study.gaps(scenario, proposed or scenario))
+    return Inputs(scenario, name, [findings, source.bad], live_history, proposed, caveats)
 
 
 def note_queue_assumptions(scenario: Scenario) -> None:

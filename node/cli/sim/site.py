@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,19 +14,19 @@ import click
 
 from node.cli.output import print_json, print_table
 from node.cli.sim.agents_policy import print_validation, record_rejected_jobs
-from node.cli.sim.changes import Changes, Study, begin_study, change_options, describe_changes
+from node.cli.sim.changes import Changes, Study, begin_study, change_options, describe_changes, replay_each
 from node.cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
 from node.cli.sim.period import period_options, select_period
-from node.cli.sim.progress import check_writable, open_result, progress_counter, watching
+from node.cli.sim.progress import check_writable, open_result, watching
 from node.command_support import exit_codes as failures
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
     from node.slurm.site_import.slurm_conf import SlurmSite
     from sim.planning.cluster import Cluster
+    from sim.planning.scenario import Scenario
     from sim.planning.site import Alternative
     from sim.replay.jobs import Schedule
-    from sim.results.waits import Groups
     from sim.traces.batch import SlurmRules
     from sim.traces.batch_trace import BatchTrace
 
@@ -122,78 +123,70 @@ def _write_new(path: Path, text: str) -> Path:
     return target
 
 
-def _replay(slurm_site: SlurmSite, study: Study, source: BatchTrace, **out: Any) -> bool:
+def _replay(slurm_site: SlurmSite, study: Study, source: BatchTrace, *, as_json: bool, report: str | None) -> bool:
     """Replay the jobs unchanged and in each scenario. Return False if the replay was interrupted."""
-    from sim.planning.site import Alternative, build_alternatives, replay_site
-    from sim.results.validation import validate
-    from sim.results.waits import waits_columns, warn_about_long_tail
+    from sim.planning.site import BASELINE, Alternative, build_alternatives
+    from sim.results.report import batch_report
+    from sim.results.validation import UNRELIABLE, validate
+    from sim.results.waits import rows_of, waits_columns, waits_table, warn_about_long_tail
 
     if slurm_site.counts_memory and not source.knows_memory:
         source.bad.assume("the dump has no AllocTRES column, so memory and GPUs are ignored")
     baseline, *variants = build_alternatives(source, study.recorded.nodes, study.recorded.settings)
     if study.changes:
         question = f"What would change with {', '.join(describe_changes(study.changes))}?"
-        future = study.future(source)
-        future.note_omissions(source.bad)
-        variants = [Alternative("changed", question, future, study.caveats(baseline.scenario, future))]
+        variants = [Alternative("changed", question, study.future(source))]
+        variants[0].scenario.note_omissions(source.bad)
     baseline.scenario.note_omissions(source.bad)
     record_rejected_jobs(baseline.scenario.queue(), source, source.bad)
     source.bad.assume("the nodes are empty before the first job, and no user has any past fair-share usage")
-    with watching(baseline.name, len(source.workload)) as watch:
-        baseline_schedule = replay_site(baseline, watch)
-    warn_about_long_tail(baseline_schedule, source.bad)
+    with watching(BASELINE, len(source.workload)) as watch:
+        recorded = baseline.scenario.replay(watch)._replace(policy=BASELINE)
+    warn_about_long_tail(recorded, source.bad)
     print_findings(source.bad, rows="jobs")
-    print_validation(validate(baseline_schedule, source.left_out))
-    played = {baseline.name: baseline_schedule}
-    if baseline_schedule.complete:
-        played |= _what_ifs(variants)
-    changes = [alternative for alternative in (baseline, *variants) if alternative.name in played]
-    schedules = [played[alternative.name] for alternative in changes]
+    validation = validate(recorded, source.left_out)
+    print_validation(validation)
+    answers, schedules = _answers(study, baseline.scenario, recorded, variants if recorded.complete else [])
+    is_complete = len(answers) == len(variants)
     columns = waits_columns(schedules)
-    _print_results(slurm_site, source, changes, schedules, columns, len(variants) + 1, **out)
-    return len(changes) > len(variants)
-
-
-def _what_ifs(changes: Sequence[Alternative]) -> dict[str, Schedule]:
-    """Return the schedule of each scenario by name. After Ctrl-C, return only the completed scenarios."""
-    from sim.planning.site import replay_all
-
-    played: dict[str, Schedule] = {}
-    with suppress(KeyboardInterrupt):
-        advance = progress_counter(len(changes))
-        for schedule in replay_all(changes):
-            played[schedule.policy] = schedule
-            advance()
-    return played
-
-
-def _print_results(
-    slurm_site: SlurmSite,
-    source: BatchTrace,
-    changes: Sequence[Alternative],
-    schedules: Sequence[Schedule],
-    columns: Mapping[str, Groups],
-    planned: int,
-    as_json: bool,
-    report: str | None,
-) -> None:
-    from sim.planning.site import BASELINE, answers_of, site_report
-    from sim.results.validation import validate
-    from sim.results.waits import rows_of
-
-    note_lines = [f"not imported: {setting}" for setting in slurm_site.not_taken]
-    note_lines += format_findings(source.bad, rows="jobs")
-    if not schedules[0].complete or len(changes) < planned:
-        note_lines.insert(0, "The replay was interrupted, so some scenarios are missing.")
     if report is not None:
+        notes = [] if is_complete else ["The replay was interrupted, so some scenarios are missing."]
+        notes += [f"not imported: {setting}" for setting in slurm_site.not_taken]
+        notes += format_findings(source.bad, rows="jobs")
+        pairs = list(answers.items())
+        trust = "How far can these answers be trusted?", validation.describe()
+        pairs.insert(0 if validation.verdict == UNRELIABLE else 1, trust)
+        name = slurm_site.name or source.workload.name
+        tables = [waits_table(columns, columns[BASELINE])]
         with open_result(report) as out:
-            out.write(site_report(slurm_site.name, source, changes, schedules, columns, note_lines))
-    answers = answers_of(changes, schedules, columns)
+            out.write(batch_report(schedules, name, notes, tables, source.begin_unix_s, pairs))
     if as_json:
         waits = {name: {key: waits._asdict() for key, waits in groups.items()} for name, groups in columns.items()}
-        metadata = {"validation": validate(schedules[0], source.left_out).document(), **findings_document(source.bad)}
-        print_json({"waits": waits, "answers": dict(answers), "not_taken": slurm_site.not_taken, **metadata})
-        return
-    print_table(["mean wait", "jobs", *columns], rows_of(columns, columns[BASELINE]))
-    for question, answer in answers:
-        print(f"\n{question}\n  {answer}")
+        metadata = {"validation": validation.document(), **findings_document(source.bad)}
+        print_json({"waits": waits, "answers": answers, "not_taken": slurm_site.not_taken, **metadata})
+    else:
+        print_table(["mean wait", "jobs", *columns], rows_of(columns, columns[BASELINE]))
+        for question, answer in answers.items():
+            print(f"\n{question}\n  {answer}")
+    return is_complete
+
+
+def _answers(
+    study: Study, past: Scenario, recorded: Schedule, variants: Sequence[Alternative]
+) -> tuple[dict[str, str], list[Schedule]]:
+    """Return the headline for each question, and all schedules. After Ctrl-C, the unfinished ones are missing."""
+    from sim.planning.compare import compare_once
+    from sim.planning.verdict import verdict_of
+
+    played: dict[str, Schedule] = {}
+    with suppress(KeyboardInterrupt):  # The last variant is the slowest, so it starts first.
+        played.update(replay_each({variant.name: variant.scenario for variant in reversed(variants)}))
+    answers = {}
+    schedules = [recorded]
+    for name, question, future in variants:
+        if name in played:
+            comparison = compare_once(past, future, recorded, played[name])
+            gaps = study.gaps(past, future) if study.changes else []
+            answers[question] = verdict_of(replace(comparison, not_simulated=gaps)).text
+            schedules.append(played[name]._replace(policy=name))
+    return answers, schedules

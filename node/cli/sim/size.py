@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Mapping, Sequence
 from functools import cache
+from itertools import chain
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -29,13 +30,15 @@ from node.command_support import exit_codes
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
-    from sim.planning.cluster import NodeType
+    from sim.planning.cluster import Cluster, NodeType
     from sim.planning.scenario import Scenario
     from sim.planning.sizing import Judge, Sizing, Trial
     from sim.planning.targets import Target
     from sim.planning.trials import BatchInputs
+    from sim.planning.verdict import Verdict
     from sim.replay.agents_queue import AgentsQueue
     from sim.results.lost_work import LostWork
+    from sim.results.validation import Validation
     from sim.text_files import Findings
     from sim.traces.batch_trace import BatchTrace
 
@@ -111,6 +114,7 @@ def size(
     """
     from sim.planning.targets import parse_target
     from sim.planning.trials import BATCH_FIGURES, NODE_FIGURES
+    from sim.planning.verdict import Verdict, describe_failed_validation
 
     _check_options(trace, pods, changes, has_types=bool(type_texts), has_period=bool(since or until))
     figures = BATCH_FIGURES if trace is not None else NODE_FIGURES
@@ -118,8 +122,8 @@ def size(
     types, type_findings = _types(type_texts, pods is not None)
     inputs = range(resamples + 1)
     extra: dict[str, Any] = {}
-    caveats = []
-    lost = None
+    verdict = Verdict()
+    is_lossy = False
     study = _study(read_settings(settings), changes, on_nodes=bool(type_texts))
     config = study.proposed.config
     enlarged = [node_type.overcommitted(config) for node_type in types]
@@ -135,7 +139,7 @@ def size(
         scenario = _scenario(source, policy, study)
         judge, start, unfit = _batch(scenario, enlarged, inputs, on_nodes=bool(type_texts))
         findings = source.bad
-        extra["validation"] = _validate(source, policy)
+        validation = _validate(source, policy)
     else:
         assert pods is not None
         if strong == "strong":
@@ -144,16 +148,20 @@ def size(
             pods, mapping, policy or "best-fit", study.proposed.settings, enlarged, inputs, strict
         )
         if enlarged != types:
-            caveats = ["This assumes that the tasks together use no more than the physical nodes have."]
+            verdict = Verdict(
+                caveats=["This assumes that the tasks together use no more than the physical nodes have."]
+            )
     sizing = _search(judge, types, targets, confidence, start, unfit, as_json, resamples)
-    if trace is not None and changes:
-        lost, caveats = _costs(study, source, scenario, types, sizing.best.counts, on_nodes=bool(type_texts))
-        extra["lost_work"] = lost._asdict()
-    is_lossy = lost is not None and lost.is_material
+    if trace is not None:
+        nodes = _cluster_of(types, sizing.best.counts)
+        lost, verdict = _judge_changes(study, source, scenario, nodes, on_nodes=bool(type_texts))
+        verdict = verdict._replace(doubts=[*describe_failed_validation(validation), *verdict.doubts])
+        extra = {"validation": validation.document(), **({"lost_work": lost._asdict()} if changes else {})}
+        is_lossy = lost.is_material
     if is_lossy and not as_json:
-        print(" ".join(caveats))
+        print(verdict.text)
     else:
-        _print(sizing, types, figures, targets, as_json, resamples, extra, caveats, findings, type_findings)
+        _print(sizing, types, figures, targets, as_json, resamples, extra, verdict, findings, type_findings)
     if is_lossy:
         raise CommandError("No size is recommended, because the replay loses work. Try a milder change, or none.")
 
@@ -224,7 +232,7 @@ def _types(texts: Sequence[str], needed: bool) -> tuple[list[NodeType], Findings
     return parsed or [NodeType(PROCESSOR, cpu=1, memory="1M")], findings
 
 
-def _validate(source: BatchTrace, policy: str) -> Mapping[str, Any]:
+def _validate(source: BatchTrace, policy: str) -> Validation:
     from sim.planning.scenario import Scenario
 
     validation = validate_recorded_cluster(Scenario(source, policy="easy"))
@@ -234,7 +242,7 @@ def _validate(source: BatchTrace, policy: str) -> Mapping[str, Any]:
             "replay on your own nodes, use `fofoca sim run` with --cluster and --settings.",
             file=sys.stderr,
         )
-    return validation.document()
+    return validation
 
 
 def _has_speeds(types: Sequence[NodeType]) -> bool:
@@ -276,35 +284,38 @@ def _scenario(source: BatchTrace, policy: str, study: Study) -> Scenario:
     return study.changed(Scenario(source, None, settings, policy, queue_policy=config.queue_policy, config=config))
 
 
-def _costs(
-    study: Study,
-    source: BatchTrace,
-    future: Scenario,
-    types: Sequence[NodeType],
-    fleet: Sequence[int],
-    *,
-    on_nodes: bool,
-) -> tuple[LostWork, list[str]]:
-    """Return the work that the changes lose, and the caveats of a comparison with the same nodes without them."""
-    from sim.planning.cluster import Cluster
-    from sim.planning.compare import overcommit_caveats
-    from sim.results.lost_work import NO_LOSS, newly_lost
+def _judge_changes(
+    study: Study, source: BatchTrace, future: Scenario, nodes: Cluster, *, on_nodes: bool
+) -> tuple[LostWork, Verdict]:
+    """Return the work that the changes lose, and the verdict of a comparison with the same nodes without them."""
+    from sim.planning.compare import compare_once
+    from sim.planning.verdict import Verdict, describe_gaps, describe_overload, verdict_of
+    from sim.results.lost_work import NO_LOSS
 
-    nodes = Cluster(tuple(node_type.with_count(count) for node_type, count in zip(types, fleet, strict=True)))
     past = future._replace(cluster=nodes, settings=study.recorded.settings, config=study.recorded.config)
-    gaps = study.caveats(past, future)
-    if study.changes.keys() == {"growth"}:
-        return NO_LOSS, gaps
+    gaps = describe_gaps(study.gaps(past, future))
     past, future = (side._replace(settings=without_nodes(side.settings, source.bad)) for side in (past, future))
     future = future.with_size(study.proposed._replace(nodes=nodes).batch_nodes() if on_nodes else nodes.processors)
+    verdict = Verdict(gaps, describe_overload(future))
+    if not study.changes.keys() - {"growth"}:
+        return NO_LOSS, verdict
     replay = future.replay()
+    if future.overcommits:
+        costs = verdict_of(compare_once(past, future, after=replay))
+        hint = ["To bound it, add a target such as mean_turnaround<2h."] if costs.finish else []
+        verdict = verdict._replace(finish=[*costs.finish, *hint], caveats=costs.caveats)
     # The result has no room for the rejected jobs, so it would hide their loss if the past ran on the same nodes.
-    counts = _ample_counts(source, max(source.workload.needs), [kind.cpu_milli // 1000 for kind in types])
-    ample = Cluster(tuple(node_type.with_count(count) for node_type, count in zip(types, counts, strict=True)))
+    counts = _ample_counts(source, max(source.workload.needs), [kind.cpu_milli // 1000 for kind in nodes.types])
+    ample = _cluster_of(nodes.types, counts)
     unlimited = past.with_workload(source.workload).with_size(ample if on_nodes else ample.processors)
-    lost = newly_lost(future.source.workload, unlimited.replay(), replay)
-    costs = overcommit_caveats(future, past.replay(), replay) if future.overcommits else []
-    return lost, [*lost.sentences(), *gaps, *costs]
+    lost = compare_once(unlimited, future, after=replay).lost
+    return lost, verdict._replace(loss=lost.sentences())
+
+
+def _cluster_of(types: Sequence[NodeType], fleet: Sequence[int]) -> Cluster:
+    from sim.planning.cluster import Cluster
+
+    return Cluster(tuple(node_type.with_count(count) for node_type, count in zip(types, fleet, strict=True)))
 
 
 def _batch(
@@ -319,7 +330,6 @@ def _batch(
     With `on_nodes`, the agents' queue places jobs on individual nodes instead of a processor pool.
     """
     from sim.errors import BadValue
-    from sim.planning.cluster import Cluster
     from sim.planning.sweep import parallel_map
     from sim.planning.trials import BatchInputs
     from sim.replay.engines import PLANNER
@@ -345,7 +355,7 @@ def _batch(
     ample = _ample_counts(source, trials.largest, cores)
 
     def machine(fleet: Sequence[int]) -> int | Cluster:
-        cluster = Cluster(tuple(node_type.with_count(count) for node_type, count in zip(types, fleet, strict=True)))
+        cluster = _cluster_of(types, fleet)
         return cluster if uses_agents_queue and on_nodes else cluster.processors
 
     @cache
@@ -470,7 +480,7 @@ def _print(
     as_json: bool,
     resamples: int,
     extra: Mapping[str, Any],
-    caveats: Sequence[str],
+    verdict: Verdict,
     *files: Findings,
 ) -> None:
     if as_json:
@@ -483,7 +493,7 @@ def _print(
                 "figures": dict(sizing.best.figures),
                 "trials": _trials(sizing.trials),
                 "missed": _trials(sizing.missed),
-                "caveats": caveats,
+                "caveats": list(chain(*verdict)),
                 **extra,
                 **findings_document(*files),
             }
@@ -500,8 +510,10 @@ def _print(
     if unfinished:
         total = unfinished + round(sizing.best.figures["jobs"])
         print(f"\nThis result excludes {unfinished} of the {total} jobs, because the settings do not let them run.")
-    caveat = "".join(f" {sentence}" for sentence in caveats)
-    print(f"\n{fleet}{price}: enough. It meets the targets for {share} of the inputs.{caveat} Results on the trace:")
+    answer = f"{fleet}{price}: enough. It meets the targets for {share} of the inputs."
+    if verdict.warnings or verdict.finish:  # Scripts expect the answer at the start of a line.
+        print("\n" + verdict._replace(caveats=()).text)
+    print("\n" + " ".join([answer, *verdict.caveats, "Results on the trace:"]))
     output.print_table(
         [output.heading("METRIC", "FIGURE"), "VALUE"],
         [[name, _format_metric(sizing.best.figures[name])] for name in figures],

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Mapping, Sequence
+from functools import partial
+from itertools import product
 from pathlib import Path
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
@@ -15,29 +18,41 @@ from node.cli.sim.agents_policy import (
     note_ignored_requests,
     note_unused_nodes,
     read_settings,
-    record_rejected_jobs,
+    record_dropped_jobs,
     settings_option,
     validate_recorded_cluster,
 )
-from node.cli.sim.inputs import filter_option, fingerprint, print_findings, strict_option
+from node.cli.sim.changes import begin_study
+from node.cli.sim.inputs import filter_option, findings_document, fingerprint, print_findings, strict_option
 from node.cli.sim.overcommit import parse_ratios, read_usage
 from node.cli.sim.progress import check_writable, progress_counter
 from node.command_support import exit_codes
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
+    from node.cli.sim.description import Description
     from sim.planning.cluster import Cluster
+    from sim.planning.scenario import Scenario
     from sim.planning.sweep import Parameters, Work
-    from sim.planning.trials import BatchInputs
-    from sim.results.validation import Validation
     from sim.text_files import Findings
-    from sim.traces.batch_trace import BatchTrace
 
-SHOWN_METRICS = {
-    "batch": ("avg_bounded_slowdown", "mean_wait_s", "p95_wait_s", "utilisation", "fairness"),
-    "nodes": ("refused", "allocated", "peak_allocated", "nodes_used"),
-    "living": ("refused", "cpu_allocated", "memory_allocated", "oom_kills", "cpu_short", "cpu_used", "memory_used"),
-}
+    Sizes = Mapping[int, int | Cluster]
+    """The pools or clusters to try, by their number of processors."""
+
+BATCH_METRICS = ("avg_bounded_slowdown", "mean_wait_s", "p95_wait_s", "utilisation", "fairness")
+POD_METRICS = ("refused", "allocated", "peak_allocated", "nodes_used")
+USAGE_METRICS = ("refused", "cpu_allocated", "memory_allocated", "oom_kills", "cpu_short", "cpu_used", "memory_used")
+
+
+class _Plan(NamedTuple):
+    """The values of each parameter of a sweep, and the function that replays one combination of them."""
+
+    axes: Mapping[str, Sequence[Any]]
+    work: Work
+    metrics: Sequence[str]
+    """The figures that the table shows."""
+    assumed: Sequence[str]
+    validation: Mapping[str, Any] | None = None
 
 
 @click.command(short_help="Replay a grid of settings in parallel.")
@@ -80,7 +95,7 @@ SHOWN_METRICS = {
     "--processes", type=click.IntRange(0, 1024), default=0, help="Number of parallel runs.  [default: all cores]"
 )
 @click.option("--json", "as_json", is_flag=True, help="Print all results as one JSON document.")
-def sweep(out: str, as_json: bool, processes: int, **options: Any) -> None:
+def sweep(out: str, as_json: bool, processes: int, **values: Any) -> None:
     """Replay every combination of the given settings.
 
     Runs that are already in OUT are skipped, unless the contents of the input files have changed.
@@ -92,18 +107,21 @@ def sweep(out: str, as_json: bool, processes: int, **options: Any) -> None:
 
     After Ctrl-C, completed runs are saved. Repeat the command to resume.
     """
+    from sim.planning.sweep import grid, key, read_results
 
     check_writable("--out", out)
+    options = SimpleNamespace(**values)
     option_notes = _check_options(options)
-    kind, runs, work, assumed, validation = _plan(**options)
-    assumed = [*option_notes, *assumed]
-    complete = _sweep(out, runs, work, processes)
-    results = _results(out, runs)
+    plan = _pods(options) if options.trace is None else _batch(options.trace, options)
+    runs = grid({**plan.axes, "input": range(options.resamples + 1)})
+    complete = _sweep(out, runs, plan.work, processes)
+    stored = read_results(out)
+    results = [(run, stored[key(run)]) for run in runs if key(run) in stored]
     if as_json:
-        metadata = {"assumed": assumed, "validation": validation and validation.document()}
+        metadata = {"assumed": [*option_notes, *plan.assumed], "validation": plan.validation}
         output.print_json([{"run": run, "figures": figures, **metadata} for run, figures in results])
-    else:
-        _print(kind, results)
+    elif results:
+        _print(plan.metrics, results)
     if not complete:
         raise CommandError(
             f"The sweep was interrupted. {len(results)} of {len(runs)} runs are saved in {out}. "
@@ -112,247 +130,182 @@ def sweep(out: str, as_json: bool, processes: int, **options: Any) -> None:
         )
 
 
-def _check_options(options: Mapping[str, Any]) -> list[str]:
+def _check_options(options: SimpleNamespace) -> list[str]:
     """Print and return a note for each option that is ignored or that the user may have misread."""
     from sim.text_files import Findings
 
+    if (options.trace is None) == (options.pods is None):
+        raise CommandError("Specify exactly one of TRACE and --pods.")
     findings = Findings("options")
-    requirements = {"processors": "trace", "clairvoyant": "trace", "overcommit": "pods", "usage": "pods"}
-    for name, required in {**requirements, "nodes": "cluster"}.items():
+    for name, required in {"processors": "trace", "clairvoyant": "trace", "usage": "pods", "nodes": "cluster"}.items():
         given = click.get_current_context().get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE
-        if given and options[required] is None:
+        if given and getattr(options, required) is None:
             argument = "TRACE" if required == "trace" else f"--{required}"
             findings.assume(f"--{name} is ignored without {argument}")
-    bare = [text for text in _split_list(options["nodes"]) if not text.endswith("%")]
-    if bare and options["cluster"] is not None:
+    bare = [text for text in _split_list(options.nodes) if not text.endswith("%")]
+    if bare and options.cluster is not None:
         findings.assume(f"--nodes takes percentages of --cluster, not node counts, so {bare[0]} means {bare[0]}%")
     print_findings(findings)
     return findings.assumed
 
 
-def _scale(cluster: Cluster, share: float) -> Cluster:
-    """Scale a cluster for --nodes. Raises CommandError if no node remains."""
-    scaled = cluster.scaled(share)
-    if not scaled.node_count:
-        raise CommandError(
-            f"--nodes: {share * 100:g}% of the {cluster.node_count} nodes in --cluster leaves no node. "
-            "Use larger percentages, such as --nodes 100%,150%."
-        )
-    return scaled
-
-
-def _plan(
-    trace: str | None,
-    policies: str | None,
-    processors: str | None,
-    clairvoyant: str,
-    cluster: str | None,
-    pods: str | None,
-    nodes: str,
-    overcommit: str,
-    usage: str | None,
-    mapping: str | None,
-    resamples: int,
-    strong: str,
-    strict: bool,
-    settings: str | None,
-) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:
-    if (trace is None) == (pods is None):
-        raise CommandError("Specify exactly one of TRACE and --pods.")
-    inputs = list(range(resamples + 1))
-    shares = [_number("--nodes", text.removesuffix("%")) / 100 for text in _split_list(nodes)]
-    if trace is not None:
-        if cluster is not None and processors is not None:
+def _scaled_clusters(cluster: Cluster, percentages: str, findings: Findings) -> dict[float, Cluster]:
+    """Return the cluster at each share of --nodes. Raises CommandError if no node remains."""
+    clusters = {}
+    for text in _split_list(percentages):
+        share = _number("--nodes", text.removesuffix("%")) / 100
+        scaled = clusters[share] = cluster.scaled(share)
+        if not scaled.node_count:
             raise CommandError(
-                "--processors cannot be combined with --cluster. To vary the size, use --nodes, such as --nodes "
-                "90%,100%."
+                f"--nodes: {share * 100:g}% of the {cluster.node_count} nodes in --cluster leaves no node. "
+                "Use larger percentages, such as --nodes 100%,150%."
             )
-        machines = _ClusterSizes(processors, cluster, shares, settings)
-        clairvoyant_values = {"no": [False], "yes": [True], "both": [False, True]}[clairvoyant]
-        return _batch(
-            trace,
-            mapping,
-            policies=_split_list(policies or ""),
-            on=machines,
-            clairvoyant_values=clairvoyant_values,
-            inputs=inputs,
-            strong=strong,
-            strict=strict,
-        )
-    if strong == "strong" or settings is not None:
-        raise CommandError(f"{'--settings' if settings else '--filter'} can only be used with TRACE.")
-    if cluster is None:
-        raise CommandError("--pods requires --cluster.")
-    assert pods is not None
-    return _node_wise(
-        pods,
-        cluster,
-        mapping,
-        policies=_split_list(policies or "best-fit"),
-        shares=shares,
-        overcommit=overcommit,
-        usage=usage,
-        inputs=inputs,
-        strict=strict,
-    )
+        pairs = zip(cluster.types, scaled.types, strict=True)
+        if missing := [new.name for old, new in pairs if old.count and not new.count]:
+            findings.assume(f"at {scaled.node_count} nodes, the count of {', '.join(missing)} is rounded to 0")
+    return clusters
 
 
-class _ClusterSizes(NamedTuple):
-    """The cluster sizes for a batch sweep: either processor counts, or fractions of a cluster file's nodes."""
-
-    processors: str | None
-    cluster: str | None
-    shares: list[float]
-    settings: str | None
-
-
-def _note_missing_types(full_cluster: Cluster, scaled: Cluster, findings: Findings) -> None:
-    """Record the node types of which a scaled cluster has no node left."""
-    pairs = zip(full_cluster.types, scaled.types, strict=True)
-    if missing := [new.name for old, new in pairs if old.count and not new.count]:
-        findings.assume(f"at {scaled.node_count} nodes, the count of {', '.join(missing)} is rounded to 0")
-
-
-def _scaled_clusters(full_cluster: Cluster, shares: Sequence[float], findings: Findings) -> dict[int, Cluster]:
-    """Return the cluster at each share of its nodes, by its number of processors."""
-    clusters = [_scale(full_cluster, share) for share in shares]
-    for cluster in clusters:
-        _note_missing_types(full_cluster, cluster, findings)
-    return {cluster.processors: cluster for cluster in clusters}
-
-
-def _batch(
-    trace: str,
-    mapping: str | None,
-    policies: list[str],
-    on: _ClusterSizes,
-    clairvoyant_values: list[bool],
-    inputs: list[int],
-    strong: str,
-    strict: bool,
-) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:
-    from node.cli.sim.loader import included_files, load_description
-    from sim.planning.scenario import Scenario
-    from sim.planning.sweep import grid
+def _batch(trace: str, options: SimpleNamespace) -> _Plan:
+    from node.cli.sim.loader import included_files
     from sim.planning.trials import BatchInputs, batch_figures
     from sim.replay.jobs import AGENTS, check_policy
-    from sim.text_files import Findings
-    from sim.traces.batch import NO_RULES, read_batch
 
+    policies = _split_list(options.policies or "") or ([AGENTS] if options.settings is not None else [])
     for policy in policies:
         check_policy(policy)
-    policies = policies or ([AGENTS] if on.settings is not None else [])
-    description = None if on.cluster is None else load_description(on.cluster, settings=on.settings)
-    sizes = [_integer("--processors", text) for text in _split_list(on.processors)] if on.processors else []
-    clusters: dict[int, Cluster] = {}
-    cluster_findings = Findings("")
-    slurm = NO_RULES
-    if description is not None:
-        cluster_findings = description.findings
-        slurm = description.slurm
-        clusters = _scaled_clusters(description.batch_nodes(), on.shares, cluster_findings)
-        sizes = list(clusters)
-    source = read_batch(trace, max(sizes, default=0), strong == "strong", strict, mapping, slurm=slurm)
-    sizes = sizes or [source.processors]
-    if description is None:
-        settings = applicable_settings(source, read_settings(on.settings), source.bad, on_nodes=False)
-        recorded = Scenario(source, settings=settings)
-    else:
-        recorded = description.scenario(source)
-        note_unused_nodes(recorded.with_size(clusters[max(sizes)]), cluster_findings)
-    policies = policies or [recorded.default_policy()]
+    recorded, sizes, description = _read_batch_inputs(trace, options)
+    source = recorded.source
+    findings = [source.bad, description.findings] if description else [source.bad]
+    policies = policies or [AGENTS if options.overcommit != "1" else recorded.default_policy()]
     scenarios = dict(zip(policies, recorded.with_policies(policies), strict=True))
     if description is None:
         note_ignored_requests(source, policies, "--cluster", on_nodes=False)
     for scenario in scenarios.values():
         scenario.note_omissions(source.bad)
-    trials = BatchInputs(source, recorded.settings)
-    if any(scenario.policy == AGENTS for scenario in scenarios.values()) and min(sizes) >= trials.largest:
-        _note_rejected_jobs(trials, source, clusters, sizes)
-    print_findings(source.bad, cluster_findings, rows="jobs")
+    trials = BatchInputs(source)
     if min(sizes) < trials.largest:
-        option = f"--nodes: a cluster of {min(sizes)} processors is" if clusters else f"--processors: {min(sizes)} is"
-        raise CommandError(f"{option} not valid. The largest job requests {trials.largest}.")
-
+        print_findings(*findings, rows="jobs")
+        option = f"--nodes: a cluster of {min(sizes)} processors" if description else f"--processors: {min(sizes)}"
+        raise CommandError(f"{option} is not valid. The largest job requests {trials.largest}.")
+    if any(scenario.policy == AGENTS for scenario in scenarios.values()):
+        _note_rejected_jobs(recorded, sizes)
+    futures = {
+        (policy, size, ""): scenarios[policy].with_size(sizes[size]) for policy, size in product(policies, sizes)
+    }
+    ratios = [] if options.overcommit == "1" else _split_list(options.overcommit)
+    for ratio in ratios:
+        assert description is not None
+        study = begin_study(description, {"overcommit": ratio})
+        config = study.future(source).config
+        clusters = _scaled_clusters(study.proposed.batch_nodes(), options.nodes, description.findings)
+        for policy, (share, cluster) in product(policies, clusters.items()):
+            future = scenarios[policy]._replace(cluster=cluster, config=config)
+            study.require_simulated_ratios(future)
+            futures[policy, description.batch_nodes().scaled(share).processors, ratio] = future
+    print_findings(*findings, rows="jobs")
     validation = validate_recorded_cluster(scenarios[policies[0]])
 
     def work(run: Parameters) -> Mapping[str, Any]:
-        size: int = run["processors"]
-        scenario = scenarios[run["policy"]].with_workload(trials.get(run["input"]))
-        figures = batch_figures(scenario.with_size(clusters.get(size, size))._replace(clairvoyant=run["clairvoyant"]))
-        return {**figures, "node_count": clusters[size].node_count} if clusters else figures
+        future = futures[run["policy"], run["processors"], run.get("overcommit", "")]
+        figures = batch_figures(future.with_workload(trials.get(run["input"]))._replace(clairvoyant=run["clairvoyant"]))
+        return {**figures, "node_count": future.cluster.node_count} if future.cluster else figures
 
+    files = options.mapping, options.cluster, options.settings, *included_files(options.cluster)
     axes: dict[str, Sequence[Any]] = {
+        "trace": [Path(trace).name],
+        "contents": [fingerprint(trace, *files)],
+        "filter": [options.strong],
         "policy": policies,
-        "processors": sizes,
-        "clairvoyant": clairvoyant_values,
-        "input": inputs,
+        "processors": list(sizes),
+        "clairvoyant": {"no": [False], "yes": [True], "both": [False, True]}[options.clairvoyant],
     }
-    contents = fingerprint(trace, mapping, on.cluster, on.settings, *included_files(on.cluster))
-    fixed = {"trace": [Path(trace).name], "contents": [contents], "filter": [strong]}
-    return "batch", grid({**fixed, **axes}), work, source.bad.assumed + cluster_findings.assumed, validation
+    metrics: Sequence[str] = BATCH_METRICS
+    if ratios:  # Other sweeps keep their parameters, so that their result files resume.
+        axes["overcommit"] = ratios
+        metrics = ("overruns", "mean_turnaround_s", *metrics)
+    return _Plan(axes, work, metrics, findings_document(*findings)["assumed"], validation.document())
 
 
-def _note_rejected_jobs(
-    trials: BatchInputs, source: BatchTrace, clusters: Mapping[int, Cluster], sizes: Sequence[int]
-) -> None:
+def _read_batch_inputs(trace: str, options: SimpleNamespace) -> tuple[Scenario, Sizes, Description | None]:
+    """Return the recorded scenario, the sizes to try, and the cluster unless it is a pool of processors."""
+    from node.cli.sim.loader import load_description
+    from sim.planning.scenario import Scenario
+    from sim.traces.batch import read_batch
+
+    read_trace = partial(
+        read_batch, trace, strong=options.strong == "strong", strict=options.strict, mapping=options.mapping
+    )
+    if options.cluster is None:
+        if options.overcommit != "1":
+            raise CommandError("--overcommit requires a node list. Add --cluster CLUSTER.toml.")
+        counts = [_integer("--processors", text) for text in _split_list(options.processors or "")]
+        source = read_trace(max(counts, default=0))
+        settings = applicable_settings(source, read_settings(options.settings), source.bad, on_nodes=False)
+        return Scenario(source, settings=settings), {count: count for count in counts or [source.processors]}, None
+    if options.processors is not None:
+        raise CommandError(
+            "--processors cannot be combined with --cluster. To vary the size, use --nodes, such as --nodes 90%,100%."
+        )
+    description = load_description(options.cluster, settings=options.settings)
+    clusters = _scaled_clusters(description.batch_nodes(), options.nodes, description.findings).values()
+    sizes = {cluster.processors: cluster for cluster in clusters}
+    recorded = description.scenario(read_trace(max(sizes), slurm=description.slurm))
+    note_unused_nodes(recorded.with_size(sizes[max(sizes)]), description.findings)
+    return recorded, sizes, description
+
+
+def _note_rejected_jobs(recorded: Scenario, sizes: Sizes) -> None:
     """Record the jobs that the largest cluster rejects, and how many more each smaller one rejects."""
-    queue = trials.queue(0, clusters.get(max(sizes), max(sizes)))
-    record_rejected_jobs(queue, source, source.bad)
-    for cluster in clusters.values():
-        more = trials.queue(0, cluster).refusals(source.workload).total() - queue.refusals(source.workload).total()
-        if more > 0:
+    source = recorded.source
+    refusals = {size: recorded.with_size(sizes[size]).queue().refusals(source.workload) for size in sizes}
+    record_dropped_jobs(refusals[max(sizes)], source.bad)
+    for size, cluster in sizes.items():
+        more = refusals[size].total() - refusals[max(sizes)].total()
+        if more > 0 and not isinstance(cluster, int):
             source.bad.assume(f"the results for {cluster.node_count} nodes exclude {more} jobs that do not fit there")
 
 
-def _node_wise(
-    pods: str,
-    cluster: str,
-    mapping: str | None,
-    policies: list[str],
-    shares: list[float],
-    overcommit: str,
-    usage: str | None,
-    inputs: list[int],
-    strict: bool,
-) -> tuple[str, list[Parameters], Work, list[str], Validation | None]:
+def _pods(options: SimpleNamespace) -> _Plan:
     from node.cli.sim.loader import included_files, load_nodes
     from scheduler.policy_loading import policy_file
-    from sim.planning.sweep import grid
     from sim.planning.trials import NodeInputs
     from sim.replay.policies import check_policy
     from sim.traces.history import read_tasks
 
+    if options.strong == "strong" or options.settings is not None:
+        raise CommandError(f"{'--settings' if options.settings else '--filter'} can only be used with TRACE.")
+    if options.cluster is None:
+        raise CommandError("--pods requires --cluster.")
+    policies = _split_list(options.policies or "best-fit")
     for policy in policies:
         check_policy(policy)
-    visits, findings = read_tasks(pods, mapping, strict)
+    visits, findings = read_tasks(options.pods, options.mapping, options.strict)
     trials = NodeInputs(visits)
-    full_cluster, cluster_findings = load_nodes(cluster)
+    full_cluster, cluster_findings = load_nodes(options.cluster)
+    clusters = _scaled_clusters(full_cluster, options.nodes, cluster_findings)
     print_findings(findings, cluster_findings)
-    clusters = {share: _scale(full_cluster, share) for share in shares}
-    ratios = {str(ratios): ratios for ratios in parse_ratios(overcommit)}
-    usage_source, usage_findings = read_usage(usage, seed=0, visits=visits)
-    assumed = [
-        assumption
-        for source_findings in (findings, cluster_findings, *usage_findings)
-        for assumption in source_findings.assumed
-    ]
+    ratios = {str(ratios): ratios for ratios in parse_ratios(options.overcommit)}
+    usage, usage_findings = read_usage(options.usage, seed=0, visits=visits)
 
     def work(run: Parameters) -> Mapping[str, Any]:
         specs = clusters[run["nodes"]].specs
-        figures = trials.run(run["input"], specs, run["policy"], ratios[run["overcommit"]], usage_source)
+        figures = trials.run(run["input"], specs, run["policy"], ratios[run["overcommit"]], usage)
         return {**figures, "node_count": len(specs)}
 
     policy_files = [policy_file(policy, str(Path.cwd())) for policy in policies if ":" in policy]
-    fixed: dict[str, Sequence[Any]] = {
-        "pods": [Path(pods).name],
-        "cluster": [Path(cluster).name],
-        "usage": [usage],
-        "contents": [fingerprint(pods, cluster, mapping, usage, *policy_files, *included_files(cluster))],
+    files = options.pods, options.cluster, options.mapping, options.usage, *policy_files
+    axes: dict[str, Sequence[Any]] = {
+        "pods": [Path(options.pods).name],
+        "cluster": [Path(options.cluster).name],
+        "usage": [options.usage],
+        "contents": [fingerprint(*files, *included_files(options.cluster))],
+        "policy": policies,
+        "nodes": list(clusters),
+        "overcommit": list(ratios),
     }
-    axes: dict[str, Sequence[Any]] = {"policy": policies, "nodes": shares, "overcommit": list(ratios), "input": inputs}
-    kind = "living" if usage_source or len(ratios) > 1 else "nodes"
-    return kind, grid({**fixed, **axes}), work, assumed, None
+    metrics = USAGE_METRICS if usage or len(ratios) > 1 else POD_METRICS
+    return _Plan(axes, work, metrics, findings_document(findings, cluster_findings, *usage_findings)["assumed"])
 
 
 def _split_list(text: str) -> list[str]:
@@ -398,29 +351,15 @@ def _sweep(out: str, runs: list[Parameters], work: Work, processes: int) -> bool
     return True
 
 
-def _results(out: str, runs: Sequence[Parameters]) -> list[tuple[Parameters, Mapping[str, Any]]]:
-    from sim.planning.sweep import key, read_results
-
-    stored = read_results(out)
-    return [(run, stored[key(run)]) for run in runs if key(run) in stored]
-
-
-def _print(kind: str, results: Sequence[tuple[Parameters, Mapping[str, Any]]]) -> None:
+def _print(metrics: Sequence[str], results: Sequence[tuple[Parameters, Mapping[str, Any]]]) -> None:
     """Print a table of the parameters that vary and the main metrics."""
-    if not results:
-        return
     first_run, _ = results[0]
-    axes = []
-    for name in first_run:
-        values = {str(run[name]) for run, _ in results}
-        if len(values) > 1:
-            axes.append(name)
-    rows = []
-    for run, figures in results:
-        parameters = [str(run[name]) for name in axes]
-        metrics = [f"{figures.get(name, 0):.4f}" for name in SHOWN_METRICS[kind]]
-        rows.append(parameters + metrics)
-    head = [*(name.upper() for name in axes), *SHOWN_METRICS[kind]]
+    axes = [name for name in first_run if len({str(run[name]) for run, _ in results}) > 1]
+    head = [*(name.upper() for name in axes), *metrics]
+    rows = [
+        [*(str(run[name]) for name in axes), *(f"{figures.get(name, 0):.4f}" for name in metrics)]
+        for run, figures in results
+    ]
     if any("node_count" in figures for _, figures in results):  # Results of earlier versions lack the count.
         head.append("NODE_COUNT")
         rows = [[*row, str(figures.get("node_count", "-"))] for row, (_, figures) in zip(rows, results, strict=True)]

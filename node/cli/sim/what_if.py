@@ -24,10 +24,9 @@ from node.cli.sim.changes import (
     parse_nodes,
     read_node_type,
 )
-from node.cli.sim.inputs import findings_document
 from node.cli.sim.period import period_options
 from node.cli.sim.progress import watching
-from node.cli.sim.what_if_history import NODE_CHANGES, print_history, read_history, replay_history
+from node.cli.sim.what_if_history import NODE_CHANGES, PastJobs, print_history, read_history, replay_history
 from node.command_support import connect
 from node.command_support.exit_codes import INTERRUPTED, CommandError
 
@@ -37,7 +36,6 @@ if TYPE_CHECKING:
     from sim.planning.live_snapshot import Live
     from sim.planning.what_if import Addition, CommittedLoad, Comparison, Future, Wait
     from sim.planning.what_if import Changes as ForecastChanges
-    from sim.purchase.comparison import HistoryComparison
 
 JOB_FILE_BYTES_MAX = 64 << 20
 SHOWN_MAX = 50
@@ -119,16 +117,9 @@ def what_if(
         hint = "; set --owner to change this" if text.startswith("the new jobs") else ""
         print(f"assumed: {text}{hint}", file=sys.stderr)
     complete = comparison.now.complete and comparison.then.complete
-    if baseline and complete:
-        past = replay_history(baseline, study, planned, comparison.then.moved)
-    else:
-        past = None
+    past = replay_history(baseline, study, planned, comparison.then.moved) if baseline and complete else None
     if as_json:
-        if baseline and past:
-            replayed = {**past.document(), **findings_document(baseline.source.bad)}
-        else:
-            replayed = None
-        metadata = {"assumed": assumed, "horizon_s": horizon_s, "history": replayed}
+        metadata = {"assumed": assumed, "horizon_s": horizon_s, "history": past and past.document}
         output.print_json({**document(snapshot, comparison), **metadata})
     else:
         phrases = [*describe_changes(changes), *(f"the drain of {name}" for name in drains), *ratios, *job_files]
@@ -254,7 +245,7 @@ def _future(future: Future) -> dict[str, Any]:
     }
 
 
-def _headline(phrases: Sequence[str], future: Future, horizon_s: float, past: HistoryComparison | None) -> str:
+def _headline(phrases: Sequence[str], future: Future, horizon_s: float, past: PastJobs | None) -> str:
     waits = [*future.waits, *future.new_jobs]
     counts = {
         "running tasks that are not rescheduled": sum(not move.now for move in future.moved),
@@ -265,10 +256,11 @@ def _headline(phrases: Sequence[str], future: Future, horizon_s: float, past: Hi
     is_final = future.complete and future.until_s < horizon_s
     denial = "No" if is_final else f"Not within {output.duration(future.until_s)}"
     answer = f"{denial} ({problems})." if problems else "Yes."
-    sentences = [answer, *(past.warnings if past else ())]
-    if past and past.lost.is_material:
-        sentences = [*past.warnings, f"Will the current tasks fit? {answer}"]
-    return f"Will all tasks fit with {', '.join(phrases) or 'no change'}? {' '.join(sentences)}"
+    if past and (past.verdict.warnings or past.verdict.groups):
+        answer = f"{past.verdict.text} Will the current tasks fit? {answer}"
+    elif past:
+        answer += f" {past.verdict.text}"
+    return f"Will all tasks fit with {', '.join(phrases) or 'no change'}? {answer}"
 
 
 def _print(snapshot: Live, comparison: Comparison, horizon_s: float) -> None:

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from node.cli.output import print_table
 from node.cli.progress import progress_line
 from node.cli.sim.agents_policy import print_validation
 from node.cli.sim.changes import Study
-from node.cli.sim.inputs import print_findings
+from node.cli.sim.inputs import findings_document, print_findings
 from node.cli.sim.period import select_period
 from node.cli.sim.plan import PROGRESS_S
 from node.cli.sim.scenario_files import ANY_SIZE, note_queue_assumptions
@@ -17,11 +18,16 @@ from node.cli.sim.scenario_files import ANY_SIZE, note_queue_assumptions
 if TYPE_CHECKING:
     from sim.planning.live_snapshot import Live
     from sim.planning.scenario import Scenario
+    from sim.planning.verdict import Verdict
     from sim.planning.what_if import Changes, Moved
-    from sim.purchase.comparison import HistoryComparison
 
 NODE_CHANGES = ("add", "remove")
 """The forecast applies these changes itself, because it also determines where the displaced services go."""
+
+
+class PastJobs(NamedTuple):
+    verdict: Verdict
+    document: dict[str, Any]
 
 
 def read_history(path: str, live: Live, since: str | None = None, until: str | None = None) -> Scenario:
@@ -36,11 +42,13 @@ def read_history(path: str, live: Live, since: str | None = None, until: str | N
     return scenario
 
 
-def replay_history(today: Scenario, study: Study, changes: Changes, moved: Sequence[Moved]) -> HistoryComparison:
+def replay_history(today: Scenario, study: Study, changes: Changes, moved: Sequence[Moved]) -> PastJobs:
     """Compare the history with and without the changes, and print the assumptions and the validation to stderr."""
-    from sim.planning.compare import overcommit_caveats
-    from sim.purchase.comparison import compare_history
+    from sim.planning.compare import compare_once
+    from sim.planning.verdict import verdict_of
+    from sim.purchase.calibration import PLAIN, calibrate
     from sim.purchase.live import batch_capacity
+    from sim.results.validation import GOOD
 
     findings = today.source.bad
     proposed = study.proposed.with_ratios(changes.cpu_ratio, changes.memory_ratio)._replace(findings=findings)
@@ -53,25 +61,45 @@ def replay_history(today: Scenario, study: Study, changes: Changes, moved: Seque
         findings.assume("the replay of the history does not include the jobs of --job")
     print_findings(findings, rows="jobs")
     with progress_line(PROGRESS_S) as show:
-        result = compare_history(today, changed, show)
-    print_validation(result.validation)
-    caveats = study.caveats(today, changed)
-    if changed.overcommits or changed.slows_jobs:
-        caveats += overcommit_caveats(changed, today.replay(), changed.replay())
-    return result._replace(warnings=[*result.lost.sentences(), *caveats, *result.warnings])
+        show("replaying the history")
+        before = today.replay()
+        after = changed.replay()
+        comparison = replace(compare_once(today, changed, before, after), not_simulated=study.gaps(today, changed))
+        verdict = verdict_of(comparison)
+        models = {PLAIN: {"now": _waits(today, before.starts_s), "then": _waits(changed, after.starts_s)}}
+        if comparison.validation.verdict != GOOD and (calibration := calibrate(today, before.starts_s, show)):
+            verdict = verdict._replace(caveats=[*verdict.caveats, *calibration.warnings()])
+            for model in calibration.models[1:]:
+                now = _waits(today, calibration.starts_s[model.name])
+                models[model.name] = {"now": now, "then": _waits(changed, model.starts(changed))}
+    print_validation(comparison.validation)
+    warnings = [*verdict.warnings, *verdict.finish, *verdict.caveats]
+    if lost := len(comparison.newly_unfinished):
+        warnings.append(f"After the change, {lost} more of the jobs cannot run. The waits omit them.")
+    document = {"validation": comparison.validation.document(), "models": models, "warnings": warnings}
+    return PastJobs(verdict, {**document, **findings_document(findings)})
 
 
-def print_history(result: HistoryComparison) -> None:
+def _waits(scenario: Scenario, starts_s: Sequence[float | None]) -> dict[str, float]:
+    from sim.results.measures import mean, percentile
+
+    submit_s = scenario.source.workload.submit_s
+    waits_s = sorted(at_s - submit_s[job] for job, at_s in enumerate(starts_s) if at_s is not None)
+    return {"mean_wait_s": mean(waits_s), "p95_wait_s": percentile(waits_s, 95), "not_started": starts_s.count(None)}
+
+
+def print_history(past: PastJobs) -> None:
     from sim.results.measures import format_wait
 
     print("\nWaits of the jobs in the history (now -> then):")
-    rows = [
-        [
-            name,
-            f"{format_wait(before.mean_wait_s)} -> {format_wait(after.mean_wait_s)}",
-            f"{format_wait(before.p95_wait_s)} -> {format_wait(after.p95_wait_s)}",
-            f"{before.not_started} -> {after.not_started}",
-        ]
-        for name, (before, after) in result.models.items()
-    ]
+    columns: dict[str, Callable[[float], str]] = {
+        "mean_wait_s": format_wait,
+        "p95_wait_s": format_wait,
+        "not_started": str,
+    }
+    rows = []
+    for name, model in past.document["models"].items():
+        rows.append(
+            [name, *(f"{text(model['now'][key])} -> {text(model['then'][key])}" for key, text in columns.items())]
+        )
     print_table(["MODEL", "MEAN", "95TH PERCENTILE", "CANNOT RUN"], rows)

@@ -119,14 +119,11 @@ def test_plan_blames_limits_that_no_purchase_overcomes(fofoca: Fofoca) -> None:
     assert "Remove the limits on users, accounts and licences. Then the longest wait is 0 s" in done.out
 
 
-def test_plan_attributes_waiting_to_memory_and_suggests_overcommit(fofoca: Fofoca) -> None:
+def test_plan_attributes_waiting_to_memory_and_offers_no_overcommit_without_usage(fofoca: Fofoca) -> None:
     write_dump(*[("batch", "cpu=1,mem=40G")] * 4)
     plan = planned(fofoca, *TARGET, "--node-type", "tiny:cpu=16,memory=8G,price=1")
     assert plan["causes"]["memory"] == 1
-    assert any(
-        alternative["change"].startswith("Overcommit memory") and alternative["meets_targets"]
-        for alternative in plan["alternatives"]
-    )
+    assert not any(alternative["change"].startswith("Overcommit") for alternative in plan["alternatives"])
     assert "tiny can run no job" in plan["warnings"][-1]
 
 

@@ -87,7 +87,7 @@ def test_plan_applies_settings_and_nodes_to_the_forecast(fofoca: Fofoca) -> None
 
 def test_site_does_not_count_added_jobs_as_rescued(fofoca: Fofoca) -> None:
     (answer,) = document(fofoca, "site slurm.conf --sacct dump --growth 50%")["answers"].values()
-    assert answer.endswith("instead of 20 min.")
+    assert answer == "The mean wait rises from 20 min to 73 min. The change adds 18 jobs with a mean wait of 75 min."
 
 
 def test_size_applies_growth(fofoca: Fofoca) -> None:
@@ -98,8 +98,8 @@ def test_size_applies_growth(fofoca: Fofoca) -> None:
 @pytest.mark.parametrize(
     ("change", "answer"),
     [
-        ("--add 1xn1", "the new nodes 1xn1? The mean wait falls"),
-        ("--add 1xbig --node-type big:cpu=8,memory=64G", "the new nodes 1xbig? The mean wait falls"),
+        ("--add 1xn1", "1 new node like n1? The mean wait falls"),
+        ("--add 1xbig --node-type big:cpu=8,memory=64G", "1 new node like big? The mean wait falls"),
         ("--remove n2", "the removal of n2? The mean wait rises"),
         ("--growth 200%", "a growth of 200%? The mean wait rises"),
         ("--growth=-50%", "a growth of -50%? The mean wait falls"),
@@ -287,7 +287,7 @@ def test_later_finish_precedes_the_shorter_wait(fofoca: Fofoca, command: str, ch
     Path("halving.py").write_text("def rule(job):\n    job.cpus = 2\n")
     rewrite_dump("|3600|70|", "|3600|700|")
     text = " ".join(output(fofoca, f"{command} {change}").split())
-    assert text.index("to finish rises") < text.index("Buy " if command == PLAN else "would wait")
+    assert text.index("to finish rises") < text.index("Buy " if command == PLAN else "The mean wait")
 
 
 def test_site_compares_the_waits_of_the_same_jobs(fofoca: Fofoca) -> None:
@@ -295,4 +295,6 @@ def test_site_compares_the_waits_of_the_same_jobs(fofoca: Fofoca) -> None:
     rows = Path("dump").read_text().splitlines()
     rows[6::6] = [row.replace("|70|", "|71|") for row in rows[6::6]]
     Path("dump").write_text("\n".join(rows))
-    assert "would wait as long as now" in output(fofoca, f"{SITE} --submit-rule no_late:rule")
+    assert "does not change clearly (12 min before, 12 min after)" in output(
+        fofoca, f"{SITE} --submit-rule no_late:rule"
+    )

@@ -56,7 +56,7 @@ def test_simulated_waits_are_compared_with_sacct_dump_and_larger_cluster(tmp_pat
     assert waits["as it is"]["partition gpu"]["jobs"] == 3
     assert "skipped: 1 jobs (rejected by the settings" in done.stderr
     assert "not imported: node gpu1: weight=5 (node ordering)" in done.stderr
-    assert report["answers"]["What if there were one more node like n1?"].startswith("On average, jobs would wait ")
+    assert "For partition batch, the mean wait falls" in report["answers"]["What if there were one more node like n1?"]
     again = CliRunner().invoke(
         run,
         [dump(tmp_path), "--policy", "fofoca", "--json", "--cluster", str(output_dir / "cluster.toml"), "--settings",
@@ -129,7 +129,10 @@ def test_job_that_timed_out_at_partition_limit_is_included(tmp_path: Path) -> No
     words = [str(tmp_path / "slurm.conf"), "--sacct", str(tmp_path / "dump"), "-o", str(tmp_path), "--json"]
     done = CliRunner().invoke(site, words)
     assert json.loads(done.stdout)["waits"]["as it is"]["all"]["jobs"] == 1
-    assert "skipped: 1 jobs (rejected by the settings: time_limit_s: 7200" in done.stderr
+    assert (
+        "skipped: 1 jobs (rejected by the settings: the requested time limit is too long. Partition batch"
+        in done.stderr
+    )
 
 
 def test_replay_report_has_waits_by_partition_and_user_and_real_dates(tmp_path: Path) -> None:

@@ -85,7 +85,10 @@ def test_plan_offers_the_purchases_that_the_benchmark_scores():
     purchases = plan.document()["chances"]["purchases"]
     assert {option["level"]: (option["add"]["cpu"],) for option in purchases} == advice.by_chance
     assert plan.recommendation.add == purchases[1]["add"]
-    assert [row[0] for row in overview(plan)[0].rows] == ["50% option", "recommended", "90% option", "spreadsheet"]
+    labels = [row[0] for row in overview(plan)[0].rows]
+    assert labels == ["minimum", "50% option", "recommended", "90% option", "spreadsheet"]
+    minimum = plan.document()["options"]["minimum"]
+    assert minimum["add"] == sim.plan_purchase(site(), request(confidence=0)).recommendation.add
     assert f"their smaller margin saves {plan.chances.saving:g}." in first_section(plan)
     assert "The chance also allows for busier periods." in overview(plan)[0].text
     assert 0 == shares[0] < shares[-1] < 1
@@ -147,8 +150,8 @@ def test_nodes_that_the_large_jobs_do_not_fit_add_no_chance():
     assert list(plan.recommendation.add) == ["big"]
 
 
-def test_free_change_is_part_of_the_recommendation():
-    assert "Without new hardware: Overcommit CPU" in first_section(sim.plan_purchase(site(), request(12, growth=0.01)))
+def test_overcommit_is_not_offered_without_measured_usage():
+    assert "Overcommit" not in first_section(sim.plan_purchase(site(), request(12, growth=0.01)))
 
 
 def test_free_change_without_effect_does_not_suffice_after_a_quiet_spell(monkeypatch):

@@ -1,0 +1,128 @@
+"""Compare the demand of a workload with the capacity of a cluster, without a replay.
+
+A replay starts empty and ends with its trace, so it cannot show that a queue would grow without bound. The load can.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import pairwise
+from typing import NamedTuple
+
+from sim.planning.scenario import Scenario, partition_members
+from sim.replay.contention import overcommits_cpu
+from sim.replay.jobs import AGENTS
+from sim.replay.workload import DAY_S, Workload
+from sim.results.lost_work import cpu_use
+
+RESOURCES = CPU, MEMORY, GPUS = "cpu", "memory", "gpus"
+RESOURCE_LABELS = {CPU: "cores", MEMORY: "memory", GPUS: "GPUs"}
+BATCH = "batch"
+EVERY_ACCOUNT = ""
+RISEN_FACTOR = 1.25
+
+
+def growth_factor(growth: Mapping[str, float], account: str, share: float) -> float:
+    """Return the factor by which an account's jobs have multiplied after `share` of the growth period."""
+    return float((1 + growth.get(account, growth.get(EVERY_ACCOUNT, 0.0))) ** share)
+
+
+class Load(NamedTuple):
+    """The demand for one resource, divided by its capacity."""
+
+    kind: str
+    partition: str
+    """The partition, or "" for the whole cluster."""
+    resource: str
+    share: float
+    has_risen: bool = False
+    """Whether the history's last period clearly exceeds its average, or is overloaded although the average is not."""
+
+
+def covered_s(work: Workload) -> float:
+    """Return the length of the period that a workload stands for.
+
+    This includes a pause after the last submission, because three daily bursts are the demand of three days, not two.
+    """
+    if not len(work):
+        return 0.0
+    span_s = work.submit_s[-1] - work.submit_s[0]
+    pause_s = max((later - earlier for earlier, later in pairwise(work.submit_s)), default=0.0)
+    return min(span_s + pause_s, (span_s // DAY_S + 1) * DAY_S)
+
+
+class Demand:
+    """The resource time that jobs request, by partition and account. Jobs that `scenario` rejects do not count.
+
+    `last_period_s` is the time at which the last period of the history begins.
+    """
+
+    def __init__(self, scenario: Scenario, last_period_s: float) -> None:
+        work = scenario.source.workload
+        span_s = covered_s(work)
+        self._rates: dict[tuple[str, str], list[list[float]]] = {}
+        """The mean amounts of each resource in the whole history and in its last period."""
+        resolver = scenario.resolver() if scenario.policy == AGENTS else None
+        if span_s < DAY_S:
+            return
+        cpu_factor = 1.0
+        if overcommits_cpu(scenario.config):  # The physical cores can run out before the permitted ones.
+            used = (cpu_use(work) or 1.0) * scenario.config.cpu_ratio_permille / 1000
+            cpu_factor = used if scenario.config.learn_cpu else max(1.0, used)
+        for job, run_s in enumerate(work.run_s):
+            details = work.details_of(job)
+            partition = ""
+            if resolver is not None:
+                resolved = resolver.resolve(0.0, work.needs[job], work.estimate_s[job], details)
+                if isinstance(resolved, str):
+                    continue
+                partition = resolved.spec.queueing.partition
+            cores = cpu_factor * (details.cpu_milli / 1000 or work.needs[job])
+            amounts = (cores, 0, 0) if resolver is None else (cores, details.memory_mib, details.gpus)
+            whole, last = self._rates.setdefault((partition, details.account), [[0.0] * 3, [0.0] * 3])
+            for index, amount in enumerate(amounts):
+                whole[index] += amount * run_s / span_s
+                if work.submit_s[job] >= last_period_s:
+                    last[index] += amount * run_s / (work.submit_s[0] + span_s - last_period_s)
+
+    def loads(self, scenario: Scenario, growth: Mapping[str, float]) -> list[Load]:
+        """Return the loads on the scenario's nodes after the growth.
+
+        A load is that of the whole history or of its last period, whichever is higher, because a rise may be permanent.
+        A partition's load includes the jobs of the partitions that have no other nodes. A history of less than a day
+        may be a single burst, so it has no loads.
+        """
+        assert scenario.cluster is not None
+        speeds = {spec.name: kind.speed for kind in scenario.cluster.types for spec in kind.specs()}
+        hosts = {host.name: host for host in scenario.hosts}
+        members = {name: set(nodes) for name, nodes in partition_members(scenario).items()}
+        used = sorted({partition for partition, _ in self._rates if partition in members})
+        loads = []
+        is_one_pool = len(used) == 1 and len(members[used[0]]) >= len(hosts)
+        partitions = used if is_one_pool else ["", *used]
+        for partition in partitions:
+            nodes = members.get(partition, set(hosts))
+            included_partitions = set()
+            for name, _ in self._rates:
+                its_nodes = members.get(name, set(hosts))
+                if not partition or (its_nodes and its_nodes <= nodes):
+                    included_partitions.add(name)
+            sizes = [(hosts[name], speeds[name]) for name in nodes]
+            capacities = (
+                sum(host.processors * speed for host, speed in sizes),
+                sum(host.memory_mib * speed for host, speed in sizes),
+                sum(host.gpus * speed for host, speed in sizes),
+            )
+            demands = [
+                (whole, last, growth_factor(growth, account, 1.0))
+                for (name, account), (whole, last) in self._rates.items()
+                if name in included_partitions
+            ]
+            for index, (resource, capacity) in enumerate(zip(RESOURCES, capacities, strict=True)):
+                mean = sum(whole[index] * factor for whole, _, factor in demands)
+                recent = sum(last[index] * factor for _, last, factor in demands)
+                if mean and capacity:
+                    has_risen = recent > RISEN_FACTOR * mean or recent >= capacity > mean
+                    load = round(max(mean, recent) / capacity, 9)  # Rounding errors must not hide a load of 100%.
+                    loads.append(Load(BATCH, partition, resource, load, has_risen))
+        return loads

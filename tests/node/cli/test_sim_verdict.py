@@ -1,0 +1,263 @@
+"""All `sim` commands give one verdict, which begins with the facts that could reverse the rest."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from sim.planning.live_snapshot import write_live
+from tests.sim.planning.live_cluster import Cluster
+from tests.sim.results.test_report_page import data_of
+
+Fofoca = Callable[..., Any]
+BEGIN_S = 1_767_571_200
+HOUR_S = 3600
+HEADER = "JobIDRaw|User|Account|Partition|Submit|Start|ElapsedRaw|TimelimitRaw|AllocTRES|TotalCPU|MaxRSS"
+CONF = "NodeName=n[1-4] CPUs=4 RealMemory=8000\nPartitionName=batch Nodes=n[1-4] Default=YES\n"
+NODE = "n:cpu=4,memory=8000M,price=1"
+COMPARE = "compare dump slurm.conf --runs 2"
+SITE = "site slurm.conf --sacct dump"
+WHAT_IF = "what-if --snapshot live.json --history dump"
+PLAN = f"plan dump --slurm-conf slurm.conf --node-type {NODE} --target p95_wait<10m"
+
+
+@pytest.fixture(autouse=True)
+def _site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("slurm.conf").write_text(CONF)
+    write_live("live.json", Cluster(4).snapshot())
+
+
+def job(
+    submit_s: int,
+    wait_s: int | None = None,
+    *,
+    run_s: int = HOUR_S,
+    limit_min: int = 70,
+    cpu: float = 1.0,
+    owner: str = "ana|lab|batch",
+    tres: str = "cpu=4,mem=1000M,node=1",
+) -> str:
+    start = "" if wait_s is None else BEGIN_S + submit_s + wait_s
+    return f"{owner}|{BEGIN_S + submit_s}|{start}|{run_s}|{limit_min}|{tres}|{round(4 * run_s * cpu)}|500M"
+
+
+def write(jobs: Iterable[str], path: str = "dump") -> None:
+    Path(path).write_text("\n".join([HEADER, *(f"{number}|{row}" for number, row in enumerate(jobs, 1))]))
+
+
+def bursts(size: int, count: int = 4, **options: Any) -> list[str]:
+    """Return bursts of jobs that are eight hours apart, with the waits that four nodes give."""
+    return [job(burst * 8 * HOUR_S, rank // 4 * HOUR_S, **options) for burst in range(count) for rank in range(size)]
+
+
+def document(fofoca: Fofoca, command: str) -> Any:
+    done = fofoca("sim", *command.split(), "--json")
+    assert done.out, done.err
+    return json.loads(done.out)
+
+
+def text(fofoca: Fofoca, command: str) -> str:
+    return " ".join(fofoca("sim", *command.split()).out.split())
+
+
+# --- The order of a headline
+
+
+@pytest.mark.parametrize("command", [COMPARE, SITE, WHAT_IF])
+def test_overload_comes_first(fofoca: Fofoca, command: str) -> None:
+    write(job(half_hour * 1800, 0) for half_hour in range(96))
+    assert "cannot keep up" not in text(fofoca, f"{command} --growth 90%")
+    assert "? The cluster cannot keep up, because jobs need 128% of the cores" in text(
+        fofoca, f"{command} --growth 156%"
+    )
+
+
+@pytest.mark.parametrize(("cpu", "is_overloaded"), [(1.0, True), (0.2, False)])
+def test_overcommit_adds_no_capacity_for_busy_jobs(fofoca: Fofoca, cpu: float, is_overloaded: bool) -> None:
+    write(job(step * 700, cpu=cpu, limit_min=999) for step in range(130))
+    headline = document(fofoca, f"{COMPARE} --overcommit 2:1")["headline"]
+    assert headline.startswith("The cluster cannot keep up") == is_overloaded
+
+
+@pytest.mark.parametrize(
+    "command",
+    [f"{COMPARE} --add 1xn1", "overcommit dump slurm.conf --overcommit 2:1", f"{SITE} --add 1xn1", WHAT_IF],
+)
+def test_failed_validation_comes_first(fofoca: Fofoca, command: str) -> None:
+    write(job(hour * HOUR_S, 5 * HOUR_S) for hour in range(6))
+    assert re.search(r"(^|\? )The result is unreliable, because the replay does not", text(fofoca, command))
+
+
+@pytest.mark.parametrize("command", [COMPARE, SITE])
+def test_first_sentence_names_the_groups_that_lose_and_gain_most(fofoca: Fofoca, command: str) -> None:
+    partitions = "PartitionName=batch Nodes=n[1-2] Default=YES\nPartitionName=accel Nodes=n[3-4]"
+    Path("slurm.conf").write_text(f"{CONF.splitlines()[0]}\n{partitions}")
+    write([*(job(0) for _ in range(3)), *(job(0, owner="vera|vision|accel") for _ in range(2))])
+    change = "--set partition/accel constraints=node=n4 --set partition/batch constraints=node!=n4"
+    assert (
+        "? For partition accel, the mean wait rises from 0 s to 30 min, and for partition batch, the mean wait falls "
+        "from 20 min to 0 s. The mean wait does not change clearly"
+    ) in text(fofoca, f"{command} {change}")
+
+
+def test_lost_work_separates_long_requests_from_long_runs(fofoca: Fofoca) -> None:
+    write([job(0, limit_min=600), job(0, run_s=3 * HOUR_S, limit_min=600), job(0, run_s=HOUR_S)])
+    headline = document(fofoca, f"{COMPARE} --set partition/batch time_limit_max=2h")["headline"]
+    assert "80.0% of the work" in headline
+    assert "reason: the requested time limit is too long" in headline
+    assert "If users request only the time that they need, it loses 60.0% of the work." in headline
+
+
+# --- Overcommit
+
+
+def test_ratio_that_bursts_would_break_is_not_recommended(fofoca: Fofoca) -> None:
+    write(bursts(8, cpu=0.5))
+    result = document(fofoca, "overcommit dump slurm.conf --overcommit 2:1 --report ratios.html")
+    assert result["recommended"]["cpu"] == 1
+    assert result["ratios"][1]["remark"] == "jobs exceed their time limits in the pessimistic replay"
+    assert all(part in result["answer"] for part in ("from 90 min to 60 min", "to finish is 90 min", "lose 100.0%"))
+    assert data_of(Path("ratios.html").read_text())["parts"][0]["title"] == result["answer"]
+
+
+def test_ratio_that_bursts_would_make_slower_is_not_recommended(fofoca: Fofoca) -> None:
+    write(job(0, cpu=0.5, limit_min=999, tres="cpu=4,mem=1000M,node=2") for _ in range(8))
+    result = document(fofoca, "overcommit dump slurm.conf --overcommit 2:1")
+    assert result["ratios"][1]["remark"] == "jobs finish later in the pessimistic replay"
+    assert "It gives 8 jobs with incomplete usage their full requests. To narrow this, start" in result["answer"]
+
+
+def test_recommendation_has_both_results(fofoca: Fofoca) -> None:
+    write(bursts(8, cpu=0.1))
+    result = document(fofoca, "overcommit dump slurm.conf --overcommit 2:1")
+    finishes_s = [result[name]["mean_turnaround_s"] for name in ("recommended", "pessimistic")]
+    assert finishes_s == pytest.approx([3600, 3960])
+
+
+def test_report_does_not_overwrite_the_history(fofoca: Fofoca) -> None:
+    write(bursts(1))
+    assert "would overwrite" in fofoca("sim", "overcommit", "dump", "slurm.conf", "--report", "dump").err
+
+
+@pytest.mark.parametrize(("cpu", "is_offered"), [(1.0, False), (0.5, False), (0.05, True)])
+def test_plan_offers_only_a_ratio_that_overcommit_recommends(fofoca: Fofoca, cpu: float, is_offered: bool) -> None:
+    Path("slurm.conf").write_text("NodeName=n1 CPUs=16 RealMemory=64000\nPartitionName=batch Nodes=n1 Default=YES")
+    write(bursts(5, cpu=cpu, limit_min=65))
+    assert ("Without new hardware: Overcommit CPU by 1.25" in text(fofoca, PLAN)) == is_offered
+    assert ("should use" in text(fofoca, "overcommit dump slurm.conf --overcommit 1.25:1")) == is_offered
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        "run dump --cluster slurm.conf --policy sjbf",
+        "run dump --cluster slurm.conf --homes 1",
+        "sweep dump --cluster slurm.conf --out runs --policy sjbf",
+        f"{COMPARE} --engine agents",
+    ],
+)
+def test_engine_that_cannot_slow_jobs_refuses_a_new_ratio(fofoca: Fofoca, command: str) -> None:
+    write(bursts(8))
+    done = fofoca("sim", *command.split(), "--overcommit", "2")
+    assert (done.code, "does not slow down or evict jobs" in done.err) == (2, True)
+
+
+def test_planner_on_an_overcommitted_cluster_is_marked_in_the_results(fofoca: Fofoca) -> None:
+    write(bursts(8))
+    Path("c.toml").write_text('[[node]]\nname = "n"\ncpu = 16\nmemory = "8G"\n[scheduler]\novercommit_cpu = 2\n')
+    assert "ignores the slowdowns and evictions" in text(fofoca, "run dump --cluster c.toml --policy sjbf")
+
+
+# --- The planners' questions
+
+
+def test_jobs_of_a_new_group_repeat_until_the_history_ends(fofoca: Fofoca) -> None:
+    write(bursts(4, count=7))
+    write([job(0, owner="neo|new|batch"), job(60, owner="neo|new|missing")], "group")
+    headline = document(fofoca, f"{SITE} --add-jobs group")["answers"]["What would change with the jobs of group?"]
+    assert headline.startswith("2 of the 5 jobs that the change adds cannot run.")
+    assert "The change adds 3 jobs with a mean wait of 60 min." in headline
+    assert document(fofoca, PLAN)["verdict"] == "buy_nothing"
+    assert document(fofoca, f"{PLAN} --add-jobs group")["recommendation"]["add"] == {"n": 1}
+
+
+@pytest.mark.parametrize(
+    ("options", "effect"),
+    [
+        ("--add 1xn1 --node-hour-price 0.5", "costs 12.00 more, of running costs of 48.00"),
+        ("--remove n[3-4] --energy-price 0.25 200", "saves 2.40, of running costs of 4.80"),
+        ("--sleep-after 1h --node-hour-price 1", "saves 2"),
+    ],
+)
+def test_prices_give_the_cost_or_the_saving(fofoca: Fofoca, options: str, effect: str) -> None:
+    write(bursts(1))
+    assert f"In 24 h, the change {effect}" in document(fofoca, f"{COMPARE} {options}")["headline"]
+
+
+# --- Jobs that arrive together
+
+
+def test_size_begins_its_search_near_the_answer(fofoca: Fofoca) -> None:
+    write(job(0, run_s=60) for _ in range(30))
+    result = document(fofoca, f"size dump --node-type {NODE} --target max_wait<2m --resamples 0")
+    assert result["nodes"] == {"n": 15}
+    assert max(trial["nodes"][0] for trial in result["trials"]) == 30
+
+
+def test_utilisation_does_not_come_from_the_artificial_delays(fofoca: Fofoca) -> None:
+    write(job(0, owner=f"u{user}|lab|batch") for user in range(6))
+    figures = document(fofoca, f"{COMPARE} --add 4xn1")["figures"]
+    assert figures["utilisation"]["before"] == pytest.approx(6 / 8, abs=0.01)
+    assert figures["memory_utilisation"]["after"] == pytest.approx(6000 / 64000, abs=0.01)
+
+
+# --- One history and one change for every command
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_commands_agree_on_the_effect_of_a_change(fofoca: Fofoca, seed: int) -> None:
+    rng = Random(seed)
+    submits_s = sorted(rng.sample(range(0, 8 * HOUR_S, 300), 40))
+    write(
+        job(at_s, run_s=rng.randrange(600, 7200), limit_min=rng.choice((125, 999)), cpu=rng.choice((0.1, 0.6, 1.0)))
+        for at_s in submits_s
+    )
+    change = ("--overcommit 2:1", "--set user/ana running_jobs_max=3", "--growth 50%", "--overcommit 3:1")[seed]
+    compared = document(fofoca, f"compare dump slurm.conf --runs 3 {change}")
+    site = document(fofoca, f"{SITE} {change}")
+    what_if = document(fofoca, f"{WHAT_IF} {change}")["history"]
+    waits_s = {
+        "site": site["waits"]["changed"]["all"]["mean_s"],
+        "what-if": what_if["models"]["plain"]["then"]["mean_wait_s"],
+    }
+    target = "--target mean_wait<999h --confidence 0 --model plain"
+    planned = document(fofoca, f"plan dump --slurm-conf slurm.conf --node-type {NODE} {target} {change}")
+    losses = [planned["lost_work"]["jobs"]]
+    if "growth" not in change:  # A plan draws other copies, and a comparison omits their waits.
+        waits_s["plan"] = planned["without_purchase"]["waits"]["mean_wait_s"]
+        wait = compared["figures"]["mean_wait_s"]
+        assert waits_s["site"] == pytest.approx(wait["after"], abs=wait["noise"])
+    if "overcommit" in change:
+        run = document(fofoca, f"run dump --cluster slurm.conf {change}")
+        _, ratio = document(fofoca, f"overcommit dump slurm.conf {change}")["ratios"]
+        (swept,) = document(fofoca, f"sweep dump --cluster slurm.conf --out runs {change}")
+        waits_s |= {
+            "run": run["mean_wait_s"],
+            "overcommit": ratio["mean_wait_s"],
+            "sweep": swept["figures"]["mean_wait_s"],
+        }
+        losses += [run.get("lost_work", {"jobs": 0})["jobs"], ratio["lost_work"]["jobs"], swept["figures"]["overruns"]]
+        assert (
+            run["mean_turnaround_s"]
+            == swept["figures"]["mean_turnaround_s"]
+            == pytest.approx(ratio["mean_turnaround_s"])
+        )
+    assert waits_s == pytest.approx(dict.fromkeys(waits_s, waits_s["site"])), f"seed {seed}"
+    assert set(losses) == {compared["lost_work"]["jobs"]}, f"seed {seed}"
