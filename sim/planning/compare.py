@@ -129,6 +129,10 @@ class Replay(NamedTuple):
     """The waits of the jobs that the history lacks, with None for a job that does not run."""
 
     @property
+    def mean_wait_s(self) -> float:
+        return mean(list(self.waits_s.values()))
+
+    @property
     def rejections(self) -> int:
         return sum(reason != NOT_REQUEUED for reason in self.not_run.values())
 

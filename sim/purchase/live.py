@@ -115,12 +115,13 @@ def with_excess_waiting(scenario: Scenario, live: Live, changes: Changes) -> Sce
 def unserved_jobs(live: Live, finished: Iterable[EndedTask], begin_unix_s: float) -> Iterator[Unserved]:
     """Yield the batch tasks that were cancelled after a long wait, and those that are waiting for resources."""
     for task in finished:
-        waited_s = task.ended_unix_s - task.submitted_unix_s
+        ready_unix_s = max(task.submitted_unix_s, task.eligible_unix_s)
+        waited_s = task.ended_unix_s - ready_unix_s
         if task.kind == "batch" and not task.started_unix_s and task.is_first_rank and waited_s >= GAVE_UP_S:
             request = Resources(task.cpu_milli, task.memory_bytes, ((GPU, task.gpus),))
             details = Details(task.owner, task.account, task.partition, nodes=task.nodes, qos=task.qos)
             gave_up = _unserved(
-                submit_s=task.submitted_unix_s - begin_unix_s,
+                submit_s=ready_unix_s - begin_unix_s,
                 limit_s=task.time_limit_s,
                 request=request,
                 ranks=task.gang,

@@ -9,7 +9,6 @@ from sim.planning.fleet_search import Fleet, FleetSearch, Score
 from sim.planning.loads import GPUS, Load
 from sim.purchase.offers import Offer
 
-MINIMUM = "minimum"
 CHEAPER = "cheaper"
 RECOMMENDED = "recommended"
 SAFER = "safer"

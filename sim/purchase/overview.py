@@ -10,7 +10,7 @@ from typing import NamedTuple
 from sim.planning.loads import RESOURCE_LABELS
 from sim.purchase.demand import SERVICES
 from sim.purchase.history import WeeklyDemand
-from sim.purchase.options import MINIMUM, RECOMMENDED, SPREADSHEET
+from sim.purchase.options import RECOMMENDED, SPREADSHEET
 from sim.purchase.outlook import Forecast
 from sim.purchase.periods import ROUNDING
 from sim.purchase.result import CANNOT_TELL, Option, PurchasePlan
@@ -18,6 +18,7 @@ from sim.purchase.wording import RESOURCE_UNITS, describe_chance, describe_nodes
 from sim.replay.workload import DAY_S
 from sim.results.measures import format_wait
 
+MINIMUM = "minimum"
 PERIODS_SHOWN = 6
 BLOCKS = " ▁▂▃▄▅▆▇█"
 
@@ -147,7 +148,6 @@ def _wait(forecast: Forecast, metric: int) -> str:
 def _rows(plan: PurchasePlan) -> dict[str, Option]:
     """Return the options by label. A plan with chances lists each purchase once, in order of cost."""
     options = dict(plan.options)
-    minimum = options.pop(MINIMUM, None)
     if plan.chances:
         shown = {RECOMMENDED: options[RECOMMENDED]}
         for level, option in reversed(list(plan.chances.purchases.items())):
@@ -157,8 +157,8 @@ def _rows(plan: PurchasePlan) -> dict[str, Option]:
         options = dict(sorted(shown.items(), key=lambda pair: pair[1].purchase.cost))
         if SPREADSHEET in plan.options:
             options[SPREADSHEET] = plan.options[SPREADSHEET]
-    if minimum and all(minimum.purchase.add != option.purchase.add for option in options.values()):
-        options = {MINIMUM: minimum, **options}
+    if plan.minimum and all(plan.minimum.purchase.add != option.purchase.add for option in options.values()):
+        options = {MINIMUM: plan.minimum, **options}
     budget = inf if plan.request.budget is None else plan.request.budget + ROUNDING
     rows = {}
     for name, option in options.items():

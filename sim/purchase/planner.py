@@ -29,7 +29,6 @@ from sim.purchase.offers import PARTITIONS_HELP
 from sim.purchase.options import (
     CHEAPER,
     EXTRA_DEMAND,
-    MINIMUM,
     RECOMMENDED,
     SAFER,
     SPREADSHEET,
@@ -175,15 +174,15 @@ class _Planner(Study):
             shortage=None if self.is_declined else self._remaining_shortage(history, chosen),
         )
         # This search comes last, because other results depend on the purchases that were tried.
-        return plan._replace(options=options | self._minimum()) if options and self.request.targets else plan
+        return plan._replace(minimum=self._minimum()) if options and self.request.targets else plan
 
-    def _minimum(self) -> dict[str, Option]:
+    def _minimum(self) -> Option | None:
         """Return the cheapest purchase that meets the targets on the history as a whole, if there is one."""
         if self.is_thorough and self.choice.fleet is not None:
             self.search.cheapest(self.trial)
         tried = self.forecaster.tried(self.trial)
         sufficient = [fleet for fleet in tried if self.forecaster.get(self.trial, fleet).forecast.score.met]
-        return {MINIMUM: self._option(min(sufficient, key=self.request.cost))} if sufficient else {}
+        return self._option(min(sufficient, key=self.request.cost)) if sufficient else None
 
     # --- The recommendation
 

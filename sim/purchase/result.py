@@ -210,6 +210,8 @@ class PurchasePlan(Record):
     lost: LostWork = NO_LOSS
     cpu_use: float | None = None
     """The share of their requested CPU time that jobs used, if it is known and the nodes are not overcommitted."""
+    minimum: Option | None = None
+    """The cheapest purchase that meets the targets on the history as a whole, without any margin."""
 
     @property
     def chance(self) -> float | None:
@@ -369,6 +371,7 @@ class PurchasePlan(Record):
             },
             "recorded": self.recorded and self._recorded(self.recorded),
             "options": {name: self._option(option) for name, option in self.options.items()},
+            "minimum": self.minimum and self._option(self.minimum),
             "chances": self.chances and self._chances(self.chances),
             "demand": self.demand and self._demand(self.demand),
             "spreadsheet_difference": self.spreadsheet_difference,

@@ -154,7 +154,7 @@ def in_job_order(rows: Iterable[TraceRow]) -> list[TraceRow]:
 
 
 def mark_requeued(rows: list[TraceRow]) -> list[TraceRow]:
-    """Mark each run that is followed by another run of the same job."""
+    """Mark each run that is followed by another run of the same job, which waits only from the end of this one."""
     latest: dict[object, int] = {}
     for index, row in sorted(enumerate(rows), key=lambda pair: pair[1].start_s or 0):
         assert isinstance(row.key, tuple)
@@ -164,6 +164,9 @@ def mark_requeued(rows: list[TraceRow]) -> list[TraceRow]:
         before = rows[earlier]
         if earlier != index and before.details is not None and before.start_s and before.job.user == row.job.user:
             rows[earlier] = before._replace(details=before.details._replace(requeued=True))
+            end_s = before.start_s + before.job.run_s
+            if end_s <= (row.start_s or 0):
+                rows[index] = row._replace(held_s=max(row.held_s, end_s - row.job.submit_s))
     return rows
 
 

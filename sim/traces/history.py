@@ -75,6 +75,10 @@ def mapping_of(head: Sequence[str], base: Mapping) -> Mapping:
     cpu = TraceColumn("cpu_milli", unit="millicores")
     partition = TraceColumn("partition")
     qos = TraceColumn("qos")  # Optional, like the partition.
+    if has_columns(head, ("eligible_unix_s", "earlier_runs")):
+        base = replace(
+            base, eligible=TraceColumn("eligible_unix_s", unit="s"), earlier_runs=TraceColumn("earlier_runs")
+        )
     base = replace(base, cpu_used=TASKS.cpu_used, memory_used=TASKS.memory_used, tasks=TraceColumn("gang"))
     return replace(base, qos=qos, partition=partition, nodes=TraceColumn("nodes"), memory=memory, gpus=gpus, cpu=cpu)
 

@@ -82,21 +82,14 @@ class JobRecords:
         return batch_trace(self.findings, mark_requeued(rows), processors, self._unserved.values())
 
     def _rows(self) -> list[TraceRow]:
-        """Return a row for each run. A requeued job waits from the end of its previous run."""
         builder = RowBuilder()
-        previous_ends_s: dict[tuple[str, int], int] = {}
         rows = []
         for run in sorted(self._runs, key=lambda record: record.start_s):
-            eligible_s = run.eligible_s
-            previous_end_s = previous_ends_s.get((run.job, run.submit_s), 0)
-            if previous_end_s <= run.start_s:
-                eligible_s = max(eligible_s, previous_end_s)
-            previous_ends_s[run.job, run.submit_s] = run.end_s
             run_s = run.end_s - run.start_s
             is_partial = run.details.nodes > 1  # The log does not show whether the other nodes reported their usage.
             usage = job_usage(run.cpu_s, run.need * run_s, run.peak_mib, run.details.memory_mib, is_partial=is_partial)
             times = run.submit_s, run.start_s, run_s, run.limit_s
-            rows.append(builder.make(run.job, run.details, *times, run.need, eligible_s, usage))
+            rows.append(builder.make(run.job, run.details, *times, run.need, run.eligible_s, usage))
         return rows
 
 

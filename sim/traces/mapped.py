@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
+from itertools import chain
 from math import ceil, inf, isfinite
 from operator import attrgetter
 from pathlib import Path
@@ -30,6 +31,7 @@ from sim.traces.batch_trace import (
     Unserved,
     batch_trace,
     deduplicate,
+    mark_requeued,
 )
 from sim.traces.batch_trace import TraceRow as JobRow
 from sim.traces.mapping_file import (
@@ -63,6 +65,7 @@ NEVER = float((1 << 63) - 1)
 UNIT_SUFFIXES = {"m": "millicores", "%": "percent", "Ki": "KiB", "Mi": "MiB", "Gi": "GiB", "Ti": "TiB",
          "K": "KiB", "M": "MiB", "G": "GiB", "T": "TiB"}  # fmt: skip
 _WITH_UNIT = re.compile(r"(.*\d) ?([A-Za-z%]+)", re.ASCII)
+_RUN = re.compile(r"(\d{1,15}(?:\.\d+)?)/(\d{1,15}(?:\.\d+)?)", re.ASCII)
 ROUNDING = 1e-6
 
 
@@ -107,11 +110,14 @@ def read_jobs(path: str | Path, mapping: Mapping, processors: int = 0, strict: b
     def read() -> tuple[list[JobRow], list[Unserved]]:
         with _open(findings, mapping) as (table, values):
             parser = _JobParser(values, mapping, table.names)
-            return values.read(table, parser.parse_row), list(parser.unserved.values())
+            return list(chain(*values.read(table, parser.parse_runs))), list(parser.unserved.values())
 
     rows, unserved = read_with_format_detection(findings, read)
     known_unserved = unserved if mapping.start and mapping.end else None
-    trace = batch_trace(findings, deduplicate(findings, rows), processors, known_unserved)
+    rows = deduplicate(findings, rows)
+    if mapping.earlier_runs:
+        rows = mark_requeued(rows)
+    trace = batch_trace(findings, rows, processors, known_unserved)
     if DUPLICATE in trace.left_out and not mapping.id:
         findings.assume(
             "rows that are equal in every column, including the job ID, count as one job; if they are separate jobs, "
@@ -180,6 +186,7 @@ class _FieldReaders:
         usage_columns = {"cpu_used": mapping.cpu_used, "memory_used": mapping.memory_used}
         self.units = {name: column.unit for name, column in usage_columns.items() if column}
         self.submit = reader_for("submit")
+        self.eligible = reader_for("eligible")
         self.start = reader_for("start")
         self.wait = reader_for("wait")
         self.run = reader_for("run")
@@ -189,6 +196,7 @@ class _FieldReaders:
         self.nodes = reader_for("nodes")
         self.tasks = reader_for("tasks")
         self.user = columns_by_name[str(mapping.user.column)] if mapping.user else None
+        self.earlier_runs = columns_by_name[str(mapping.earlier_runs.column)] if mapping.earlier_runs else None
         groups = mapping.account, mapping.partition, mapping.qos
         self.account, self.partition, self.qos = (
             columns_by_name[str(group.column)] if group else -1 for group in groups
@@ -460,13 +468,34 @@ class _JobParser:
         self._values = values
         self._mapping = mapping
         self._numbered = any(normalize_name(name) in JOB_IDS for name in names)
+        self._is_named = bool(values.id) and min(values.id) >= 0
         self.unserved: dict[Hashable, Unserved] = {}
         self._users: dict[str, int] = {}
         self._count = 0
 
-    def parse_row(self, row: Row) -> JobRow | None:
+    def parse_runs(self, row: Row) -> list[JobRow] | None:
+        """Return a job for each attempt in the row, because all of them occupied nodes."""
+        last = self._parse_last_run(row)
+        if last is None or self._values.earlier_runs is None:
+            return None if last is None else [last]
+        runs = []
+        for text in row[self._values.earlier_runs].split():
+            match = _RUN.fullmatch(text)
+            if match is None or float(match[2]) < float(match[1]):
+                raise ValueError(f"earlier_runs: {text[:QUOTED_CHARS_MAX]!r} is not START/END in Unix seconds")
+            start_s, end_s = map(float, match.groups())
+            limit_s = last.job.estimate_s if last.estimated else 0.0
+            job = last.job._replace(run_s=end_s - start_s, estimate_s=max(limit_s, end_s - start_s))
+            runs.append(
+                last._replace(job=job, key=self._key(row, job.submit_s, start_s), start_s=start_s, usage=UNMEASURED)
+            )
+        return [run for run in (*runs, last) if run.job.run_s]
+
+    def _parse_last_run(self, row: Row) -> JobRow | None:
         values = self._values
         submit_s = self._submit(row)
+        eligible_s = values.eligible(row) if values.eligible else inf
+        ready_s = eligible_s if submit_s < eligible_s < inf else submit_s
         requested = self._processors(row)
         start_s = values.start(row) if values.start else inf
         if values.wait:
@@ -481,7 +510,7 @@ class _JobParser:
             return None
         if not 0 < run_s < inf or requested == inf:
             if values.end and not isfinite(start_s):
-                self._note_unserved(row, submit_s, values.end(row) - submit_s, requested)
+                self._note_unserved(row, ready_s, values.end(row) - ready_s, requested)
             values.findings.leave_out(NEVER_RAN if values.run else NOT_FINISHED)
             return None
         if not requested:
@@ -502,9 +531,10 @@ class _JobParser:
         limit_s = max(estimate_s, run_s) if estimated else run_s
         job = Job(self._count, submit_s, run_s, limit_s, need, user)
         began_s = start_s if isfinite(start_s) else None
+        held_s = max(0.0, min(ready_s, start_s) - submit_s)
         details = self._details(row, need)
         usage = self._usage(row, job, details) if values.cpu_used or values.memory_used else UNMEASURED
-        return JobRow(job, self._key(row, submit_s, start_s), began_s, estimated, details, usage=usage)
+        return JobRow(job, self._key(row, submit_s, start_s), began_s, estimated, details, held_s, usage)
 
     def _usage(self, row: Row, job: Job, details: Details | None) -> JobUsage:
         values = self._values
@@ -532,7 +562,7 @@ class _JobParser:
             known_limit_s = limit_s if isfinite(limit_s) else 0
             job = Unserved(submit_s, known_limit_s, need, details, waited_s=waited_s)
         key = self._key(row, submit_s, inf)
-        self.unserved[key if isinstance(key, tuple) else len(self.unserved)] = job
+        self.unserved[key if self._is_named or self._numbered else len(self.unserved)] = job
 
     def _details(self, row: Row, need: int) -> Details | None:
         values = self._values
@@ -556,6 +586,6 @@ class _JobParser:
 
     def _key(self, row: Row, submit_s: float, start_s: float) -> Hashable:
         """Return a key that is equal for all rows about the same run of a job."""
-        if self._values.id and min(self._values.id) >= 0:
-            return (*(row[index].strip() for index in self._values.id), submit_s, start_s)
-        return tuple(row) if self._numbered else self._count
+        if self._is_named:
+            return (tuple(row[index].strip() for index in self._values.id), submit_s, start_s)
+        return (tuple(row), start_s) if self._numbered else (self._count, start_s)

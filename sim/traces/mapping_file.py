@@ -117,11 +117,15 @@ class Mapping(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     wait: TraceColumn | None = None
     tasks: TraceColumn | None = None
     """A batch job's number of tasks, if `cpu`, `cpu_used` and `memory_used` describe only one of them."""
+    eligible: TraceColumn | None = None
+    """The time from which a batch job waited only for resources."""
+    earlier_runs: TraceColumn | None = None
+    """The earlier attempts of a batch job, as `START/END` in Unix seconds with spaces between them."""
 
 
 UNITS: dict[str, dict[str, float]] = {
     **dict.fromkeys(("arrive", "leave", "duration", "time"), TIMES),
-    **dict.fromkeys(("submit", "wait", "start", "end", "run", "estimate"), TIMES),
+    **dict.fromkeys(("submit", "eligible", "wait", "start", "end", "run", "estimate"), TIMES),
     "cpu": CPUS,
     "memory": MEMORIES,
     "gpus": COUNTS,
@@ -130,7 +134,7 @@ UNITS: dict[str, dict[str, float]] = {
     "processors": COUNTS,
     "nodes": COUNTS,
     "tasks": COUNTS,
-    **dict.fromkeys(("user", "account", "partition", "qos"), COUNTS),
+    **dict.fromkeys(("user", "account", "partition", "qos", "earlier_runs"), COUNTS),
 }
 REQUIRED_KEYS = {"arrive": ("arrive", "cpu"), "event": ("event", "time", "cpu"), "submit": ("submit", "processors")}
 

@@ -129,3 +129,20 @@ def test_pagination_resumes_in_middle_of_job() -> None:
         seen += [(task.job, task.index) for task in page]
     assert seen == [*[(1001, i) for i in range(10) if i != 3], *[(2001, i) for i in range(10)]]
     assert ended_tasks(jobs, "bob", (0, 0), 7) == ((), None)
+
+
+def test_each_attempt_of_each_array_task_waits_from_its_own_eligible_time(tmp_path: Path) -> None:
+    retried = task(1, eligible_unix_s=START_UNIX_S + 2, earlier_runs=((START_UNIX_S + 3, START_UNIX_S + 5),))
+    with (tmp_path / "history.csv").open("w") as out:
+        write_history(out, [retried, task(1, index=1)])
+    work = read_batch(tmp_path / "history.csv").workload
+    assert (work.submit_s, work.recorded_waits_s, work.run_s) == ([0, 1, 4], [5, 1, 1], [10, 2, 10])
+    assert [details.requeued for details in work.details] == [False, True, False]
+
+
+@pytest.mark.parametrize("runs", ["1", "5/3", "a/b"])
+def test_invalid_earlier_run_is_a_bad_line(runs: str, history: Path) -> None:
+    header, first, *others = history.read_text().splitlines()
+    history.write_text("\n".join([header, first + runs, *others]))
+    with pytest.raises(BadTrace, match="is not START/END"):
+        read_batch(history, strict=True)

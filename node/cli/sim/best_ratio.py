@@ -11,7 +11,7 @@ import click
 from node.cli import output
 from node.cli.sim.agents_policy import settings_option
 from node.cli.sim.changes import replay_each
-from node.cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
+from node.cli.sim.inputs import ANY_SIZE, findings_document, format_findings, print_findings, strict_option
 from node.cli.sim.overcommit import parse_ratios
 from node.cli.sim.period import period_options, select_period
 from node.cli.sim.progress import check_writable, open_result
@@ -73,7 +73,7 @@ def overcommit(
     fofoca sim overcommit jobs.txt slurm.conf
     """
     from node.cli.sim.loader import load_description
-    from node.cli.sim.scenario_files import ANY_SIZE, note_queue_assumptions
+    from node.cli.sim.scenario_files import note_queue_assumptions
     from sim.planning.compare_report import Table, table_part
     from sim.planning.ratio_advice import choose_ratios, describe_advice
     from sim.results.lost_work import cpu_use
@@ -98,7 +98,7 @@ def overcommit(
     answer = _headline(recorded, trials, best, describe_advice(trials, best, objections))
     remarks = {**objections, best: "safe" if best == ratios[0] and cpu_use(source.workload) is None else "recommended"}
     rows = {pair: _row(pair, trial.after, trial.lost, remarks[pair]) for pair, trial in trials.items()}
-    table = Table("Ratios", COLUMNS, list(map(_cells, rows.values())))
+    table = Table("Ratios", COLUMNS, [[*_cells(pair, trials[pair].after), remarks[pair]] for pair in trials])
     findings = source.bad, description.findings
     if report is not None:
         parts = [{"kind": "headline", "title": answer, "text": ""}, table_part(table)]
@@ -164,20 +164,14 @@ def _headline(recorded: Scenario, trials: Trials, best: Ratios, advice: Sequence
 
 
 def _row(ratios: Ratios, replay: Replay, lost: LostWork, remark: str) -> dict[str, Any]:
-    from sim.results.measures import mean
-
-    figures = {"mean_wait_s": mean(list(replay.waits_s.values())), **replay.costs._asdict()}
+    figures = {"mean_wait_s": replay.mean_wait_s, **replay.costs._asdict()}
     return {**ratios._asdict(), **figures, "remark": remark, "lost_work": lost._asdict()}
 
 
-def _cells(row: dict[str, Any]) -> list[str]:
+def _cells(ratios: Ratios, replay: Replay) -> list[str]:
     from sim.results.measures import format_wait
 
-    counts = row["slowed"], row["overruns"], row["evictions"], row["lost_core_s"] / 3600, row["rejected"]
-    return [
-        *(ratio if isinstance(ratio, str) else f"{ratio:g}" for ratio in (row["cpu"], row["memory"])),
-        format_wait(row["mean_turnaround_s"]),
-        format_wait(row["mean_wait_s"]),
-        *(f"{count:.0f}" for count in counts),
-        row["remark"],
-    ]
+    costs = replay.costs
+    counts = costs.slowed, costs.overruns, costs.evictions, costs.lost_core_s / 3600, costs.rejected
+    times_s = costs.mean_turnaround_s, replay.mean_wait_s
+    return [*str(ratios).split(":"), *map(format_wait, times_s), *(f"{count:.0f}" for count in counts)]

@@ -16,7 +16,7 @@ import click
 
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.quantities import parse_duration
-from node.cli.sim.inputs import Command, print_findings
+from node.cli.sim.inputs import ANY_SIZE, Command, print_findings
 from node.cli.sim.overcommit import parse_ratios, read_scenario_failures
 from node.cli.sim.progress import progress_counter
 from node.command_support.exit_codes import CommandError
@@ -64,15 +64,15 @@ class Study(NamedTuple):
         if self.proposed.config.learn_cpu or self.proposed.config.learn_memory:
             raise CommandError("This command needs one fixed ratio, such as 2. To test auto, use `fofoca sim compare`.")
 
-    def require_simulated_ratios(self, future: Scenario) -> None:
+    def require_simulated_ratios(self, *futures: Scenario) -> None:
         """Raise CommandError if the change overcommits nodes, and the engine cannot slow down or evict jobs."""
         from sim.replay.contention import changes_ratios
         from sim.replay.engines import FOFOCA_QUEUE
 
-        is_new = future.overcommits and changes_ratios(self.recorded.config, self.proposed.config)
-        if is_new and future.engine is not FOFOCA_QUEUE:
+        engines = {future.engine for future in futures if future.overcommits} - {FOFOCA_QUEUE}
+        if engines and changes_ratios(self.recorded.config, self.proposed.config):
             raise CommandError(
-                f"Cannot simulate another overcommit ratio, because the {future.engine.name} does not slow down or "
+                f"Cannot simulate another overcommit ratio, because the {engines.pop().name} does not slow down or "
                 "evict jobs. Remove --policy sjbf, --homes or --engine agents."
             )
 
@@ -170,7 +170,6 @@ def _grow(scenario: Scenario, texts: Sequence[str], study: Study) -> Scenario:
 
 
 def _add_jobs(scenario: Scenario, paths: Sequence[str], study: Study) -> Scenario:
-    from node.cli.sim.scenario_files import ANY_SIZE
     from sim.purchase.growth import with_added_jobs
     from sim.traces.batch import read_batch
 

@@ -18,11 +18,10 @@ from node.cli.output import bar, duration, print_json, print_table
 from node.cli.progress import progress_line
 from node.cli.sim.agents_policy import note_split_jobs, note_unused_nodes, print_validation, record_dropped_jobs
 from node.cli.sim.changes import Changes, Study, change_options
-from node.cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
+from node.cli.sim.inputs import ANY_SIZE, findings_document, format_findings, print_findings, strict_option
 from node.cli.sim.period import period_options, select_period
 from node.cli.sim.plan import PROGRESS_S
 from node.cli.sim.progress import check_writable, open_result
-from node.cli.sim.scenario_files import ANY_SIZE
 from node.command_support import connect, exit_codes
 from node.command_support.exit_codes import CommandError
 

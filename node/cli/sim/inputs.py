@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from sim.replay.tasks import Visit
     from sim.text_files import Findings
 
+ANY_SIZE = 1 << 30
+"""The number of processors with which a reader skips no job as too large."""
 BAD_LINES_SHOWN = 5
 FIRST_IN_JSON = 10
 CHUNK_BYTES = 1 << 20

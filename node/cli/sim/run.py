@@ -170,6 +170,10 @@ def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], o
         options.pop(name)
     if not places_pods and options["homes"] is None:
         _reject_homes_options(context, options)
+    elif not places_pods and options["clairvoyant"]:
+        raise CommandError("--clairvoyant cannot be combined with --homes, because agents only use estimates.")
+    elif not places_pods and options["settings"] is not None and cluster is None:
+        raise CommandError("--settings with --homes requires --cluster.")
     policies = tuple(dict.fromkeys(policies))
     if not places_pods:
         return _batch(trace, policies, cluster, **options)
@@ -234,12 +238,8 @@ def _batch(
         raise CommandError("There is nothing to replay. Specify a TRACE, such as an SWF file.")
     for policy in policies:
         check_policy(policy)
-    if homes is not None and clairvoyant:
-        raise CommandError("--clairvoyant cannot be combined with --homes, because agents only use estimates.")
     for name, path in files.items():
         check_writable(f"--{name}", path)
-    if homes is not None and settings is not None and cluster is None:
-        raise CommandError("--settings with --homes requires --cluster.")
     study = _study(cluster, processors, settings, overcommit, placement)
     description = study and study.proposed
     read_trace = partial(read_batch, trace, strong=strong == "strong", strict=strict, mapping=mapping)
@@ -261,14 +261,12 @@ def _batch(
     default_policy = scenario.default_policy() if settings is None and placement is None else AGENTS
     scenarios = scenario.with_policies(policies or [default_policy])
     if study is not None:
-        for future in scenarios:
-            study.require_simulated_ratios(future)
+        study.require_simulated_ratios(*scenarios)
     placements: Placements = [{} for _ in scenarios]
     schedules = _play_all(scenarios, queue_findings, placements if files["csv"] else None)
     warn_about_long_tail(schedules[0], queue_findings)
     print_findings(queue_findings, rows="jobs")
-    is_changed = overcommit and schedules[0].complete
-    comparison = _compare_with_recorded(schedules[0], scenarios[0], study) if study and is_changed else None
+    comparison = _compare_with_recorded(schedules[0], scenarios[0], study) if study and overcommit else None
     validation = comparison.validation if comparison else validate(schedules[0], source.left_out)
     print_validation(validation)
     findings = [source.bad, *failure_findings, queue_findings]
@@ -277,9 +275,11 @@ def _batch(
     return schedules[-1].complete
 
 
-def _compare_with_recorded(schedule: Schedule, scenario: Scenario, study: Study) -> ClusterComparison:
+def _compare_with_recorded(schedule: Schedule, scenario: Scenario, study: Study) -> ClusterComparison | None:
     from sim.planning.compare import compare_once
 
+    if not schedule.complete:
+        return None
     recorded = study.past(scenario.source)
     return compare_once(scenario._replace(cluster=recorded.cluster, config=recorded.config), scenario, after=schedule)
 

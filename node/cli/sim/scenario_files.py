@@ -13,7 +13,7 @@ from node.cli.sim.agents_policy import (
     record_rejected_jobs,
 )
 from node.cli.sim.changes import Changes, Study, begin_study
-from node.cli.sim.inputs import print_findings
+from node.cli.sim.inputs import ANY_SIZE, print_findings
 from node.cli.sim.period import select_period
 from node.cli.sim.progress import open_result
 from node.command_support import connect
@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     from sim.purchase.offers import Offer
     from sim.text_files import Findings
     from sim.traces.batch_trace import BatchTrace
-
-ANY_SIZE = 1 << 30
 
 
 class Inputs(NamedTuple):

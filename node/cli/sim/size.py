@@ -24,7 +24,7 @@ from node.cli.sim.agents_policy import (
     without_nodes,
 )
 from node.cli.sim.changes import Changes, Study, begin_study, change_options, read_node_type
-from node.cli.sim.inputs import filter_option, findings_document, print_findings, strict_option
+from node.cli.sim.inputs import ANY_SIZE, filter_option, findings_document, print_findings, strict_option
 from node.cli.sim.period import period_options, select_period
 from node.command_support import exit_codes
 from node.command_support.exit_codes import CommandError
@@ -130,8 +130,7 @@ def size(
     if trace is not None:
         from sim.traces.batch import read_batch
 
-        # Ignore the cluster size in the trace, because the search determines the size.
-        source = read_batch(trace, 1 << 30, strong == "strong", strict, mapping)
+        source = read_batch(trace, ANY_SIZE, strong == "strong", strict, mapping)
         source = select_period(source, since, until)
         if not policy:
             has_rules = study.proposed.settings or changes.keys() - {"growth"}

@@ -10,10 +10,10 @@ from node.cli.output import print_table
 from node.cli.progress import progress_line
 from node.cli.sim.agents_policy import print_validation
 from node.cli.sim.changes import Study
-from node.cli.sim.inputs import findings_document, print_findings
+from node.cli.sim.inputs import ANY_SIZE, findings_document, print_findings
 from node.cli.sim.period import select_period
 from node.cli.sim.plan import PROGRESS_S
-from node.cli.sim.scenario_files import ANY_SIZE, note_queue_assumptions
+from node.cli.sim.scenario_files import note_queue_assumptions
 
 if TYPE_CHECKING:
     from sim.planning.live_snapshot import Live
