@@ -142,6 +142,8 @@ def _check_options(options: SimpleNamespace) -> list[str]:
         if given and getattr(options, required) is None:
             argument = "TRACE" if required == "trace" else f"--{required}"
             findings.assume(f"--{name} is ignored without {argument}")
+    if options.overcommit != "1" and options.pods is None and options.cluster is None:
+        findings.assume("--overcommit is ignored without --pods or --cluster")
     bare = [text for text in _split_list(options.nodes) if not text.endswith("%")]
     if bare and options.cluster is not None:
         findings.assume(f"--nodes takes percentages of --cluster, not node counts, so {bare[0]} means {bare[0]}%")
@@ -177,7 +179,8 @@ def _batch(trace: str, options: SimpleNamespace) -> _Plan:
     recorded, sizes, description = _read_batch_inputs(trace, options)
     source = recorded.source
     findings = [source.bad, description.findings] if description else [source.bad]
-    policies = policies or [AGENTS if options.overcommit != "1" else recorded.default_policy()]
+    ratios = _split_list(options.overcommit) if description and options.overcommit != "1" else []
+    policies = policies or [AGENTS if ratios else recorded.default_policy()]
     scenarios = dict(zip(policies, recorded.with_policies(policies), strict=True))
     if description is None:
         note_ignored_requests(source, policies, "--cluster", on_nodes=False)
@@ -193,7 +196,6 @@ def _batch(trace: str, options: SimpleNamespace) -> _Plan:
     futures = {
         (policy, size, ""): scenarios[policy].with_size(sizes[size]) for policy, size in product(policies, sizes)
     }
-    ratios = [] if options.overcommit == "1" else _split_list(options.overcommit)
     for ratio in ratios:
         assert description is not None
         study = begin_study(description, {"overcommit": ratio})
@@ -237,8 +239,6 @@ def _read_batch_inputs(trace: str, options: SimpleNamespace) -> tuple[Scenario, 
         read_batch, trace, strong=options.strong == "strong", strict=options.strict, mapping=options.mapping
     )
     if options.cluster is None:
-        if options.overcommit != "1":
-            raise CommandError("--overcommit requires a node list. Add --cluster CLUSTER.toml.")
         counts = [_integer("--processors", text) for text in _split_list(options.processors or "")]
         source = read_trace(max(counts, default=0))
         settings = applicable_settings(source, read_settings(options.settings), source.bad, on_nodes=False)

@@ -91,7 +91,7 @@ def test_sweep_explains_that_nodes_takes_percentages(fofoca: Fofoca) -> None:
 def test_sweep_reports_ignored_options(fofoca: Fofoca) -> None:
     done = fofoca(*SWEEP, "--nodes", "50%", "--overcommit", "2")
     assert "--nodes is ignored without --cluster" in done.err
-    assert "--overcommit requires a node list" in done.err
+    assert "--overcommit is ignored without --pods" in done.err
 
 
 def test_sweep_reports_jobs_that_fit_only_on_larger_sizes(fofoca: Fofoca) -> None:
