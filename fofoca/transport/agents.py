@@ -80,6 +80,11 @@ class ApiResponse(NamedTuple, Generic[Decoded]):
         """The comma-separated names of the nodes whose data is missing from the response."""
         return self.headers.get("x-fofoca-missing", "")
 
+    @property
+    def sleeping(self) -> str:
+        """The comma-separated names of the sleeping hosts whose data is missing from the response."""
+        return self.headers.get("x-fofoca-asleep", "")
+
 
 class RiskPrompt(Protocol):
     """The user interface for operations that can lose or corrupt data."""

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Literal, TextIO, TypeVar
 
 from fofoca.documents import AmountsDocument
+from node.base.notation.host_lists import compress_hosts
 from node.base.plain_text import printable
 from node.base.terminal.streams import verbatim
 from node.command_support.exit_codes import CommandError
@@ -26,6 +27,8 @@ _COLOURS = {
 }  # fmt: skip
 if TYPE_CHECKING:
     from typing_extensions import ReadOnly, TypedDict
+
+    from fofoca.transport.agents import ApiResponse
 
     class WithWarnings(TypedDict, total=False):
         """Any response that can have warnings."""
@@ -223,6 +226,20 @@ def print_history_notes(headers: Mapping[str, str], advice: str = "") -> None:
         print(f"fofoca: Older archived jobs are omitted. {advice}", file=sys.stderr)
     elif HISTORY_HEADER in headers:
         print(f"fofoca: {headers[HISTORY_HEADER]}", file=sys.stderr)
+
+
+def note_absent(response: ApiResponse[Item]) -> Item:
+    """Print the unreachable and the sleeping hosts whose data a response lacks, and return its document."""
+    if response.missing:
+        print_warning(f"No response from {response.missing}. Data that is stored only there is not included.")
+    note_sleeping(response)
+    return response.json()
+
+
+def note_sleeping(response: ApiResponse[Any]) -> None:
+    if response.sleeping:
+        hosts = compress_hosts(response.sleeping.split(","))
+        print_warning(f"Data that is stored only on sleeping hosts is not included: {hosts}.")
 
 
 def print_warnings(response: WithWarnings) -> None:

@@ -6,24 +6,17 @@ Use `Hosts` for anything on a machine, such as volumes, images, logs and keys. U
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import NamedTuple
 
 from cluster.copies import Goal
 from cluster.host_status import REACHABLE_STATES, STATES, HomeStatus, HostStatus, host_status
 from node.base.errors import HostUnreachable
 from node.driver.host_list import HostList
 from node.driver.members import Members
+from node.peers.fan_out import Targets
 from node.peers.gossip import GossipService
 from scheduler import Scheduler
 from scheduler.model.power import HostPower, PowerState
 from scheduler.queries.views import NodeStatus
-
-
-class Others(NamedTuple):
-    """The names of all hosts or homes except this agent's own."""
-
-    reachable: list[str]
-    unreachable: list[str]
 
 
 class Homes:
@@ -60,7 +53,8 @@ class Homes:
             states.pop(name, None)
         return states
 
-    def others(self) -> Others:
+    def others(self) -> Targets:
+        """Return the other homes. A sleeping host's home has no work, and `closed_ledgers` reads its history."""
         return _split_by_reachability(self._name, self.states().items())
 
 
@@ -90,11 +84,12 @@ class Hosts:
         """Return all hosts. A removed host is included only while its home exists."""
         return {name: self.status(name) for name in (*self._homes.states(), *self.records.power.off)}
 
-    def others(self) -> Others:
-        """Return the hosts that are expected to respond."""
-        statuses = self.statuses().items()
-        states = ((name, host.state) for name, host in statuses if not host.is_removed and not host.is_asleep)
-        return _split_by_reachability(self._name, states)
+    def others(self) -> Targets:
+        """Return the other hosts that have not been removed."""
+        hosts = {name: host for name, host in self.statuses().items() if not host.is_removed}
+        states = ((name, host.state) for name, host in hosts.items() if not host.is_asleep)
+        sleeping = [name for name, host in hosts.items() if host.is_asleep]
+        return _split_by_reachability(self._name, states)._replace(sleeping=sleeping)
 
     def copy_goal(self) -> Goal:
         """Return the hosts on which copies of content count, and those of them that are being drained."""
@@ -105,13 +100,10 @@ class Hosts:
         return Goal(hosts - self.records.unfit_for_storage(), leaving)
 
 
-def _split_by_reachability(own_name: str, states: Iterable[tuple[str, str]]) -> Others:
-    others = Others(reachable=[], unreachable=[])
-    for name, state in states:
-        if name != own_name:
-            group = others.reachable if state in REACHABLE_STATES else others.unreachable
-            group.append(name)
-    return others
+def _split_by_reachability(own_name: str, states: Iterable[tuple[str, str]]) -> Targets:
+    is_reachable = {name: state in REACHABLE_STATES for name, state in states if name != own_name}
+    reachable = [name for name in is_reachable if is_reachable[name]]
+    return Targets(reachable, [name for name in is_reachable if not is_reachable[name]])
 
 
 def _sleep_state(record: HostPower) -> str:

@@ -17,13 +17,13 @@ import trio
 from msgspec.structs import replace
 
 from node.base import logs
-from node.base.errors import Busy, PeerError
 from node.base.processes import module_command, run_process
 from node.history.archive import JobArchive
 from node.history.segment_file import Query
 from node.history.segments import SegmentUnavailable
+from node.peers.fan_out import fan_out
 from node.peers.method import NOTHING, Method, msgpack
-from node.peers.rpc import Peers, call_all
+from node.peers.rpc import Peers
 from scheduler import Scheduler
 from scheduler.model.start_forecast import HISTORY_JOBS, ClusterState, ExpectedStart, JobBatch, StartForecast
 from scheduler.queries.job_list import JobFilter
@@ -185,8 +185,8 @@ class StartForecasts:
     async def _collect(self) -> ClusterState:
         state = self._machine.start_inputs.cluster_state(trio.current_time())
         fetch = partial(self._fetch_jobs, trio.Semaphore(CONCURRENT_CALLS))
-        responses = await call_all(self._machine.alive_nodes(), fetch)
-        homes = [home for _, home in sorted(responses.items()) if home is not None]
+        responses = await fan_out(self._machine.alive_nodes(), fetch)
+        homes = list(responses.values.values())
         history: Counter[str] = Counter()
         for home in homes:
             history.update(home.history)
@@ -195,13 +195,9 @@ class StartForecasts:
         batches += await self._archived_batches(owners, state.unix_s)
         return replace(state, batches=batches, lacks_homes=len(homes) < len(self._machine.nodes()))
 
-    async def _fetch_jobs(self, slots: trio.Semaphore, home: str) -> HomeJobs | None:
-        try:
-            async with slots:
-                return await self._peers.call(home, JOBS, None, COLLECT_TIMEOUT_S)
-        except (PeerError, Busy) as error:
-            log.info("the expected starts omit the waiting jobs of a node", home=home, error=str(error))
-            return None
+    async def _fetch_jobs(self, slots: trio.Semaphore, home: str) -> HomeJobs:
+        async with slots:
+            return await self._peers.call(home, JOBS, None, COLLECT_TIMEOUT_S)
 
     async def _archived_batches(self, owners: set[str], unix_s: float) -> list[bytes]:
         """Return the past runs of users who have few in the ledgers."""
@@ -225,17 +221,13 @@ class StartForecasts:
         by_home: defaultdict[str, list[int]] = defaultdict(list)
         for job_id in ids:
             by_home[self._peers.home_of(job_id) or self._peers.name].append(job_id)
+        responses = await fan_out(
+            sorted(by_home.keys() & self._machine.alive_nodes()),
+            lambda home: self._peers.call(home, REVISIONS, RevisionQuery(by_home[home], owner), CHECK_TIMEOUT_S),
+        )
         revisions: dict[int, int] = {}
-
-        async def check(home: str) -> None:
-            try:
-                query = RevisionQuery(by_home[home], owner)
-                confirmed = await self._peers.call(home, REVISIONS, query, CHECK_TIMEOUT_S)
-                revisions.update(confirmed)
-            except (PeerError, Busy) as error:
-                log.debug("cannot confirm the expected starts of a node's jobs", home=home, error=str(error))
-
-        await call_all(sorted(by_home.keys() & self._machine.alive_nodes()), check)
+        for confirmed in responses.values.values():
+            revisions.update(confirmed)
         return revisions
 
     # --- At every home

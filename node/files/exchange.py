@@ -29,7 +29,7 @@ from node.files.store import BLOCK_BYTES, FileStore
 from node.peers.dependents import Dependents
 from node.peers.method import BYTES, NOTHING, Method, flag, msgpack
 from node.peers.replicator import Replicator
-from node.peers.rpc import Peers, call_all
+from node.peers.rpc import Peers
 
 QUERY_TIMEOUT_S = 5.0
 READ_TIMEOUT_S = 30.0
@@ -113,40 +113,31 @@ class FileExchange:
 
     async def locate(self, owner: str, digests: Sequence[str] | None, action: str = "") -> Copies:
         """Return the copies of archives on all reachable nodes, and apply `action` (see `_Query`) to them."""
-        query = _Query(owner, None if digests is None else list(digests), action)
-        copies = Copies()
-        responses = await call_all([self._peers.name, *self._alive()], lambda node: self._query(node, query))
-        for node, located in responses.items():
-            for digest, copy in located.items():
-                copies.setdefault(digest, {})[node] = copy
+        copies, _ = await self.survey(owner, digests, action)
         return copies
 
-    async def _query(self, node: str, query: _Query) -> dict[str, StoredCopy]:
-        try:
-            return await self._peers.call(node, QUERY, query, QUERY_TIMEOUT_S)
-        except (PeerError, Busy) as error:
-            log.debug("cannot query a node for files", node=node, why=str(error))
-            return {}
+    async def survey(self, owner: str, digests: Sequence[str] | None, action: str = "") -> tuple[Copies, list[str]]:
+        """Like `locate`, but also return the nodes that did not respond."""
+        query = _Query(owner, None if digests is None else list(digests), action)
+        copies = Copies()
+        responses = await self._peers.call_each([self._peers.name, *self._alive()], QUERY, query, QUERY_TIMEOUT_S)
+        for node, located in responses.values.items():
+            for digest, copy in located.items():
+                copies.setdefault(digest, {})[node] = copy
+        return copies, responses.silent
 
     async def single_copies(self, owner: str = "", diskless: Collection[str] = ()) -> list[tuple[str, str]]:
         """Return each (owner, node) for which the node has the only reachable copy of an archive. "" selects all."""
         owners = {owner}
         if not owner:
-            owners_by_node = await call_all([self._peers.name, *self._alive()], self._owners)
-            owners = set[str]().union(*owners_by_node.values())
+            responses = await self._peers.call_each([self._peers.name, *self._alive()], OWNERS, None, QUERY_TIMEOUT_S)
+            owners = set[str]().union(*responses.values.values())
         pairs = set[tuple[str, str]]()
         for file_owner in owners:
             located = await self.locate(file_owner, digests=None)
             counted = (counted_holders(nodes, diskless) for nodes in located.values())
             pairs.update((file_owner, nodes[0]) for nodes in counted if len(nodes) == 1)
         return sorted(pairs)
-
-    async def _owners(self, node: str) -> list[str]:
-        try:
-            return await self._peers.call(node, OWNERS, None, QUERY_TIMEOUT_S)
-        except (PeerError, Busy) as error:
-            log.debug("cannot query a node for the owners of files", node=node, why=str(error))
-            return []
 
     async def missing(self, owner: str, digests: Iterable[str]) -> list[str]:
         """Return the digests that no reachable node has, and protect the others from expiry and eviction."""
@@ -195,8 +186,8 @@ class FileExchange:
         return size_bytes, self._stream(owner, digest, size_bytes, random.choice(nodes), offset)
 
     async def _copy_on(self, node: str, owner: str, digest: str) -> StoredCopy | None:
-        copies = await self._query(node, _Query(owner, [digest]))
-        return copies.get(digest)
+        responses = await self._peers.call_each([node], QUERY, _Query(owner, [digest]), QUERY_TIMEOUT_S)
+        return responses.values.get(node, {}).get(digest)
 
     async def _copies_of(self, owner: str, digest: str, excluded: Iterable[str] = ()) -> dict[str, StoredCopy]:
         copies = (await self.locate(owner, [digest])).get(digest, {})

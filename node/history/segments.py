@@ -21,7 +21,7 @@ from node.history import segment_file
 from node.history.catalogue import Catalogue
 from node.history.segment_file import DIGEST_LENGTH, PIECE_BYTES, Entry, Query
 from node.peers.method import BYTES, NOTHING, TEXT, Method, msgpack
-from node.peers.rpc import Peers, call_all
+from node.peers.rpc import Peers
 
 Piece = tuple[str, int | None, int]
 """A segment's digest, the number of a block or None for the whole file, and an offset."""
@@ -133,16 +133,9 @@ class Segments:
         return sorted(nodes, key=lambda node: trio.current_time() - self._failed_s.get(node, -inf) < SUSPECT_S)
 
     async def _locate(self) -> None:
-        async def list_segments(node: str) -> set[str]:
-            try:
-                digests = await self._peers.call(node, LIST, None, LIST_TIMEOUT_S)
-            except NodeError as error:
-                log.debug("a node did not list its segments", host=node, why=str(error))
-                return set()
-            return set(digests)
-
         listed = {segment.digest for segment in self._catalogue.segments()}
-        self._remote = await call_all(self._alive(), list_segments)
+        responses = await self._peers.call_each(self._alive(), LIST, None, LIST_TIMEOUT_S)
+        self._remote = {node: set(digests) for node, digests in responses.values.items()}
         self._missed_s = dict.fromkeys(listed.difference(self.local, *self._remote.values()), trio.current_time())
 
     # --- Copies

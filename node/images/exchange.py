@@ -10,7 +10,7 @@ import random
 import time
 from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import ExitStack, aclosing, suppress
+from contextlib import ExitStack, aclosing
 from dataclasses import replace
 from functools import partial
 from itertools import cycle
@@ -19,7 +19,7 @@ from pathlib import Path
 from cluster.store.replica import next_version
 from node.base import lab_hints, logs
 from node.base.config.sections import ImagesSection
-from node.base.errors import KEEP_IMAGE, Busy, Conflict, NodeError, NotFound, PeerError, UnknownImage
+from node.base.errors import KEEP_IMAGE, Conflict, NodeError, NotFound, UnknownImage
 from node.images.build import BuildRequest
 from node.images.config import EMPTY
 from node.images.errors import FetchInterrupted, ImageError, ImageUnreachable
@@ -45,7 +45,7 @@ from node.images.transfer import ImageTransfers
 from node.images.user_names import REGISTRY, namespace, owned_name
 from node.peers.dependents import Dependents
 from node.peers.method import DECIMAL, TEXT, Method, optional
-from node.peers.rpc import Peers, call_all
+from node.peers.rpc import Peers
 from node.store.kinds import version_of
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.placement.image_locality import encode as holdings
@@ -497,14 +497,8 @@ class ImageExchange:
 
     async def _holders_among(self, nodes: Sequence[str], digest: str, *, lasting: bool = False) -> dict[str, int]:
         query = LASTING + digest if lasting else digest
-
-        async def query_size(node: str) -> int | None:
-            with suppress(PeerError, Busy):
-                return await self._peers.call(node, HAS, query, CALL_TIMEOUT_S)
-            return None
-
-        sizes = await call_all(nodes, query_size)
-        return {node: size for node, size in sizes.items() if size is not None}
+        sizes = await self._peers.call_each(nodes, HAS, query, CALL_TIMEOUT_S)
+        return {node: size for node, size in sizes.values.items() if size is not None}
 
     async def holders(self, digest: str, among: Sequence[str] | None, local_node: str) -> Sequence[str]:
         """Return the nodes that store an image, including this one under the name `local_node`.

@@ -16,7 +16,7 @@ from node.operations.program import progress
 from node.operations.rebalancing import KIND, steps_for
 from node.operations.runner import Caller, Operations, Output
 from node.peers.method import Method, msgpack
-from node.peers.rpc import Peers, call_all
+from node.peers.rpc import Peers
 from node.store.store import Store
 from node.store.tables import Kind, Table
 from scheduler import Scheduler
@@ -58,19 +58,10 @@ class Rebalancer:
 
     async def inventories(self) -> list[Inventory]:
         """Return the inventories of all running hosts. Raises Conflict if one of them does not respond."""
-
-        async def fetch(name: str) -> Inventory | NodeError:
-            try:
-                return await self._peers.call(name, INVENTORY, 0, TIMEOUT_S)
-            except NodeError as error:
-                return error
-
-        inventories = []
-        for name, response in (await call_all(self._hosts(), fetch)).items():
-            if isinstance(response, NodeError):
-                raise Conflict(f"Cannot plan a rebalance without the tasks of {name}. {response}")
-            inventories.append(response)
-        return inventories
+        inventories = await self._peers.call_each(self._hosts(), INVENTORY, 0, TIMEOUT_S)
+        for name, error in inventories.errors.items():
+            raise Conflict(f"Cannot plan a rebalance without the tasks of {name}. {error}")
+        return list(inventories.values.values())
 
     async def demands(self, job: int = 0) -> list[Demand]:
         """Return the demands of a queued job, or by default of the front of the queue. Raises PeerError."""

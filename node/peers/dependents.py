@@ -11,18 +11,15 @@ from typing import NamedTuple
 
 import msgspec
 
-from node.base import logs
-from node.base.errors import Busy, PeerError
+from node.peers.fan_out import Targets
 from node.peers.method import Method, Request, msgpack
-from node.peers.rpc import UNKNOWN_METHOD, Peers, call_all
+from node.peers.rpc import UNKNOWN_METHOD, Peers
 from scheduler.queries.dependencies import DataKind
 
 QUERY_TIMEOUT_S = 2.0
 REENCRYPT_TIMEOUT_S = 15.0
 LABELS_MAX = 20
 """The number of workloads that one node reports for each piece of data."""
-
-log = logs.get("dependents")
 
 
 class Query(msgspec.Struct, frozen=True):
@@ -105,20 +102,10 @@ class Dependents:
         self, method: Method[Request, Labels], request: Request, timeout_s: float = QUERY_TIMEOUT_S
     ) -> Findings:
         nodes = [self._peers.name, *self._alive()]
-        findings = Findings(values={}, silent=sorted(set(self._homes()) - set(nodes)), unsupported=[])
-
-        async def query(node: str) -> dict[str, list[str]]:
-            try:
-                return await self._peers.call(node, method, request, timeout_s)
-            except (PeerError, Busy) as error:
-                log.info("cannot query a node about its workloads", node=node, method=method.name, why=str(error))
-                if error.error_code == UNKNOWN_METHOD:
-                    findings.unsupported.append(node)
-                else:
-                    findings.silent.append(node)
-                return {}
-
-        for _, response in sorted((await call_all(nodes, query)).items()):
+        responses = await self._peers.call_each(Targets(nodes, list(self._homes())), method, request, timeout_s)
+        unsupported = [node for node, error in responses.errors.items() if error.error_code == UNKNOWN_METHOD]
+        findings = Findings({}, [node for node in responses.silent if node not in unsupported], unsupported)
+        for response in responses.values.values():
             for key, values in response.items():
                 findings.values[key] = list(dict.fromkeys((*findings.values.get(key, ()), *values)))
         return findings

@@ -41,6 +41,7 @@ from node.base.errors import (
     PeerUnreachable,
 )
 from node.peers.connections import ConnectionPool
+from node.peers.fan_out import Responses, Targets, fan_out
 from node.peers.method import Method, Request, Response
 from node.peers.state_digest import StateDigest
 from scheduler.model.encoding import UNCONVERTED, Encoder
@@ -198,6 +199,12 @@ class Peers:
         except (ValueError, msgspec.DecodeError) as error:
             raise PeerRefused(node, f"cannot decode its response to {method.name}: {error}") from None
 
+    async def call_each(
+        self, nodes: Targets | Iterable[str], method: Method[Request, Response], request: Request, timeout_s: float
+    ) -> Responses[Response]:
+        """Call a method on several nodes with `fan_out`."""
+        return await fan_out(nodes, lambda node: self.call(node, method, request, timeout_s))
+
     async def _call_encoded(self, node: str, method: str, payload: bytes, timeout_s: float) -> bytes:
         timeout_s = min(timeout_s, TIMEOUT_S_MAX)
         call = _Call(node, method, timeout_s, payload)
@@ -354,20 +361,3 @@ def _limit_concurrency(counter: Counter[tuple[str, str]], key: tuple[str, str], 
         counter[key] -= 1
         if not counter[key]:
             del counter[key]
-
-
-CallNodes = Callable[[Iterable[str], Callable[[str], Awaitable[T | None]]], Awaitable[dict[str, T | None]]]
-"""The type of `call_all` and its replacements, for calls that return None if a node does not respond."""
-
-
-async def call_all(nodes: Iterable[str], call: Callable[[str], Awaitable[T]]) -> dict[str, T]:
-    """Run `call` for all nodes concurrently, and return the results by node."""
-    results: dict[str, T] = {}
-
-    async def call_one(node: str) -> None:
-        results[node] = await call(node)
-
-    async with trio.open_nursery() as nursery:
-        for node in nodes:
-            nursery.start_soon(call_one, node)
-    return results

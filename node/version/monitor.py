@@ -14,10 +14,10 @@ import trio
 from cluster import Status
 from cluster.version import UNDECIDED, Blocker, Step, VersionView
 from node.base import logs
-from node.base.errors import Busy, NodeError, PeerError
+from node.base.errors import NodeError
 from node.peers.gossip import GossipService
 from node.peers.method import DECIMAL, Method, flag
-from node.peers.rpc import Peers, call_all
+from node.peers.rpc import Peers
 from node.store.store import Store
 from node.store.tables import Kind, Table
 from node.version import releases
@@ -193,20 +193,13 @@ class VersionMonitor:
         step = view.next_step()
         if step is not Step.PROPOSE:
             return step
-        consents = await call_all(view.agents, self._request_consent)
-        if not all(consents.values()):
+        consents = await self._peers.call_each(view.agents, CONSENT_METHOD, CURRENT, CONSENT_TIMEOUT_S)
+        if consents.silent or not all(consents.values.values()):
             return Step.WAIT
         current_view = self._view()
         if current_view.next_step() is Step.PROPOSE and current_view.agents.keys() == view.agents.keys():
             return Step.RISE
         return Step.WAIT
-
-    async def _request_consent(self, host: str) -> bool:
-        try:
-            return await self._peers.call(host, CONSENT_METHOD, CURRENT, CONSENT_TIMEOUT_S)
-        except (PeerError, Busy) as error:
-            log.debug("a host has not consented to the next cluster version", host=host, why=str(error))
-            return False
 
     async def _on_consent(self, _sender: str, version: int) -> bool:
         return self._is_host and version == CURRENT and not self._is_held()

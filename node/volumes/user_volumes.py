@@ -37,7 +37,7 @@ from node.base.errors import (
 from node.base.host.mounts.directory_quota import create_with_quota, rename_in_place
 from node.base.host.mounts.volumes import VolumeError
 from node.peers.method import NOTHING, TEXT, Method, flag, msgpack
-from node.peers.rpc import Peers, call_all
+from node.peers.rpc import Peers
 from node.store.kinds import version_of
 from node.volumes import directories, staging, subdirectories
 from node.volumes.destinations import awaited_demand, candidates, candidates_for_job, is_reachable_host, votes
@@ -355,17 +355,10 @@ class UserVolumes:
 
     async def _collect_votes(self, machine: Scheduler, owner: str, name: str) -> Counter[str]:
         """Return how many of the cluster's jobs, schedules and sites could use a volume on each node."""
-        counts: Counter[str] = Counter()
-
-        async def query(home: str) -> None:
-            try:
-                response = await self._peers.call(home, VOTES_METHOD, (owner, name), TIMEOUT_S)
-                counts.update(response)
-            except (PeerError, Busy) as error:
-                log.info("cannot query a node for the jobs that need a volume", node=home, why=str(error))
-
-        homes = machine.alive_nodes()
-        await call_all(homes, query)
+        votes = await self._peers.call_each(machine.alive_nodes(), VOTES_METHOD, (owner, name), TIMEOUT_S)
+        counts = Counter[str]()
+        for response in votes.values.values():
+            counts.update(response)
         return counts
 
     async def _on_votes(self, sender: str, request: tuple[str, str]) -> dict[str, int]:

@@ -37,9 +37,9 @@ async def test_host_stays_failed_while_another_holds_its_home(cluster):
     cluster.hosts["n3"].power_cut()
     await trio.sleep(45)
     assert parts.hosts.status("n3").condition is Condition.FAILED
-    assert parts.hosts.others() == (["n2"], ["n3"])
+    assert parts.hosts.others() == (["n2"], ["n3"], [])
     assert parts.homes.status("n3") in (HomeStatus("alive", "n1"), HomeStatus("alive", "n2"))
-    assert parts.homes.others() == (["n2", "n3"], [])
+    assert parts.homes.others() == (["n2", "n3"], [], ())
     assert await hosts_missing_from_events(cluster) == "n3"
 
     cluster.heal()

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import trio
 
-from node.base.errors import Busy, PeerError
 from node.peers.method import Method, msgpack
-from node.peers.rpc import Peers, call_all
+from node.peers.rpc import Peers
 from scheduler import Scheduler
 
 STRANDED = Method("power.stranded", msgpack(tuple[str, ...]), msgpack(list[str]))
@@ -23,15 +22,9 @@ class StrandedServices:
 
     async def on(self, hosts: list[str], leaving: tuple[str, ...]) -> list[str]:
         """Describe the services on `hosts` that fit on no other host, apart from those in `leaving`."""
-
-        async def query(host: str) -> list[str]:
-            try:
-                return await self._peers.call(host, STRANDED, leaving, TIMEOUT_S)
-            except (PeerError, Busy):
-                return [f"possibly those on {host}, which did not respond"]
-
-        responses = await call_all(list(filter(self._machine.has_host, hosts)), query)
-        return [service for _, services in sorted(responses.items()) for service in services]
+        responses = await self._peers.call_each(filter(self._machine.has_host, hosts), STRANDED, leaving, TIMEOUT_S)
+        unknown = [f"possibly those on {host}, which did not respond" for host in responses.silent]
+        return [service for services in responses.values.values() for service in services] + unknown
 
     async def _serve(self, _sender: str, leaving: tuple[str, ...]) -> list[str]:
         stranded = self._machine.stranded_services(trio.current_time(), leaving)

@@ -95,8 +95,8 @@ async def list_events(context: RequestContext) -> list[EventDocument] | Response
     if wait_s and not page:
         with context.services.long_polls.by(context.principal.name):
             page = await _wait_for_events(events, event_filter, cursor, wait_s)
-    unreachable = context.services.hosts.others().unreachable
-    context.missing += [*missing, *unreachable]
+    hosts = context.services.hosts.others()
+    context.report_absent([*missing, *hosts.unreachable], hosts.sleeping)
     context.headers[NEXT_HEADER] = str(cursor)
     return [redact_for_caller(context, document(event)) for event in page]
 

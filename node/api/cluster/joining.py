@@ -10,7 +10,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from node.api.framework.forward import collect_from_all, fan_out
+from node.api.framework.forward import collect_from_all, forward_to_each
 from node.api.framework.request import RequestContext, read_body
 from node.api.framework.routes import MISSING, route
 from node.api.framework.services import Services
@@ -54,7 +54,7 @@ async def invite(
 async def list_invitations(context: RequestContext, *, invitations: Invitations | None) -> list[InvitationStatus]:
     """List the invitations of all nodes that have not expired."""
     local_statuses = invitations.statuses(context.services.node) if invitations is not None else []
-    statuses = local_statuses + await collect_from_all(context, InvitationStatus)
+    statuses = local_statuses + await collect_from_all(context, InvitationStatus, from_disk=True)
     return sorted(statuses, key=lambda invitation: invitation.until)
 
 
@@ -68,7 +68,7 @@ async def revoke_invitation(context: RequestContext, *, invitations: Invitations
             return status
     for status in await collect_from_all(context, InvitationStatus, get="/v1/cluster/invitations"):
         if status.id == id_:
-            responses, _ = await fan_out(context, [status.node])
+            responses = (await forward_to_each(context, [status.node])).values
             if not responses:
                 raise PeerUnreachable(status.node, "it has not confirmed that the invitation is revoked")
             return msgspec.json.decode(responses[status.node].body, type=InvitationStatus)

@@ -150,7 +150,7 @@ def _lockout_risks(context: RequestContext, table: KeyTable, key_id: str) -> lis
 async def _reencrypt_secrets(services: Services, keys: KeyRotation, store: Store, key_id: str) -> list[Risk]:
     """Encrypt all secrets in the cluster with the primary key, and return the risk of removing `key_id` afterwards."""
     await keys.table()  # Every reachable node now has the same primary key.
-    reachable, unreachable = services.homes.others()
+    reachable, unreachable, _ = services.homes.others()
     dependents = Dependents(services.peers, lambda: reachable)
     findings = await dependents.reencrypt()
     for pause_s in REPLICATION_PAUSES_S:

@@ -298,8 +298,10 @@ async def snapshot(context: RequestContext) -> Response:
     machine = context.services.jobs.machine
     name = context.path("name")
     page = machine.snapshot(trio.current_time(), context.integer("after"), context.integer("count"))
-    if name != context.services.node:  # The host sleeps, and has no jobs.
-        page = NodeSnapshot(name, page.unix_s, rules=page.rules, settings=page.settings)
+    if name != context.services.node:  # The host sleeps, and has no unfinished jobs.
+        ledger = await context.services.recorded.jobs_of(name) if context.services.recorded else None
+        charges = ledger.machine.snapshot(trio.current_time(), 0, 0).charges if ledger and page.rules else ()
+        page = NodeSnapshot(name, page.unix_s, rules=page.rules, settings=page.settings, charges=charges)
     power = context.services.hosts.records.power.off.get(name)
     if power is not None and power.report is not None and not context.integer("after"):
         page = msgspec.structs.replace(page, report=power.report)  # A sleeping host's capacity counts.

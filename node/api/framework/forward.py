@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 import secrets
-from collections.abc import Sequence
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeVar
@@ -21,7 +21,7 @@ from starlette.routing import Route, Router
 
 from fofoca.transport.agents import CONSENT_HEADER, problem_of
 from node.api.framework import node_documents
-from node.api.framework.archived_jobs import unknown_job, use_archived_job
+from node.api.framework.archived_jobs import note_unread_ledgers, unknown_job, use_archived_job
 from node.api.framework.forwarded_requests import PREFIX, ForwardedRequest, ForwardedResponse, run_forwarded
 from node.api.framework.providers import Providers
 from node.api.framework.request import REQUEST_KEY, RequestContext
@@ -43,6 +43,8 @@ from node.base.errors import (
 )
 from node.base.notation.task_ranges import format_ranges, parse_ranges
 from node.base.security.tokens import Principal
+from node.driver.home_service import HomeService
+from node.peers.fan_out import Responses, Targets, fan_out
 from node.peers.method import Method, msgpack
 from scheduler.model.errors import ForeignJob, UnknownJob, UnknownService
 from scheduler.model.formatting import did_you_mean
@@ -365,40 +367,53 @@ def _to_http_response(forwarded: ForwardedResponse) -> Response:
     return response
 
 
-async def fan_out(
+async def forward_to_each(
     context: RequestContext,
-    nodes: Sequence[str],
+    nodes: Targets | Iterable[str],
     get: str | None = None,
     timeout_s: float = FAN_OUT_TIMEOUT_S,
-) -> tuple[dict[str, ForwardedResponse], list[str]]:
-    """Send a request to several nodes concurrently. Return the successful responses by node, and the names of the other
-    nodes.
+    *,
+    reports_absent: bool = True,
+) -> Responses[ForwardedResponse]:
+    """Send a request to several nodes with `fan_out`. A node that responds with an error counts as silent.
 
-    If `get` is set, that path is requested instead of forwarding the current request.
+    If `get` is set, that path is requested instead of forwarding the current request. With `reports_absent`, the
+    response names the silent and the sleeping nodes.
     """
+
+    async def forward(node: str) -> ForwardedResponse | None:
+        response = await _forward(context, node, METHOD, timeout_s, get)
+        return response if response.status == 200 else None
+
     call_nodes = RollingCalls(context, ForwardedResponse, lambda response: response.body != b"[]")
-    results = await call_nodes(nodes, lambda node: _try_forward(context, node, timeout_s, get))
-    responses = {
-        node: response for node, response in results.items() if response is not None and response.status == 200
-    }
-    return responses, sorted(set(nodes) - set(responses))
+    responses = await fan_out(nodes, forward, call_nodes)
+    if reports_absent:
+        context.report_absent(responses.silent, responses.sleeping)
+    return responses
 
 
 async def collect_from_all(
     context: RequestContext, kind: type[Row], get: str | None = None, *, from_disk: bool = False
 ) -> list[Row]:
-    """Request a list from every other node and concatenate the results. Nodes that do not respond are added to
-    `context.missing`.
+    """Request a list from every other home, or with `from_disk` from every other host, and concatenate the results.
 
-    A forwarded request is not fanned out again. With `from_disk`, failover agents count as nodes that do not respond.
+    A forwarded request is not fanned out again.
     """
     if context.forwarded:
         return []
-    reachable, unreachable = context.services.hosts.others() if from_disk else context.services.homes.others()
-    responses, missing = await fan_out(context, reachable, get=get)
-    context.missing += [*missing, *unreachable]
+    targets = context.services.hosts.others() if from_disk else context.services.homes.others()
+    responses = await forward_to_each(context, targets, get)
     decode = msgspec.json.Decoder(list[kind]).decode  # type: ignore[valid-type]
-    return [row for response in responses.values() for row in decode(response.body)]
+    return [row for response in responses.values.values() for row in decode(response.body)]
+
+
+async def closed_ledgers(context: RequestContext) -> list[HomeService]:
+    """Read the ledgers of the removed and sleeping hosts from etcd. The response notes those that cannot be read."""
+    if context.services.recorded is None:
+        return []
+    ledgers = await fan_out(node_documents.archived_homes(context.services), context.services.recorded.jobs_of)
+    note_unread_ledgers(context, ledgers.silent)
+    return list(ledgers.values.values())
 
 
 def _as_forwarded(context: RequestContext, path: str = "") -> ForwardedRequest:

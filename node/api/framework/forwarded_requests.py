@@ -29,6 +29,7 @@ from node.operations.runner import Caller
 PREFIX = "/v1/"
 FORWARDED_HEADERS = (
     *(b"content-type", b"retry-after", b"allow", b"x-fofoca-missing", RISKS_HEADER.encode(), HISTORY_HEADER.encode()),
+    b"x-fofoca-asleep",
     *(b"x-next-offset", b"x-ended", b"x-attempt", b"x-newest-attempt", b"x-size", b"x-gaps", WARNINGS_HEADER.encode()),
 )
 

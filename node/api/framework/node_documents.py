@@ -87,7 +87,7 @@ def archived_homes(services: Services, job_homes: Collection[str] | None = None)
 
 def dependents(services: Services) -> Dependents:
     """Return a client that queries the reachable nodes for workloads, and reports the others as silent."""
-    reachable, unreachable = services.homes.others()
+    reachable, unreachable, _ = services.homes.others()
     return Dependents(services.peers, lambda: reachable, lambda: unreachable)
 
 

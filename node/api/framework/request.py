@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 import trio
@@ -51,10 +51,17 @@ class RequestContext:
     """Headers to add to the response."""
     missing: list[str] = field(default_factory=list)
     """The nodes whose data is missing from the response."""
+    sleeping: list[str] = field(default_factory=list)
+    """The hosts whose data is missing from the response because they are switched off on purpose."""
     content: bytes | None = None
     """The body, once it has been read."""
     risks: list[Risk] = field(default_factory=list)
     """The risks that the response warns about."""
+
+    def report_absent(self, silent: Iterable[str], sleeping: Iterable[str]) -> None:
+        """Name the nodes whose data is missing in the response's headers."""
+        self.missing += silent
+        self.sleeping += sleeping
 
     @property
     def is_host_user(self) -> bool:

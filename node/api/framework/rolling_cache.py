@@ -17,7 +17,7 @@ import trio
 
 from node.api.framework.parameters import CACHE
 from node.api.framework.request import RequestContext
-from node.peers.rpc import call_all
+from node.peers.fan_out import call_all
 
 CALLS_MAX = 50
 AGE_HEADER = "x-fofoca-age"

@@ -37,7 +37,8 @@ from scheduler.model.risk import Risk
 READS = ("GET", "HEAD")
 BYTES = "application/octet-stream"
 MISSING_HEADER = "x-fofoca-missing"
-MISSING = ("X-Fofoca-Missing",)
+ASLEEP_HEADER = "x-fofoca-asleep"
+MISSING = ("X-Fofoca-Missing", "X-Fofoca-Asleep")
 HISTORY = (*MISSING, "X-Fofoca-History", "X-Fofoca-Truncated")
 PAGED = (*MISSING, "X-Next-After")
 
@@ -114,8 +115,9 @@ class Route:
                 context.headers[RISKS_HEADER] = ",".join(risk.code for risk in context.risks)
             response = Response(msgspec.json.encode(response), status_code=self.status, media_type="application/json")
         response.headers.update(context.headers)
-        if context.missing:
-            response.headers[MISSING_HEADER] = ",".join(sorted(set(context.missing)))
+        for header, nodes in ((MISSING_HEADER, context.missing), (ASLEEP_HEADER, context.sleeping)):
+            if nodes:
+                response.headers[header] = ",".join(sorted(set(nodes)))
         return response
 
 

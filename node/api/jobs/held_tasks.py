@@ -17,7 +17,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler, route
 from node.base.errors import HomeUnreachable, NotFound
 from node.driver.task_history import TaskHistory
-from node.peers.rpc import call_all
+from node.peers.fan_out import fan_out
 from scheduler.core.clock import format_time
 from scheduler.model.events import StopOrphans
 from scheduler.model.layout import task_label
@@ -85,15 +85,12 @@ async def _describe_known_tasks(context: RequestContext, error: HomeUnreachable)
     by_node = {local_node: _visible_tasks(context, requested_id)}
     node_states = context.services.homes.states()
     peers = [name for name, state in node_states.items() if name not in (local_node, error.node) and state == "alive"]
-    responses = await call_all(
-        peers, lambda node: get_from(context, node, f"/v1/nodes/{node}/tasks?job={requested_id}")
-    )
-    by_node |= {node: _decode(body) for node, body in responses.items() if body is not None}
-    unresponsive = sorted(set(peers) - set(by_node))
+    responses = await fan_out(peers, lambda node: get_from(context, node, f"/v1/nodes/{node}/tasks?job={requested_id}"))
+    by_node |= {node: _decode(body) for node, body in responses.values.items()}
     descriptions = [_describe_task(node, task) for node, tasks in sorted(by_node.items()) for task in tasks]
     parts = list(_truncate(descriptions))
-    if unresponsive:
-        parts.append(f"no response from {', '.join(_truncate(unresponsive))}")
+    if responses.silent:
+        parts.append(f"no response from {', '.join(_truncate(responses.silent))}")
     return "; ".join(parts)
 
 

@@ -20,7 +20,7 @@ import trio
 from cluster.host_status import REACHABLE_STATES
 from node.api.framework import node_documents
 from node.api.framework.archived_jobs import note_unread_ledgers
-from node.api.framework.forward import BUSY_TIMEOUT_S, FAN_OUT_TIMEOUT_S, STATE_POLL_S, fan_out, issuing_home
+from node.api.framework.forward import BUSY_TIMEOUT_S, FAN_OUT_TIMEOUT_S, STATE_POLL_S, forward_to_each, issuing_home
 from node.api.framework.forwarded_requests import PREFIX
 from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
@@ -30,7 +30,7 @@ from node.api.jobs.list_rows import decode_summaries
 from node.api.schema import render
 from node.api.schema.documents import JobSummaryDocument
 from node.base.errors import Busy, PeerError
-from node.peers.rpc import call_all
+from node.peers.fan_out import fan_out
 from scheduler.model.resources import Resources
 from scheduler.queries.job_index import counts_of, partition_names, with_text
 from scheduler.queries.job_list import JobFilter, ShownTasks
@@ -67,9 +67,11 @@ class HomeFanOut(ABC, Generic[T]):
         With `waits`, slow nodes get more time, and the caller must account for each job that was requested by ID.
         """
         reachable, unreachable, archived = self._homes()
-        responses = await call_homes(reachable, self._while_reachable if waits else self._promptly)
-        responses |= await call_all([*unreachable, *archived], self._from_record)
-        results = {home: result for home, result in responses.items() if result is not None}
+        responses = await fan_out(reachable, self._while_reachable if waits else self._promptly, call_homes)
+        recorded = await fan_out([*unreachable, *archived], self._from_record)
+        for error in (responses.errors | recorded.errors).values():  # These come from the query, not from a node.
+            raise error
+        results = responses.values | recorded.values
         note_unread_ledgers(self._context, set(archived) - results.keys())
         unresponsive = sorted({*reachable, *unreachable} - results.keys())
         if not (waits and self._filter.ids):
@@ -141,17 +143,17 @@ async def jobs_from_executors(
     context: RequestContext, homes: Sequence[str], job_filter: JobFilter
 ) -> Sequence[JobSummaryDocument]:
     """Reconstruct the jobs of unresponsive home nodes from the nodes that run their tasks. Each job appears once."""
-    others, _ = context.services.homes.others()
+    others = context.services.homes.others()
     query = {"held": ",".join(homes), "tasks": ShownTasks.ALL.value, "ids": ",".join(map(str, job_filter.ids))}
     query |= {"owner": job_filter.owner or "", "name": job_filter.name or "", "service": job_filter.service or ""}
     query_string = urlencode({name: value for name, value in query.items() if value})
-    responses, _ = await fan_out(context, others, get=f"{PREFIX}jobs?{query_string}")
+    responses = await forward_to_each(context, others, f"{PREFIX}jobs?{query_string}", reports_absent=False)
     local_jobs = context.services.jobs.machine.held_jobs(
         homes, msgspec.structs.replace(job_filter, states=frozenset(), tasks=ShownTasks.ALL)
     )
     jobs: dict[int, JobSummaryDocument] = {}
     local_summaries = (redact_for_caller(context, render.summary(job)) for job in local_jobs)
-    for job in chain(local_summaries, *(decode_summaries(response.body) for response in responses.values())):
+    for job in chain(local_summaries, *(decode_summaries(response.body) for response in responses.values.values())):
         jobs[job.id] = _merge_views(jobs[job.id], job) if job.id in jobs else job
     return list(jobs.values())
 

@@ -15,7 +15,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
-from node.api.framework.forward import fan_out, issuing_home
+from node.api.framework.forward import forward_to_each, issuing_home
 from node.api.framework.forwarded_requests import PREFIX
 from node.api.framework.http_caching import json_array
 from node.api.framework.parameters import CACHE, OWNER, YES, Parameter
@@ -261,9 +261,9 @@ async def fetch_summaries(context: RequestContext, homes: Mapping[int, str]) -> 
         rows = await local_rows(context, JobFilter(ids=frozenset(ids)))
         summaries += decode_summaries(join_rows(rows))
         others = sorted({homes[job_id] for job_id in ids} - skipped)
-        responses, missing = await fan_out(context, others, get=f"{PREFIX}jobs?ids={','.join(map(str, ids))}")
-        skipped.update(missing)
-        for reply in responses.values():
+        responses = await forward_to_each(context, others, get=f"{PREFIX}jobs?ids={','.join(map(str, ids))}")
+        skipped.update(responses.silent)
+        for reply in responses.values.values():
             summaries += decode_summaries(reply.body)
     return {job.id: job for job in summaries}
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from cluster.history import Segment
 from node.api.framework.archived_jobs import note_unavailable
-from node.api.framework.forward import FORWARD_TIMEOUT_S, fan_out, issuing_home
+from node.api.framework.forward import FORWARD_TIMEOUT_S, closed_ledgers, forward_to_each, issuing_home
 from node.api.framework.parameters import CACHE, OWNER, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import HISTORY, route
@@ -95,6 +95,11 @@ def _matching_nodes(context: RequestContext) -> dict[str, Resources]:
     if partition is None:
         raise InvalidValue("partition", partition_name, "Use the name of an existing partition.")
     nodes = machine.allocatable_where(partition.constraints)
+    for name in nodes:
+        host = context.services.hosts.status(name)
+        profile = context.services.hosts.records.profile(name)
+        if profile is not None and host.is_taken_over and not host.is_asleep:  # A failover agent reports no capacity.
+            nodes[name] = Resources(profile.cpu_milli, profile.memory_bytes, profile.extra)
     text = context.text("node")
     if text in nodes:
         return {text: nodes[text]}
@@ -108,15 +113,17 @@ async def _fill(context: RequestContext, lanes: Lanes) -> None:
     if context.forwarded:
         return
     ledger_ids = {job.id for job in jobs}
-    reachable, unreachable = context.services.homes.others()
-    responses, missing = await fan_out(context, reachable, timeout_s=FORWARD_TIMEOUT_S)
-    context.missing += [*missing, *unreachable]
-    for response in responses.values():
+    responses = await forward_to_each(context, context.services.homes.others(), timeout_s=FORWARD_TIMEOUT_S)
+    for response in responses.values.values():
         async with context.services.job_list_cache.building:
             timeline = msgspec.json.decode(response.body, type=TimelineDocument)
             lanes.add(timeline.bars)
             lanes.is_complete &= timeline.complete
             ledger_ids.update(bar.job for bar in timeline.bars)
+    for ledger in await closed_ledgers(context):
+        jobs = ledger.machine.attempted_jobs()
+        await _read(context, lanes, jobs)
+        ledger_ids.update(job.id for job in jobs)
     await _add_archived(context, lanes, ledger_ids)
 
 

@@ -15,15 +15,13 @@ from typing import Any
 import msgspec
 import trio
 
-from node.api.framework import node_documents
-from node.api.framework.archived_jobs import add_note, note_unread_ledgers
-from node.api.framework.forward import collect_from_all
+from node.api.framework.archived_jobs import add_note
+from node.api.framework.forward import closed_ledgers, collect_from_all
 from node.api.framework.parameters import CACHE, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import HISTORY, route
 from node.api.jobs.history import newest_archived
 from node.base.errors import InvalidValue
-from node.peers.rpc import call_all
 from scheduler.home.usage import DAY_S, RETENTION_DAYS, JobUsage, UsageRow, UsageTotals, job_usage
 
 DAYS_DEFAULT = 30
@@ -86,12 +84,8 @@ async def show(context: RequestContext) -> list[UsageDocument]:
         rows += await _rows_by_day(context, partial(machine.usage_without, responded), first_day, last_day)
         _note_expired_days(context, first_day)
     else:
-        recorded = context.services.recorded
-        if recorded is not None:
-            ledgers = await call_all(node_documents.archived_homes(context.services), recorded.jobs_of)
-            note_unread_ledgers(context, (name for name, jobs in ledgers.items() if jobs is None))
-            for jobs in filter(None, ledgers.values()):
-                rows += _rows_by_job(context, jobs.machine.usage_of_jobs())
+        for ledger in await closed_ledgers(context):
+            rows += _rows_by_job(context, ledger.machine.usage_of_jobs())
         async for finished in newest_archived(context, {row.job for row in rows}):
             rows += _rows_by_job(context, job_usage(finished.job, finished.usage))
     return await trio.to_thread.run_sync(sum_rows, rows)

@@ -13,11 +13,11 @@ from starlette.responses import Response, StreamingResponse
 from node.api.framework import node_documents
 from node.api.framework.parameters import OF_USER, Parameter
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import BYTES, ResponseType, call, route
+from node.api.framework.routes import BYTES, MISSING, ResponseType, call, route
 from node.api.framework.services import Services
 from node.base.errors import InvalidValue, NotFound, TooLarge
 from node.containers.allocations.work_directories import ARTIFACTS_CALL, Archives
-from node.files.exchange import DIGESTS_PER_QUERY, StoredCopy
+from node.files.exchange import DIGESTS_PER_QUERY, Copies, StoredCopy
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
 from scheduler.model.formatting import abbreviate_list, format_size
 from scheduler.model.job import JobSpec
@@ -40,10 +40,10 @@ class DigestsDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     digests: list[str]
 
 
-@route("GET /v1/files", OF_USER)
+@route("GET /v1/files", OF_USER, headers=MISSING)
 async def list_files(context: RequestContext) -> list[FileDocument]:
     """List your uploads and artifacts on the reachable nodes, in order of expiry."""
-    located = await context.services.files.locate(context.owner_named(), None)
+    located = await _survey(context, None)
     return sorted((_document(*entry) for entry in located.items()), key=lambda document: document.expires_unix_s)
 
 
@@ -96,7 +96,12 @@ async def download_file(context: RequestContext) -> Response:
     )
 
 
-@route("DELETE /v1/files/{digest}", OF_USER, Parameter("force", ("no", "yes"), "remove files that workloads need"))
+@route(
+    "DELETE /v1/files/{digest}",
+    OF_USER,
+    Parameter("force", ("no", "yes"), "remove files that workloads need"),
+    headers=MISSING,
+)
 async def remove_file(context: RequestContext) -> FileDocument:
     """Remove an archive from all reachable nodes. The response warns about workloads that still need it."""
     digest = _digest(context)
@@ -107,10 +112,18 @@ async def remove_file(context: RequestContext) -> FileDocument:
             danger = f"Without the files {digest[:19]}, these workloads fail to start: {abbreviate_list(labels, 5)}."
             remedy = "Wait for them to finish, or remove them first."
             context.check_risks(Risk(RiskCode.IN_USE, danger, remedy, option="--force"))
-    removed = await context.services.files.locate(context.owner_named(), [digest], "remove")
+    removed = await _survey(context, [digest], "remove")
     if digest not in removed:
         raise NotFound(f"No reachable node has the files {digest[:19]}.")
     return _document(digest, removed[digest])
+
+
+async def _survey(context: RequestContext, digests: Sequence[str] | None, action: str = "") -> Copies:
+    """Query all hosts for the selected owner's archives, and name those that may have further copies."""
+    copies, silent = await context.services.files.survey(context.owner_named(), digests, action)
+    hosts = context.services.hosts.others()
+    context.report_absent([*silent, *hosts.unreachable], hosts.sleeping)
+    return copies
 
 
 def _digest(context: RequestContext) -> str:

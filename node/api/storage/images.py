@@ -15,7 +15,7 @@ import msgspec
 import trio
 from starlette.responses import Response, StreamingResponse
 
-from node.api.framework.forward import collect_from_all, fan_out
+from node.api.framework.forward import collect_from_all, forward_to_each
 from node.api.framework.parameters import CACHE, Parameter
 from node.api.framework.problems import from_error
 from node.api.framework.request import RequestContext
@@ -262,10 +262,8 @@ async def prune(context: RequestContext, *, images: ImageExchange) -> PruneDocum
     copies = [_pruned(context, idle.digest, idle.size_bytes) for idle in await images.prune(unused_for_s, dry_run)]
     if context.forwarded:
         return PruneDocument(names=[], copies=copies)
-    others, unreachable = context.services.hosts.others()
-    responses, missing = await fan_out(context, others, timeout_s=PRUNE_TIMEOUT_S)
-    context.missing += [*missing, *unreachable]
-    for response in responses.values():
+    responses = await forward_to_each(context, context.services.hosts.others(), timeout_s=PRUNE_TIMEOUT_S)
+    for response in responses.values.values():
         copies += msgspec.json.decode(response.body, type=PruneDocument).copies
     return PruneDocument(names=names, copies=copies)
 

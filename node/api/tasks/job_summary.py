@@ -9,7 +9,7 @@ import msgspec
 
 from node.api.framework.forward import get_from
 from node.api.framework.request import RequestContext
-from node.peers.rpc import call_all
+from node.peers.fan_out import fan_out
 from scheduler.home.jobs import Job
 from scheduler.queries.views import HeldTask
 
@@ -48,10 +48,11 @@ async def summarize(context: RequestContext) -> JobUsageSummaryDocument:
         {job.tasks[index].node for index in job.live} | {task_range.node for task_range in job.ranges.values()}
     )
     finished = _finished_usage(job)
-    responses = await call_all(
+    responses = await fan_out(
         _sample(nodes), lambda node: get_from(context, node, f"/v1/nodes/{node}/tasks?job={job.id}")
     )
-    tasks = [task for body in responses.values() if body is not None for task in _decode_tasks(body)]
+    context.missing += responses.silent
+    tasks = [task for body in responses.values.values() for task in _decode_tasks(body)]
     running = [
         (task.used_cpu_milli, task.used_memory_bytes or 0)
         for task in tasks

@@ -15,9 +15,9 @@ from node.api.framework.routes import MISSING, call, route
 from node.api.framework.services import Services
 from node.api.schema.documents import StepDetailsDocument, StepDocument, TaskStepsDocument
 from node.api.schema.render import to_document
-from node.base.errors import Busy, PeerError
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.containers.runtime.steps import JobStep, TaskSteps
+from node.peers.fan_out import Responses, fan_out
 from node.peers.method import Method, msgpack
 from scheduler.model.layout import RANK_STRIDE
 from scheduler.model.ranges import Ranges, ranges_contain
@@ -74,14 +74,11 @@ async def read_steps(
     """Return the steps of each job. `unresponsive` has the nodes to skip, and receives those that do not respond."""
     reports: dict[AllocationId, TaskSteps] = {}
 
-    async def fetch_steps(node: str, ids: list[AllocationId]) -> None:
-        try:
-            for first in range(0, len(ids), TASKS_PER_CALL):
-                page = tuple(ids[first : first + TASKS_PER_CALL])
-                received = await services.peers.call(node, METHOD, page, FORWARD_TIMEOUT_S)
-                reports.update(zip(page, received, strict=False))
-        except (PeerError, Busy):
-            unresponsive.add(node)
+    async def fetch_steps(node: str) -> None:
+        for first in range(0, len(by_node[node]), TASKS_PER_CALL):
+            page = tuple(by_node[node][first : first + TASKS_PER_CALL])
+            received = await services.peers.call(node, METHOD, page, FORWARD_TIMEOUT_S)
+            reports.update(zip(page, received, strict=False))
 
     by_node: dict[str, list[AllocationId]] = defaultdict(list)
     for job in jobs:
@@ -89,10 +86,8 @@ async def read_steps(
             by_node[node].append(id_)
     # Old jobs have often run on hosts that were replaced.
     skipped = {*unresponsive, *services.hosts.records.removed()}
-    async with trio.open_nursery() as nursery:
-        for node, ids in by_node.items():
-            if node not in skipped:
-                nursery.start_soon(fetch_steps, node, ids)
+    responses: Responses[None] = await fan_out((node for node in by_node if node not in skipped), fetch_steps)
+    unresponsive.update(responses.errors)
     return [list(_documents(job, reports)) for job in jobs]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from node.api.framework.forward import FAN_OUT_TIMEOUT_S, at_home, chosen_task
 from node.api.framework.parameters import TASK
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import call, route
+from node.api.framework.routes import MISSING, call, route
 from node.api.framework.services import Services
 from node.api.tasks.job_summary import JobUsageSummaryDocument, summarize
 from node.base.errors import NotFound
@@ -17,7 +17,7 @@ from scheduler.model.task import AllocationId
 METHOD = Method("usage.read", msgpack(AllocationId), msgpack(list[UsageStep]))
 
 
-@route("GET /v1/jobs/{id}/usage", TASK, at=at_home)
+@route("GET /v1/jobs/{id}/usage", TASK, at=at_home, headers=MISSING)
 async def show(context: RequestContext) -> list[UsageStep]:
     """Return the CPU and memory use of a task's latest attempt over time, oldest first."""
     job = context.job.id
@@ -28,11 +28,13 @@ async def show(context: RequestContext) -> list[UsageStep]:
         raise NotFound(f"Job {job} has no task {task_label(index)}.")
     if not task.node:
         return []
+    if context.services.hosts.status(task.node).is_taken_over:  # The failover agent has none of its measurements.
+        context.missing.append(task.node)
     allocation = AllocationId(job, index, task.attempt)
     return await context.services.peers.call(task.node, METHOD, allocation, FAN_OUT_TIMEOUT_S)
 
 
-@route("GET /v1/jobs/{id}/summary", at=at_home)
+@route("GET /v1/jobs/{id}/summary", at=at_home, headers=MISSING)
 async def show_summary(context: RequestContext) -> JobUsageSummaryDocument:
     """Summarize the CPU and memory that a job's running and finished tasks use."""
     return await summarize(context)

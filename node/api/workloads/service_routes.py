@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from fofoca.routes import API
-from node.api.framework.forward import at_controller, fan_out
+from node.api.framework.forward import at_controller, forward_to_each
 from node.api.framework.parameters import OF_USER, OWNER, PINS, WAIT, YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
@@ -117,8 +117,8 @@ async def documents(context: RequestContext, views: Sequence[ServiceView], owner
     controllers = {view.service.keeper for view in views if view.state is not ServiceState.HEALTHY} - {services.node}
     reachable = [node for node in sorted(controllers) if services.homes.status(node).state == "alive"]
     if reachable:
-        responses, _ = await fan_out(context, reachable, get=API.list_services(owner=owner or None).target)
-        for node, response in responses.items():
+        responses = await forward_to_each(context, reachable, get=API.list_services(owner=owner or None).target)
+        for node, response in responses.values.items():
             for service in msgspec.json.decode(response.body, type=list[ServiceDocument]):
                 key = service_key(service.owner, service.name)
                 if service.keeper == node and key in by_key:

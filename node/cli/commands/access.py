@@ -145,7 +145,7 @@ def token() -> None:
 @connect.connection_options
 def token_list() -> list[TokenDocument]:
     """List the IDs of valid tokens. Administrators see the tokens of all users."""
-    return connect.agents().list_tokens().json()
+    return output.note_absent(connect.agents().list_tokens())
 
 
 def _day(unix_s: float) -> str:

@@ -18,6 +18,7 @@ from node.base.errors import AgentUnreachable
 from node.base.notation.task_ranges import parse_job
 from node.base.notation.timestamps import parse_since
 from node.base.plain_text import printable
+from node.cli import output
 from node.cli.names import EVENT_SUBJECT
 from node.command_support import connect
 
@@ -121,6 +122,7 @@ def _fetch_past_events(agents: Agents, filters: Query, limit: int | None) -> tup
             f"fofoca: Events from {missing} are missing: there was no response, or the events are unreadable.",
             file=sys.stderr,
         )
+    output.note_sleeping(response)
     return list(newest), after
 
 

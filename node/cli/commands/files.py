@@ -153,7 +153,7 @@ def files() -> None:
 @connect.connection_options
 def list_files(owner: str | None) -> list[FileDocument]:
     """List the archives that hold your uploads and artifacts."""
-    return connect.agents().list_files(owner=owner).json()
+    return output.note_absent(connect.agents().list_files(owner=owner))
 
 
 @files.command("rm")

@@ -243,7 +243,7 @@ def _format_config_value(value: Any) -> str:
 @connect.connection_options
 def list_images() -> list[ImageDocument]:
     """List the cluster's images and the nodes that have them."""
-    return connect.agents().list_images().json()
+    return show.note_absent(connect.agents().list_images())
 
 
 @image.command("rm", short_help="Remove images from the cluster.")
@@ -277,7 +277,7 @@ def prune(unused_for: str, keep_last: int | None, dry_run: bool) -> PruneDocumen
     """
     unused_for_s = int(parse_duration(unused_for, "unused-for"))
     query = {"unused_for_s": unused_for_s, "keep_last": keep_last or 0}
-    removed = connect.agents().prune_images(**query, dry_run="yes" if dry_run else "no").json()
+    removed = show.note_absent(connect.agents().prune_images(**query, dry_run="yes" if dry_run else "no"))
     total = show.size(sum(copy["size_bytes"] for copy in removed["copies"]))
     print(f"{total} {'would be' if dry_run else 'was'} freed.", file=sys.stderr)
     return removed

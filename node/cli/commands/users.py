@@ -99,6 +99,7 @@ def history(name: str | None, site: str | None, node: str | None, hours: int) ->
     response = connect.agents().list_hourly_usage(user=name, site=site, node=node, hours=hours)
     if response.missing:
         print_warning(f"No response from {response.missing}. The usage there is not included.")
+    output.note_sleeping(response)
     listed = response.json()
     if name and not listed:
         print(f"fofoca: No usage of {name} was recorded in these hours. Check the name, or --hours.", file=sys.stderr)

@@ -26,8 +26,9 @@ from node.ledger.backups import LedgerBackups
 from node.ledger.home_record import RecordLocator
 from node.ledger.protocol import Content, LedgerError
 from node.ledger.row_check import find_bad_rows
+from node.peers.fan_out import call_all
 from node.peers.method import BYTES, TEXT, Method
-from node.peers.rpc import Peers, call_all
+from node.peers.rpc import Peers
 from node.store.maintenance import backed_up_records, decodable
 from node.store.store import Store
 from scheduler.core.records import SITES

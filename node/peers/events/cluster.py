@@ -17,8 +17,9 @@ from node.peers.events.cursor import Cursor
 from node.peers.events.event import PAGE_MAX, Event, EventFilter, EventPage, EventQuery
 from node.peers.events.feed import EventFeed
 from node.peers.events.log import EventLog, EventsUnreadable
+from node.peers.fan_out import CallNodes, call_all, fan_out
 from node.peers.method import Method, msgpack
-from node.peers.rpc import CallNodes, Peers, call_all
+from node.peers.rpc import Peers
 
 METHOD = Method("events", msgpack(EventQuery), msgpack(EventPage))
 CALL_TIMEOUT_S = 2.0
@@ -154,11 +155,11 @@ class ClusterEvents:
         for node in {*nodes, *self._members()}:
             cursor.complete(node, cursor.position(node))  # Include unreachable nodes, to resume them later.
 
-        responses = await call_nodes(
-            nodes, lambda node: self._fetch_page(node, EventQuery(event_filter, cursor.position(node), limit, newest))
+        pages, missing, _, _ = await fan_out(
+            nodes,
+            lambda node: self._fetch_page(node, EventQuery(event_filter, cursor.position(node), limit, newest)),
+            call_nodes,
         )
-        pages = {node: page for node, page in responses.items() if page is not None}
-        missing = sorted(set(nodes) - set(pages))
         events = sorted((event for page in pages.values() for event in page.events), key=_position)
         # A stored response can start earlier than the filter.
         events = [event for event in events if event.unix_s >= event_filter.since_unix_s]

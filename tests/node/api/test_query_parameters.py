@@ -25,7 +25,7 @@ SHARED_READERS = {
     "wait_s": r"\.wait_s\(\)",
     "tasks": r"context\.tasks",
     "task": r"chosen_task\(",
-    "cache": r"RollingCalls\(|ClusterSearch\(|fan_out\(|collect_from_all\(",
+    "cache": r"RollingCalls\(|ClusterSearch\(|forward_to_each\(|collect_from_all\(",
     "fields": r"read_fields\(|for_caller\(",
     "strict": r"admit\(",
     "pins": r"context\.pins\(\)",

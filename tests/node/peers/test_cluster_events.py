@@ -16,7 +16,7 @@ from node.peers.events.cursor import Cursor
 from node.peers.events.event import EventFilter
 from node.peers.events.feed import EventFeed
 from node.peers.events.log import EventLog
-from node.peers.rpc import call_all
+from node.peers.fan_out import call_all
 from scheduler.model.notice import Notice, NoticeKind
 
 EPOCH_S = 1_700_000_000.0

@@ -25,9 +25,10 @@ export class Api {
   async get(path, { signal } = {}) {
     const response = await this.request('GET', path, { signal });
     const missing = (response.headers.get('x-fofoca-missing') ?? '').split(',').filter(Boolean);
+    const asleep = (response.headers.get('x-fofoca-asleep') ?? '').split(',').filter(Boolean);
     const historyNote = response.headers.get('x-fofoca-history') ?? '';
     const isTruncated = response.headers.has('x-fofoca-truncated');
-    return { data: await response.json(), missing, historyNote, isTruncated, ageS: Number(response.headers.get('x-fofoca-age')) };
+    return { data: await response.json(), missing, asleep, historyNote, isTruncated, ageS: Number(response.headers.get('x-fofoca-age')) };
   }
 
   /** Get a list that merges the data of all nodes. In a large cluster, the node calls only some of them each time. */

@@ -38,6 +38,7 @@ export function listView(context, list) {
       h('h1', {}, list.title),
       h('p', { class: 'note' }, list.about),
       missing(response.missing, `the list of ${list.noun}s may be incomplete`),
+      response.asleep?.length > 0 && h('p', { class: 'note' }, `Data on sleeping hosts is not included: ${response.asleep.join(', ')}.`),
       h('div', { class: 'controls' }, filterField(param('filter'), 'Filter'),
         onlyUnhealthy && h('a', { href: currentLink({ is: '' }) }, `Showing unhealthy ${list.noun}s: show all`)),
       found.length > 0

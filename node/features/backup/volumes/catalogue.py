@@ -26,11 +26,12 @@ from cluster.volume_backups import (
     state_of,
 )
 from node.base import logs
-from node.base.errors import Busy, Conflict, NodeError, NotFound, PeerError
+from node.base.errors import Conflict, NodeError, NotFound
 from node.base.processes import proxy_variables
 from node.features.backup.volumes.repositories import CONFIG, RemoteRepository, RepositoryHost
 from node.features.backup.volumes.restic import Restic
-from node.peers.rpc import Peers, call_all
+from node.peers.fan_out import Responses, fan_out
+from node.peers.rpc import Peers
 from node.store.credentials import Credentials
 from node.store.maintenance import decodable
 from node.store.tables import Kind, Table
@@ -357,33 +358,26 @@ class BackupCatalogue:
         return RemoteRepository(self._peers, node, repository.name)
 
     async def destroy(self, repository: Repository, nodes: Collection[str]) -> None:
-        async def destroy_on(node: str) -> None:
-            try:
-                await self.remote(repository, node).destroy()
-            except (PeerError, Busy) as error:
-                log.warning("cannot delete a repository", node=node, repository=repository.name, why=str(error))
-
-        await call_all(nodes, destroy_on)
+        responses: Responses[None] = await fan_out(nodes, lambda node: self.remote(repository, node).destroy())
+        for node, error in responses.errors.items():
+            log.warning("cannot delete a repository", node=node, repository=repository.name, why=str(error))
 
     async def locate(self, repository: Repository) -> tuple[list[str], list[str]]:
         """Return the hosts that have a repository, best first, and those of its nodes that did not respond."""
 
         async def has_copy(host: str) -> bool | None:
-            try:
-                with trio.fail_after(LOCATE_TIMEOUT_S):
-                    return await self.remote(repository, host).size(CONFIG) is not None
-            except (PeerError, Busy, trio.TooSlowError) as error:
-                log.info("cannot search a node for a repository", node=host, why=str(error))
-                return None
+            with trio.move_on_after(LOCATE_TIMEOUT_S):
+                return await self.remote(repository, host).size(CONFIG) is not None
+            return None
 
         hosts = self.hosts()
-        responses = await call_all([node for node in repository.nodes if node in hosts], has_copy)
-        holders = [node for node in repository.nodes if responses.get(node)]
-        unreachable = [node for node in repository.nodes if responses.get(node) is None and not self._is_gone(node)]
+        found = (await fan_out([node for node in repository.nodes if node in hosts], has_copy)).values
+        holders = [node for node in repository.nodes if found.get(node)]
+        unreachable = [node for node in repository.nodes if node not in found and not self._is_gone(node)]
         if not holders:
             # After a cluster restore, an operator can have copied the repository to any host.
-            responses = await call_all([host for host in hosts if host not in repository.nodes], has_copy)
-            holders = sorted(host for host, is_there in responses.items() if is_there)
+            found = (await fan_out([host for host in hosts if host not in repository.nodes], has_copy)).values
+            holders = [host for host, is_there in found.items() if is_there]
         return holders, unreachable
 
     async def _open(self, key: str, repository: Repository) -> list[Restic]:

@@ -21,8 +21,9 @@ from node.features.gateway.sites import calls
 from node.features.gateway.sites.cache import SiteCache, host_lock
 from node.features.gateway.sites.calls import EnsureRequest, SiteKeyRequest, SiteResponse, SiteUpdate, UseReport
 from node.features.gateway.sites.use_reports import UseReporter
+from node.peers.fan_out import CallNodes, call_all, fan_out
 from node.peers.method import Method, Request, Response
-from node.peers.rpc import CallNodes, Peers, call_all
+from node.peers.rpc import Peers
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.site import SINGLE_WRITER_SINCE, WILDCARD, Site, SitePhase, SiteView, has_single_writer
 from scheduler.model.spec.networking import Publish
@@ -346,17 +347,8 @@ class SiteDirectory:
         """
         if nodes is None:
             nodes = self._controllers()
-
-        async def call_one(node: str) -> Response | None:
-            try:
-                return await self._call(node, method, request, FIND_TIMEOUT_S)
-            except NodeError as error:
-                log.debug("a site controller did not respond", keeper=node, why=str(error))
-                return None
-
-        results = await call_nodes(nodes, call_one)
-        responses = {node: response for node, response in results.items() if response is not None}
-        return responses, sorted(set(nodes) - set(responses))
+        responses = await fan_out(nodes, lambda node: self._call(node, method, request, FIND_TIMEOUT_S), call_nodes)
+        return responses.values, responses.silent
 
     async def _call(self, node: str, method: Method[Request, Response], request: Request, timeout_s: float) -> Response:
         """Call a node. Raises PeerUnreachable on timeout, or as soon as gossip reports the node as unreachable."""

@@ -17,11 +17,11 @@ from node.base import logs
 from node.base.errors import LedgerUnreachable, NodeError, PeerRefused, PeerUnreachable
 from node.base.keyed_locks import KeyedLocks
 from node.driver.driver import SchedulerDriver
-from node.driver.host_views import Others
 from node.features.gateway.sites import calls
 from node.ledger.home_record import HomeRecord
 from node.ledger.protocol import LedgerError, RowSearch
-from node.peers.rpc import UNKNOWN_METHOD, Peers, call_all
+from node.peers.fan_out import Targets
+from node.peers.rpc import UNKNOWN_METHOD, Peers
 from scheduler.core.records import SITES, read_table
 from scheduler.model.actions import MoveSite, Put
 from scheduler.model.events import AdoptSite, RemoteSitesReported, SiteOfferEnded
@@ -43,7 +43,7 @@ class SiteOwnership:
         driver: SchedulerDriver,
         peers: Peers,
         record: HomeRecord,
-        other_homes: Callable[[], Others],
+        other_homes: Callable[[], Targets],
         nursery: trio.Nursery,
     ) -> None:
         self._driver = driver
@@ -103,16 +103,9 @@ class SiteOwnership:
         return await self._search_ledgers(key, silent)
 
     async def _collect_claims(self, key: str) -> dict[str, SiteClaim]:
-        async def query(node: str) -> SiteClaim | None:
-            try:
-                return await self._peers.call(node, calls.WHO, key, CLAIM_TIMEOUT_S)
-            except NodeError as error:
-                log.debug("a node did not respond to a site claim query", node=node, why=str(error))
-                return None
-
         others = [node for node in self._scheduler.alive_nodes() if node != self._peers.name]
-        claims = await call_all(others, query)
-        return {node: claim for node, claim in claims.items() if claim is not None}
+        claims = await self._peers.call_each(others, calls.WHO, key, CLAIM_TIMEOUT_S)
+        return claims.values
 
     async def _on_who(self, node: str, key: str) -> SiteClaim:
         if self._scheduler.controls_site(key):
