@@ -70,6 +70,7 @@ from node.driver.service_control import ServiceControl
 from node.driver.usage_copies import UsageCopies
 from node.features.ingress.directory import IngressDirectory
 from node.files.exchange import FileExchange
+from node.files.removals import Removals
 from node.files.store import FileStore
 from node.images.exchange import ImageExchange
 from node.images.names import ImageNames
@@ -519,7 +520,9 @@ class Assembly:
         store = await trio.to_thread.run_sync(
             FileStore, self._directory.files, settings.quota_bytes, settings.keep_s, base.new_work.require_disk
         )
-        files = FileExchange(store, base.peers, base.members.alive, nursery, hosts.copy_goal)
+        files = FileExchange(
+            store, base.peers, base.members.alive, nursery, hosts.copy_goal, Removals(base.store, store)
+        )
         nursery.start_soon(files.run)
         return files
 

@@ -25,6 +25,7 @@ from node.base import logs
 from node.base.errors import Busy, CallerError, NodeError, NotFound, PeerError
 from node.base.keyed_locks import KeyedLocks
 from node.base.supervision import start_supervised
+from node.files.removals import Removals
 from node.files.store import BLOCK_BYTES, FileStore
 from node.peers.dependents import Dependents
 from node.peers.method import BYTES, NOTHING, Method, flag, msgpack
@@ -38,7 +39,6 @@ COPY_WAIT_S = 10.0
 """How long one `files.copy` call waits for the transfer. The caller repeats the call until the transfer finishes."""
 READ_BYTES = 2 << 20
 DIGESTS_PER_QUERY = 2_000
-MAINTENANCE_INTERVAL_S = 3600.0
 EVICTED_FRACTION = 1 / 64
 """The part of the quota that an eviction frees beyond the excess, because each eviction queries all nodes."""
 
@@ -94,7 +94,9 @@ class FileExchange:
         alive: Callable[[], Sequence[str]],
         nursery: trio.Nursery,
         goal: Callable[[], Goal] | None = None,
+        removals: Removals | None = None,
     ) -> None:
+        self.removals = removals
         self.store = store
         self._peers = peers
         self._alive = alive
@@ -102,7 +104,7 @@ class FileExchange:
         self._fetches: dict[tuple[str, str], _Fetch] = {}
         self._evictions = KeyedLocks()
         store.evict = self._evict
-        planner = CopyPlanner(self._maintenance_interval_s, self._maintenance_interval_s)
+        planner = CopyPlanner(self.store.maintenance_interval_s, self.store.maintenance_interval_s)
         self._goal = goal or self._default_goal
         self._replicator = Replicator(self, planner, self._goal)
         self.hand_over = self._replicator.hand_over
@@ -141,7 +143,7 @@ class FileExchange:
 
     async def missing(self, owner: str, digests: Iterable[str]) -> list[str]:
         """Return the digests that no reachable node has, and protect the others from expiry and eviction."""
-        recent_unix_s = time.time() + self.store.keep_s - self._maintenance_interval_s
+        recent_unix_s = time.time() + self.store.keep_s - self.store.maintenance_interval_s
         stale = [
             digest
             for digest in dict.fromkeys(digests)
@@ -152,13 +154,13 @@ class FileExchange:
 
     async def add(self, owner: str, chunks: AsyncIterator[bytes], expected: str = "") -> tuple[str, list[str]]:
         """Store an archive here and on a second node. Return its digest and the nodes. See `FileStore.add`."""
-        digest = await self.store.add(owner, chunks, expected)
+        digest = await self._store_new(owner, chunks, expected)
         holders = await self._replicator.ensure(f"{owner}/{digest}", [self._peers.name])
         return digest, [self._peers.name, *sorted(holders - {self._peers.name})]
 
     async def add_replicated(self, owner: str, chunks: AsyncIterator[bytes]) -> str:
         """Like `add`, but raise Busy and store nothing if another host is reachable and has not taken a copy."""
-        digest = await self.store.add(owner, chunks)
+        digest = await self._store_new(owner, chunks)
         with ExitStack() as cleanup:
             cleanup.callback(self.remove_soon, owner, [digest])
             holders = await self._replicator.ensure(f"{owner}/{digest}", [self._peers.name])
@@ -167,32 +169,42 @@ class FileExchange:
             cleanup.pop_all()
         return digest
 
+    async def _store_new(self, owner: str, chunks: AsyncIterator[bytes], expected: str = "") -> str:
+        digest = await self.store.add(owner, chunks, expected)
+        if self.removals is not None:
+            self.removals.withdraw(owner, digest)
+        return digest
+
     def remove_soon(self, owner: str, digests: Sequence[str]) -> None:
         """Delete archives from all reachable nodes in the background."""
         self._nursery.start_soon(self.locate, owner, digests, "remove")
 
-    async def open(self, owner: str, digest: str, offset: int = 0) -> tuple[int, AsyncIterator[bytes]]:
+    async def open(
+        self, owner: str, digest: str, offset: int = 0, *, skips_obsolete: bool = False
+    ) -> tuple[int, AsyncIterator[bytes]]:
         """Return an archive's size, and its content from `offset`. Raises NotFound if no reachable node has it."""
-        size_bytes = self.store.size(owner, digest)
-        nodes = [self._peers.name]
-        if size_bytes is None:  # Try the preferred holder before querying all nodes.
-            nodes = preferred_hosts(f"{owner}/{digest}", self._alive())[:1]
-            copy = await self._copy_on(nodes[0], owner, digest) if nodes else None
-            size_bytes = copy.size_bytes if copy is not None else None
-        if size_bytes is None:
-            copies = await self._copies_of(owner, digest)
-            size_bytes = max(stored_copy.size_bytes for stored_copy in copies.values())
-            nodes = list(copies)
-        return size_bytes, self._stream(owner, digest, size_bytes, random.choice(nodes), offset)
+
+        def is_usable(copy: StoredCopy) -> bool:
+            return not (skips_obsolete and self.store.is_obsolete(copy.expires_unix_s))
+
+        # Try this node and the preferred holder before querying all nodes.
+        for node in (self._peers.name, *preferred_hosts(f"{owner}/{digest}", self._alive())[:1]):
+            copy = await self._copy_on(node, owner, digest)
+            if copy is not None and is_usable(copy):
+                return copy.size_bytes, self._stream(owner, digest, copy.size_bytes, node, offset)
+        copies = await self._copies_of(owner, digest, is_usable=lambda _, copy: is_usable(copy))
+        size_bytes = max(stored_copy.size_bytes for stored_copy in copies.values())
+        return size_bytes, self._stream(owner, digest, size_bytes, random.choice(list(copies)), offset)
 
     async def _copy_on(self, node: str, owner: str, digest: str) -> StoredCopy | None:
         responses = await self._peers.call_each([node], QUERY, _Query(owner, [digest]), QUERY_TIMEOUT_S)
         return responses.values.get(node, {}).get(digest)
 
-    async def _copies_of(self, owner: str, digest: str, excluded: Iterable[str] = ()) -> dict[str, StoredCopy]:
-        copies = (await self.locate(owner, [digest])).get(digest, {})
-        for node in excluded:
-            copies.pop(node, None)
+    async def _copies_of(
+        self, owner: str, digest: str, is_usable: Callable[[str, StoredCopy], bool]
+    ) -> dict[str, StoredCopy]:
+        located = (await self.locate(owner, [digest])).get(digest, {})
+        copies = {node: copy for node, copy in located.items() if is_usable(node, copy)}
         if not copies:
             raise NotFound(
                 f"No reachable node has the files {digest[:19]}. They have expired or were removed, or their nodes "
@@ -219,8 +231,7 @@ class FileExchange:
                 yield chunk
             else:
                 failures[node] += 1
-                exhausted = [name for name, count in failures.items() if count >= READ_ATTEMPTS]
-                copies = await self._copies_of(owner, digest, excluded=exhausted)
+                copies = await self._copies_of(owner, digest, lambda name, _: failures[name] < READ_ATTEMPTS)
                 node = min(copies, key=lambda name: failures[name])
 
     async def fetch(self, owner: str, digest: str) -> Path:
@@ -285,18 +296,14 @@ class FileExchange:
                     store.remove(owner, digest)
                 await self.locate(owner, evicted, "remove")
 
-    @property
-    def _maintenance_interval_s(self) -> float:
-        return min(MAINTENANCE_INTERVAL_S, self.store.keep_s / 4)
-
     async def renew_forever(self, needed: Callable[[], Awaitable[Mapping[str, Sequence[str]]]]) -> None:
         """Postpone the expiry of the archives that `needed` returns by owner, until cancelled."""
-        await trio.sleep(min(60.0, self._maintenance_interval_s))
+        await trio.sleep(min(60.0, self.store.maintenance_interval_s))
         while True:
             for owner, digests in (await needed()).items():
                 for batch in _batches(digests):
                     await self.locate(owner, batch, "renew")
-            await trio.sleep(self._maintenance_interval_s)
+            await trio.sleep(self.store.maintenance_interval_s)
 
     async def run(self) -> None:
         """Delete expired archives and restore lost second copies, until cancelled."""
@@ -304,7 +311,7 @@ class FileExchange:
         async with trio.open_nursery() as nursery:
             start_supervised(nursery, self._replicator.run)
             while True:
-                await trio.sleep(self._maintenance_interval_s)
+                await trio.sleep(self.store.maintenance_interval_s)
                 try:
                     await self.store.remove_expired()
                 except OSError as error:

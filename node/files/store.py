@@ -28,6 +28,7 @@ from scheduler.model.spec.transfers import DIGEST, DIGEST_EXPECTED
 
 BLOCK_BYTES = 4096
 """The minimum charge for an archive, so that the quota also limits the number of archives."""
+MAINTENANCE_INTERVAL_S = 3600.0
 SPACE_CHECK_BYTES = 16 << 20
 _OWNER_PREFIX = "user-"
 
@@ -50,6 +51,7 @@ class FileStore:
     ) -> None:
         self.quota_bytes = quota_bytes
         self.keep_s = keep_s
+        self.maintenance_interval_s = min(MAINTENANCE_INTERVAL_S, keep_s / 4)
         self.in_use = trio.Event()
         """Set as soon as the store has held an archive."""
         self.evict: Callable[[str], Awaitable[None]] | None = None
@@ -99,6 +101,10 @@ class FileStore:
             return self.path(owner, digest).stat().st_mtime + self.keep_s
         except FileNotFoundError:
             return 0.0
+
+    def is_obsolete(self, expires_unix_s: float) -> bool:
+        """Return whether a running node would have deleted a copy by now. Users may have removed such an archive."""
+        return expires_unix_s < time.time() - self.maintenance_interval_s
 
     def renew(self, owner: str, digest: str) -> None:
         """Restart the expiry period of an archive, if this node has it."""

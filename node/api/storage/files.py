@@ -44,7 +44,11 @@ class DigestsDocument(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 async def list_files(context: RequestContext) -> list[FileDocument]:
     """List your uploads and artifacts on the reachable nodes, in order of expiry."""
     located = await _survey(context, None)
-    return sorted((_document(*entry) for entry in located.items()), key=lambda document: document.expires_unix_s)
+    documents = (_document(*entry) for entry in located.items())
+    current = (
+        document for document in documents if not context.services.files.store.is_obsolete(document.expires_unix_s)
+    )
+    return sorted(current, key=lambda document: document.expires_unix_s)
 
 
 @route("POST /v1/files/missing")
@@ -90,7 +94,9 @@ async def upload_file(context: RequestContext) -> FileDocument:
 async def download_file(context: RequestContext) -> Response:
     """Download an upload or a task's artifacts as a tar archive."""
     offset = context.integer("offset")
-    size_bytes, chunks = await context.services.files.open(context.owner_named(), _digest(context), offset)
+    size_bytes, chunks = await context.services.files.open(
+        context.owner_named(), _digest(context), offset, skips_obsolete=True
+    )
     return StreamingResponse(
         chunks, media_type="application/x-tar", headers={"content-length": str(max(0, size_bytes - offset))}
     )
@@ -103,7 +109,10 @@ async def download_file(context: RequestContext) -> Response:
     headers=MISSING,
 )
 async def remove_file(context: RequestContext) -> FileDocument:
-    """Remove an archive from all reachable nodes. The response warns about workloads that still need it."""
+    """Remove an archive from all nodes. An absent host deletes its copy when it returns.
+
+    The response warns about workloads that still need it.
+    """
     digest = _digest(context)
     dependents = node_documents.dependents(context.services)
     if not context.flag("force"):
@@ -113,8 +122,12 @@ async def remove_file(context: RequestContext) -> FileDocument:
             remedy = "Wait for them to finish, or remove them first."
             context.check_risks(Risk(RiskCode.IN_USE, danger, remedy, option="--force"))
     removed = await _survey(context, [digest], "remove")
+    absent = sorted({*context.missing, *context.sleeping})
     if digest not in removed:
-        raise NotFound(f"No reachable node has the files {digest[:19]}.")
+        advice = f" Try again when these hosts are running: {abbreviate_list(absent, 5)}." if absent else ""
+        raise NotFound(f"No reachable node has the files {digest[:19]}.{advice}")
+    if absent and context.services.files.removals is not None:
+        await context.services.files.removals.record(context.owner_named(), digest)
     return _document(digest, removed[digest])
 
 

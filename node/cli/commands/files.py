@@ -162,7 +162,7 @@ def list_files(owner: str | None) -> list[FileDocument]:
 @OWNER
 @connect.connection_options
 def remove(digests: tuple[str, ...], force: bool, owner: str | None) -> None:
-    """Remove archives from all reachable nodes. A unique prefix of a digest is enough.
+    """Remove archives from all nodes. A unique prefix of a digest is enough.
 
     The command warns about jobs, services and schedules that still need an archive, because they will fail to start.
     """
