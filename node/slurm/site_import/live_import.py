@@ -34,7 +34,7 @@ _LISTS = {
 }
 _MEMORY = ("defmempercpu", "defmempernode", "maxmempercpu", "maxmempernode")
 _IMPORTED_LIVE = {
-    "partitionname": {*_LISTS, *_MEMORY, "qos", "maxnodes", "minnodes", "rootonly", "gracetime"},
+    "partitionname": {*_LISTS, *_MEMORY, "qos", "maxnodes", "minnodes", "rootonly", "gracetime", *power_import.TIMES},
     "": {
         *_MEMORY,
         *power_import.KEYS,

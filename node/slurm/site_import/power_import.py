@@ -2,19 +2,20 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from typing import Any
 
-from node.base.notation.host_lists import expand_hosts
+from node.base.notation.host_lists import compress_hosts, expand_hosts
 from node.slurm.site_import.account_dump import Settings
 from node.slurm.site_import.conf_defaults import has_effect
 from node.slurm.site_import.hazard import Hazard
 from node.slurm.site_import.slurm_conf import SlurmSite, parse_number
+from scheduler.model.settings import NAMES_MAX
 
-KEYS = (
-    "suspendprogram", "resumeprogram", "suspendtime", "suspendtimeout", "resumetimeout", "suspendexcnodes",
-    "suspendexcparts",
-)  # fmt: skip
+TIMES = ("suspendtime", "suspendtimeout", "resumetimeout")
+"""The parameters that a partition can override."""
+KEYS = (*TIMES, "suspendprogram", "resumeprogram", "suspendexcnodes", "suspendexcparts", "resumerate")
 SUSPEND_TIMEOUT_S = 30
 RESUME_TIMEOUT_S = 60
 """Slurm's defaults."""
@@ -24,29 +25,51 @@ def add_power_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     """Add the setting if the site saves power, and yield what the operator must do. Raises InvalidValue."""
     rules = site.rules
     if not rules.get("suspendprogram") and not rules.get("resumeprogram"):
-        if has_effect("suspendtime", rules.get("suspendtime", "")):
-            yield f"suspendtime={rules['suspendtime']} (it has no effect without SuspendProgram and ResumeProgram)"
+        for pairs in (rules, *site.partitions):
+            if has_effect("suspendtime", pairs.get("suspendtime", "")):
+                yield f"suspendtime={pairs['suspendtime']} (it has no effect without SuspendProgram and ResumeProgram)"
         return
-    power: dict[str, Any] = {
-        "stop_timeout_s": parse_number(rules, "suspendtimeout", SUSPEND_TIMEOUT_S),
-        "boot_timeout_s": parse_number(rules, "resumetimeout", RESUME_TIMEOUT_S),
-    }
-    saves_power = has_effect("suspendtime", rules.get("suspendtime", ""))
-    if saves_power:
-        power["idle_s"] = parse_number(rules, "suspendtime", default=0)
-    excluded_nodes = rules.get("suspendexcnodes", "")
-    if ":" in excluded_nodes:
-        yield f"SuspendExcNodes={excluded_nodes} (to keep a number of idle hosts awake, set spare in power/default)"
-    elif excluded_nodes:
-        power["excluded_nodes"] = expand_hosts(excluded_nodes, "SuspendExcNodes")
+    power: dict[str, Any] = {}
+    saving = [pairs for pairs in (rules, *site.partitions) if has_effect("suspendtime", pairs.get("suspendtime", ""))]
+    for field, key, sources, default_s in (
+        ("stop_timeout_s", "SuspendTimeout", (rules, *site.partitions), SUSPEND_TIMEOUT_S),
+        ("boot_timeout_s", "ResumeTimeout", (rules, *site.partitions), RESUME_TIMEOUT_S),
+        ("idle_s", "SuspendTime", saving, 0),
+    ):
+        values_s = {parse_number(pairs, key.lower(), 0) for pairs in sources if pairs.get(key.lower())}
+        if default_s and not rules.get(key.lower()):
+            values_s.add(default_s)
+        if values_s:
+            power[field] = max(values_s)
+        if len(values_s) > 1:
+            yield f"a {key} for each partition (all hosts get the longest one, {max(values_s)} seconds)"
+    if rules.get("resumerate"):
+        power["start_rate"] = parse_number(rules, "resumerate", default=0)
+    excluded = [name for name, may_sleep in site.may_sleep.items() if not may_sleep]
+    if saving and saving[0] is not rules:  # Slurm then suspends only the nodes of these partitions.
+        sleepers = {name for pairs in saving for name in site.members.get(pairs["partitionname"], site.may_sleep)}
+        excluded += (name for name in site.may_sleep if name not in sleepers)
+    for entry in re.findall(r"(?:\[[^\]]*\]|[^,])+", rules.get("suspendexcnodes", "")):
+        hosts, _, count = entry.partition(":")
+        names = [name for word in expand_hosts(hosts, "SuspendExcNodes") for name in site.node_sets.get(word, [word])]
+        if count:
+            names = names[: parse_number({"SuspendExcNodes": count}, "SuspendExcNodes", default=0)]
+            yield f"the choice of hosts in SuspendExcNodes={entry} (the same ones stay awake: {compress_hosts(names)})"
+        excluded += names
+    excluded = list(dict.fromkeys(excluded))
+    if excluded:
+        power["excluded_nodes"] = excluded[:NAMES_MAX]
+    if excluded[NAMES_MAX:]:
+        remedy = f"excluded_nodes is limited to {NAMES_MAX} names, so add their partition to excluded_partitions"
+        yield Hazard(f"the exclusion of {compress_hosts(excluded[NAMES_MAX:])} from power saving ({remedy})")
     partitions = [name for name in rules.get("suspendexcparts", "").split(",") if name]
     for pairs in site.partitions:
-        if "suspendtime" in pairs and not has_effect("suspendtime", pairs["suspendtime"]):
+        if pairs.get("suspendtime") and not has_effect("suspendtime", pairs["suspendtime"]):
             partitions.append(pairs["partitionname"])
     if partitions:
         power["excluded_partitions"] = partitions
     settings["power", "default"] = power
     advice = "set power.off_program and power.on_program in each node's agent.toml"
-    if saves_power:
+    if saving:
         advice += ", and then run `fofoca settings set power/default enabled=true`"
     yield Hazard(f"SuspendProgram and ResumeProgram ({advice})")

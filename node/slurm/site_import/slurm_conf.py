@@ -81,6 +81,9 @@ class SlurmSite:
     partitions: list[dict[str, str]] = field(default_factory=list)
     members: dict[str, list[str]] = field(default_factory=dict)
     """The node names of each partition that lists its nodes."""
+    node_sets: dict[str, list[str]] = field(default_factory=dict)
+    may_sleep: dict[str, bool] = field(default_factory=dict)
+    """Whether each NodeName line permits power saving, by node. This includes the nodes that are down."""
     rules: dict[str, str] = field(default_factory=dict)
     """The global parameters, by their names in lower case."""
     not_taken_live: list[str] = field(default_factory=list)
@@ -150,14 +153,14 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
     defined = Counter(name for group in site.nodes for name in group.names)
     if duplicates := [name for name, count in defined.items() if count > 1]:
         raise InvalidValue("NodeName", duplicates[0], "Define each node only once.")
-    members = {name: _members(pairs, site.nodes) for name, pairs in node_sets.items()}
+    site.node_sets = {name: _members(pairs, site.nodes) for name, pairs in node_sets.items()}
     partitions[:] = _merge_repeated(site)
     site.nodes = _merge_identical(_available(site, down))
     site.name = rules.get("clustername", "")
     site.counts_memory = _counts_memory(rules, site.nodes)
     _note(site, where="", kind="", pairs=rules)
     _note_algorithms(site, rules)
-    site.settings += _rank_tiers([_partition(site, partition, members, defined) for partition in partitions])
+    site.settings += _rank_tiers([_partition(site, partition, site.node_sets, defined) for partition in partitions])
     allowed_accounts = dict.fromkeys(account for setting in site.settings for account in setting.get("accounts", ()))
     site.settings += [{"kind": "account", "name": name} for name in allowed_accounts]
     site.settings += _preemption(site, rules)
@@ -176,6 +179,8 @@ def _add_definition(site: SlurmSite, kind: str, pairs: dict[str, str]) -> None:
     if kind == "nodename":
         site.not_taken_live += site.not_taken[earlier_notes:]
         site.nodes.append(_nodes(site, pairs))
+        may_sleep = not pairs.get("suspendtime") or has_effect("suspendtime", pairs["suspendtime"])
+        site.may_sleep |= dict.fromkeys(site.nodes[-1].names, may_sleep)
     else:
         site.partitions.append(pairs)
 
