@@ -173,6 +173,13 @@ def _fetch_for_greeting(address: AgentAddress, request: Request[Decoded]) -> Ope
     return response.json()
 
 
+def add_other_addresses(agents: Agents) -> None:
+    """Let a blocking transport whose only address is a TCP one fail over to the other nodes. Raises its errors."""
+    (address,) = agents.addresses
+    name = agents.get_identity().json()["node"]
+    agents.addresses += tuple(other_addresses(address, _resolve(address.host), name, agents.list_nodes().json()))
+
+
 def other_addresses(
     address: AgentAddress, resolved: set[str], name: str, nodes: list[NodeDocument]
 ) -> list[AgentAddress]:

@@ -130,3 +130,15 @@ def test_each_response_is_equal_or_names_the_host(shell, absence, ha):
     assert sum(response.is_success for response in before.values()) >= 60
     for command in ("user history", "file ls", "image ls", "events"):
         assert HOST in shell.ok(*command.split()).err, command
+
+
+@with_shell
+def test_wait_continues_through_another_node_when_its_only_address_goes_to_sleep(shell):
+    shell.start_cluster([HostSpec(config=CONFIG)] * 4, ha=True)
+    shell.ok("settings", "set", "power/default", "stop_timeout=5s")
+    shell.submit("--image", IMAGE, "--constraint", f"node={HOST}", "--", "sleep", "10")
+    shell.ok("node", "sleep", HOST)
+
+    shell.at(HOST).ok("submit", "--wait", "--image", IMAGE, "--constraint", "node=n1", "--", "sleep", "40")
+
+    assert not shell.cluster.hosts[HOST].is_powered
