@@ -31,6 +31,26 @@ def add_power_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
         return
     power: dict[str, Any] = {}
     saving = [pairs for pairs in (rules, *site.partitions) if has_effect("suspendtime", pairs.get("suspendtime", ""))]
+    yield from _add_times(site, saving, power)
+    if rules.get("resumerate"):
+        power["start_rate"] = parse_number(rules, "resumerate", default=0)
+    yield from _add_excluded_nodes(site, saving, power)
+    partitions = [name for name in rules.get("suspendexcparts", "").split(",") if name]
+    for pairs in site.partitions:
+        if pairs.get("suspendtime") and not has_effect("suspendtime", pairs["suspendtime"]):
+            partitions.append(pairs["partitionname"])
+    if partitions:
+        power["excluded_partitions"] = partitions
+    settings["power", "default"] = power
+    advice = "set power.off_program and power.on_program in each node's agent.toml"
+    if saving:
+        advice += ", and then run `fofoca settings set power/default enabled=true`"
+    yield Hazard(f"SuspendProgram and ResumeProgram ({advice})")
+
+
+def _add_times(site: SlurmSite, saving: list[dict[str, str]], power: dict[str, Any]) -> Iterator[str]:
+    """Add the longest value of each time. `saving` has the lines with a finite SuspendTime."""
+    rules = site.rules
     for field, key, sources, default_s in (
         ("stop_timeout_s", "SuspendTimeout", (rules, *site.partitions), SUSPEND_TIMEOUT_S),
         ("boot_timeout_s", "ResumeTimeout", (rules, *site.partitions), RESUME_TIMEOUT_S),
@@ -43,8 +63,10 @@ def add_power_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
             power[field] = max(values_s)
         if len(values_s) > 1:
             yield f"a {key} for each partition (all hosts get the longest one, {max(values_s)} seconds)"
-    if rules.get("resumerate"):
-        power["start_rate"] = parse_number(rules, "resumerate", default=0)
+
+
+def _add_excluded_nodes(site: SlurmSite, saving: list[dict[str, str]], power: dict[str, Any]) -> Iterator[str]:
+    rules = site.rules
     excluded = [name for name, may_sleep in site.may_sleep.items() if not may_sleep]
     if saving and saving[0] is not rules:  # Slurm then suspends only the nodes of these partitions.
         sleepers = {name for pairs in saving for name in site.members.get(pairs["partitionname"], site.may_sleep)}
@@ -62,14 +84,3 @@ def add_power_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     if excluded[NAMES_MAX:]:
         remedy = f"excluded_nodes is limited to {NAMES_MAX} names, so add their partition to excluded_partitions"
         yield Hazard(f"the exclusion of {compress_hosts(excluded[NAMES_MAX:])} from power saving ({remedy})")
-    partitions = [name for name in rules.get("suspendexcparts", "").split(",") if name]
-    for pairs in site.partitions:
-        if pairs.get("suspendtime") and not has_effect("suspendtime", pairs["suspendtime"]):
-            partitions.append(pairs["partitionname"])
-    if partitions:
-        power["excluded_partitions"] = partitions
-    settings["power", "default"] = power
-    advice = "set power.off_program and power.on_program in each node's agent.toml"
-    if saving:
-        advice += ", and then run `fofoca settings set power/default enabled=true`"
-    yield Hazard(f"SuspendProgram and ResumeProgram ({advice})")
