@@ -492,6 +492,7 @@ class GangComponentDocument(TypedDict):
     cpu_milli: int
     memory_bytes: int
     extra: NotRequired[dict[str, int]]
+    has_own_memory: NotRequired[bool]
 
 class GangDocument(TypedDict):
     nodes: NotRequired[int]
@@ -511,6 +512,12 @@ class GangDocument(TypedDict):
     gpus: NotRequired[int]
     per_gpu: NotRequired[GangAmountDocument]
     tasks_per_gpu: NotRequired[int]
+
+class GrantDocument(TypedDict):
+    node: str
+    cpu_milli: int
+    memory_bytes: int
+    extra: dict[str, int]
 
 class HeldTaskDocument(TypedDict):
     job: int
@@ -1008,6 +1015,7 @@ class PartialTaskDocument(TypedDict, total=False):
     checkpoint_unix_s: ReadOnly[float]
     checkpoint_problem: ReadOnly[str]
     layout: ReadOnly[list[NodeShareDocument]]
+    grants: ReadOnly[list[GrantDocument]]
     result: ReadOnly[ResultDocument | None]
     previous: ReadOnly[list[PreviousAttemptDocument]]
 
@@ -1129,6 +1137,7 @@ class PreviousAttemptDocument(TypedDict):
     member_lost: NotRequired[bool]
     time_limit_s: NotRequired[float | None]
     layout: NotRequired[list[NodeShareDocument]]
+    grants: NotRequired[list[GrantDocument]]
 
 class ProblemDocument(TypedDict):
     type: str
@@ -1660,6 +1669,7 @@ class TaskDocument(TypedDict):
     checkpoint_unix_s: NotRequired[float]
     checkpoint_problem: NotRequired[str]
     layout: NotRequired[list[NodeShareDocument]]
+    grants: NotRequired[list[GrantDocument]]
     result: ResultDocument | None
     previous: list[PreviousAttemptDocument]
 

@@ -49,7 +49,7 @@ def finished_job(sequence: int, number: int, start_unix_s: float, rng: random.Ra
     )
     job = Job(JobRecord(make_job_id(sequence, number), owner, spec, submitted_s, key=rng.randbytes(16).hex()), 0.0)
     job.put(0, TaskRecord(State.SUCCEEDED, 1, f"n{rng.randrange(100)}", result=result, tries=1))
-    return FinishedJob(HOME, job, (("", interval_usage({}, spec, spec.request, result.run_s, result, 1)),))
+    return FinishedJob(HOME, job, (("", interval_usage({}, spec.request, result.run_s, result, 1)),))
 
 
 def generate(directory: Path, jobs: int, complete_jobs: int, number: int, start_unix_s: float) -> list[Segment]:

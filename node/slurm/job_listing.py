@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from fofoca.documents import (
+    GrantDocument,
     NodeShareDocument,
     PartialResultDocument,
     PartialTaskDocument,
@@ -116,7 +117,7 @@ def earlier_attempts(line: JobRow) -> Iterator[JobRow]:
         else:
             state = "REQUEUED"
         earlier_task: PartialTaskDocument = {**line.task, "previous": line.task["previous"][:position]}
-        earlier_task = {**earlier_task, "layout": _layout_of(member_attempts)}
+        earlier_task = {**earlier_task, "layout": _layout_of(member_attempts), "grants": _grants_of(member_attempts)}
         if "time_limit_s" in attempt:
             earlier_task = {**earlier_task, "time_limit_s": attempt["time_limit_s"]}
         yield line.replace(
@@ -144,6 +145,8 @@ def _job_row(job: ListedJob, listed: list[TaskDocument]) -> JobRow:
     nodes = () if job["state"] == "pending" else _nodes_of(listed)
     if layout := _layout_of(listed):
         worst = {**worst, "layout": layout}
+    if "grants" in worst:
+        worst = {**worst, "grants": _grants_of(listed)}
     start_unix_s = job.get("started_unix_s", 0.0)
     if any(task.get("previous") for task in listed):  # the job's own start time is that of its first attempt
         start_unix_s = min(filter(None, (task.get("started_unix_s") for task in listed)), default=0.0)
@@ -162,6 +165,10 @@ def _job_row(job: ListedJob, listed: list[TaskDocument]) -> JobRow:
 def _layout_of(members: Sequence[TaskDocument | PreviousAttemptDocument]) -> list[NodeShareDocument]:
     """Return an attempt's layout, which only its first member has."""
     return members[0].get("layout", []) if members else []
+
+
+def _grants_of(members: Sequence[TaskDocument | PreviousAttemptDocument]) -> list[GrantDocument]:
+    return [grant for member in members for grant in member.get("grants", ())]
 
 
 def _nodes_of(members: Sequence[TaskDocument | PreviousAttemptDocument]) -> tuple[str, ...]:

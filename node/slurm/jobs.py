@@ -12,6 +12,7 @@ from typing import Any, NamedTuple, NotRequired, cast
 from fofoca.documents import (
     AskedDocument,
     GangComponentDocument,
+    GrantDocument,
     JobSummaryDocument,
     NodeShareDocument,
     PartialResultDocument,
@@ -72,7 +73,7 @@ class ListedJob(JobSummaryDocument):
     """A job's summary, with the fields that `AgentClient` adds from other responses."""
 
     node_sizes: NotRequired[dict[str, tuple[int, int]]]
-    """The cores and bytes of memory of each node, if the job is exclusive."""
+    """The cores and bytes of memory of each node, if the job is exclusive. Attempts without grants need them."""
     node_gpus: NotRequired[dict[str, dict[str, int]]]
     expected_start_unix_s: NotRequired[float]
     component: NotRequired[ListedComponent | None]
@@ -201,6 +202,15 @@ class JobRow:
         nodes = set(self.nodes)
         return [share for share in self.task["layout"] if share["node"] in nodes]
 
+    @property
+    def grants(self) -> list[GrantDocument]:
+        """What an exclusive job got on each of the row's nodes, if the attempt has recorded that for all of them."""
+        if "grants" not in self.task:
+            return []
+        nodes = set(self.nodes)
+        grants = [grant for grant in self.task["grants"] if grant["node"] in nodes]
+        return grants if len(grants) >= len(nodes) else []
+
     def _flexible_totals(self) -> Totals | None:
         if "flexible" not in self.asked:
             return None
@@ -242,34 +252,31 @@ class JobRow:
         return [(component, 1) for component in ranked or members]
 
     def total_memory_bytes(self, *, requested: bool = False) -> int:
-        """Return the allocated or requested memory across all nodes."""
-        flexible = self._flexible_totals()
-        if flexible and not self.asked.get("whole_node"):
-            return flexible.memory_bytes
-        if not self.asked.get("whole_node") and (sizes := self._resized_members()):
-            return sum(int(size.get("memory_bytes", 0)) for size in sizes)
-        if self.asked.get("components") and not self.asked.get("whole_node"):
-            return sum(int(request["memory_bytes"]) * count for request, count in self._requests())
-        if self.asked.get("whole_node") == "cores":
-            return self._memory_of_cores_bytes(requested=requested)
-        per_node = self.memory_bytes
-        if requested:
-            per_node = per_node * self.requested_cpus // self.cpus
-        return per_node * self.node_count
+        """Return the allocated or requested memory across all nodes. A request for all memory is the allocation."""
+        whole_node = self.asked.get("whole_node")
+        if whole_node in ("memory", "all") or (whole_node and not requested):
+            return sum(grant["memory_bytes"] for grant in self.grants) or self._inferred_memory_bytes()
+        return self._requested_memory_bytes()
 
-    def _memory_of_cores_bytes(self, *, requested: bool) -> int:
-        """Return the total memory of an exclusive job that requested it per core. It divides last, to stay exact."""
-        total_bytes = int(self.asked.get("memory_bytes", 0)) * (self.asked.get("tasks_per_node") or 1) * self.node_count
+    def _requested_memory_bytes(self) -> int:
         if flexible := self._flexible_totals():
-            total_bytes = flexible.memory_bytes
-        sizes = self._sizes()
-        if requested or not sizes:
-            return total_bytes
-        cpus = self.requested_cpus
-        return sum(min(total_bytes * cores, self._usable_bytes(size) * cpus) for cores, size in sizes) // cpus
+            return flexible.memory_bytes
+        if sizes := self._resized_members():
+            return sum(int(size.get("memory_bytes", 0)) for size in sizes)
+        on_nodes = sum(int(request.get("memory_bytes", 0)) * count for request, count in self._requests())
+        return on_nodes * (self.asked.get("tasks_per_node") or 1)
 
-    def _usable_bytes(self, node_bytes: int) -> int:
-        return min(node_bytes, self.asked.get("whole_node_memory_bytes_max") or node_bytes)
+    def _inferred_memory_bytes(self) -> int:
+        """Return the memory of an exclusive attempt without grants, from the present sizes of its nodes."""
+        requested_bytes = self._requested_memory_bytes()
+        ceiling_bytes = self.asked.get("whole_node_memory_bytes_max")
+        sizes = [(cores, min(size, ceiling_bytes or size)) for cores, size in self._sizes()]
+        if not sizes or self.asked["whole_node"] == "cores-only":
+            return requested_bytes
+        if self.asked["whole_node"] != "cores":
+            return min(size for _, size in sizes) * self.node_count
+        cpus = self.requested_cpus
+        return sum(min(requested_bytes * cores, size * cpus) for cores, size in sizes) // cpus
 
     def total_extra(self, *, requested: bool = False) -> dict[str, int]:
         """Return the allocated or requested custom resources across all nodes. An exclusive script gets all GPUs."""
@@ -280,6 +287,8 @@ class JobRow:
             totals.update({name: amount * members for name, amount in request.get("extra", {}).items()})
         if flexible := self._flexible_totals():
             totals = Counter(flexible.extra)
+        if not requested and (grants := self.grants):
+            return dict(sum((Counter(grant["extra"]) for grant in grants), Counter[str]()))
         if not requested and self.is_exclusive and self.asked.get("directory"):
             for node in self.nodes:
                 gpus.update(self.job.get("node_gpus", {}).get(node, {}))
@@ -288,6 +297,8 @@ class JobRow:
     @property
     def cpus(self) -> int:
         """The number of cores across all nodes. A job with exclusive nodes has all their cores."""
+        if self.is_exclusive and (grants := self.grants):
+            return sum(max(1, grant["cpu_milli"] // 1000) for grant in grants)
         if self.is_exclusive and (sizes := self._sizes()):
             return sum(cores for cores, _ in sizes)
         return self.requested_cpus
@@ -338,16 +349,9 @@ class JobRow:
     @property
     def memory_bytes(self) -> int:
         """The job's memory per node, or the mean if its nodes differ."""
-        requested_bytes = int(self.asked.get("memory_bytes", 0)) * (self.asked.get("tasks_per_node") or 1)
-        if flexible := self._flexible_totals():
-            requested_bytes = flexible.memory_bytes // self.node_count
-        whole_node = self.asked.get("whole_node", "")
-        sizes = self._sizes()
-        if whole_node in ("memory", "all") and sizes:
-            return self._usable_bytes(min(size for _, size in sizes))
-        if whole_node != "cores":
-            return requested_bytes
-        return self._memory_of_cores_bytes(requested=False) // self.node_count
+        if "flexible" in self.asked or self.asked.get("whole_node", "") not in ("", "cores-only"):
+            return self.total_memory_bytes() // self.node_count
+        return int(self.asked.get("memory_bytes", 0)) * (self.asked.get("tasks_per_node") or 1)
 
     @property
     def memory_per_cpu_bytes(self) -> int:
@@ -571,11 +575,11 @@ class JobRow:
         return next((attempt.get("result") for attempt in attempts if attempt.get("attempt") == self.attempt), None)
 
     def _member_cpus_milli(self) -> list[int]:
-        """Return the millicores that each of `members` requested. The components of a heterogeneous job differ."""
-        shares = self.layout
+        """Return the millicores that each of `members` got. The components of a heterogeneous job differ."""
+        shares: Sequence[GrantDocument | NodeShareDocument] = self.grants or self.layout
         if shares and self.index is not None:  # Only the first member of an array element is listed.
             return [sum(share["cpu_milli"] for share in shares)]
-        if len(shares) == len(self.members) and "flexible" in self.asked:
+        if len(shares) == len(self.members) and ("flexible" in self.asked or self.grants):
             return [share["cpu_milli"] for share in shares]
         nodes = [
             component for component in self.asked.get("components") or () for _ in range(component.get("nodes", 1))
@@ -585,7 +589,7 @@ class JobRow:
 
     @property
     def core_s(self) -> float:
-        """The requested cores of each finished task, times the time for which it held them."""
+        """The cores of each finished task, times the time for which it held them."""
         pairs = zip(self.members, self._member_cpus_milli(), strict=True)
         return float(
             sum(result.get("mean_request", [milli])[0] * held_s(result) for (_, result), milli in pairs) / 1000

@@ -30,6 +30,7 @@ def allocation_for(id_: AllocationId, home: str, request: Admit) -> Allocation:
         gang_cores=request.gang_cores,
         gang_tasks=request.gang_tasks,
         gang_gpus=request.gang_gpus,
+        grant=request.grant,
     )
 
 

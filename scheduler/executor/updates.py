@@ -12,6 +12,7 @@ from scheduler.core.effects import Effects
 from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.model.actions import UpdateContainer
+from scheduler.model.allocated import grant_on
 from scheduler.model.config import expected_run_s
 from scheduler.model.events import ContainerUpdated
 from scheduler.model.job import JobSpec
@@ -145,7 +146,8 @@ class ContainerUpdates(NodePart):
         return (deficit.dimension, deficit.need, deficit.free)
 
     def _start_update(self, fx: Effects, home: str, directive: UpdateTasks, allocation: Allocation) -> None:
-        changed = msgspec.structs.replace(allocation, spec=directive.spec)
+        grant = allocation.grant and grant_on(directive.spec, directive.spec.request, self._capacity.allocatable)
+        changed = msgspec.structs.replace(allocation, spec=directive.spec, grant=grant)
         self._updates[allocation.id] = _Update(home, directive.revision, changed)
         self._reserve(allocation.id, _larger(allocation.spec.request, directive.spec.request))
         fx.act(UpdateContainer(changed, directive.revision))

@@ -18,19 +18,19 @@ from scheduler.home.home_only_fields import with_short_array, without_home_only_
 from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import UNATTEMPTED, Job
 from scheduler.home.lifecycle import Phase, phase_of
-from scheduler.model.allocated import GPU, component_requests, has_all_gpus, whole_node
+from scheduler.model.allocated import GPU, has_all_gpus
 from scheduler.model.config import QUICK_RETRY_S, expected_run_s
 from scheduler.model.evictions import evicted_peak_bytes
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import BATCH_MAX, Admit, Reconcile, Stop, Tasks
-from scheduler.model.resources import Resources
+from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.shape import Layout
 from scheduler.model.spec.script import as_sent
 from scheduler.model.spec.site import SiteMemory
 from scheduler.model.task import AllocationId, count_restarts
 from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.fit import has_headroom
-from scheduler.placement.node import UNKNOWN, Membership
+from scheduler.placement.node import Membership
 from scheduler.placement.site_room import LOAD_MAX, load_with
 from scheduler.settings.inherited import with_terms
 from scheduler.settings.shared import Component, Shared
@@ -54,6 +54,7 @@ class AdmitOptions(NamedTuple):
 
 
 DEFAULT_OPTIONS = AdmitOptions()
+_GangSizes = tuple[tuple[int, ...], tuple[int, ...]]
 
 
 class Attempts(Component):
@@ -66,8 +67,8 @@ class Attempts(Component):
         self._by_node: dict[str, dict[AllocationId, None]] = {}
         self._overdue: dict[str, frozenset[AllocationId]] = {}
         self._options: dict[AllocationId, AdmitOptions] = {}
-        self._gang_cores_inputs: tuple[object, ...] = ()
-        self._cached_gang_cores: tuple[int, ...] = ()
+        self._gang_sizes_inputs: tuple[object, ...] = ()
+        self._cached_gang_sizes: _GangSizes = (), ()
         self._admit_requests = self._retransmitter(
             "admit_requests", self._send_admit_requests, QUICK_RETRY_S, follows_load=True
         )
@@ -159,6 +160,7 @@ class Attempts(Component):
             )
             if job.record.own_time_limits:
                 spec = replace(spec, time_limit_s=job.time_limit_of(first_index, first_attempt))
+        gang_cores, gang_gpus = self._gang_sizes(job, member, gang_nodes)
         return Admit(
             job=job.id,
             owner=job.record.owner,
@@ -176,44 +178,36 @@ class Attempts(Component):
             awaits_gang=self.uses_barrier(job, member),
             memory_peaks=self._memory_peaks(job, tasks),
             expects_headroom=expects_headroom,
-            gang_cores=self._gang_cores(job.spec, gang_nodes, layout),
+            gang_cores=gang_cores,
             gang_tasks=tuple(share.tasks for share in layout),
-            gang_gpus=self._gang_gpus(job.spec, gang_nodes, layout),
+            gang_gpus=gang_gpus,
+            grant=job.task(member).grant if tasks else None,
         )
 
-    def _gang_gpus(self, spec: JobSpec, nodes: tuple[str, ...], layout: Layout) -> tuple[int, ...]:
-        """Return the GPUs on each node of a flexible or exclusive gang, or () if it has none."""
-        gpus = tuple(share.request.get(GPU) * share.containers for share in layout)
-        if nodes and has_all_gpus(spec):
-            gpus = tuple((self._view.get(name) or UNKNOWN).largest.get(GPU) for name in nodes)
-        return gpus if any(gpus) else ()
+    def _gang_sizes(self, job: Job, member: int, nodes: tuple[str, ...]) -> _GangSizes:
+        """Return `Allocation.gang_cores` and `Allocation.gang_gpus` for a gang's attempt on these nodes."""
+        if not nodes:
+            return (), ()
+        # Every node's request has the same lists. Counting them for each one would take quadratic time.
+        first = job.spec.element_of(member)
+        inputs = (job.id, first, job.task(first).attempt, job.spec, nodes)
+        if inputs != self._gang_sizes_inputs:
+            self._cached_gang_sizes = self._count_gang_sizes(job, member, nodes)
+            self._gang_sizes_inputs = inputs
+        return self._cached_gang_sizes
 
-    def _gang_cores(self, spec: JobSpec, nodes: tuple[str, ...], layout: Layout) -> tuple[int, ...]:
-        """Return the cores on each node of a batch script's gang, or () if they are equal or unknown."""
-        can_differ = spec.gang is not None and (layout or spec.gang.components or spec.queueing.exclusive)
-        if spec.script is None or not can_differ:
-            return ()
-        # Every node's request has the same list. Counting it for each one would take quadratic time.
-        inputs = (spec, nodes, layout, self._view.version, self._view.capacity_version)
-        if inputs != self._gang_cores_inputs:
-            self._cached_gang_cores = self._count_gang_cores(spec, nodes, layout)
-            self._gang_cores_inputs = inputs
-        return self._cached_gang_cores
-
-    def _count_gang_cores(self, spec: JobSpec, nodes: tuple[str, ...], layout: Layout) -> tuple[int, ...]:
-        has_all_cores = spec.queueing.exclusive and whole_node(spec) != "memory"
-        requests = [request for count, request in component_requests(spec) for _ in range(count)]
-        requests += [share.request * share.containers for share in layout]
-        cores = []
-        for index, name in enumerate(nodes):
-            cpu_milli = (requests[index] if requests else spec.request).cpu_milli
-            if has_all_cores:
-                node = self._view.get(name)
-                if node is None or node.report is None:
-                    return ()  # This home has just restarted, so each node assumes its own size.
-                cpu_milli = max(cpu_milli, node.report.allocatable.cpu_milli)
-            cores.append(max(1, cpu_milli // 1000))
-        return tuple(cores) if len(set(cores)) > 1 else ()
+    def _count_gang_sizes(self, job: Job, member: int, nodes: tuple[str, ...]) -> _GangSizes:
+        spec = job.spec
+        amounts = dict.fromkeys(nodes, NOTHING)
+        for index in job.members(member):
+            record = job.task(index)
+            if record.node not in amounts or (spec.queueing.exclusive and spec.script and record.grant is None):
+                return (), ()  # Each node assumes its own size.
+            amounts[record.node] += record.grant or job.request_of(index)
+        cores = tuple(max(1, amount.cpu_milli // 1000) for amount in amounts.values())
+        gpus = tuple(amount.get(GPU) for amount in amounts.values())
+        has_own_gpus = has_all_gpus(spec) or (spec.gang is not None and spec.gang.is_flexible)
+        return cores if spec.script and len(set(cores)) > 1 else (), gpus if has_own_gpus and any(gpus) else ()
 
     def _memory_peaks(self, job: Job, tasks: Tasks) -> tuple[tuple[int, int], ...]:
         peaks = ((index, evicted_peak_bytes(job.spec, job.task(index))) for index, _ in tasks)

@@ -13,7 +13,7 @@ import msgspec
 
 from scheduler.home.jobs import Job
 from scheduler.home.task_eligibility import eligible_unix_s
-from scheduler.model.allocated import occupied, task_request
+from scheduler.model.allocated import GPU, inferred_grant, task_request
 from scheduler.model.attempt_terms import differing_terms
 from scheduler.model.job import State
 from scheduler.model.resources import Resources
@@ -61,7 +61,7 @@ class EndedTask(msgspec.Struct, frozen=True, kw_only=True):
     rank: int | msgspec.UnsetType = msgspec.UNSET
     """The task's rank, if its gang is flexible or in an array. The rank in any other gang is the index."""
     gang_total: tuple[int, int, int] | msgspec.UnsetType = msgspec.UNSET
-    """For a flexible gang, the millicores, memory and GPUs of all members in the last attempt."""
+    """For a gang whose members can differ, the millicores, memory and GPUs of all members in the last attempt."""
     eligible_unix_s: float = 0.0
     """The time from which no hold, dependency, start time or throttle delayed the first attempt, or 0 if unknown."""
     earlier_runs: tuple[tuple[float, float], ...] = ()
@@ -173,11 +173,11 @@ def _make_row(
         memory_peak_bytes=result.memory_peak_bytes,
         partition=payer.partition,
         nodes=nodes,
-        gpus=_request(job, index, result).get("gpu"),
+        gpus=_grant(job, index, result).get(GPU),
         qos=payer.qos,
         held_s=held_s,
         rank=spec.rank_of(index) if spec.has_layouts else msgspec.UNSET,
-        gang_total=total_of(spec.element_of(index), nodes) if spec.has_layouts else msgspec.UNSET,
+        gang_total=total_of(spec.element_of(index), nodes) if spec.gang is not None else msgspec.UNSET,
         eligible_unix_s=min(eligible_unix_s(job, index), first_start_unix_s or inf),
         earlier_runs=tuple((run.started_unix_s, run.ended_unix_s) for run in earlier),
     )
@@ -185,26 +185,28 @@ def _make_row(
 
 def _gang_total(job: Job, index: int, nodes: int) -> tuple[int, int, int] | msgspec.UnsetType:
     gang = job.spec.gang
-    if gang is None or not gang.is_flexible:
+    if gang is None or not (gang.is_flexible or gang.components or job.spec.queueing.exclusive):
         return msgspec.UNSET
     members = [member for member in job.spec.member_indices(index, gang.size_on(nodes)) if member in job.tasks]
     sizes = [_size(job, member, job.tasks[member].result or NEVER_RAN) for member in members]
-    gpus = sum(job.request_of(member).get("gpu") for member in members)
+    gpus = sum((job.tasks[member].grant or job.request_of(member)).get(GPU) for member in members)
     return sum(cpu_milli for cpu_milli, _ in sizes), sum(memory_bytes for _, memory_bytes in sizes), gpus
 
 
-def _request(job: Job, index: int, result: Result) -> Resources:
-    """Return the request with which an attempt started."""
+def _grant(job: Job, index: int, result: Result) -> Resources:
+    """Return what an attempt got. Unless it is exclusive, that is the request with which it started."""
     task = job.tasks[index]
     attempt = next((previous for previous in task.previous if previous.result == result), task)
-    if attempt.layout:
-        return task_request(job.spec, index, attempt.layout)
+    if attempt.grant:
+        return attempt.grant
+    request = task_request(job.spec, index, attempt.layout or ())
     terms = differing_terms(job.record, attempt.terms or None, result.started_unix_s)
-    if terms and terms.request != job.spec.request:  # A heterogeneous job cannot be resized.
-        return terms.request
-    return task_request(job.spec, index)
+    if not attempt.layout and terms and terms.request != job.spec.request:  # A heterogeneous job cannot be resized.
+        request = terms.request
+    return inferred_grant(job.spec, request, result.whole_node)
 
 
 def _size(job: Job, index: int, result: Result) -> tuple[int, int]:
     """Return the mean millicores and memory that an attempt held."""
-    return result.mean_request or occupied(job.spec, _request(job, index, result), result.whole_node)
+    grant = _grant(job, index, result)
+    return result.mean_request or (grant.cpu_milli, grant.memory_bytes)

@@ -175,6 +175,7 @@ def _extend_history(record: TaskRecord, reason: str, result: Result | None) -> t
         record.preempted_unix_s or msgspec.UNSET,
         layout=record.layout or msgspec.UNSET,
         terms=record.terms or msgspec.UNSET,
+        grant=record.grant or msgspec.UNSET,
     )
     return (*record.previous, attempt)[-ATTEMPT_HISTORY_MAX:]
 

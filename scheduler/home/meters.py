@@ -21,6 +21,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import META, METER, Rows
 from scheduler.home.jobs import Job
 from scheduler.home.usage import Payer, UsageCounters, interval_usage
+from scheduler.model.allocated import inferred_grant
 from scheduler.model.attempt_terms import differing_terms
 from scheduler.model.condition import NO_CONDITION, FreezeTotals
 from scheduler.model.job import State
@@ -180,9 +181,12 @@ class Meters(Component):
         )
         return [self._close(fx, id_) for id_ in list(islice(due, CLOSED_AT_ONCE_MAX))]
 
-    def on_resized(self, fx: Effects, id_: AllocationId, request: Resources) -> None:
-        """Close an attempt's interval if its request has changed. Call this before the job's spec changes."""
-        if id_ in self._live and request != self._request(self._jobs[id_.job], id_.index, self._live[id_]):
+    def on_resized(self, fx: Effects, id_: AllocationId, request: Resources, grant: Resources | None = None) -> None:
+        """Close an attempt's interval if its size has changed. Call this before the job's spec and record change."""
+        job = self._jobs[id_.job]
+        if id_ not in self._live:
+            return
+        if (request, grant) != (self._request(job, id_.index, self._live[id_]), job.task(id_.index).grant):
             self._close(fx, id_, request)
 
     def _close(self, fx: Effects, id_: AllocationId, request: Resources | None = None) -> Job:
@@ -208,7 +212,7 @@ class Meters(Component):
         if meter.request is None or not result.held_s:
             return result
         last_request = meter.request.cpu_milli, meter.request.memory_bytes
-        meter = meter.until(result.held_s, meter.request)
+        meter = meter.until(result.held_s, self._amount(job, id_, meter))
         mean_cpu_milli = max(0, round(meter.cpu_milli_s / result.held_s))
         mean_memory_bytes = max(0, round(meter.memory_bytes_s / result.held_s))
         return replace(result, mean_request=(mean_cpu_milli, mean_memory_bytes), last_request=last_request)
@@ -344,7 +348,7 @@ class Meters(Component):
             length_s = self.held_s(self._wall.now, job, id_) - meter.counted_s
             payer = _payer(job, id_, meter)
             amount = self._amount(job, id_, meter)
-            used = interval_usage(self._weights_of(payer), job.spec, amount, length_s, result=None, attempts=0)
+            used = interval_usage(self._weights_of(payer), amount, length_s, result=None, attempts=0)
             yield job, payer, used
 
     def _count(
@@ -359,9 +363,11 @@ class Meters(Component):
         node: str = "",
     ) -> Meter:
         amount = self._amount(job, id_, meter, node)
+        if result is not None and result.whole_node and not job.task(id_.index).grant_of(id_.attempt):
+            amount = inferred_grant(job.spec, amount, result.whole_node)  # The home may lack the node's size.
         length_s = held_s - meter.counted_s
         payer = _payer(job, id_, result if result is not None and result.started_unix_s else meter)
-        used = interval_usage(self._weights_of(payer), job.spec, amount, length_s, result, attempts)
+        used = interval_usage(self._weights_of(payer), amount, length_s, result, attempts)
         cpu_ms = max(meter.cpu_ms, used.cpu_ms or self._reported_cpu_ms.get(id_, 0))
         self._counters.add(fx, job, payer, replace(used, cpu_ms=cpu_ms - meter.cpu_ms))
         return replace(meter.until(held_s, amount), cpu_ms=cpu_ms) if result is None else meter
@@ -372,7 +378,6 @@ class Meters(Component):
 
     def _amount(self, job: Job, id_: AllocationId, meter: Meter, node: str = "") -> Resources:
         """Return what an attempt holds. `node` is needed once its task was requeued, and thus has no node."""
+        record = job.task(id_.index)
         request = meter.request or job.request_of(id_.index, id_.attempt)
-        if job.spec.queueing.exclusive:
-            return self._exclusive.amount_on(job.spec, [(request, node or job.task(id_.index).node)])
-        return request
+        return self._exclusive.held(job.spec, request, node or record.node, record.grant_of(id_.attempt))

@@ -209,10 +209,11 @@ class QuotaReporter(Component):
         """Return the amount that these tasks have with `spec`, or None if each has the spec's request."""
         if not (spec.queueing.exclusive or spec.has_layouts):
             return None
-        tasks = [(member_request(spec, index, job.tasks[index].layout), job.tasks[index].node) for index in indices]
-        if spec.queueing.exclusive:
-            return self._exclusive.amount_on(spec, tasks)
-        return sum((request for request, _ in tasks), NOTHING)
+        total = NOTHING
+        for index in indices:
+            record = job.tasks[index]
+            total += self._exclusive.held(spec, member_request(spec, index, record.layout), record.node, record.grant)
+        return total
 
     def _replace(self, old: Iterable[tuple[str, Resources]], new: Iterable[tuple[str, Resources]]) -> None:
         for name, amount in old:

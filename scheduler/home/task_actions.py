@@ -27,13 +27,16 @@ from scheduler.home.lifecycle import Transition, advance, reinstated, with_late_
 from scheduler.home.meters import Meters
 from scheduler.home.notices import notify_step, placed_notice, started_notice
 from scheduler.home.task_eligibility import eligible_time_in_range, take_eligible_time
+from scheduler.model.allocated import grant_on, task_request, task_spec
 from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.job import OnLost, State
 from scheduler.model.messages import Stop
+from scheduler.model.resources import NOTHING
 from scheduler.model.task import AllocationId, PreviousAttempt, Result, TaskRecord
 from scheduler.model.task_range import FIRST_ATTEMPT
 from scheduler.placement.node import Membership
 from scheduler.placement.requirements import failover_host
+from scheduler.settings.inherited import with_terms
 from scheduler.settings.shared import Component, Shared
 
 REFUSALS_BEFORE_BACKOFF = 3
@@ -279,12 +282,16 @@ class TaskActions(Component):
         self.mark_changed(fx, job)
 
     def _as_placed(self, fx: Effects, job: Job, index: int, record: TaskRecord) -> TaskRecord:
-        """Return the record of a new attempt with its terms, and that of a first attempt with its eligible time."""
+        """Return the record of a new attempt with its terms and grant, and its task's eligible time."""
         terms = record.terms or _starting_terms(job, index)
         eligible_unix_s = take_eligible_time(job, index, self._wall.unix_s(fx.now))
         if record.attempt > FIRST_ATTEMPT:
             eligible_unix_s = record.eligible_unix_s
-        return replace(record, terms=terms, eligible_unix_s=eligible_unix_s)
+        grant = None
+        if job.spec.queueing.exclusive and (size := self._view.allocatable(record.node)) != NOTHING:
+            spec = with_terms(job.starting_spec, terms)
+            grant = grant_on(task_spec(spec, index), task_request(spec, index, record.layout), size)
+        return replace(record, terms=terms, grant=grant, eligible_unix_s=eligible_unix_s)
 
     def _may_return(self, job: Job, index: int) -> bool:
         """Return whether an attempt that is being given up may continue if its host returns.

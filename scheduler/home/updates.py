@@ -27,7 +27,7 @@ from scheduler.home.home_only_fields import without_home_only_fields
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.home.meters import Meters
-from scheduler.model.allocated import resized_layout
+from scheduler.model.allocated import grant_on, resized_layout
 from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.errors import JobBusy, LimitExceeded, OperationNotAllowed, OperatorRequired
 from scheduler.model.events import UpdateJob
@@ -310,10 +310,13 @@ class JobUpdates(Component):
     def _commit_update(self, fx: Effects, job: Job, update: _PendingUpdate) -> None:
         for id_ in update.applied:
             terms = _updated_terms(job, update, id_)
-            self._meters.on_resized(fx, id_, job.spec_for_node(id_.index, with_terms(update.spec, terms)).request)
+            spec = job.spec_for_node(id_.index, with_terms(update.spec, terms))
+            former = job.task(id_.index)
+            grant = former.grant and grant_on(spec, spec.request, self._view.allocatable(former.node))
+            self._meters.on_resized(fx, id_, spec.request, grant)
             if not job.is_current(id_, update.applied[id_]):
                 continue
-            record = msgspec.structs.replace(job.tasks[id_.index], terms=terms)
+            record = msgspec.structs.replace(former, terms=terms, grant=grant)
             if record.layout and (update.whole_job or job.spec.array is not None):
                 layout = resized_layout(with_terms(update.spec, terms), record.layout)
                 record = msgspec.structs.replace(record, layout=layout)

@@ -25,8 +25,7 @@ from scheduler.home.jobs import Job
 from scheduler.home.usage_days import DAY_S as DAY_S
 from scheduler.home.usage_days import KEYS_PER_STEP, CompressedDay, Day, DaySums, OpenDay, UsageSum, rows_of
 from scheduler.home.usage_days import UsageKey as UsageKey
-from scheduler.model.allocated import occupied
-from scheduler.model.job import FormerTerms, JobSpec
+from scheduler.model.job import FormerTerms
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
 from scheduler.model.settings import Account
 from scheduler.model.spec.queueing import Queueing
@@ -264,21 +263,19 @@ def charges_s(settings: ClusterSettings, totals: Iterable[tuple[UsageKey, UsageT
 
 
 def interval_usage(
-    weights: Mapping[str, float], spec: JobSpec, amount: Resources, run_s: float, result: Result | None, attempts: int
+    weights: Mapping[str, float], amount: Resources, run_s: float, result: Result | None, attempts: int
 ) -> UsageTotals:
     """Return the usage of one interval. `run_s` is negative if it corrects an estimate that was too long."""
     run_ms = round(run_s * 1000)
-    cpu_milli, memory_bytes = occupied(spec, amount, result.whole_node if result is not None else None)
-    cores_milli = rate_milli(weights, Resources(cpu_milli, memory_bytes, amount.extra))
     extra = ((name, count) for name, count in amount.extra if name not in (WHOLE_NODE, EXCLUSIVE_CORES))
     has_succeeded = result is not None and result.success and not result.stopped
     return UsageTotals(
         attempts=attempts,
         succeeded=attempts if has_succeeded else 0,
         run_ms=run_ms,
-        core_ms=run_ms * cpu_milli // 1000,
-        memory_mib_s=run_ms * (memory_bytes >> 20) // 1000,
-        charged_ms=run_ms * cores_milli // 1000,
+        core_ms=run_ms * amount.cpu_milli // 1000,
+        memory_mib_s=run_ms * (amount.memory_bytes >> 20) // 1000,
+        charged_ms=run_ms * rate_milli(weights, amount) // 1000,
         cpu_ms=(result.cpu_ns // 1_000_000) if result is not None else 0,
         extra_ms=tuple((name, count * run_ms) for name, count in extra),
     )

@@ -1,7 +1,8 @@
 """Compute the resources that a task gets if they differ from its job's request.
 
-An exclusive task gets more than it requested, and each member of a heterogeneous gang has its component's size.
-A member of a flexible gang has the size that its attempt's layout records.
+Each member of a heterogeneous gang has its component's size, and a member of a flexible gang has the size that its
+attempt's layout records. An exclusive task gets more than it requested. The home stores that *grant* with the attempt,
+and the container's limits, quotas, charges and all reports read it there.
 """
 
 from __future__ import annotations
@@ -11,10 +12,12 @@ from msgspec.structs import replace
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import WHOLE, Resources
 from scheduler.model.shape import Layout, NodeShare
-from scheduler.model.spec.gang import Gang
-from scheduler.model.spec.sizing import MemoryUnit
+from scheduler.model.spec.gang import Gang, GangComponent
+from scheduler.model.spec.sizing import MemoryUnit, Sizing
 
 GPU = "gpu"
+SCRIPT_LIMIT_BYTES_MIN = 30 << 20
+"""The memory limit of a script that requests less, because a shell needs it to start."""
 _WHOLE_NODE_NAMES = {MemoryUnit.CORE: "cores", MemoryUnit.NODE: "cores-only"}
 
 
@@ -33,62 +36,83 @@ def has_all_gpus(spec: JobSpec) -> bool:
     return spec.is_batch_script and spec.queueing.exclusive and whole_node(spec) != "memory"
 
 
-def exclusive_amount(spec: JobSpec, request: Resources, node: Resources) -> Resources:
-    """Return what an exclusive task with this request gets on a node whose allocatable resources are `node`."""
-    kind = whole_node(spec)
-    cpu_milli = request.cpu_milli if kind == "memory" else max(request.cpu_milli, node.cpu_milli)
-    memory_bytes = request.memory_bytes
-    if kind != "cores-only":
-        if kind == "cores":
-            scaled = memory_bytes * cpu_milli // max(1, request.cpu_milli)
-        else:
-            scaled = node.memory_bytes
-        ceiling_bytes = spec.sizing.memory_bytes_max if spec.sizing is not None else 0
-        memory_bytes = max(memory_bytes, min(scaled, node.memory_bytes, ceiling_bytes or scaled))
-    if has_all_gpus(spec):
-        gpus = {name: count for name, count in node.extra if name.partition("/")[0] == GPU}
-    else:
-        gpus = {}
-    extra = dict(request.extra) | gpus
-    return Resources(cpu_milli, memory_bytes, tuple(sorted(extra.items())))
+def grant_on(spec: JobSpec, request: Resources, node: Resources) -> Resources:
+    """Return what a task with this request gets on a node whose allocatable resources are `node`.
 
-
-def occupied(spec: JobSpec, amount: Resources, node: tuple[int, int] | None) -> tuple[int, int]:
-    """Return the millicores and memory for which a task is charged. `node` is the size that its result reports.
-
-    The tasks of an exclusive gang share what the job gets on their node.
+    `spec` is the result of `task_spec`. The tasks of an exclusive gang share what the job gets on their node.
     """
-    if node is not None:
-        amount = exclusive_amount(spec, amount if spec.has_layouts else spec.request, Resources(*node))
+    if not spec.queueing.exclusive:
+        return request
+    cpu_milli = request.cpu_milli if whole_node(spec) == "memory" else max(request.cpu_milli, node.cpu_milli)
+    extra = dict(request.extra)
+    if has_all_gpus(spec):
+        extra |= {name: count for name, count in node.extra if name.partition("/")[0] == GPU}
+    memory_bytes = _granted_memory_bytes(spec, request, node)
     gang = spec.gang
-    members = gang.tasks_per_node if gang is not None and gang.per_task is None and spec.queueing.exclusive else 1
-    return amount.cpu_milli // members, amount.memory_bytes // members
+    members = gang.tasks_per_node if gang is not None and gang.per_task is None else 1
+    return Resources(cpu_milli // members, memory_bytes // members, tuple(sorted(extra.items())))
+
+
+def _granted_memory_bytes(spec: JobSpec, request: Resources, node: Resources) -> int:
+    sizing = spec.sizing or Sizing(memory_per=MemoryUnit.ALL)
+    if sizing.memory_per is MemoryUnit.NODE:
+        return request.memory_bytes
+    unit = {MemoryUnit.CORE: "cpu", MemoryUnit.GPU: GPU}.get(sizing.memory_per)
+    memory_bytes = node.memory_bytes
+    if unit is not None and request.get(unit) and node.get(unit):
+        memory_bytes = min(memory_bytes, request.memory_bytes * node.get(unit) // request.get(unit))
+    return max(request.memory_bytes, min(memory_bytes, sizing.memory_bytes_max or memory_bytes))
+
+
+def inferred_grant(spec: JobSpec, request: Resources, node: tuple[int, int] | None) -> Resources:
+    """Return the grant of an attempt that has not stored one. `node` is the size that its result reports."""
+    return grant_on(spec, request, Resources(*node or ()))
 
 
 def component_requests(spec: JobSpec) -> list[tuple[int, Resources]]:
     """Return (node count, request per node) for each component of a heterogeneous gang, or [] for any other job."""
     components = spec.gang.components if spec.gang is not None else ()
-    if spec.queueing.exclusive:
-        return [(component.nodes, component.request + WHOLE) for component in components]
-    return [(component.nodes, component.request) for component in components]
+    return [(component.nodes, _component_request(spec, component)) for component in components]
+
+
+def _component_request(spec: JobSpec, component: GangComponent) -> Resources:
+    return component.request + WHOLE if _is_exclusive(spec, component) else component.request
+
+
+def _is_exclusive(spec: JobSpec, component: GangComponent) -> bool:
+    return spec.queueing.exclusive and not (component.has_own_memory and whole_node(spec) == "memory")
+
+
+def _component_of(spec: JobSpec, index: int) -> GangComponent | None:
+    for component in spec.gang.components if spec.gang is not None else ():
+        if index < component.nodes:
+            return component
+        index -= component.nodes
+    return None
 
 
 def task_request(spec: JobSpec, index: int, layout: Layout = ()) -> Resources:
     """Return the request of the task with this index. `layout` is from the task's record."""
     if layout:
         return layout[0].request
-    if spec.gang is not None:
-        end_index = 0
-        for node_count, request in component_requests(spec):
-            end_index += node_count
-            if index < end_index:
-                return request
-    return spec.request
+    component = _component_of(spec, index)
+    return spec.request if component is None else _component_request(spec, component)
 
 
 def task_spec(spec: JobSpec, index: int) -> JobSpec:
-    """Return the spec with the request of one task of a job without layouts."""
-    return with_request(spec, task_request(spec, index))
+    """Return the spec as it applies to one member of a heterogeneous gang. Any other job's spec is unchanged."""
+    component = _component_of(spec, index)
+    if component is None:
+        return spec
+    own = with_request(spec, _component_request(spec, component))
+    if not component.has_own_memory or spec.sizing is None:
+        return own
+    return replace(
+        own,
+        limit=replace(own.limit, memory_bytes=max(component.memory_bytes, SCRIPT_LIMIT_BYTES_MIN)),
+        sizing=replace(spec.sizing, memory_per=MemoryUnit.NODE, only_memory=False),
+        queueing=replace(spec.queueing, exclusive=_is_exclusive(spec, component)),
+    )
 
 
 def member_request(spec: JobSpec, index: int, layout: Layout) -> Resources:

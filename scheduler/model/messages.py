@@ -87,6 +87,8 @@ class Admit(Item, frozen=True, tag="admit"):
     """See `Allocation.gang_tasks`."""
     gang_gpus: tuple[int, ...] = ()
     """See `Allocation.gang_gpus`."""
+    grant: Resources | None = None
+    """See `TaskRecord.grant`."""
 
 
 class StartCommand(Item, frozen=True, tag="start command"):

@@ -11,7 +11,7 @@ from math import ceil
 
 from msgspec.structs import replace
 
-from scheduler.model.allocated import GPU
+from scheduler.model.allocated import GPU, SCRIPT_LIMIT_BYTES_MIN
 from scheduler.model.job import JobSpec
 from scheduler.model.request_variables import TOTAL_GPUS, without_gpu_variables
 from scheduler.model.resources import WHOLE_NODE, Resources
@@ -19,8 +19,6 @@ from scheduler.model.spec.gang import GANG_NODES_MAX, ONE_GPU, Gang, GangAmount,
 from scheduler.model.spec.part import require
 from scheduler.model.spec.sizing import MemoryUnit, Sizing
 
-SCRIPT_LIMIT_BYTES_MIN = 30 << 20
-"""The memory limit of a script that requests less, because a shell needs it to start."""
 NO_LIMIT_BYTES = 1 << 50
 """The memory limit of an exclusive script that requests no particular amount."""
 _UNCHANGED = Fraction(1)

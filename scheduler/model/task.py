@@ -10,6 +10,7 @@ from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.checkpoint import Checkpoint
 from scheduler.model.condition import FreezeTotals
 from scheduler.model.job import JobSpec, OnLost, State
+from scheduler.model.resources import Resources
 from scheduler.model.shape import Layout
 
 
@@ -55,6 +56,8 @@ class Allocation(msgspec.Struct, frozen=True, gc=False):
     """The number of tasks on each of `gang_nodes`. Empty unless the gang is flexible."""
     gang_gpus: tuple[int, ...] = ()
     """The number of GPUs on each of `gang_nodes`. Empty unless the gang is flexible and has GPUs."""
+    grant: Resources | None = None
+    """See `TaskRecord.grant`."""
 
     @property
     def single(self) -> bool:
@@ -234,6 +237,7 @@ class PreviousAttempt(msgspec.Struct, frozen=True, gc=False):
     layout: Layout | msgspec.UnsetType = msgspec.UNSET
     """See `TaskRecord.layout`."""
     terms: AttemptTerms | msgspec.UnsetType = msgspec.UNSET
+    grant: Resources | msgspec.UnsetType = msgspec.UNSET
 
 
 CONTINUED_ATTEMPTS_MAX = 2_000
@@ -323,6 +327,19 @@ class TaskRecord(msgspec.Struct, frozen=True, gc=False):
     """The preceding checkpoint, or a newer one that waits for those of the gang's other ranks."""
     eligible_unix_s: float = 0.0
     """For an array task, the time until which its own hold or dependency or the throttle delayed it. Otherwise 0."""
+    grant: Resources | None = None
+    """What the latest attempt of an exclusive task got on its node. Any other task gets its request.
+
+    It is None for attempts from release 0.9 or older, and if the home had not yet received the node's size.
+    """
+
+    @property
+    def attempts(self) -> tuple[PreviousAttempt | TaskRecord, ...]:
+        """The stored attempts, which end with the latest one."""
+        return (*self.previous, self)
+
+    def grant_of(self, attempt: int) -> Resources | None:
+        return next((run.grant or None for run in self.attempts if run.attempt == attempt), None)
 
     def terms_of(self, attempt: int) -> AttemptTerms | None:
         for previous in self.previous:

@@ -363,6 +363,11 @@ class ClusterView:
             node.add_surplus(size_bytes)
             self._engine.update_free(node)
 
+    def allocatable(self, name: str) -> Resources:
+        """Return a node's allocatable resources, which are empty until it has reported them."""
+        node = self._nodes.get(name)
+        return node.report.allocatable if node is not None and node.report is not None else Resources()
+
     def occupied_by(self, name: str, request: Resources) -> Resources:
         """Return the amount to claim for tasks, which is the amount that their node will report as committed.
 

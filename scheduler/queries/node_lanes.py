@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from scheduler.components import Components
 from scheduler.home.jobs import Job
-from scheduler.model.allocated import occupied
+from scheduler.model.allocated import grant_on
 from scheduler.model.job import Constraint
 from scheduler.model.resources import Resources
 from scheduler.model.task import AllocationId, Result
@@ -120,7 +120,13 @@ class Lanes:
                 start_unix_s = job.started_unix_s.get(index) or now_unix_s
                 limit_s = job.time_limit_of(index, task.attempt)
                 end_unix_s = max(now_unix_s, start_unix_s + limit_s) if limit_s else None
-                yield self._bar(job, task.node, job.request_of(index), "running", (start_unix_s, end_unix_s))
+                yield self._bar(
+                    job,
+                    task.node,
+                    task.grant or self._inferred(job, task.node, index, 0),
+                    "running",
+                    (start_unix_s, end_unix_s),
+                )
         # A node reports the short tasks of a range only after they have finished.
         for bound in job.ranges.values():
             if bound.slots and bound.node in self._bars:
@@ -138,13 +144,13 @@ class Lanes:
                 continue
             if result.started_unix_s and result.ended_unix_s >= self.query.from_unix_s:
                 span = (result.started_unix_s, result.ended_unix_s)
-                request = job.request_of(index, attempt)
+                request = task.grant_of(attempt) or self._inferred(job, node, index, attempt)
                 yield self._bar(job, node, request, _outcome(result), span)
 
+    def _inferred(self, job: Job, node: str, index: int, attempt: int) -> Resources:
+        return grant_on(job.spec, job.request_of(index, attempt), self.query.nodes[node])
+
     def _bar(self, job: Job, node: str, request: Resources, state: BarState, span: tuple[float, float | None]) -> Bar:
-        if job.spec.queueing.exclusive:
-            whole = self.query.nodes[node]
-            request = Resources(*occupied(job.spec, request, (whole.cpu_milli, whole.memory_bytes)))
         start_unix_s, end_unix_s = span
         return Bar(
             node=node,

@@ -26,6 +26,7 @@ from scheduler.model.job import ArrayRange, FormerTerms, JobSpec, PendingReason,
 from scheduler.model.ranges import Ranges, intersect_ranges, ranges_contain, union_ranges
 from scheduler.model.reasons import DEADLINE_CODE, MISSED_DEADLINE, Limit
 from scheduler.model.report import Report
+from scheduler.model.resources import Resources
 from scheduler.model.schedule import parse_run_key
 from scheduler.model.shape import Layout
 from scheduler.model.task import (
@@ -77,6 +78,8 @@ class TaskView(msgspec.Struct, frozen=True):
     """By attempt, the terms that differ from what the job and `former_terms` imply."""
     continued: tuple[AttemptOutput, ...] = ()
     eligible_unix_s: float = 0.0
+    grants: dict[int, tuple[tuple[str, Resources], ...]] = {}
+    """By exclusive attempt, the node and grant of the task, or of all members if it stands for a gang in an array."""
 
     @property
     def freeze_totals(self) -> FreezeTotals:
@@ -542,6 +545,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         previous=record.previous,
         continued=record.continued,
         eligible_unix_s=record.eligible_unix_s,
+        grants=_grants(job, index, record) if record.grant or record.previous else {},
         attempts_with_lost_member=_attempts_with_lost_member(job, index, record) if record.previous else (),
         time_limit_s=msgspec.UNSET if limit_s == job.spec.time_limit_s else limit_s,
         preempted_unix_s=record.preempted_unix_s,
@@ -555,6 +559,19 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         layout=record.layout if record.node else (),
         own_terms=_own_terms(job, record, since_unix_s),
     )
+
+
+def _grants(job: Job, index: int, record: TaskRecord) -> dict[int, tuple[tuple[str, Resources], ...]]:
+    grants = {}
+    stands_for_gang = job.spec.array is not None and index in job.indices
+    for attempt in record.attempts:
+        if not (attempt.grant and attempt.node):
+            continue
+        count = sum(share.containers for share in attempt.layout or ()) if stands_for_gang else 0
+        members = map(job.task, job.spec.member_indices(index, count)) if count else (record,)
+        runs = (run for member in members for run in member.attempts if run.attempt == attempt.attempt)
+        grants[attempt.attempt] = tuple((run.node, run.grant) for run in runs if run.grant and run.node)
+    return grants
 
 
 def _own_terms(job: Job, record: TaskRecord, since_unix_s: float) -> dict[int, FormerTerms]:

@@ -8,15 +8,18 @@ Likewise, a flexible gang's range is narrowed to the node counts at which it is 
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from functools import partial
 from heapq import nlargest
 from typing import NamedTuple
 
-from scheduler.model.allocated import exclusive_amount, task_request
+from scheduler.model.allocated import grant_on, task_spec
 from scheduler.model.job import Constraint, JobSpec
 from scheduler.model.messages import Draws
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.shape import largest_of
+from scheduler.model.spec.gang import Gang
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.flexible import LayoutSearch
@@ -43,7 +46,7 @@ class ExclusiveDemand(NamedTuple):
     - `oversized_nodes`: the nodes on which the job alone would exceed a limit.
     - `node_range`: the permitted node counts of a flexible gang. `total` applies to the fewest.
     - `node_draws`: the most that each further node draws from the quotas.
-    - `partition_limit`: the maximum of its partition that a flexible gang exceeds on the fewest nodes that hold it.
+    - `partition_limit`: the maximum of its partition that the job exceeds on the fewest nodes that hold it.
     - `exceeds_quota`: whether only a quota makes `node_range` too small for the gang.
     """
 
@@ -78,26 +81,44 @@ class ExclusiveJobs:
         sizes = self._nodes_by_size(spec)
         if spec.gang is not None and spec.gang.is_flexible:
             return self._exclusive_flexible_demand(owner, spec, sizes)
-        largest = NOTHING
-        oversized = list[str]()
-        for size, names in sizes.items():
-            candidate_size = largest_of((largest, size))
-            violations = exceeded_quotas(self._settings, owner, spec, _total(spec, candidate_size))
-            if any(
+        return self._fixed_demand(owner, spec, sizes)
+
+    def _fixed_demand(self, owner: str, spec: JobSpec, sizes: Mapping[Resources, list[str]]) -> ExclusiveDemand:
+        """Allow nodes from the smallest up, as long as the job is within its limits on any choice of them."""
+        needed = spec.gang.nodes if spec.gang is not None else 1
+        allowed: list[Resources] = []
+        oversized: list[str] = []
+
+        def total_with(size: Resources, count: int) -> Resources:
+            return _fixed_total(spec, allowed + [size] * max(count, needed - len(allowed)))
+
+        def is_too_many(size: Resources, count: int) -> bool:
+            return any(
                 not (violation.quota.startswith("licence/") or (violation.is_shortfall and spec.has_layouts))
-                for violation in violations
-            ):
-                oversized += names
-            else:
-                largest = candidate_size
-        allowed_nodes = sum(map(len, sizes.values())) - len(oversized)
-        needed_nodes = spec.gang.nodes if spec.gang is not None else 1
-        if allowed_nodes < needed_nodes:
-            # The job must wait for a higher limit. The smallest size that exceeds a limit explains why.
-            oversized_sizes = (size for size, names in sizes.items() if names[0] in oversized)
-            size = next(oversized_sizes, NOTHING)
-            return ExclusiveDemand(_total(spec, largest_of((largest, size))))
-        return ExclusiveDemand(_total(spec, largest), tuple(sorted(oversized)))
+                for violation in self._violations(owner, spec, total_with(size, count))
+            )
+
+        for size, names in sizes.items():
+            most = min(needed, len(names))
+            if is_too_many(size, most):
+                count = bisect_left(range(1, most), True, key=partial(is_too_many, size))
+                oversized += names[count:]
+                most = count
+            allowed += [size] * most
+        if len(allowed) >= needed:
+            return ExclusiveDemand(_fixed_total(spec, allowed), tuple(sorted(oversized)))
+        # The job must wait for a higher limit. The smallest size that exceeds a limit explains why.
+        total = total_with(next((size for size, names in sizes.items() if names[-1] in oversized), NOTHING), 1)
+        limit = next(self._exceeded_maxima(owner, spec, total), None)
+        return ExclusiveDemand(total, tuple(sorted(oversized)) if limit else (), partition_limit=limit)
+
+    def _violations(self, owner: str, spec: JobSpec, total: Resources | None) -> Iterator[Violation]:
+        yield from exceeded_quotas(self._settings, owner, spec, total)
+        yield from self._exceeded_maxima(owner, spec, total)
+
+    def _exceeded_maxima(self, owner: str, spec: JobSpec, total: Resources | None) -> Iterator[Violation]:
+        """Yield the maxima of its partition that a job exceeds. The minima apply to its request."""
+        return (limit for limit in partition_violations(self._settings, owner, spec, total) if not limit.is_shortfall)
 
     def _exclusive_flexible_demand(
         self, owner: str, spec: JobSpec, sizes: dict[Resources, list[str]]
@@ -107,13 +128,14 @@ class ExclusiveJobs:
         oversized: tuple[str, ...] = ()
         while True:
             demand = self._flexible_demand(owner, spec, allowed, oversized)
-            violations = exceeded_quotas(self._settings, owner, spec, demand.total)
+            violations = self._violations(owner, spec, demand.total)
             if not allowed or all(limit.is_shortfall or limit.quota.startswith("licence/") for limit in violations):
                 return demand
             _, largest_nodes = allowed.popitem()
             oversized = tuple(sorted((*oversized, *largest_nodes)))
             if not self._fewest_nodes(spec, oversized):
-                return demand._replace(oversized_nodes=())  # The job must wait for a higher limit.
+                # The job must wait for a higher limit. The queue leader enforces quotas, but no partition's maximum.
+                return demand._replace(oversized_nodes=oversized if demand.partition_limit else ())
 
     def _flexible_demand(
         self, owner: str, spec: JobSpec, sizes: Mapping[Resources, list[str]], oversized: tuple[str, ...]
@@ -124,7 +146,7 @@ class ExclusiveJobs:
         def violates(nodes: int, *, minimum: bool) -> bool:
             total = _flexible_total(spec, sizes, nodes)
             violations = (
-                *exceeded_quotas(settings, owner, spec, total),
+                *self._violations(owner, spec, total),
                 *partition_violations(settings, owner, spec, total_on(spec, nodes)),
             )
             return any(violation.is_shortfall == minimum for violation in violations)
@@ -139,11 +161,12 @@ class ExclusiveJobs:
             )
             most = too_many - 1
         total = _flexible_total(spec, sizes, fewest)
+        limit = next(self._exceeded_maxima(owner, spec, total), None)
         if most < fewest:  # The job needs more nodes than it may have, and `total` shows which limit it exceeds.
-            limit = next(partition_violations(settings, owner, spec, total_on(spec, fewest)), None)
+            limit = limit or next(partition_violations(settings, owner, spec, total_on(spec, fewest)), None)
             return ExclusiveDemand(total, oversized, (most, most), partition_limit=limit, exceeds_quota=limit is None)
         if most == fewest:
-            return ExclusiveDemand(total, oversized, (most, most))
+            return ExclusiveDemand(total, oversized, (most, most), partition_limit=limit)
         narrowest = dict(quota_demands(settings, owner, spec, total))
         node_draws = []
         wider = fewest + 1 if sizes else most  # Among whole nodes, the first further one is the largest.
@@ -168,16 +191,9 @@ class ExclusiveJobs:
             self._fewest[constraints, excluded] = len(search.when_idle(nodes))
         return self._fewest[constraints, excluded]
 
-    def amount_on(self, spec: JobSpec, tasks: Iterable[tuple[Resources, str]]) -> Resources:
-        """Return the total amount of an exclusive job's tasks, which are given as (request, node)."""
-        amounts = (exclusive_amount(spec, request, self._size_of(node)) for request, node in tasks)
-        return sum(amounts, NOTHING)
-
-    def _size_of(self, name: str) -> Resources:
-        node = self._view.get(name)
-        if node is not None and node.report is not None:
-            return node.report.allocatable
-        return NOTHING
+    def held(self, spec: JobSpec, request: Resources, node: str, grant: Resources | None) -> Resources:
+        """Return what an attempt holds, which is its `grant`, or else follows from its node's present size."""
+        return grant or grant_on(spec, request, self._view.allocatable(node))
 
     def _invalidate_caches(self) -> None:
         if self._version != self._view.capacity_version or len(self._sizes) + len(self._fewest) > CACHED_MAX:
@@ -194,7 +210,7 @@ class ExclusiveJobs:
             for node in self._view.nodes():
                 is_suitable = fits(spec.request, node.largest) and first_unmet(constraints, node.labels) is None
                 if is_suitable and node.is_plannable:
-                    sizes.setdefault(self._size_of(node.name), []).append(node.name)
+                    sizes.setdefault(self._view.allocatable(node.name), []).append(node.name)
             smallest_first = sorted(sizes, key=lambda size: list(size.items()))
             self._sizes[key] = {size: sizes[size] for size in smallest_first}
         return self._sizes[key]
@@ -202,14 +218,23 @@ class ExclusiveJobs:
 
 def _flexible_total(spec: JobSpec, sizes: Mapping[Resources, list[str]], nodes: int) -> Resources:
     """Return the most that a flexible gang gets on this many nodes. `sizes` has the nodes of an exclusive gang."""
+    candidates = [size for size, names in sizes.items() for _ in names[:nodes]]
+    return largest_of((total_on(spec, nodes), _largest_grants(spec, candidates, nodes)))
+
+
+def _fixed_total(spec: JobSpec, sizes: Sequence[Resources]) -> Resources:
+    """Return the most that a task or a fixed gang gets on any of the nodes with these sizes."""
+    gang = spec.gang or Gang()
+    if not gang.components:
+        return _largest_grants(spec, sizes, gang.nodes) * gang.tasks_per_node
+    members = (task_spec(spec, index) for index in range(gang.size))
+    largest = largest_of(sizes)
+    return sum((grant_on(member, member.request, largest) for member in members), NOTHING)
+
+
+def _largest_grants(spec: JobSpec, sizes: Sequence[Resources], nodes: int) -> Resources:
     amounts: dict[str, list[int]] = {}
-    for size, names in sizes.items():
-        for dimension, amount in exclusive_amount(spec, spec.request, size).items():
-            amounts.setdefault(dimension, []).extend([amount] * min(len(names), nodes))
-    occupied = as_resources({dimension: sum(nlargest(nodes, values)) for dimension, values in amounts.items()})
-    return largest_of((total_on(spec, nodes), occupied))
-
-
-def _total(spec: JobSpec, size: Resources) -> Resources:
-    indices = range(spec.gang.size if spec.gang is not None else 1)
-    return sum((exclusive_amount(spec, task_request(spec, index), size) for index in indices), NOTHING)
+    for size, count in Counter(sizes).items():
+        for dimension, amount in grant_on(spec, spec.request, size).items():
+            amounts.setdefault(dimension, []).extend([amount] * count)
+    return as_resources({dimension: sum(nlargest(nodes, values)) for dimension, values in amounts.items()})

@@ -1,19 +1,27 @@
-"""Apply a partition's memory limits to the amounts of a flexible gang that grow with a node's share."""
+"""Apply a partition's memory limits to the amounts of a flexible or heterogeneous gang's nodes."""
 
 from __future__ import annotations
+
+from typing import TypeVar
 
 from msgspec.structs import replace
 
 from scheduler.model.formatting import format_size
 from scheduler.model.job import JobSpec
 from scheduler.model.settings import Partition
-from scheduler.model.spec.gang import GangAmount
+from scheduler.model.spec.gang import GangAmount, GangComponent
 from scheduler.model.spec.part import require
+from scheduler.model.spec.sizing import MemoryUnit, Sizing
+
+_Amount = TypeVar("_Amount", GangAmount, GangComponent)
 
 
 def with_bounded_shares(spec: JobSpec, name: str, partition: Partition) -> JobSpec:
     """Return the spec with enough cores for each task's memory, and few enough tasks per node. Raises InvalidSpec."""
     gang = spec.gang
+    if gang is not None and gang.components:
+        components = tuple(_bounded_component(spec, component, name, partition) for component in gang.components)
+        return replace(spec, gang=replace(gang, components=components))
     if gang is None or not gang.is_flexible:
         return spec
     per_cpu_bytes = partition.memory_per_cpu_bytes_max
@@ -42,6 +50,17 @@ def with_bounded_shares(spec: JobSpec, name: str, partition: Partition) -> JobSp
     return replace(spec, gang=gang)
 
 
-def _with_cores(amount: GangAmount, per_cpu_bytes: int) -> GangAmount:
+def _bounded_component(spec: JobSpec, component: GangComponent, name: str, partition: Partition) -> GangComponent:
+    sizing = spec.sizing or Sizing()
+    if sizing.memory_per is MemoryUnit.ALL and sizing.memory_bytes_max and not component.has_own_memory:
+        component = replace(component, memory_bytes=min(component.memory_bytes, sizing.memory_bytes_max))
+    if maximum := partition.memory_per_node_bytes_max:
+        expected = f"Partition {name} allows at most {format_size(maximum)} per node."
+        require(component.memory_bytes <= maximum, "memory_bytes", component.memory_bytes, expected)
+    per_cpu_bytes = partition.memory_per_cpu_bytes_max
+    return _with_cores(component, per_cpu_bytes) if per_cpu_bytes else component
+
+
+def _with_cores(amount: _Amount, per_cpu_bytes: int) -> _Amount:
     cores = -(-amount.memory_bytes // per_cpu_bytes)
     return replace(amount, cpu_milli=max(amount.cpu_milli, 1000 * cores))

@@ -24,7 +24,7 @@ def usage_row(
     """Return what a home node adds to its daily totals when a job's tasks have run for `task_s` together."""
     queueing = spec.queueing
     weights = billing_weights(settings, queueing.partition)
-    used = interval_usage(weights, spec, spec.request, task_s, result=None, attempts=0)
+    used = interval_usage(weights, spec.request, task_s, result=None, attempts=0)
     return UsageKey(int(unix_s // DAY_S), queueing.account, user, queueing.qos), used
 
 

@@ -193,6 +193,15 @@ class NodeShareDocument(msgspec.Struct, frozen=True, kw_only=True):
     extra: dict[str, int]
 
 
+class GrantDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """The resources that an attempt of an exclusive task got on a node, for which it is limited and charged."""
+
+    node: str
+    cpu_milli: int
+    memory_bytes: int
+    extra: dict[str, int]
+
+
 class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):
     """An earlier attempt of a task. `result` is null if no node observed its exit.
 
@@ -210,6 +219,7 @@ class PreviousAttemptDocument(msgspec.Struct, frozen=True, kw_only=True):
     member_lost: bool | msgspec.UnsetType = msgspec.UNSET
     time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
     layout: tuple[NodeShareDocument, ...] | msgspec.UnsetType = msgspec.UNSET
+    grants: tuple[GrantDocument, ...] | msgspec.UnsetType = msgspec.UNSET
 
 
 class FailureDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -249,6 +259,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `resize`: the current size of a running task that was resized.
     - `row`: the task's values by column, if the job has `rows`. Lists of jobs omit it.
     - `layout`: for rank 0 of a flexible gang or of a gang in an array, the nodes of the attempt in rank order.
+    - `grants`: what an exclusive task got on its node, or a gang in an array on each of its nodes.
     """
 
     index: int
@@ -281,6 +292,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     checkpoint_unix_s: float | msgspec.UnsetType = msgspec.UNSET
     checkpoint_problem: str | msgspec.UnsetType = msgspec.UNSET
     layout: tuple[NodeShareDocument, ...] | msgspec.UnsetType = msgspec.UNSET
+    grants: tuple[GrantDocument, ...] | msgspec.UnsetType = msgspec.UNSET
     result: ResultDocument | None = None
     previous: tuple[PreviousAttemptDocument, ...] = ()
 

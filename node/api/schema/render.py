@@ -15,6 +15,7 @@ from node.api.schema.documents import (
     AskedDocument,
     ExplanationDocument,
     FailureDocument,
+    GrantDocument,
     JobDocument,
     JobSummaryDocument,
     NodeShareDocument,
@@ -255,12 +256,14 @@ def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:
         checkpoint_unix_s=task.checkpoint.stored_unix_s if task.checkpoint else msgspec.UNSET,
         checkpoint_problem=task.checkpoint_problem or msgspec.UNSET,
         layout=_layout(spec, task.index, task.layout),
+        grants=_grants(task, task.attempt),
         result=_result(task.result, task.former_terms, task.own_terms.get(task.attempt)),
         previous=tuple(
             to_document(
                 PreviousAttemptDocument,
                 attempt,
                 layout=_layout(spec, task.index, attempt.layout or ()),
+                grants=_grants(task, attempt.attempt),
                 member_lost=attempt.attempt in task.attempts_with_lost_member or msgspec.UNSET,
                 result=_result(attempt.result, task.former_terms, task.own_terms.get(attempt.attempt)),
                 time_limit_s=task.previous_limits_s.get(attempt.attempt, msgspec.UNSET),
@@ -282,6 +285,12 @@ def _layout(spec: JobSpec | None, index: int, layout: Layout) -> tuple[NodeShare
     return tuple(documents)
 
 
+def _grants(task: TaskView, attempt: int) -> tuple[GrantDocument, ...] | msgspec.UnsetType:
+    if attempt not in task.grants:
+        return msgspec.UNSET
+    return tuple(GrantDocument(node=node, **_request_fields(grant)) for node, grant in task.grants[attempt])
+
+
 def _payer_fields(terms: FormerTerms) -> TermsDocument:
     return {"account": terms.account, "partition": terms.partition, "qos": terms.qos}
 
@@ -291,7 +300,7 @@ def _running_terms(task: TaskView) -> TermsDocument | None:
         return None
     own = task.own_terms.get(task.attempt)
     if own is not None:
-        return {**_payer_fields(own), "cpu_milli": own.request.cpu_milli}
+        return {**_payer_fields(own), "cpu_milli": own.request.cpu_milli, "memory_bytes": own.request.memory_bytes}
     former = terms_at(task.former_terms, task.started_unix_s)
     return _payer_fields(former) if former is not None else None
 

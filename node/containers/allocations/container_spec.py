@@ -20,7 +20,7 @@ from node.containers.runtime.spec import DEFAULT_PATH, OWN_ADDRESS, SYSTEMD_HALT
 from node.images.config import EMPTY, ImageConfig
 from node.images.errors import ImageError
 from node.images.stack import ContainerUser, ImageStack
-from scheduler.model.allocated import exclusive_amount, whole_node
+from scheduler.model.allocated import inferred_grant
 from scheduler.model.gang_members import ranks_by_node, runs_script
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.label_form import in_label_form
@@ -30,6 +30,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import LISTED_PEERS_MAX, Gang
 from scheduler.model.spec.limits import cpu_limit_milli_min
 from scheduler.model.spec.networking import HOST_GATEWAY, HOST_NETWORK
+from scheduler.model.spec.sizing import MemoryUnit
 from scheduler.model.spec.user import PIDS_PER_CORE, HostUser
 from scheduler.model.task import Allocation, Result
 from scheduler.overcommit.relief import task_kernel_score
@@ -103,7 +104,7 @@ def container_spec(
     spec = allocation.spec
     user = image.user(spec.security.user) if image is not None else None
     config = image.config if image is not None else EMPTY
-    limits = base_limits(spec, settings, offered)
+    limits = base_limits(spec, settings, offered, allocation.grant)
     argv = _argv(allocation, image)
     is_first_process = image is not None and not spec.has_init
     systemd = image is not None and is_first_process and (spec.life.systemd or image.is_systemd(argv[0]))
@@ -202,28 +203,30 @@ def allocation_of(spec: ContainerSpec | None) -> Allocation | None:
         return None
 
 
-def base_limits(spec: JobSpec, settings: RuntimeSettings, offered: OfferedResources) -> dict[str, Any]:
+def base_limits(
+    spec: JobSpec, settings: RuntimeSettings, offered: OfferedResources, grant: Resources | None = None
+) -> dict[str, Any]:
     """Return the limits that every container has, as keyword arguments for `ContainerSpec`."""
+    grant = grant or inferred_grant(spec, spec.request, (offered.cpu_milli, offered.memory_bytes))
     cpu_limit_milli = spec.limit.cpu_milli or max(offered.cpu_milli, spec.request.cpu_milli)
     memory_bytes = spec.limit.memory_bytes or spec.request.memory_bytes
-    if spec.queueing.exclusive and whole_node(spec) == "cores":  # The memory per core applies to all cores.
-        charged = exclusive_amount(spec, spec.request, Resources(offered.cpu_milli, offered.memory_bytes))
-        memory_bytes = max(memory_bytes, charged.memory_bytes)
+    if spec.sizing is not None and spec.sizing.memory_per in (MemoryUnit.CORE, MemoryUnit.GPU):
+        memory_bytes = max(memory_bytes, grant.memory_bytes)  # The amount applies to each granted core or GPU.
     return {
         "memory_bytes": memory_bytes,
         "cpu_milli": spec.request.cpu_milli,
         "cpu_limit_milli": max(cpu_limit_milli, cpu_limit_milli_min(spec.limits.cpu_period_us)),
-        "pids_max": min(spec.pids_max, _pids_max(spec, settings)),
+        "pids_max": min(spec.pids_max, _pids_max(spec, settings, grant)),
         "oom_score": task_kernel_score(
             spec, offered.memory_bytes, overcommits=not offered.memory_once, guarantees=offered.guarantees
         ),
     }
 
 
-def _pids_max(spec: JobSpec, settings: RuntimeSettings) -> int:
+def _pids_max(spec: JobSpec, settings: RuntimeSettings, grant: Resources) -> int:
     """Return this node's limit on a job's processes and threads. Host users can exceed the configured limit."""
     if spec.user is not None:
-        host_user_limit = PIDS_PER_CORE * max(1, spec.request.cpu_milli // 1000)
+        host_user_limit = PIDS_PER_CORE * max(1, grant.cpu_milli // 1000)
     else:
         host_user_limit = 0
     return max(settings.pids_max, host_user_limit)

@@ -450,7 +450,7 @@ class AllocationRunner:
         current = self._services.limiter.spec(str(allocation.id))
         if current is None:
             return "it is not running"
-        limits = base_limits(allocation.spec, services.settings, services.offered)
+        limits = base_limits(allocation.spec, services.settings, services.offered, allocation.grant)
         try:
             spec = replace(
                 current, labels=labels_of(allocation), time_limit_s=self.freezer.time_limit_s(allocation), **limits

@@ -14,11 +14,10 @@ from node.base.notation import job_components
 from node.base.notation.host_lists import format_repeated_counts, hosts_in_order
 from node.base.notation.task_layout import NODE_GPUS_VARIABLE
 from node.base.notation.task_ranges import KEPT_OUTPUT_SUFFIX, ORIGINAL_JOB, id_of_element
-from scheduler.model.allocated import GPU, component_requests, exclusive_amount, whole_node
+from scheduler.model.allocated import GPU, component_requests, inferred_grant, whole_node
 from scheduler.model.gang_members import ranks_by_node
 from scheduler.model.layout import RANK_STRIDE, distribute_tasks
 from scheduler.model.request_variables import request_variables
-from scheduler.model.resources import Resources
 from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.model.spec.sizing import Sizing
 from scheduler.model.task import Allocation
@@ -37,9 +36,8 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
     rank = spec.rank_of(allocation.id.index) if spec.gang is not None else 0
     local_ranks = next(ranks for ranks in ranks_by_node(allocation) if rank in ranks)
     members_here = len(local_ranks)
-    cpus = max(1, spec.request.cpu_milli // 1000) * members_here
-    if spec.queueing.exclusive and whole_node(spec) != "memory":
-        cpus = max(cpus, cores)
+    grant = allocation.grant or inferred_grant(spec, spec.request, (1000 * cores, 0))
+    cpus = max(1, grant.cpu_milli // 1000) * members_here
     node_cpus = allocation.gang_cores or (cpus,) * len(nodes)
     per_node = _tasks_per_node(script.tasks, allocation.gang_tasks, node_cpus, spec.sizing)
     node_index = nodes.index(node)
@@ -83,7 +81,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         sizing = _within_cores(spec.sizing, node_cpus, per_node)
         on_node = spec.request * members_here
         if sizing.memory_bytes_max and whole_node(spec) == "cores":  # The ceiling leaves less for each core.
-            on_node = exclusive_amount(spec, on_node, Resources(1000 * max(node_cpus), sizing.memory_bytes_max))
+            on_node = inferred_grant(spec, on_node, (1000 * max(node_cpus), sizing.memory_bytes_max))
         variables = request_variables(sizing, on_node, script.tasks)
     variables |= {f"SLURM_{name}": str(value) for name, value in values.items() if value is not None}
     variables |= _rerun_variables(allocation) | _layout_variables(allocation, script.tasks)

@@ -94,13 +94,16 @@ def _with_all_ranks(agent: AgentClient, job_id: int, ranges: Ranges) -> list[Tas
 
 def _request_at_peak(line: JobRow, tasks: Sequence[TaskDocument], usage: JobUsage) -> Mapping[str, Any]:
     """Return the size of the container that had the highest memory peak."""
-    if "per_task" not in (line.asked.get("flexible") or {}):
-        return line.asked
-    shares = {share["index"]: share for task in tasks for share in task.get("layout", ())}
+    has_shares = "per_task" in (line.asked.get("flexible") or {})
+    shares = {share["index"]: share for task in tasks for share in task.get("layout", ()) if has_shares}
+    components = [size for size in line.asked.get("components", ()) for _ in range(size.get("nodes", 1))]
     for task in tasks:
         result = task.get("result")
-        if result and result["memory_peak_bytes"] == usage.peak_bytes and task["index"] in shares:
-            return shares[task["index"]]
+        if not result or result["memory_peak_bytes"] != usage.peak_bytes:
+            continue
+        if grants := task.get("grants"):
+            return grants[0]
+        return components[task["index"]] if components else shares.get(task["index"], line.asked)
     return line.asked
 
 

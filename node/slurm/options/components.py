@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import compress
 from typing import Any
 
 from node.base.errors import InvalidValue
 from node.base.notation.job_components import GPUS_VARIABLE, VARIABLE, JobComponent, format_components, parse_components
-from node.slurm.options.sizes import GPU, sizes
+from node.slurm.options.sizes import GPU, memory_unit, sizes
 from node.slurm.syntax import parse_memory, parse_time
 
 INHERITED = ("mem",)
@@ -69,6 +70,7 @@ def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[st
         if options.get("array"):
             raise InvalidValue("array", options["array"], "A heterogeneous job cannot be an array.")
     all_sizes = []
+    units = []
     layouts = []
     inherited = {name: first[name] for name in INHERITED if name in first}
     for options in components:
@@ -85,7 +87,8 @@ def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[st
         cpus_per_task = max(1, size["cpu_milli"] // 1000 // tasks_per_node)
         layouts.append(JobComponent(nodes, tasks, cpus_per_task))
         all_sizes.append(size)
-    fields = gang_fields(all_sizes, [component.nodes for component in layouts])
+        units.append(memory_unit({**defaults, **options}))
+    fields = _gang_fields(all_sizes, [component.nodes for component in layouts], _own_memory(first, units))
     variables = {VARIABLE: format_components(layouts)}
     gpus = [size["extra"].get(GPU, 0) for size in all_sizes]
     if any(gpus):
@@ -93,10 +96,27 @@ def combine_components(components: Sequence[Mapping[str, str]]) -> tuple[dict[st
     return fields, sum(component.tasks for component in layouts), variables
 
 
-def gang_fields(all_sizes: Sequence[Mapping[str, Any]], node_counts: Sequence[int]) -> dict[str, Any]:
+def with_all_memory(first: Mapping[str, str], others: Sequence[Mapping[str, str]]) -> Mapping[str, str]:
+    """Return the options that describe the whole job's size. It needs whole nodes if any component has `--mem=0`."""
+    is_needed = any("mem" in options and memory_unit(options) == "all" for options in others)
+    return {**first, "mem": "0"} if is_needed else first
+
+
+def _own_memory(first: Mapping[str, str], units: Sequence[str]) -> list[bool]:
+    """Return for each component whether it gets only its request, although others get more of their nodes."""
+    if "all" in units:
+        return [unit != "all" for unit in units]
+    return [unit == "node" != units[0] and "exclusive" in first for unit in units]
+
+
+def _gang_fields(
+    all_sizes: Sequence[Mapping[str, Any]], node_counts: Sequence[int], own_memory: Sequence[bool]
+) -> dict[str, Any]:
     """Return the submission's resource fields for groups of nodes that each have their own size."""
     fields = {**_smallest(all_sizes), "gang": {"nodes": sum(node_counts)}}
     amounts = [{name: size[name] for name in ("cpu_milli", "memory_bytes", "extra")} for size in all_sizes]
+    for amount in compress(amounts, own_memory):
+        amount["has_own_memory"] = True
     if any(amount != amounts[0] for amount in amounts):
         groups = zip(node_counts, amounts, strict=True)
         fields["gang"]["components"] = [{"nodes": count, **amount} for count, amount in groups]

@@ -25,7 +25,7 @@ from node.base.notation.job_syntax import (
     parse_warning,
 )
 from node.slurm.options import ulimits
-from node.slurm.options.components import combine_components, listed_components, with_shared_time
+from node.slurm.options.components import combine_components, listed_components, with_all_memory, with_shared_time
 from node.slurm.options.flexible import FLEXIBLE_OPTION, flexible_sizes, listed_nodes, with_implied_counts
 from node.slurm.options.grammar import array_expression, feature_expression, mail_events
 from node.slurm.options.option_warnings import NETWORKS
@@ -95,13 +95,14 @@ def job_body(
     options = with_implied_counts(with_shared_time(options, others))
     if "mem-per-cpu" in options and not parse_memory(options["mem-per-cpu"]):  # as in Slurm, 0 means all memory
         options = {"mem": "0", **options}
+    whole_job = with_all_memory(options, others)
     body: dict[str, Any] = {
         "name": job_name(options.get("job-name", submission.name)),
         "image": options.get("image", "host"),
         "env": _environment(options, submission),
         "script": _script(options, submission),
         "array": array_expression(options.get("array", "")) or None,
-        "queueing": _queueing(options),
+        "queueing": _queueing(whole_job),
         "life": _warning(options["signal"]) if "signal" in options else None,
         "network": options["network"] if options.get("network") in NETWORKS else "auto",
         "on_lost": "fail" if options.get("requeue") == "no" else None,
@@ -115,7 +116,7 @@ def job_body(
         body["time_limit_s"] = parse_time(options["time"]) or None  # as in Slurm, 0 means no limit
     size, body["script"]["tasks"] = flexible_sizes(options) if FLEXIBLE_OPTION in options else sizes(options)
     body["env"] |= _option_variables(options, submission.directory)
-    body["sizing"] = sizing(options, has_components=bool(others))
+    body["sizing"] = sizing(whole_job, has_components=bool(others))
     if COMPATIBLE_OPTION in options:
         body["env"][COMPATIBLE_VARIABLE] = "1"
     if options.get(DEFAULT_MPI_OPTION):

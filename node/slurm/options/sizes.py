@@ -69,7 +69,7 @@ def sizes(options: Mapping[str, str]) -> tuple[dict[str, Any], int]:
 
 def sizing(options: Mapping[str, str], *, has_components: bool) -> dict[str, Any]:
     """Return the submission's `sizing`, which records the form of the request."""
-    unit = _memory_unit(options)
+    unit = memory_unit(options)
     has_task_gpus = not options.get("gpus-per-node") and gpus_of_task(options) > 0
     one_thread_hint = "threads-per-core" not in options and options.get("hint") in ("nomultithread", "compute_bound")
     fields = {
@@ -90,7 +90,7 @@ def sizing(options: Mapping[str, str], *, has_components: bool) -> dict[str, Any
     return {name: value for name, value in fields.items() if value and not (isinstance(value, int) and value < 0)}
 
 
-def _memory_unit(options: Mapping[str, str]) -> str:
+def memory_unit(options: Mapping[str, str]) -> str:
     if "mem" in options:
         return "node" if parse_memory(options["mem"]) else "all"
     if "mem-per-gpu" in options and "mem-per-cpu" not in options:

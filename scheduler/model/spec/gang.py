@@ -41,6 +41,8 @@ class GangComponent(Part, frozen=True, kw_only=True):
     cpu_milli: int
     memory_bytes: int
     extra: dict[str, int] = {}  # noqa: RUF012 (msgspec copies the default)
+    has_own_memory: bool = False
+    """Whether the component gets only `memory_bytes`, although its script's `sizing` gives the others more."""
 
     @property
     def request(self) -> Resources:

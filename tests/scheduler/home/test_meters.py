@@ -212,7 +212,7 @@ def test_outage_of_a_host_is_not_charged() -> None:
 def test_exclusive_script_is_charged_for_what_limits_count(sizing: Sizing | None, amount: tuple[int, int]) -> None:
     spec = sized(1000, sizing=sizing, queueing=Queueing(exclusive=True))
     result = Result(whole_node=(4000, 4096 * MIB))
-    used = interval_usage({}, spec, spec.request, 1.0, result, 1)
+    used = interval_usage({}, spec.request, 1.0, result, 1)
     assert (used.core_ms, used.memory_mib_s * MIB) == amount
 
 
