@@ -113,6 +113,7 @@ class Home(Component):
         exclusive = ExclusiveJobs(shared.view, shared.settings)
         shared.job_policy.exclusive_demand = exclusive.demand
         shared.job_policy.version = shared.version
+        self.largest_total = exclusive.largest_total
         self._exclusive_jobs: dict[int, Job] = {}
         self._capacity_version = -1
         self._budget_timed: set[int] = set()

@@ -45,6 +45,8 @@ class WarningCode(enum.StrEnum):
     """The script belongs to the owner of a lab, so it has no output file."""
     CHANGED_BY_RULE = "changed-by-rule"
     """The operator's submission rule has changed the request."""
+    RULE_NOTICE = "rule-notice"
+    """The operator's submission rule has a message for the user."""
 
 
 class JobWarning(str):

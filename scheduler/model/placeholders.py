@@ -5,6 +5,11 @@ The home node recognizes interactive jobs by these texts. Released clients send 
 
 from __future__ import annotations
 
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from scheduler.model.job import JobSpec
+
 HOLD = "#!/bin/sh\nexec /run/fofoca/bin/srun --hold\n"
 """The script that holds the nodes for `srun` or `salloc`."""
 SLEEP_SCRIPT = "#!/bin/sh\nexec sleep infinity\n"
@@ -18,3 +23,8 @@ read -r code </tmp/.session.code || code=1
 exit "$code"
 """
 """The command of `fofoca run -i`, which waits for the session and exits with its exit code."""
+
+
+def is_interactive(spec: JobSpec) -> bool:
+    is_allocation = spec.script is not None and spec.script.text in (HOLD, SLEEP_SCRIPT)
+    return is_allocation or PLACEHOLDER_SCRIPT in spec.argv

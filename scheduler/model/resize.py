@@ -109,12 +109,17 @@ def _with_memory_unit(spec: JobSpec, unit: MemoryUnit, *, has_started: bool) -> 
     if sizing.memory_per is MemoryUnit.ALL or spec.limit.memory_bytes == NO_LIMIT_BYTES:
         spec = replace(spec, limit=replace(spec.limit, memory_bytes=script_limit_bytes(spec.request)))
     if sizing.only_memory:
-        shared = replace(spec.request, extra=tuple(_without(dict(spec.request.extra), {WHOLE_NODE}).items()))
-        spec = replace(spec, request=shared, queueing=replace(spec.queueing, exclusive=False))
+        spec = without_exclusive(spec)
     assert spec.script is not None
     components = tuple(replace(component, memory_per_cpu_bytes=0) for component in spec.script.components)
     sizing = replace(sizing, memory_per=unit, only_memory=False)
     return replace(spec, sizing=sizing, script=replace(spec.script, components=components))
+
+
+def without_exclusive(spec: JobSpec) -> JobSpec:
+    """Let a job share its nodes. The caller must give a script a particular amount of memory."""
+    shared = replace(spec.request, extra=tuple(_without(dict(spec.request.extra), {WHOLE_NODE}).items()))
+    return replace(spec, request=shared, queueing=replace(spec.queueing, exclusive=False))
 
 
 def _with_extra(spec: JobSpec, extra: Mapping[str, int]) -> JobSpec:

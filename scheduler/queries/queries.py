@@ -40,6 +40,7 @@ from scheduler.queries.forecast import Forecast, QuotaHeadroom, earliest_start, 
 from scheduler.queries.held_jobs import held_jobs
 from scheduler.queries.job_list import EVERY_JOB, JobFilter, select
 from scheduler.queries.job_rows import JobRows
+from scheduler.queries.job_sizes import job_sizes, partition_names
 from scheduler.queries.ledger_queries import LedgerQueries
 from scheduler.queries.node_lanes import allocatable_where, attempted_jobs, planned_bars
 from scheduler.queries.partition_view import partition_views
@@ -119,6 +120,8 @@ class Queries(LedgerQueries, WorkloadQueries):
         self.claims = parts.view.claims
         self.is_feasible_on = parts.view.is_feasible_on
         self.partition_groups = parts.job_policy.partition_groups
+        self.partition_names = partial(partition_names, parts)
+        self.job_sizes = partial(job_sizes, parts)
         self.admitted_tier = parts.job_policy.admitted_tier
         self.check_new_work = partial(check_new_work, parts.job_policy)
         self.allocatable_where = partial(allocatable_where, parts)

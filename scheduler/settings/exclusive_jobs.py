@@ -191,6 +191,16 @@ class ExclusiveJobs:
             self._fewest[constraints, excluded] = len(search.when_idle(nodes))
         return self._fewest[constraints, excluded]
 
+    def largest_total(self, owner: str, spec: JobSpec, nodes: int) -> Resources:
+        """Return the most that an exclusive job gets on this many of the nodes that its limits allow."""
+        self._invalidate_caches()
+        oversized = set(self.demand(owner, spec).oversized_nodes)
+        usable = self._nodes_by_size(spec).items()
+        sizes = {size: [name for name in names if name not in oversized] for size, names in usable}
+        if spec.gang is not None and spec.gang.is_flexible:
+            return _flexible_total(spec, sizes, nodes)
+        return _fixed_total(spec, [size for size, names in sizes.items() for _ in names[:nodes]] + [NOTHING] * nodes)
+
     def held(self, spec: JobSpec, request: Resources, node: str, grant: Resources | None) -> Resources:
         """Return what an attempt holds, which is its `grant`, or else follows from its node's present size."""
         return grant or grant_on(spec, request, self._view.allocatable(node))

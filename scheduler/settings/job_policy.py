@@ -19,7 +19,7 @@ from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import InvalidSpec, LimitExceeded, OperationNotAllowed, OwnerOverloaded, OwnerSuspended
 from scheduler.model.formatting import format_duration, format_size
 from scheduler.model.job import Constraint, JobKind, JobSpec, OnLost, Operator, PendingReason
-from scheduler.model.placeholders import HOLD, PLACEHOLDER_SCRIPT, SLEEP_SCRIPT
+from scheduler.model.placeholders import is_interactive
 from scheduler.model.reasons import Limit
 from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
 from scheduler.model.settings import DEFAULT_QOS, Account, Association, Licence, Partition, Qos, Reservation, User
@@ -588,9 +588,7 @@ class JobPolicy:
 
 def can_requeue(spec: JobSpec) -> bool:
     """Return whether a job may run again. The client of an interactive job would not attach to another attempt."""
-    is_allocation = spec.script is not None and spec.script.text in (HOLD, SLEEP_SCRIPT)
-    is_interactive = is_allocation or PLACEHOLDER_SCRIPT in spec.argv
-    return spec.on_lost is not OnLost.FAIL and not is_interactive
+    return spec.on_lost is not OnLost.FAIL and not is_interactive(spec)
 
 
 def describe_window(name: str, value: Reservation) -> str:

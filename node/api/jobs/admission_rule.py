@@ -2,17 +2,26 @@
 
 from __future__ import annotations
 
+from operator import attrgetter
+
+import trio
 from msgspec.structs import replace
 
 from node.api.jobs.admission_checks import Lowered, Request
+from node.api.schema.service_definition import job_definition
 from node.base.errors import NotPermitted
+from node.base.host.accounts import group_names
 from scheduler.model.formatting import format_duration, format_size
 from scheduler.model.job import JobSpec
+from scheduler.model.job_name import job_name
 from scheduler.model.job_warning import JobWarning, WarningCode
+from scheduler.model.spec.queueing import Queueing
 from scheduler.settings.change import Change, Source
-from scheduler.settings.submit_rule import Submission, changed_fields, submission_of, with_rule_changes
+from scheduler.settings.submit_rule import CHANGEABLE, Submission, submission_of, with_rule_changes
 
 REFUSED = "refused-by-rule"
+_changeable = attrgetter(*CHANGEABLE)
+_summary = attrgetter(*CHANGEABLE, "gpus", "nodes", "name", "image")
 
 
 async def with_submit_rule(request: Request, change: Change) -> Lowered:
@@ -20,30 +29,57 @@ async def with_submit_rule(request: Request, change: Change) -> Lowered:
     rule = request.services.admission.submit_rule
     if rule is None:
         return change.new, []
-    original = _submission(request, change.new)
-    if not change.affects(lambda spec: _submission(request, spec)):
+    original = await _submission(request, change)
+    if original is None:
         return change.new, []
-    original.is_update = change.source is Source.EDIT
-    original.is_running = change.is_running_job
     changed = await rule(original)
+    previous = original.previous
+    if previous is not None and _verdict(changed) != _changeable(original) and _summary(original) == _summary(previous):
+        # Rules from release 0.9 did not run for such an update, so only a verdict on the update itself applies.
+        unchanged = replace(previous, previous=previous, is_update=True, is_running=original.is_running)
+        if _verdict(await rule(unchanged)) == _verdict(changed):
+            changed = replace(original, notices=() if isinstance(changed, str) else changed.notices)
     if isinstance(changed, str):
         raise NotPermitted(f"The cluster's submission rule refused the request: {changed}", code=REFUSED)
-    changes = ", ".join(_describe(changed, field) for field in changed_fields(original, changed))
+    notices = [JobWarning(text, WarningCode.RULE_NOTICE) for text in changed.notices]
+    fields = (field for field in CHANGEABLE if getattr(changed, field) != getattr(original, field))
+    changes = ", ".join(_describe(changed, field) for field in fields)
     if not changes:
-        return change.new, []
+        return change.new, notices
     if change.source is Source.STORED:
         raise NotPermitted(
             f"Cannot start {change.new.name}: the cluster's submission rule now sets {changes}. Submit it again.",
             code=REFUSED,
         )
     warning = JobWarning(f"the cluster's submission rule set {changes}", WarningCode.CHANGED_BY_RULE)
-    return with_rule_changes(change.new, original, changed), [warning]
+    return with_rule_changes(change.new, original, changed), [*notices, warning]
 
 
-def _submission(request: Request, spec: JobSpec) -> Submission:
-    without_partition = replace(spec, queueing=replace(spec.queueing, partition=""))
-    default_partition, _ = request.services.jobs.machine.partition_groups(without_partition)
-    return submission_of(request.owner, spec, default_partition)
+async def _submission(request: Request, change: Change) -> Submission | None:
+    """Return a request as the rule receives it, or None if it neither creates nor updates a job."""
+    is_update = change.source is Source.EDIT
+    if change.source is Source.STORED and not change.grows:
+        return None
+    machine = request.services.jobs.machine
+    groups = await trio.to_thread.run_sync(group_names, request.owner)
+    default_partition, _ = machine.partition_groups(replace(change.new, queueing=Queueing()))
+
+    def describe(spec: JobSpec) -> Submission:
+        sizes = machine.job_sizes(request.owner, spec, default_partition)
+        submission = submission_of(request.owner, spec, default_partition, sizes)
+        if is_update and spec.script is not None and spec.script.title:  # An update changes only the title.
+            submission.name = job_name(spec.script.title)
+        return replace(submission, groups=groups, partitions=machine.partition_names(), request=job_definition(spec))
+
+    submission = replace(describe(change.new), is_update=is_update, is_running=change.is_running_job)
+    if not is_update or change.old is None:
+        return replace(submission, has_partition=bool(change.new.queueing.partition))
+    previous = describe(change.old)
+    return replace(submission, previous=previous, has_partition=submission.partition != previous.partition)
+
+
+def _verdict(outcome: Submission | str) -> object:
+    return outcome if isinstance(outcome, str) else _changeable(outcome)
 
 
 def _describe(submission: Submission, field: str) -> str:

@@ -1,4 +1,4 @@
-"""Convert a stored version of a service into the request body that deploys it. This is the inverse of `job_spec`."""
+"""Convert a stored job or version of a service into the request body that creates it. It inverts `job_spec`."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from typing import Any
 
 import msgspec
 
+from node.api.schema.syntax import format_array
 from scheduler.model.job import JobParts, JobSpec, format_constraint
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE
 from scheduler.model.service import Service
@@ -15,11 +16,21 @@ from scheduler.services.projects import qualified_name
 
 def definition(service: Service, spec: JobSpec) -> dict[str, Any]:
     """Return the body of `PUT /v1/services/{name}`, without defaults. Secrets and configs stay encrypted."""
-    request = spec.request
     body: dict[str, Any] = {"name": _name_in_project(service.name, spec.project)}
     if not ignored_replicas(spec, service.replicas):
         body["replicas"] = service.replicas
-    body |= {"at_once": service.at_once, "cpu_milli": request.cpu_milli, "memory_bytes": request.memory_bytes}
+    return body | {"at_once": service.at_once} | _shared_fields(spec)
+
+
+def job_definition(spec: JobSpec) -> dict[str, Any]:
+    """Return the body of `POST /v1/jobs`, without defaults."""
+    array = {"array": format_array(spec.array)} if spec.array is not None else {}
+    return {"name": spec.name, **array, **_shared_fields(spec)}
+
+
+def _shared_fields(spec: JobSpec) -> dict[str, Any]:
+    request = spec.request
+    body: dict[str, Any] = {"cpu_milli": request.cpu_milli, "memory_bytes": request.memory_bytes}
     limit = {"cpu_milli": spec.limit.cpu_milli, "memory_bytes": spec.limit.memory_bytes}
     optional = {
         "limit": {name: amount for name, amount in limit.items() if amount},

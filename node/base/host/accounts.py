@@ -144,6 +144,16 @@ def _first_regular_uid() -> int:
     return default_uid
 
 
+def group_names(user: str) -> tuple[str, ...]:
+    """Return the names of a user's groups on this host. This call blocks."""
+    names = []
+    with suppress(KeyError):  # a token's user need not have an account
+        for gid in os.getgrouplist(user, pwd.getpwnam(user).pw_gid):
+            with suppress(KeyError):  # a group need not have a name
+                names.append(grp.getgrgid(gid).gr_name)
+    return tuple(names)
+
+
 def is_in_groups(user: str, groups: Sequence[str]) -> bool:
     """Return whether this host has the user in one of the groups. This call blocks."""
     group_ids = set()

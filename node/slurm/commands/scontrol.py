@@ -359,7 +359,7 @@ def _update_jobs(jobs: str, assignments: dict[str, str]) -> int:
 
 def _print_rule_changes(warnings: Sequence[str], codes: Sequence[str]) -> None:
     for warning, code in zip(warnings, codes, strict=False):
-        if code == "changed-by-rule":
+        if code in ("changed-by-rule", "rule-notice"):
             print(f"scontrol: {warning}", file=sys.stderr)
 
 

@@ -26,7 +26,7 @@ from node.slurm.syntax import parse_memory
 BEYOND_LIMIT = "warning: {}. The job will stay pending until you reduce the request or an operator raises the limit."
 PRINTED_WARNINGS = (
     "nobody-told", "image-ignored", "qos-ignored", "beyond-limit", "whole-budget", "operators-only",
-    "private-directory", "partition-ignored", "beyond-memory", "lab-script", "changed-by-rule",
+    "private-directory", "partition-ignored", "beyond-memory", "lab-script", "changed-by-rule", "rule-notice",
 )  # fmt: skip
 
 

@@ -34,7 +34,8 @@ def test_job_gets_the_totals_that_the_rule_has_set(gang, cpu_factor, memory_fact
 
     original = submission_of("ana", job(gang), "batch")
     changed = apply_rule(rule, original)
-    assert submission_of("ana", with_rule_changes(job(gang), original, changed), "batch") == changed
+    result = submission_of("ana", with_rule_changes(job(gang), original, changed), "batch")
+    assert (result.cpus, result.memory_bytes, result.partition) == (changed.cpus, changed.memory_bytes, "short")
 
 
 @pytest.mark.parametrize(
@@ -44,6 +45,7 @@ def test_job_gets_the_totals_that_the_rule_has_set(gang, cpu_factor, memory_fact
         (lambda request: False, "call job.refuse"),
         (lambda request: setattr(request, "partiton", "short"), "partiton"),
         (lambda request: setattr(request, "user", "root"), "can change only"),
+        (lambda request: request.request.update(image="other"), "can change only"),
         (lambda request: setattr(request, "cpus", 0), "not a positive number"),
         (lambda request: setattr(request, "time_limit_s", "1h"), "time_limit_s"),
     ],

@@ -6,12 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from node.agent.submit_rule import RuleProcess
+from node.agent.submit_rule import RuleFailed, RuleProcess
+from scheduler.placement.custom_score import PolicyError
 from scheduler.policy_loading import load_function
 from scheduler.settings.submit_rule import apply_rule
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 
+GIB = 1 << 30
 EXAMPLE = Path(__file__).parents[3] / "examples/submission-rule"
 SLEEP = ("--image", "busybox", "--", "sleep", "1")
 
@@ -22,7 +24,10 @@ def rules(monkeypatch):
     rules = [load_function("short:rule", str(EXAMPLE), "submission rule", "job")]
 
     async def call(_process, submission):
-        return apply_rule(rules[-1], submission)
+        try:
+            return apply_rule(rules[-1], submission)
+        except PolicyError as error:
+            raise RuleFailed(str(error)) from error
 
     monkeypatch.setattr(RuleProcess, "_call", call)
     return rules
@@ -93,3 +98,94 @@ def test_limits_apply_to_the_request_that_the_rule_returns(shell: Shell, rules) 
     result = shell("submit", "--time", "2h", *SLEEP)
     assert result.code != 0
     assert "short" in result.err
+
+
+def start_unequal(shell):
+    config = {"scheduler": {"submit_rule": "short:rule"}}
+    resources = {"reserve_cpu_milli": 0, "reserve_memory_bytes": 0}
+    large = HostSpec(8, 16 * GIB, config | {"resources": resources | {"extra": {"gpu": "4"}}})
+    shell.start_cluster([HostSpec(2, 4 * GIB, config | {"resources": resources}), large])
+    shell.ok("settings", "set", "partition/batch", "default=true")
+    shell.ok("settings", "set", "partition/small", "constraints=node=n1")
+    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
+    shell.advance(3)
+    return shell.login("ana")
+
+
+@with_shell
+def test_rule_sees_the_size_that_a_job_can_get(shell: Shell, rules) -> None:
+    ana = start_unequal(shell)
+    seen = []
+    rules.append(seen.append)
+    for options, size, largest in (
+        ("-c2", (2, 1, 0, 1), None),
+        ("--exclusive", (8, 4, 4, 1), None),
+        ("--exclusive -p small", (2, 1, 0, 1), None),
+        ("--exclusive -p small,batch", (8, 4, 4, 1), None),
+        ("--mem=0", (1, 16, 0, 1), None),
+        ("--exclusive --mem=0 -N2", (10, 20, 4, 2), None),
+        ("-N1-2 --mem=1G", (1, 1, 0, 1), (2, 2, 0, 2)),
+        ("-N1-2 --exclusive --mem=0", (8, 16, 4, 1), (10, 20, 4, 2)),
+        ("--mem=1G : --mem=0", (2, 17, 0, 2), None),
+    ):
+        ana.output(f"sbatch -H --wrap true {options}")
+        job = seen[-1]
+        assert (job.cpus, job.memory_bytes / GIB, job.gpus, job.nodes) == size, options
+        assert (job.cpus_max, job.memory_bytes_max / GIB, job.gpus_max, job.nodes_max) == (largest or size), options
+
+
+@with_shell
+def test_rule_that_caps_the_size_also_bounds_whole_nodes(shell: Shell, rules) -> None:
+    ana = start_unequal(shell)
+
+    def cap(job):
+        job.cpus = min(job.cpus, 4)
+        job.memory_bytes = min(job.memory_bytes, GIB // 2)
+
+    rules.append(cap)
+    for options, cores in (("--exclusive", 4), ("--mem=0", 1), ("--exclusive --mem=0", 4), ("--exclusive -p small", 2)):
+        job = int(ana.output(f"sbatch --parsable {options} --wrap true"))
+        ana.advance(5)
+        assert ana.output(f"sacct -nXP -j {job} -o alloctres").split(",")[1:3] == [f"cpu={cores}", "mem=512M"], options
+        (run,) = shell.running(job)
+        assert shell.cluster.hosts[run.host].containers[run.name].spec.memory_bytes == GIB // 2
+        shell.finish(job)
+
+
+@with_shell
+def test_rule_reads_the_whole_request_and_prints_notices(shell: Shell, rules) -> None:
+    ana = start_unequal(shell)
+    seen = []
+    rules.append(lambda job: seen.append(job) or job.notice("Scratch is purged on Friday."))
+    submitted = ana.run("sbatch --parsable -H -n2 -a 1-3 --gres=gpu:1 --comment=x --wrap true")
+    assert "sbatch: Scratch is purged on Friday." in submitted.err
+    job = seen[-1]
+    assert (job.groups, job.has_partition, job.is_interactive, job.previous) == (("ana",), False, False, None)
+    assert (job.request["array"], job.request["extra"], job.request["script"]["tasks"]) == ("1-3", {"gpu": 1}, 2)
+    updated = ana.run(f"scontrol update jobid={int(submitted.out)} Name=renamed")
+    assert "scontrol: Scratch is purged on Friday." in updated.err
+    assert (seen[-1].name, seen[-1].previous.name) == ("renamed", "wrap")
+    ana.run("salloc --no-shell -p small")
+    assert (seen[-1].is_interactive, seen[-1].has_partition) == (True, True)
+
+
+@with_shell
+def test_rule_can_refuse_an_update_of_any_field(shell: Shell, rules) -> None:
+    start(shell)
+    held = shell.submit("--hold", *SLEEP)
+
+    def rule(job):
+        if job.previous and job.request.get("pids_max") != job.previous.request.get("pids_max"):
+            job.refuse("The process limit is fixed.")
+
+    rules.append(rule)
+    assert "The process limit is fixed." in shell("job", "update", held, "--pids", "100").err
+
+
+@with_shell
+def test_unknown_partition_is_the_fault_of_the_rule(shell: Shell, rules) -> None:
+    start(shell)
+    rules.append(lambda job: setattr(job, "partition", "shrot"))
+    assert "Ask an operator to fix the rule" in shell("submit", *SLEEP).err
+    shell.advance(2)
+    assert "rule.failed" in shell.ok("events", "--json").out

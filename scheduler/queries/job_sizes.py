@@ -1,0 +1,47 @@
+"""Determine the sizes that a job can get before it is admitted, for the submission rule."""
+
+from __future__ import annotations
+
+from msgspec.structs import replace
+
+from scheduler.components import Components
+from scheduler.model.job import JobSpec
+from scheduler.model.resources import Resources
+from scheduler.model.settings import Partition
+from scheduler.model.shape import largest_of
+from scheduler.model.spec.queueing import Inherited
+from scheduler.settings.inherited import without_inherited
+from scheduler.settings.memory_bounds import with_bounded_memory
+from scheduler.settings.submit_rule import JobSizes, requested_total
+
+
+def job_sizes(parts: Components, owner: str, spec: JobSpec, default_partition: str) -> JobSizes:
+    gang = spec.gang
+    fewest = gang.nodes if gang is not None else 1
+    most = gang.shape(spec.request).counts.most_nodes if gang is not None and gang.is_flexible else fewest
+    partitions = [name or default_partition for name in spec.queueing.listed_partitions or ("",)]
+
+    def largest(nodes: int) -> Resources:
+        totals = [requested_total(spec, nodes)]
+        if spec.queueing.exclusive:
+            totals += (
+                parts.home.largest_total(owner, _in_partition(parts, owner, spec, name), nodes) for name in partitions
+            )
+        return largest_of(totals)
+
+    on_fewest_nodes = largest(fewest)
+    return JobSizes(on_fewest_nodes, largest_of((on_fewest_nodes, largest(most))), most)
+
+
+def _in_partition(parts: Components, owner: str, spec: JobSpec, name: str) -> JobSpec:
+    """Return the spec with a partition's nodes and memory limits, even if that partition would refuse it."""
+    settings = parts.job_policy.settings
+    partition = settings.get(Partition, name) or Partition()
+    spec = without_inherited(spec, spec.queueing.inherited or Inherited())
+    queueing = replace(spec.queueing, partition=name)
+    spec = replace(spec, queueing=queueing, constraints=(*spec.constraints, *partition.constraints))
+    return with_bounded_memory(settings, owner, spec)
+
+
+def partition_names(parts: Components) -> tuple[str, ...]:
+    return tuple(sorted(name for name, _ in parts.job_policy.settings.of_kind(Partition)))
