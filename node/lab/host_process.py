@@ -104,6 +104,8 @@ def _set_up_mounts(directory: Path) -> None:
     saved_cgroups = directory / "cgroup"
     saved_cgroups.mkdir(exist_ok=True)
     _mount("/sys/fs/cgroup", str(saved_cgroups), None, MS_BIND | MS_REC)
+    # The JVM would read the covered mounts. They are locked in an unprivileged container, so this may fail.
+    _libc.umount2(b"/sys/fs/cgroup", MNT_DETACH)
     has_apparmor = os.path.isdir(f"{SECURITY}/apparmor")
     _mount("sysfs", "/sys", "sysfs", 0)
     if has_apparmor:  # The agent loads its containers' profiles through this file system.

@@ -83,6 +83,7 @@ def lines(spec: ContainerSpec, paths: LxcPaths) -> Iterator[Line]:
     yield "lxc.autodev", 0
     yield "lxc.mount.auto", "proc:rw"
     yield from control_groups(paths, writable=False, target=f"{layer}/sys")  # CGROUPS still holds their sources
+    yield mount_entry("none", CGROUPS, "fofoca-detach", "optional")  # join.c unmounts the host's cgroups instead
     if not spec.host_network:  # sysfs shows the interfaces of the network in which it was mounted
         yield mount_entry("sysfs", "/sys", "sysfs", "rw,nosuid,nodev,noexec")
     yield mount_entry(f"{layer}/sys", CGROUPS, "none", "rbind")

@@ -251,11 +251,23 @@ static void move_pid_counter(void) {
     requested_first_pid = 0;
 }
 
+/* Remove the host's cgroup mounts from a container with the login profile. If they were only covered, they would stay
+ * in /proc/self/mountinfo, where the JVM reads the first one. The unmount must not propagate to the host. */
+static int detach_host_cgroups(void) {
+    if (syscall(SYS_mount, NULL, "/sys", NULL, MS_REC | MS_SLAVE, NULL) < 0) {
+        return -1;
+    }
+    return umount2("/sys/fs/cgroup", MNT_DETACH);
+}
+
 /* At its first mount, the container's first process still has its privileges and a writable /proc/sys. On cgroup v2,
  * it may never call `unshare`. */
 int mount(const char *source, const char *target, const char *kind, unsigned long flags, const void *options) {
     if (requested_first_pid && getpid() == 1) {
         move_pid_counter();
+    }
+    if (kind && !strcmp(kind, "fofoca-detach") && getpid() == 1) {
+        return detach_host_cgroups();
     }
     return syscall(SYS_mount, source, target, kind, flags, options);
 }
