@@ -346,5 +346,5 @@ class NodeContainers:
             startup_fault=startup_fault,
             has_all_cores=self._config.resources.cpu_milli is None,
         )
-        meter.tasks.on_scan = hourly_usage.on_scan
+        meter.tasks.observers.append(hourly_usage.on_scan)
         return meter

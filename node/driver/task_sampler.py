@@ -40,7 +40,8 @@ class TaskSampler:
         self._first: dict[str, _Reading] = {}
         """Each running container's first reading in the current period."""
         self.history = TaskHistory(lambda: self._latest)
-        self.on_scan: Callable[[float, Mapping[str, Usage]], None] = lambda _now_s, _containers: None
+        self.observers: list[Callable[[float, Mapping[str, Usage]], None]] = []
+        """The functions that receive the time and the result of each scan."""
 
     def sample(self, now_s: float) -> tuple[TaskUse, ...] | None:
         """Scan the containers if that is due. At the end of a period, return their usage, and otherwise None.
@@ -66,7 +67,8 @@ class TaskSampler:
         self._first = {name: self._first.get(name) or _Reading(now_s, usage) for name, usage in self._latest.items()}
         self._next_scan_s = now_s + max(OBSERVED_MIN_S, SCAN_PAUSE_S * len(self._latest))
         self.history.sample(now_s)
-        self.on_scan(now_s, self._latest)
+        for observe in self.observers:
+            observe(now_s, self._latest)
 
 
 def _task_use(name: str, before: Usage, after: Usage, elapsed_s: float) -> TaskUse:

@@ -35,7 +35,7 @@ from scheduler.executor.leases import LeaseHolder
 from scheduler.executor.memory_guard import MemoryGuard
 from scheduler.executor.occupant import Occupant
 from scheduler.executor.orphans import Orphans
-from scheduler.executor.part import NodeShared
+from scheduler.executor.part import NodeShared, emit_task_event
 from scheduler.executor.pool_workers import NodePoolWorkers
 from scheduler.executor.preemption import NodePreemption
 from scheduler.executor.preemption_notices import PreemptionNotices
@@ -341,7 +341,10 @@ class Executor(Component):
         local = self._allocations.get(event.id)
         if local is None or local.result is not None:
             return
+        new_kills = event.condition.oom_kills - local.condition.oom_kills
         local.condition = event.condition
+        if new_kills > 0:
+            self._on_processes_killed(fx, local, new_kills)
         self.sleeping_sites.on_condition(fx, local)
         self.instances.on_changed(local)
         self._send_condition(fx, local)
@@ -354,6 +357,14 @@ class Executor(Component):
             local.unhealthy = event.condition.why or "health checks failed"
             local.write(fx)
             self._stop(fx, local, f"unhealthy: {local.unhealthy}")
+
+    def _on_processes_killed(self, fx: Effects, local: LocalAllocation, count: int) -> None:
+        if not self.memory_guard.is_capped(local.allocation.id):  # The guard reports those kills, which it may cause.
+            text = format_notice_text("out of memory", f"the kernel killed {count} of its processes on {self._me}")
+            emit_task_event(fx, self._me, local, NoticeKind.TASK_OOM, text)
+        spec = local.allocation.spec
+        if (spec.retry_memory_bytes or spec.limits.oom_group) and not local.stopping:
+            self._force_stop(fx, local, "out of memory", grace_s=0.0)
 
     def on_wake(self, fx: Effects, id_: AllocationId) -> bool:
         """Reserve capacity for a site container that is about to thaw. Return False if the capacity is insufficient.

@@ -142,6 +142,10 @@ class MemoryGuard(NodePart):
         ]
         return guarded or self._sleeping_sites.longest_asleep()
 
+    def is_capped(self, id_: AllocationId) -> bool:
+        size_bytes, _ = self._caps.get(id_, (0, False))
+        return size_bytes > 0
+
     def annotate_result(self, local: LocalAllocation, result: Result) -> Result:
         """Return a task's result, annotated if the task was killed because the node was low on memory."""
         id_ = local.allocation.id

@@ -580,14 +580,15 @@ def _position(position: int, waiting: int, leader: str) -> list[str]:
 
 
 def describe_condition(condition: Condition) -> str:
-    """Describe a task's current freeze by preemption, its setup activity or its earlier freezes, or return ""."""
+    """Describe a task's freeze by preemption, its setup activity, or its killed processes and freezes, or return ""."""
     if condition.frozen_for is not None:
         since = format_time(condition.frozen_for.since_unix_s)
         causes = {NODE_PRESSURE: "frozen because its node is overloaded", SUSPENDED: "suspended by an operator"}
         cause = causes.get(condition.frozen_for.job, f"frozen {for_job(condition.frozen_for.job)} by preemption")
         current_freeze = f"{cause} since {since}"
         return "; previously ".join(filter(None, (current_freeze, describe_freezes(condition.freeze_totals))))
-    return condition.activity or describe_freezes(condition.freeze_totals)
+    kills = f"out of memory: the kernel killed {condition.oom_kills} of its processes" if condition.oom_kills else ""
+    return condition.activity or "; ".join(filter(None, (kills, describe_freezes(condition.freeze_totals))))
 
 
 def describe_freezes(totals: FreezeTotals | None) -> str:

@@ -63,6 +63,8 @@ class Condition(msgspec.Struct, frozen=True, gc=False, array_like=True):
     uses_image_check: bool = False
     """Whether `health` comes from the image's built-in health check."""
     checkpoint: CheckpointReport | None = None
+    oom_kills: int = 0
+    """The number of the task's processes that the kernel has killed for lack of memory."""
 
 
 NO_CONDITION = Condition()

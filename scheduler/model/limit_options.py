@@ -23,9 +23,10 @@ LIMITS = (
                missing_reason="no support for per-container swappiness (requires cgroup v1)",
            live=True, docker="memory-swappiness", fast=TEMPLATE),
     Option("oom-group", "limits.oom_group", FLAG,
-        "Kill all processes of a task when it runs out of memory (cgroup v2 only).",
-           "By default, the kernel kills only one process.", needs=("limits", "oom-group"),
-           missing_reason="no support for memory.oom.group (requires cgroup v2)", live=True, fast=TEMPLATE),
+        "Kill all processes of a task when it runs out of memory.",
+           "By default, the kernel kills only one process, and the task's log and events report that.",
+           needs=("limits", "oom-group"),
+           missing_reason="no support for killing all processes of a task", live=True, fast=TEMPLATE),
     Option("guaranteed", "limits.guaranteed", FLAG, "Exclude this job's resources from overcommit.",
            "The full request stays reserved, however little of it the job uses. Nodes with a fixed overcommit ratio "
            "above 1 do not accept such tasks. See [Overcommit](../operations/overcommit.md).", needs=("limits",

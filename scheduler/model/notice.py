@@ -34,6 +34,7 @@ class NoticeKind(enum.StrEnum):
     TASK_SQUEEZED = "task.squeezed"  # Throttled to relieve its node.
     TASK_EASED = "task.eased"  # No longer throttled.
     TASK_PROCESS_LIMIT = "task.process-limit"  # It could not start a process or thread.
+    TASK_OOM = "task.out-of-memory"  # The kernel killed one of its processes.
     TASK_RESTARTED = "task.restarted"  # Exited, and will be retried.
     TASK_MOVED = "task.moved"  # Evicted, and will be retried.
     TASK_LOST = "task.lost"  # Its node failed, and it will be retried.

@@ -50,8 +50,9 @@ async def test_running_task_reports_an_earlier_spike(lxc_runtime: LxcRuntime, bu
 
 async def test_kill_of_a_child_is_counted_while_the_task_runs(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:
     await start(lxc_runtime, busybox_image, f"{SPIKE}; sleep 600", 24)
-    await until(lambda: lxc_runtime.throttler.oom_kills("1.1.1"))
-    assert lxc_runtime.throttler.oom_kills("1.1.1") == 1
+    await until(lambda: lxc_runtime.meter.usage_of("1.1.1").oom_kills)
+    assert lxc_runtime.meter.usage_of("1.1.1").oom_kills == lxc_runtime.throttler.oom_kills("1.1.1") == 1
+    assert b"out of memory" in lxc_runtime.output.read_log("1.1.1", "stderr", 0, 1000).data
 
 
 async def test_total_includes_a_task_that_was_never_sampled(lxc_runtime: LxcRuntime, busybox_image: Path) -> None:

@@ -136,10 +136,10 @@ class ContainerDirectory:
         text = self._fields("running").get("started_unix_ms")
         return int(text) / 1000 if text else None
 
-    def recorded_usage(self) -> tuple[int, int]:
-        """Return the CPU nanoseconds of earlier tasks in the same container, and this task's memory peak so far."""
+    def recorded_usage(self) -> tuple[int, ...]:
+        """Return the CPU nanoseconds of earlier tasks in the same container, and this task's peak and OOM kills."""
         fields = self._fields("running")
-        return int(fields.get("former_cpu_ns", 0)), int(fields.get("memory_peak_bytes", 0))
+        return tuple(int(fields.get(name, 0)) for name in ("former_cpu_ns", "memory_peak_bytes", "oom_kills"))
 
     def write_lease(self, deadline_ms: int) -> None:
         """Write the lease deadline. If the disk is full, overwrite the old one in place, which has the same length."""

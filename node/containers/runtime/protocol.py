@@ -104,6 +104,8 @@ class Usage:
     """The highest `memory_bytes` that the supervisor has recorded, or 0 if it has recorded none."""
     refused_forks: int = 0
     """How often the process limit has prevented a new process or thread."""
+    oom_kills: int = 0
+    """The number of the task's processes that the kernel has killed for lack of memory."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -80,6 +80,8 @@ class Runtime(ABC):
     access: ProcessAccess
     freezer: Freezer
     limits: LimitUpdates
+    node_number = 0
+    """The number of this node, or 0 until it has one. It keeps the process IDs of different nodes apart."""
 
     def __init__(self, root: Path, program: Sequence[str]) -> None:
         self._root = root / "containers"

@@ -109,6 +109,7 @@ def job_body(
         "stop_grace_s": KILL_WAIT_S,
         "priority": number(options, "priority"),
         "files": {"free_bytes": parse_memory(options["tmp"], "tmp")} if options.get("tmp") else None,
+        "limits": {"oom_group": True} if _stops_at_oom_kill(options) else None,
         "notify": _notify(options),
         "security": {"sandbox": True} if "sandbox" in options else None,
     }
@@ -265,6 +266,13 @@ def _warning(text: str) -> dict[str, Any]:
     if not warning:
         return warning
     return {**warning, "warn_s": warning["warn_s"] or 1.0}
+
+
+def _stops_at_oom_kill(options: Mapping[str, str]) -> bool:
+    value = options.get("oom-kill-step", "0")
+    if value not in ("", "0", "1"):
+        raise InvalidValue("oom-kill-step", value, "Use 0 or 1.")
+    return value != "0"
 
 
 def _notify(options: Mapping[str, str]) -> dict[str, Any] | None:

@@ -50,6 +50,7 @@ REQUEST = (
     + [
         Option("requeue", value=ValueMode.NONE, implied_value="yes"),
         Option("no-requeue", value=ValueMode.NONE, same_as="requeue", implied_value="no"),
+        Option("oom-kill-step", value=ValueMode.OPTIONAL, why="stop the job if a process is killed for lack of memory"),
         Option("tasks-per-node", same_as="ntasks-per-node"),
         Option("deadline", why="remove the job once it can no longer finish by this time"),
         Option("time-min", why="shortest time limit to accept in order to meet --deadline"),
@@ -129,7 +130,7 @@ HELP_SECTIONS = {
     "multi-prog het-group relative cpu-bind hint threads-per-core",
     "Constraint options": "constraint contiguous exclude mincpus nodefile nodelist partition reservation switches tmp",
     "Consumable resources": "exclusive licenses mem mem-per-cpu mem-per-gpu gres gpus gpus-per-node gpus-per-socket "
-    "gpus-per-task cpus-per-gpu ntasks-per-gpu tres-per-task",
+    "oom-kill-step gpus-per-task cpus-per-gpu ntasks-per-gpu tres-per-task",
     "Scheduling options": "account begin deadline dependency hold nice priority qos time time-min",
 }
 """The options that `--help` lists under each heading, before all others."""

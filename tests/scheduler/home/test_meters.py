@@ -13,6 +13,7 @@ from scheduler.home import meters
 from scheduler.home.history import ended_tasks
 from scheduler.home.usage import interval_usage
 from scheduler.model import codec
+from scheduler.model.allocated import inferred_grant
 from scheduler.model.events import CancelJob, HoldJob, MessagesReceived, RequeueJob, SetSetting, SuspendTask, UpdateJob
 from scheduler.model.job import ArrayRange, Constraint, OnLost, Operator, State
 from scheduler.model.messages import Ended
@@ -211,8 +212,7 @@ def test_outage_of_a_host_is_not_charged() -> None:
 )
 def test_exclusive_script_is_charged_for_what_limits_count(sizing: Sizing | None, amount: tuple[int, int]) -> None:
     spec = sized(1000, sizing=sizing, queueing=Queueing(exclusive=True))
-    result = Result(whole_node=(4000, 4096 * MIB))
-    used = interval_usage({}, spec.request, 1.0, result, 1)
+    used = interval_usage({}, inferred_grant(spec, spec.request, (4000, 4096 * MIB)), 1.0, Result(), 1)
     assert (used.core_ms, used.memory_mib_s * MIB) == amount
 
 

@@ -116,6 +116,8 @@ class Workloads(FakeHost):
         self.clock = machine.cluster.clock
         self.runs: list[Run] = []
         self.run_by_name: dict[str, Run] = {}
+        self.oom_kills: dict[str, int] = {}
+        """The number of killed processes in the containers that have survived that."""
         self.range_workers: dict[Path, int] = {}
         """The number of workers in each range's directory."""
         self.sessions: dict[Path, dict[str, bytes]] = {}
@@ -279,7 +281,12 @@ class SimulatedRuntime(FakeRuntime):
 
     def usage(self) -> Mapping[str, Usage]:
         return {
-            container.spec.name: Usage(self.host.memory_bytes(container), self.host.cpu_ns(container), 1)
+            container.spec.name: Usage(
+                self.host.memory_bytes(container),
+                self.host.cpu_ns(container),
+                1,
+                oom_kills=self.host.oom_kills.get(container.spec.name, 0),
+            )
             for container in self.host.running()
         }
 

@@ -347,6 +347,7 @@ CGROUP_SETTINGS = (
                 ("memory.oom.group",),
                 lambda limits: _single_value(1 if limits.oom_group else 0),
                 unlimited="0",
+                optional=lambda _: True,  # On cgroup v1, the agent stops the task.
                 child_value=str,
             ),
         ),

@@ -6,10 +6,11 @@ changes are posted to the scheduler.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import msgspec
 
+from node.containers.runtime.protocol import Usage
 from scheduler.model.condition import NO_CONDITION, Condition
 from scheduler.model.events import ContainerCondition, ContainerEvent
 from scheduler.model.task import AllocationId
@@ -33,6 +34,11 @@ class Conditions:
 
     def set_frozen(self, container: str, frozen: bool) -> None:
         self.set(AllocationId.parse(container), frozen=frozen)
+
+    def on_scan(self, _now_s: float, containers: Mapping[str, Usage]) -> None:
+        for name, usage in containers.items():
+            if usage.oom_kills:
+                self.set(AllocationId.parse(name), oom_kills=usage.oom_kills)
 
     def forget(self, id: AllocationId) -> None:
         """Drop the condition of a container that has exited."""

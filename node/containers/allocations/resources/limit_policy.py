@@ -115,6 +115,8 @@ class LimitPolicy(msgspec.Struct, frozen=True):
         Empty labels are omitted.
         """
         supported = set(abilities)
+        if "memory" in supported:  # Where the kernel kills only one process, the agent stops the others.
+            supported.add("oom-group")
         if "" not in self.disks:
             supported.discard("disk")
         if scheduler(self.disks.get("", "")) != "bfq":  # with other schedulers the file has no effect

@@ -47,7 +47,7 @@ class CgroupMeter(Meter):
         if not pids:
             raise ProcessLookupError(name)
         memory = counters.memory(group)
-        previous_cpu_ns, peak_bytes = self._index.directory(name).recorded_usage()
+        previous_cpu_ns, peak_bytes, oom_kills = self._index.directory(name).recorded_usage()
         return Usage(
             memory_bytes=memory.used_bytes,
             cpu_ns=max(0, counters.cpu_ns(group) - previous_cpu_ns),
@@ -55,6 +55,7 @@ class CgroupMeter(Meter):
             waited_ns=counters.waited_ns(group),
             swapped_bytes=memory.swapped_bytes,
             peak_bytes=peak_bytes,
+            oom_kills=oom_kills,
             # A warm container's count includes earlier tasks.
             refused_forks=counters.refused_forks(group, CONTAINER_GROUP) if container == name else 0,
         )

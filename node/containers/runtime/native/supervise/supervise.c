@@ -276,7 +276,7 @@ int finish(void) {
     long long kills = count_kills(), ooms = count_ooms();
     int own = ooms > 0 && (kills > 0 || self.oom >= 0);
     long long peak = final_peak(own);
-    write_oom_notice(kills > 0 ? kills : own ? ooms : 0); /* v1 counters disappear with their cgroup */
+    close_notices(kills > 0 ? kills : own ? ooms : 0); /* v1 counters disappear with their cgroup */
     if (!self.cleared) {
         kill_and_wait();
     }

@@ -80,9 +80,10 @@ void record_supervisor(void) {
 }
 
 static const char *running_text(void) {
-    static char text[192];
-    snprintf(text, sizeof text, "started_unix_ms %lld\nchild %d\nformer_cpu_ns %lld\nmemory_peak_bytes %020lld\n",
-             self.started_unix_ms, self.child, self.base_cpu_ns, self.memory.peak);
+    static char text[224];
+    snprintf(text, sizeof text,
+             "started_unix_ms %lld\nchild %d\nformer_cpu_ns %lld\nmemory_peak_bytes %020lld\noom_kills %010lld\n",
+             self.started_unix_ms, self.child, self.base_cpu_ns, self.memory.peak, self.reported_kills);
     return text;
 }
 
@@ -115,6 +116,7 @@ static void apply_setting(const char *key, const char *value) {
         {"guest", &config.guest, 0},
         {"first", &config.first, 0},
         {"pid_max", &config.pid_max, 0},
+        {"node_number", &config.node_number, 0},
         {"pid_file", 0, config.pid_file},
         {"terminal", &config.terminal, 0},
         {"stdin_open", &config.stdin_open, 0},

@@ -8,6 +8,7 @@
 #include <unistd.h>
 
 #include "supervise_files.h"
+#include "supervise_notices.h"
 #include "supervise_range.h"
 #include "supervise_state.h"
 #include "supervise_usage.h"
@@ -142,14 +143,18 @@ void start_sampling(long long now) {
 
 void sample_memory(long long now) {
     struct memory_samples before = self.memory;
+    long long kills_before = self.reported_kills;
     self.memory.cpu_ns = read_cpu_ns();
     int has_run = self.memory.cpu_ns < 0 || self.memory.cpu_ns != before.cpu_ns;
+    if (has_run) {
+        report_kills(count_kills());
+    }
     /* A kernel peak that consists of cache would hide later spikes. */
     if ((has_run || before.is_stale) && update_peak(0) &&
         self.memory.kernel_peak > self.memory.peak + CACHED_PEAK_BYTES) {
         reset_kernel_peak();
     }
-    if (self.memory.peak > before.peak && !range.active) {
+    if ((self.memory.peak > before.peak || self.reported_kills > kills_before) && !range.active) {
         update_running();
     }
     long long change = llabs(self.memory.charged - before.charged) + llabs(self.memory.cached - before.cached);

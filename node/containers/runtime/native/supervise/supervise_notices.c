@@ -6,6 +6,7 @@
 #include <time.h>
 #include <unistd.h>
 
+#include "supervise_output.h"
 #include "supervise_state.h"
 
 void open_notices(void) {
@@ -23,14 +24,31 @@ static void write_notice(const char *text) {
     }
 }
 
-void write_oom_notice(long long kills) {
+static void write_slurm_oom_notice(long long kills) {
     char text[2 * TEXT_MAX], job[32];
     snprintf(text, sizeof text,
              "slurmstepd: error: Detected %lld oom_kill event%s in StepId=%s.batch. "
              "Some of the step tasks have been OOM Killed.\n",
              kills, kills == 1 ? "" : "s", sscanf(config.label, "JOB %31s", job) == 1 ? job : "");
-    if (kills > 0) {
-        write_notice(text);
+    write_notice(text);
+}
+
+void report_kills(long long kills) {
+    static const char text[] = "fofoca: out of memory: the kernel has killed a process of this task\n";
+    if (kills <= self.reported_kills) {
+        return;
+    }
+    self.reported_kills = kills;
+    if (config.label[0]) {
+        write_slurm_oom_notice(kills);
+    } else if (!self.err.paused) {
+        store_output(&self.err, text, sizeof text - 1);
+    }
+}
+
+void close_notices(long long kills) {
+    if (config.label[0]) {
+        report_kills(kills);
     }
     if (self.notes >= 0) {
         close(self.notes);

@@ -6,8 +6,11 @@
 /* Open the pipe to the writer process (launch.c), so that notices reach the user's output file. */
 void open_notices(void);
 
-/* Write the final notice and close the pipe. The writer process exits only after all its pipes are closed. */
-void write_oom_notice(long long kills);
+/* Write a notice if the task's count of OOM kills has risen. The task may survive a kill, and hang. */
+void report_kills(long long kills);
+
+/* Write a script's final notice and close the pipe. The writer process exits only after all its pipes are closed. */
+void close_notices(long long kills);
 
 void write_stop_notice(void);
 

@@ -80,7 +80,7 @@ static void record_time(struct stream *stream) {
     stream->noted_ms = now;
 }
 
-static void store_output(struct stream *stream, const char *data, long long count) {
+void store_output(struct stream *stream, const char *data, long long count) {
     while (count > 0) {
         if (stream->size >= stream->segment_end) {
             next_segment(stream);

@@ -6,6 +6,8 @@
 
 #include "supervise_state.h"
 
+void store_output(struct stream *stream, const char *data, long long count);
+
 void drain(struct stream *stream, int turns);
 
 /* Read all remaining output. If a client is reading, this data may exceed the size limit, so that none is lost. */

@@ -44,8 +44,9 @@ struct config {
     char placeholder[TEXT_MAX], shape[TEXT_MAX], lxc_lock[TEXT_MAX];
     /* The parent of all container directories; the warm container's name. */
     char containers[TEXT_MAX], within[TEXT_MAX];
-    /* For supervise_pids.c. `pid_max` is 0 if the container keeps its usual process IDs. */
-    long long pid_max;
+    /* For supervise_pids.c. `pid_max` is 0 if the container keeps its usual process IDs.
+     * `node_number` is 0 if it needs no low IDs. */
+    long long pid_max, node_number;
     char pid_file[TEXT_MAX];
     /* For join.c. */
     char steps[TEXT_MAX], library[TEXT_MAX], monitor[TEXT_MAX], home[TEXT_MAX], limits[LIMITS_MAX][TEXT_MAX];
@@ -75,7 +76,7 @@ struct task_state {
     int node_fault;    /* whether a step has failed that a job's settings cannot cause to fail */
     int launch_failed; /* see launch_report.h */
     long long find_at, find_slowly_at, rest_at, deadline, start_by, check_at, started_at, limit_at, warn_at, stop_at,
-        long_running_at, sample_at, ooms, started_unix_ms;
+        long_running_at, sample_at, ooms, reported_kills, started_unix_ms;
     struct memory_samples memory;
     long long largest_process;            /* in a warm container, the task's largest RSS */
     long long reaped_cpu_ns, reaped_peak; /* usage of all reaped children; the fallback without cgroups */
