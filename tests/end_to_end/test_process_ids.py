@@ -47,3 +47,15 @@ async def test_script_of_a_user_with_many_groups_ends_without_its_background_pro
     session = Session(NOBODY, NOBODY, groups=tuple(range(100_000, 100_600)))
     finished = await Jobs(lxc_runtime).run("sleep 600 & echo $$", session=session, reuse_owner="")
     assert (finished.exit.exit_code, finished.output.strip().isdecimal()) == (0, True)
+
+
+async def test_scripts_get_low_ids_that_no_other_node_gives_out(lxc_runtime: LxcRuntime) -> None:
+    jobs = Jobs(lxc_runtime)
+    offsets = {}
+    for number in (1, 127):
+        lxc_runtime.node_number = number
+        ids = [int((await jobs.run("echo $$")).output) for _ in range(4)]
+        assert len(set(ids)) == 4
+        offsets[number] = {pid % 128 for pid in ids if pid < 32_768}
+    assert (len(offsets[1]), len(offsets[127])) == (1, 1)
+    assert offsets[1] != offsets[127]

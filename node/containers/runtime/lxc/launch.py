@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+from collections.abc import Callable
 from pathlib import Path
 
 from node.containers.runtime import launcher
@@ -26,7 +27,8 @@ PID_MAX_LIMIT = 1 << 22
 
 
 class Launches:
-    def __init__(self, parts: LxcParts, lxc_execute: str) -> None:
+    def __init__(self, parts: LxcParts, lxc_execute: str, node_number: Callable[[], int]) -> None:
+        self._node_number = node_number
         self._index = parts.index
         self._cgroups = parts.cgroups
         self._joiner = parts.joiner
@@ -53,6 +55,8 @@ class Launches:
             directives += [("label", spec.session.label), ("label_fd", 2 if spec.session.has_separate_stderr else 1)]
         if not (spec.name.startswith(WARM_PREFIX) or self._joiner.runs_as_init(spec)):
             directives += [("pid_file", self._pid_file), ("pid_max", container_pid_max())]
+            if spec.session is not None or not spec.reuse:  # Reserving low IDs for each task would slow `--reuse` down.
+                directives.append(("node_number", self._node_number()))
         if spec.within:
             directives += [("containers", self._index.root), ("within", spec.within)]
         if spec.session is not None and spec.within:

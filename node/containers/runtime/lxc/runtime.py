@@ -117,7 +117,7 @@ class LxcRuntime(Runtime):
             files=self._files,
             host=self._host,
         )
-        self.launches = Launches(parts, lxc_execute)
+        self.launches = Launches(parts, lxc_execute, lambda: self.node_number)
         self.workers = LxcWorkers(self._root, self._program, self._warm, self)
         self.output = LxcOutput(parts)
         self.meter = CgroupMeter(parts)

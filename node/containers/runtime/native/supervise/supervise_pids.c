@@ -14,9 +14,12 @@
 #include "supervise_state.h"
 
 enum {
-    LOWEST_PID = 300,  /* the kernel continues there when the counter wraps */
-    RANGES = 1024,     /* a full range is this fraction of all IDs */
-    TRIES_PER_SIZE = 8 /* a node with many tasks gives out smaller ranges */
+    LOWEST_PID = 300,   /* the kernel continues there when the counter wraps */
+    RANGES = 1024,      /* a full range is this fraction of all IDs */
+    TRIES_PER_SIZE = 8, /* a node with many tasks gives out smaller ranges */
+    LOW_PID_MAX = 32768,
+    LOW_RANGE_SIZE = 128,
+    LOW_RANGES = (LOW_PID_MAX - LOWEST_PID) / LOW_RANGE_SIZE - 1,
 };
 
 int first_pid;
@@ -39,6 +42,20 @@ static uint32_t stride_for(uint32_t count) {
         stride++;
     }
     return stride;
+}
+
+/* Lock the next free range below LOW_PID_MAX, if there is one, and return its number. */
+static uint32_t lock_low_range(uint32_t number) {
+    uint32_t stride = stride_for(LOW_RANGES);
+    for (int tries = 0; !first_pid && tries < LOW_RANGES; tries++) {
+        number = (number % LOW_RANGES + stride) % LOW_RANGES;
+        int first = LOWEST_PID + number * LOW_RANGE_SIZE + config.node_number;
+        if (lock_bytes(F_SETLK, F_WRLCK, first, LOW_RANGE_SIZE)) {
+            first_pid = first;
+            reserved_count = 0; /* only its first ID differs from those of other nodes, so tasks do not share it */
+        }
+    }
+    return number;
 }
 
 /* Lock the next free range after `position`, and return its position. */
@@ -74,6 +91,9 @@ void reserve_pids(void) {
     if (pread(pid_file, &position, sizeof position, 0) != sizeof position &&
         getrandom(&position, sizeof position, GRND_NONBLOCK) < 0) {
         position = now_ms(CLOCK_REALTIME);
+    }
+    if (config.node_number > 0 && config.node_number < LOW_RANGE_SIZE && config.pid_max >= LOW_PID_MAX) {
+        position = lock_low_range(position);
     }
     position = lock_next_range(position);
     if (pwrite(pid_file, &position, sizeof position, 0) < 0) { /* the disk is full, so the next range is random too */

@@ -7,6 +7,9 @@
  * supervisor exits. Successive ranges are spread evenly over all IDs. A task that outgrows its range, or reuses the
  * name of a finished task's file, is thus unlikely to collide. Each node begins at a random ID for the same reason.
  *
+ * Scripts also compute ports from `$$`, so ranges below 32,768 come first. Random ranges of different nodes would often
+ * coincide there. Each node therefore shifts its ranges by its number, and a node with a high number does not use them.
+ *
  * If any of this fails, the task still runs, with the namespace's usual IDs. */
 
 #ifndef FOFOCA_SUPERVISE_PIDS_H
