@@ -317,6 +317,7 @@ class Agent:
                 HaStatusTable(base.gossip).publish(failover_status(self._location.now, self._failover_host))
             await nursery.start(base.version_monitor.check_cluster)
             number = await identity.number(base.members, base.gossip.boot_epoch, self._excluded_number)
+            base.runtime.node_number = number.now
             if not number.before or not base.store.has_quorum_writes:  # Only the peers may have this node's cordon.
                 await base.store.refresh(base.members.started())
             await base.version_monitor.settle(is_founder=base.members.homes.complete)

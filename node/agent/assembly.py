@@ -404,7 +404,6 @@ class Assembly:
 
         Gossip must already be running.
         """
-        base.runtime.node_number = number
         machine = self._empty_scheduler(number, base.gossip.boot_epoch)
         driver = SchedulerDriver(machine, ledger, record.write_error)
         homes = Homes(self._name, base.gossip, base.hosts, machine)
@@ -438,8 +437,7 @@ class Assembly:
             run_claims=RunClaims(base.store, driver, nursery),
             interventions=InterventionFile(self._directory.interventions),
         )
-        meter = self.containers.meter(base, hooks.startup_fault, hourly_usage)
-        meter.tasks.observers.append(runner.conditions.on_scan)
+        meter = self.containers.meter(base, hooks.startup_fault, hourly_usage, runner.conditions)
         nursery.start_soon(self.containers.follow_devices, base, services.devices, meter)
         home.activity = HomeActivity(base.peers.name, base.store, machine)
         usage_copies = UsageCopies(base.store, driver)

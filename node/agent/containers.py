@@ -35,6 +35,7 @@ from node.base.host.public_programs import MODULES_DIRECTORY, PROGRAMS_DIRECTORY
 from node.base.host.user_ranges import UserRanges
 from node.base.version import version
 from node.containers.allocations.container_spec import OfferedResources
+from node.containers.allocations.monitoring.conditions import Conditions
 from node.containers.allocations.monitoring.disk_watch import DiskWatch
 from node.containers.allocations.monitoring.health import supported_checks
 from node.containers.allocations.monitoring.memory_watch import MemoryWatch
@@ -305,7 +306,9 @@ class NodeContainers:
         routed = base.network is not None and self._config.network.mode == "routed"
         return "" if routed else base.gossip.address[0]
 
-    def meter(self, base: BaseParts, startup_fault: Callable[[], str], hourly_usage: HourlyUsage) -> UsageMeter:
+    def meter(
+        self, base: BaseParts, startup_fault: Callable[[], str], hourly_usage: HourlyUsage, conditions: Conditions
+    ) -> UsageMeter:
         runtime = base.runtime
         network = base.network
         policy = base.limit_policy
@@ -346,5 +349,5 @@ class NodeContainers:
             startup_fault=startup_fault,
             has_all_cores=self._config.resources.cpu_milli is None,
         )
-        meter.tasks.observers.append(hourly_usage.on_scan)
+        meter.tasks.observers = [hourly_usage.on_scan, conditions.on_scan]
         return meter

@@ -110,10 +110,9 @@ class Home(Component):
         self._retention = JobRetention(shared, self._jobs)
         jobs = self._jobs
         self.job_ids = JobIds(shared.number)
-        exclusive = ExclusiveJobs(shared.view, shared.settings)
+        self.exclusive = exclusive = ExclusiveJobs(shared.view, shared.settings)
         shared.job_policy.exclusive_demand = exclusive.demand
         shared.job_policy.version = shared.version
-        self.largest_total = exclusive.largest_total
         self._exclusive_jobs: dict[int, Job] = {}
         self._capacity_version = -1
         self._budget_timed: set[int] = set()

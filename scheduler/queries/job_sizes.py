@@ -25,7 +25,8 @@ def job_sizes(parts: Components, owner: str, spec: JobSpec, default_partition: s
         totals = [requested_total(spec, nodes)]
         if spec.queueing.exclusive:
             totals += (
-                parts.home.largest_total(owner, _in_partition(parts, owner, spec, name), nodes) for name in partitions
+                parts.home.exclusive.largest_total(owner, _in_partition(parts, owner, spec, name), nodes)
+                for name in partitions
             )
         return largest_of(totals)
 

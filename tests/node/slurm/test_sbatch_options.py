@@ -40,6 +40,7 @@ from node.slurm.site_settings import COMPATIBLE_OPTION
 
 TABLES = {"sbatch": SBATCH, "srun": SRUN, "salloc": SALLOC}
 IN_JOBS = {
+    "oom-kill-step": "1",
     "account": "phys", "array": "0-3", "begin": "now+1hour", "chdir": "/tmp", "comment": "x", "constraint": "ssd",
     "cpus-per-gpu": "--gpus=1 4", "cpus-per-task": "3", "dependency": "afterok:1001", "error": "e", "exclude": "n2",
     "exclusive": "", "export": "A=1", "get-user-env": "", "gpus": "2", "gpus-per-node": "2", "gpus-per-socket": "2",
