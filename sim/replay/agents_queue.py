@@ -14,7 +14,6 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from math import inf
-from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -41,7 +40,7 @@ from scheduler.settings.shared import Shared
 from sim.replay.instant_orders import InstantOrders, NoHolds
 from sim.replay.job_resolver import NOT_REQUEUED, JobResolver, ResolvedJob, Rules, id_of, index_of
 from sim.replay.job_shapes import Host
-from sim.replay.outages import Outage
+from sim.replay.outages import outage_changes
 from sim.replay.preempting import InstantPreemption, Preempted, RunningJob
 from sim.replay.processor_pool import PoolOrders, PoolPlan, PoolReleases
 from sim.replay.quota_meter import HOME, QuotaMeter
@@ -81,7 +80,7 @@ class AgentsQueue(JobResolver):
         self._running: dict[int, RunningJob] = {}
         self._interrupted: Counter[int] = Counter()
         self._lost: deque[tuple[float, int, str]] = deque()
-        self._changes = _changes_of(rules.outages)
+        self._changes = outage_changes(rules.outages)
         self._down: Counter[int] = Counter()
         self._reservation_change_s = self._next_reservation_change_s(0.0)
         self._build(
@@ -416,21 +415,6 @@ class AgentsQueue(JobResolver):
             self._view.set_membership(name, Membership.ALIVE, index + 1)
             # A node that returns without its jobs ends their grace periods.
             self._lost = deque(sorted((now_s if node == name else due_s, job, node) for due_s, job, node in self._lost))
-
-
-class _OutageChange(NamedTuple):
-    """A change of `delta` in the number of active outages of a node."""
-
-    time_s: float
-    delta: int
-    node_index: int
-
-
-def _changes_of(outages: Iterable[Outage]) -> list[_OutageChange]:
-    """Return the starts and ends of the outages, sorted so that the earliest is last."""
-    changes = [_OutageChange(outage.down_s, 1, outage.node) for outage in outages]
-    changes += [_OutageChange(outage.up_s, -1, outage.node) for outage in outages if outage.up_s < inf]
-    return sorted(changes, reverse=True)
 
 
 def _view_of(hosts: Iterable[Host], config: SchedulerConfig) -> ClusterView:

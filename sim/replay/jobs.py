@@ -114,18 +114,13 @@ def replay_jobs(
     """
     if not isinstance(planner, JobResolver):  # A resolver rejects individual jobs instead.
         check_workload(workload, processors, policy)
-    starts: list[float | None] = [None] * len(workload)
     if planner is None:
         planner = agents_queue(workload, processors) if policy == AGENTS else PLANNERS[policy](processors)
     elif not isinstance(planner, JobResolver):
         if policy == AGENTS or type(planner) is not type(PLANNERS[policy](processors)):
             policy = type(planner).__name__
         planner = CheckedPlanner(planner, processors)
-    first_starts: dict[int, float] = {}
-    now_s, events, complete = _play(
-        workload, planner, clairvoyant, starts, first_starts, watch or (lambda _done, _now: True)
-    )
-    starts_s = StartTimes(starts, first_starts, on_nodes=isinstance(planner, JobResolver))
+    starts_s, now_s, events, complete = play(workload, planner, clairvoyant, watch)
     if isinstance(planner, JobResolver):
         starts_s.dropped = planner.dropped
     if isinstance(planner, AgentsQueue):
@@ -187,15 +182,15 @@ def rare_garbage_collection() -> Iterator[None]:
 
 
 @rare_garbage_collection()
-def _play(
-    workload: Workload,
-    planner: Planner,
-    clairvoyant: bool,
-    starts: list[float | None],
-    first_starts: dict[int, float],
-    watch: Watch,
-) -> tuple[float, int, bool]:
-    """Run the event loop. It is a single function for speed, because it handles millions of events."""
+def play(
+    workload: Workload, planner: Planner, clairvoyant: bool, watch: Watch | None
+) -> tuple[StartTimes, float, int, bool]:
+    """Run the event loop, and return the starts, the final time, the number of events and whether it finished.
+
+    It is a single function for speed, because it handles millions of events.
+    """
+    first_starts: dict[int, float] = {}
+    starts = StartTimes([None] * len(workload), first_starts, on_nodes=isinstance(planner, JobResolver))
     submit_s = workload.submit_s
     run_s = workload.run_s
     needs = workload.needs
@@ -210,7 +205,7 @@ def _play(
     while True:
         if next_submit_s <= next_end_s and next_submit_s <= planner.wake_s:
             if next_submit_s == inf:
-                return (now_s if events else 0.0), events, True
+                return starts, (now_s if events else 0.0), events, True
             now_s = next_submit_s
             started = planner.submitted(now_s, submitted, needs[submitted], estimate_s[submitted])
             submitted += 1
@@ -232,5 +227,5 @@ def _play(
                 started_count += 1
             next_end_s = ends[0][0]
         events += 1
-        if events % WATCH_EVERY_EVENTS == 0 and requests_stop(watch(submitted, now_s)):
-            return now_s, events, False
+        if events % WATCH_EVERY_EVENTS == 0 and watch and requests_stop(watch(submitted, now_s)):
+            return starts, now_s, events, False

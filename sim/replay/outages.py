@@ -32,6 +32,21 @@ class Outage(NamedTuple):
     up_s: float
 
 
+class OutageChange(NamedTuple):
+    """A change of `delta` in the number of active outages of a node."""
+
+    time_s: float
+    delta: int
+    node_index: int
+
+
+def outage_changes(outages: Iterable[Outage]) -> list[OutageChange]:
+    """Return the starts and ends of the outages, sorted so that the earliest is last."""
+    changes = [OutageChange(outage.down_s, 1, outage.node) for outage in outages]
+    changes += [OutageChange(outage.up_s, -1, outage.node) for outage in outages if outage.up_s < inf]
+    return sorted(changes, reverse=True)
+
+
 def by_rate(
     nodes: int, until_s: float, mean_up_s: float, mean_down_s: float, seed: int, from_s: float = 0.0
 ) -> list[Outage]:

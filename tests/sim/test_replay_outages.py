@@ -78,3 +78,14 @@ def test_agents_handle_failure_like_central_planner() -> None:
     outages = (Outage(3, 100.0, 400.0),)
     agents = replay_homes(work, 4, ManyHomesConfig(homes=2, home_first=1, outages=outages))
     assert replay_failing(work, 4, outages).starts_s == pytest.approx(agents.starts_s, abs=2)
+
+
+@pytest.mark.parametrize("policy", POLICIES)
+def test_many_simultaneous_ends_and_failures_lose_no_job(policy: str) -> None:
+    for seed in range(20):
+        work = lublin(jobs=120, processors=12, seed=seed, load=0.9)
+        work.submit_s = [at_s // 600 * 600 for at_s in work.submit_s]
+        work.run_s = [run_s // 600 * 600 + 600 for run_s in work.run_s]
+        exact = by_rate(12, work.submit_s[-1], 100_000, 20_000, seed)
+        outages = [Outage(node, down_s // 600 * 600, up_s // 600 * 600 + 600) for node, down_s, up_s in exact]
+        assert None not in replay_failing(work, 12, outages, policy, clairvoyant=True).starts_s, f"seed {seed}"
