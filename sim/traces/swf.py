@@ -16,9 +16,10 @@ truncates the run time to the requested time.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from itertools import islice
 from math import ceil, isfinite
+from operator import itemgetter
 from pathlib import Path
 from statistics import median
 from typing import IO
@@ -43,6 +44,8 @@ LIMIT_FIELD = 8
 MEMORY_FIELD = 9
 STATUS_FIELD = 10
 USER_FIELD = 11
+_job_fields = itemgetter(SUBMIT_FIELD, RUN_FIELD, LIMIT_FIELD, JOB_FIELD, ALLOCATED_FIELD, REQUESTED_FIELD, USER_FIELD)
+TOO_LARGE = "request exceeds the cluster's processors"
 TYPICAL_MEMORY_KIB_MAX = 256 << 20
 """A higher median request per processor shows that the file uses another unit, as some published logs do."""
 LINES_MAX = 10_000_000
@@ -78,7 +81,7 @@ class _Reader:
         self.path = path
         self.processors = processors
         self.nodes = 0
-        self.take = self._strong if strong else self._unfiltered
+        self.strong = strong
         self.workload = Workload(Path(path).name)
         self.bad = Findings(path, strict)
         self.left_out_ids: list[int] = []
@@ -96,7 +99,6 @@ class _Reader:
 
     def read(self, lines: Iterable[str]) -> None:
         """Parse all lines. This is the hot loop, so unusual lines are handled by `_parse_slow`."""
-        take = self.take
         append = self.workload.append
         number = 0
         for number, line in enumerate(islice(lines, LINES_MAX + 1), 1):
@@ -105,25 +107,7 @@ class _Reader:
                 if fields[STATUS_FIELD] in PARTIAL_STATUSES and line[0] != ";":
                     self.parts.append((number, line))
                     continue
-                job = take(
-                    int(fields[JOB_FIELD]),
-                    int(fields[SUBMIT_FIELD]),
-                    int(fields[RUN_FIELD]),
-                    int(fields[ALLOCATED_FIELD]),
-                    int(fields[REQUESTED_FIELD]),
-                    int(fields[LIMIT_FIELD]),
-                    int(fields[USER_FIELD]),
-                    len(fields),
-                )
-                if job is not None:
-                    wait = fields[WAIT_FIELD]
-                    self.waits[job] = int(wait) if wait.isdecimal() else _optional_number(wait)
-                    if fields[MEMORY_FIELD] != "-1":
-                        self.memory_kib[job] = _optional_number(fields[MEMORY_FIELD])
-                    if fields[CPU_FIELD] != "-1" or fields[USED_MEMORY_FIELD] != "-1":
-                        self.used[job.id] = fields[CPU_FIELD], fields[USED_MEMORY_FIELD]
-                else:
-                    self._note_unserved(fields)
+                job = self._take(fields, int, len(fields))
             except (ValueError, IndexError):
                 job = self._parse_slow(number, line, fields)
             if job is not None:
@@ -214,13 +198,7 @@ class _Reader:
         try:
             if len(fields) < FIELDS or is_csv or self._has_standard_lines():
                 _check_field_count(len(fields))
-            submit_s = _number(fields[SUBMIT_FIELD])
-            run_s = _number(fields[RUN_FIELD])
-            requested_s = _number(fields[LIMIT_FIELD])
-            job = int(_number(fields[JOB_FIELD]))
-            allocated = int(_number(fields[ALLOCATED_FIELD]))
-            requested = int(_number(fields[REQUESTED_FIELD]))
-            user = int(_number(fields[USER_FIELD]))
+            job = self._take(fields, _number, FIELDS)
         except ValueError as error:
             self.bad.add(number, str(error), bool(self.workload))
             return None
@@ -228,17 +206,47 @@ class _Reader:
             self.has_extra_fields = True
             self.bad.assume(f"the fields after the {FIELDS} standard ones are ignored")
         if self.is_fofoca_history:
-            start_s = submit_s + _number(fields[WAIT_FIELD])
-            self.ran.append((start_s, start_s + run_s, allocated))
-        parsed = self.take(job, submit_s, run_s, allocated, requested, requested_s, user, FIELDS)
-        if parsed is not None:
-            self.waits[parsed] = _optional_number(fields[WAIT_FIELD])
-            self.memory_kib[parsed] = _optional_number(fields[MEMORY_FIELD])
-            if fields[CPU_FIELD] != "-1" or fields[USED_MEMORY_FIELD] != "-1":
-                self.used[job] = fields[CPU_FIELD], fields[USED_MEMORY_FIELD]
-        else:
+            start_s = _number(fields[SUBMIT_FIELD]) + _number(fields[WAIT_FIELD])
+            self.ran.append((start_s, start_s + _number(fields[RUN_FIELD]), int(_number(fields[ALLOCATED_FIELD]))))
+        return job
+
+    def _take(self, fields: list[str], parse: Callable[[str], float], field_count: int) -> Job | None:
+        """Return the job of a line, or record why it is skipped. Raises ValueError if `parse` rejects a field."""
+        submit_s, run_s, limit_s, *counts = map(parse, _job_fields(fields))
+        job_id, allocated, requested, user = map(int, counts)
+        need = requested if requested > 0 else allocated
+        processors = self._machine(field_count)
+        if reason := self._reason_to_skip(submit_s, run_s, limit_s, need, allocated, processors):
+            self.bad.leave_out(reason)
+            self.left_out_ids.append(job_id)
             self._note_unserved(fields)
-        return parsed
+            return None
+        if self.strong and run_s > limit_s:
+            run_s = limit_s
+        self.unestimated += limit_s <= 0
+        job = Job(job_id, submit_s, run_s, limit_s if limit_s > run_s else run_s, need, user)
+        wait = fields[WAIT_FIELD]
+        self.waits[job] = int(wait) if wait.isdecimal() else _optional_number(wait)
+        if fields[MEMORY_FIELD] != "-1":
+            self.memory_kib[job] = _optional_number(fields[MEMORY_FIELD])
+        if fields[CPU_FIELD] != "-1" or fields[USED_MEMORY_FIELD] != "-1":
+            self.used[job_id] = fields[CPU_FIELD], fields[USED_MEMORY_FIELD]
+        return job
+
+    def _reason_to_skip(
+        self, submit_s: float, run_s: float, limit_s: float, need: int, allocated: int, processors: int
+    ) -> str:
+        if self.strong:
+            if max(need, allocated) > processors:
+                return TOO_LARGE
+            return "strong filter" if min(need, run_s, limit_s) <= 0 or submit_s < 0 else ""
+        if need <= 0:
+            return "no processors"
+        if run_s < 0:
+            return NO_RUN_TIME
+        if submit_s < 0:
+            return "no submit time"
+        return TOO_LARGE if need > processors else ""
 
     def _has_standard_lines(self) -> bool:
         """Return whether the first job had no extra fields. A longer line is then damaged."""
@@ -246,12 +254,7 @@ class _Reader:
 
     def _note_unserved(self, fields: list[str]) -> None:
         """Record a skipped job as demand if it was cancelled after a long wait, or as unknown without that evidence."""
-        job = _number(fields[JOB_FIELD])
-        submit_s = _number(fields[SUBMIT_FIELD])
-        run_s = _number(fields[RUN_FIELD])
-        requested = _number(fields[REQUESTED_FIELD])
-        limit_s = _number(fields[LIMIT_FIELD])
-        user = _number(fields[USER_FIELD])
+        submit_s, run_s, limit_s, job, _, requested, user = map(_number, _job_fields(fields))
         wait_s = _optional_number(fields[WAIT_FIELD])
         is_cancelled = fields[STATUS_FIELD].removesuffix(".0") == str(CANCELLED) and wait_s >= 0
         if run_s >= 0 or submit_s < 0 or (is_cancelled and wait_s < GAVE_UP_S):
@@ -270,64 +273,6 @@ class _Reader:
         elif match:
             self.nodes = int(re.sub(r"\D", "", match[2]))
 
-    def _strong(
-        self,
-        job: int,
-        submit_s: float,
-        run_s: float,
-        allocated: int,
-        requested: int,
-        limit_s: float,
-        user: int,
-        field_count: int,
-    ) -> Job | None:
-        processors = self._machine(field_count)
-        if allocated > processors or requested > processors:
-            self._skip_job("request exceeds the cluster's processors", job)
-            return None
-        need = requested if requested > 0 else allocated
-        if need <= 0 or run_s <= 0 or limit_s <= 0 or submit_s < 0:
-            self._skip_job("strong filter", job)
-            return None
-        return Job(
-            id=job,
-            submit_s=submit_s,
-            run_s=run_s if run_s < limit_s else limit_s,
-            estimate_s=limit_s,
-            need=need,
-            user=user,
-        )
-
-    def _unfiltered(
-        self,
-        job: int,
-        submit_s: float,
-        run_s: float,
-        allocated: int,
-        requested: int,
-        limit_s: float,
-        user: int,
-        field_count: int,
-    ) -> Job | None:
-        processors = self._machine(field_count)
-        need = requested if requested > 0 else allocated
-        if need <= 0:
-            self._skip_job("no processors", job)
-            return None
-        if run_s < 0:
-            self._skip_job(NO_RUN_TIME, job)
-            return None
-        if submit_s < 0:
-            self._skip_job("no submit time", job)
-            return None
-        if need > processors:
-            self._skip_job("request exceeds the cluster's processors", job)
-            return None
-        if limit_s <= 0:
-            self.unestimated += 1
-        estimate_s = limit_s if limit_s > run_s else run_s
-        return Job(job, submit_s, run_s, estimate_s, need, user)
-
     def _machine(self, fields: int) -> int:
         _check_field_count(fields)
         # Old logs from clusters with single-processor nodes specify only the node count.
@@ -337,10 +282,6 @@ class _Reader:
         if not self.processors:
             raise BadTrace(self.path, "the header does not specify the number of processors; add --processors")
         return self.processors
-
-    def _skip_job(self, reason: str, job: int) -> None:
-        self.bad.leave_out(reason)
-        self.left_out_ids.append(job)
 
 
 def _details(user: int, need: int, processor_kib: float) -> Details:
