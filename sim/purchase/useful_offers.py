@@ -8,7 +8,7 @@ from math import ceil
 from scheduler.model.resources import format_amount
 from scheduler.placement.fit import fits
 from sim.errors import BadValue
-from sim.planning.cluster import Cluster
+from sim.planning.cluster import Cluster, NodeType
 from sim.planning.node_fit import describe_oversized
 from sim.planning.scenario import Scenario
 from sim.purchase.future import Future, place_services
@@ -30,22 +30,21 @@ def useful_offers(today: Scenario, future: Future, offers: Sequence[Offer]) -> t
 
 def ample_cluster(today: Scenario, expansion: Expansion) -> Scenario:
     """Return the cluster with enough nodes of every offered type for any one job."""
-    return expansion.apply(today, [_ample_count(today, offer.node.cpu_milli) for offer in expansion.offers])
+    return expansion.apply(today, [ample_count(today, offer.node) for offer in expansion.offers])
 
 
-def _ample_count(today: Scenario, cpu_milli: int) -> int:
+def ample_count(scenario: Scenario, kind: NodeType, count_min: int = AMPLE_MIN) -> int:
     """Return a number of nodes on which even the largest job fits."""
-    work = today.source.workload
-    return max(
-        AMPLE_MIN, ceil(max(work.needs, default=0) * 1000 / cpu_milli), *(details.nodes for details in work.details)
-    )
+    work = scenario.source.workload
+    for_largest = ceil(max(work.needs, default=0) / max(1, kind.cpu_milli // 1000))
+    return max(count_min, for_largest, *(details.nodes for details in work.details))
 
 
 def _why_useless(today: Scenario, future: Future, expansion: Expansion, offer: Offer) -> str:
     """Return a warning if no job or replica could run on an offer's nodes, or else an empty string."""
     source = today.source
     node = offer.node.overcommitted(today.config)
-    offer_cluster = Cluster((node.with_count(_ample_count(today, node.cpu_milli)),))
+    offer_cluster = Cluster((node.with_count(ample_count(today, node)),))
     if any(fits(request_of(replica), size_of(node)) for replica in future.replicas):
         return ""
     if not len(source.workload):

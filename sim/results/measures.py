@@ -105,6 +105,15 @@ def outcomes(schedule: Schedule) -> Iterator[Outcome]:
             yield outcome
 
 
+def finished_jobs(schedule: Schedule) -> Iterator[tuple[int, float]]:
+    """Yield the index and the start time of each finished job."""
+    run_s = schedule.workload.run_s
+    until_s = inf if schedule.complete else schedule.until_s
+    for job, start_s in enumerate(schedule.starts_s):
+        if start_s is not None and start_s + run_s[job] <= until_s:
+            yield job, start_s
+
+
 def summarise(schedule: Schedule) -> Summary:
     """Compute the metrics of a replay. Time and utilisation metrics are zero if no job finished."""
     ended = list(outcomes(schedule))
@@ -157,15 +166,10 @@ def costs_of(schedule: Schedule) -> Costs:
 def _rounded_up_core_s(schedule: Schedule) -> float:
     """Return the excess in the processor counts of finished jobs, if the policy allocated fractions of cores."""
     work = schedule.workload
-    until_s = inf if schedule.complete else schedule.until_s
-    if not (isinstance(schedule.starts_s, StartTimes) and schedule.starts_s.on_nodes):
+    if not (work.details and isinstance(schedule.starts_s, StartTimes) and schedule.starts_s.on_nodes):
         return 0.0
-    jobs = zip(work.details, work.needs, schedule.starts_s, work.run_s, strict=False)
-    return fsum(
-        (need - details.cpu_milli / 1000) * run_s
-        for details, need, start_s, run_s in jobs
-        if details.cpu_milli and start_s is not None and start_s + run_s <= until_s
-    )
+    fractional = (job for job, _ in finished_jobs(schedule) if work.details[job].cpu_milli)
+    return fsum((work.needs[job] - work.details[job].cpu_milli / 1000) * work.run_s[job] for job in fractional)
 
 
 def mean(values: Sequence[float]) -> float:
@@ -211,11 +215,7 @@ def write_csv(out: IO[str], schedule: Schedule, nodes: Mapping[int, Sequence[str
     header = "job,user,processors,submit_s,start_s,end_s,wait_s,run_s,estimate_s,bounded_slowdown"
     out.write(f"{header},user_name,nodes\n" if has_names else f"{header}\n")
     writer = csv.writer(out, lineterminator="\n")
-    until_s = inf if schedule.complete else schedule.until_s
-    finished = (
-        job for job, at_s in enumerate(schedule.starts_s) if at_s is not None and at_s + work.run_s[job] <= until_s
-    )
-    for job, outcome in zip(finished, outcomes(schedule), strict=True):
+    for (job, _), outcome in zip(finished_jobs(schedule), outcomes(schedule), strict=True):
         times = outcome.submit_s, outcome.start_s, outcome.end_s, outcome.wait_s, outcome.run_s, outcome.estimate_s
         row = [outcome.id, outcome.user, outcome.need, *times, f"{outcome.bounded_slowdown:.6f}"]
         if has_names:

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
-from math import inf
 from typing import Any, NamedTuple
 
 from sim.replay.jobs import Schedule
 from sim.replay.workload import DAY_S, Details
-from sim.results.measures import format_wait, mean, outcomes, percentile
+from sim.results.measures import finished_jobs, format_wait, mean, outcomes, percentile
 from sim.text_files import Findings
 
 GROUPS_SHOWN = 8
@@ -33,24 +32,13 @@ Groups = Mapping[str, Waits]
 
 def waits_of(schedule: Schedule) -> Groups:
     work = schedule.workload
-    return _grouped((work.details_of(job), start_s - work.submit_s[job]) for job, start_s in _finished(schedule))
-
-
-def _finished(schedule: Schedule) -> Iterable[tuple[int, float]]:
-    """Return the index and the start time of each finished job."""
-    run_s = schedule.workload.run_s
-    until_s = inf if schedule.complete else schedule.until_s
-    return (
-        (job, start_s)
-        for job, start_s in enumerate(schedule.starts_s)
-        if start_s is not None and start_s + run_s[job] <= until_s
-    )
+    return _grouped((work.details_of(job), start_s - work.submit_s[job]) for job, start_s in finished_jobs(schedule))
 
 
 def waits_columns(schedules: Sequence[Schedule]) -> dict[str, Groups]:
     """Return the wait statistics of each schedule, preceded by the recorded waits of the first schedule's jobs."""
     work = schedules[0].workload
-    jobs = _finished(schedules[0]) if work.recorded_waits_s else ()
+    jobs = finished_jobs(schedules[0]) if work.recorded_waits_s else ()
     recorded = []
     for job, _ in jobs:
         wait_s = work.recorded_waits_s[job]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +13,6 @@ import click
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
-    from sim.replay.tasks import Visit
     from sim.text_files import Findings
 
 ANY_SIZE = 1 << 30
@@ -64,14 +63,6 @@ def format_findings(*files: Findings, rows: str = "rows") -> list[str]:
             lines.append(f"... {findings.count} bad lines in total")
         lines += [f"skipped: {count} {rows} ({reason})" for reason, count in findings.left_out.items()]
     return lines
-
-
-def note_averaging_period(findings: Findings, visits: Sequence[Visit]) -> None:
-    """Record the period over which averages are taken for tasks that arrive and leave."""
-    from node.cli.output import duration
-
-    span = duration(visits[-1].arrive_s - visits[0].arrive_s)
-    findings.assume(f"averages cover {span}, from the first arrival to the last")
 
 
 def findings_document(*files: Findings) -> dict[str, Any]:

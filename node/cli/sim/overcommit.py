@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import itertools
 import os
-from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from node.cli import output
 from node.cli.sim.inputs import findings_document, format_findings, print_findings
-from node.cli.sim.progress import check_writable, open_result, watching
+from node.cli.sim.progress import open_result, watching
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
     from sim.replay.outages import Outage
     from sim.replay.overcommit import OvercommitResult, Ratios
     from sim.replay.recorded import Recordings
-    from sim.replay.tasks import Visit
+    from sim.replay.tasks import Visit, Watch
     from sim.replay.usage import Usage
     from sim.text_files import Findings
 
@@ -47,111 +48,83 @@ is the fraction of demand that was not served.
 """
 
 
-def play(
-    specs: Sequence[NodeSpec],
-    visits: Sequence[Visit],
-    policies: Sequence[str],
-    files: Sequence[Findings],
-    overcommit: str | None,
-    usage: str | None,
-    failures: str | None,
-    seed: int,
-    as_json: bool,
-    **output_paths: str | None,
-) -> bool:
-    """Run every policy at every ratio, print the results and write the output files.
+class PodOptions(NamedTuple):
+    """The options of `fofoca sim run` for a replay of pods."""
 
-    `files` holds the findings of the inputs that were already read. Return False if a run was interrupted.
-    """
-    from sim.replay.overcommit import overcommit as run
-
-    usage_source, usage_findings = read_usage(usage, seed, visits)
-    names = [spec.name for spec in specs]
-    outages, outage_findings = read_failures(failures, names, visits[0].arrive_s, visits[-1].arrive_s, seed)
-
-    def play_one(policy: str, ratios: Ratios) -> OvercommitResult:
-        with watching(f"{policy} {ratios}", len(visits)) as watch:
-            return run(
-                specs,
-                visits,
-                policy,
-                ratios,
-                usage_source,
-                outages,
-                seed=seed,
-                watch=watch,
-                landed=bool(output_paths["csv"]),
-            )
-
-    return _play_all(play_one, policies, overcommit, [*files, *usage_findings, *outage_findings], as_json, output_paths)
+    pods: str | None
+    arrivals: str
+    seed: int
+    seeds: int
+    strict: bool
+    as_json: bool
+    report: str | None
+    csv: str | None
+    mapping: str | None
+    days: int
+    overcommit: str | None
+    usage: str | None
+    failures: str | None
 
 
-def fill(
-    specs: Sequence[NodeSpec],
-    directory: str,
-    days: int,
-    policies: Sequence[str],
-    files: Sequence[Findings],
-    overcommit: str | None,
-    seed: int,
-    as_json: bool,
-    **output_paths: str | None,
-) -> bool:
-    """Like `play`, but keep the nodes full of tasks that are sampled from machine recordings."""
-    from sim.replay.overcommit import fill as run
+def play(specs: Sequence[NodeSpec], node_findings: Findings, policies: Sequence[str], options: PodOptions) -> bool:
+    """Run every policy at every ratio, print the results and write the files. Return False after Ctrl-C."""
+    from sim.replay.tasks import write_csv
+    from sim.results.report import overcommit_report
 
-    source, findings = _recordings(directory, seed)
-    until_s = days * DAY_S
-
-    def play_one(policy: str, ratios: Ratios) -> OvercommitResult:
-        with watching(f"{policy} {ratios}", round(until_s)) as watch:
-            return run(
-                specs,
-                source,
-                until_s,
-                policy,
-                ratios,
-                usage=source,
-                seed=seed,
-                watch=lambda _done, now_s: watch(round(now_s), now_s),
-                landed=bool(output_paths["csv"]),
-            )
-
-    return _play_all(play_one, policies, overcommit, [*files, findings], as_json, output_paths)
-
-
-def _play_all(
-    play_one: Callable[[str, Ratios], OvercommitResult],
-    policies: Sequence[str],
-    overcommit: str | None,
-    files: Sequence[Findings],
-    as_json: bool,
-    output_paths: Mapping[str, str | None],
-) -> bool:
-    for name, path in output_paths.items():
-        check_writable(f"--{name}", path)
-    text = "1" if overcommit is None else overcommit.strip()
-    if text == "auto":
-        text = AUTO_COMPARISON
+    replay, total, files = _make_replay(specs, options)
+    text = "1" if options.overcommit is None else options.overcommit.strip()
     results: list[OvercommitResult] = []
-    for policy, ratios in itertools.product(policies, parse_ratios(text)):
-        results.append(play_one(policy, ratios))
+    for policy, ratios in itertools.product(policies, parse_ratios(AUTO_COMPARISON if text == "auto" else text)):
+        with watching(f"{policy} {ratios}", total) as watch:
+            results.append(replay(policy, ratios, seed=options.seed, watch=watch, landed=bool(options.csv)))
         if not results[-1].complete:
             break
-    if output_paths["report"]:
-        from sim.results.report import overcommit_report
-
-        with open_result(output_paths["report"]) as out:
-            out.write(overcommit_report(results, title="Overcommit", notes=format_findings(*files)))
-    if output_paths["csv"]:
-        from sim.replay.tasks import write_csv
-
+    if options.report:
+        with open_result(options.report) as out:
+            out.write(overcommit_report(results, title="Overcommit", notes=format_findings(node_findings, *files)))
+    if options.csv:
         for result in results:
             name = f"{result.policy}-{result.ratios}".replace(":", "-") if len(results) > 1 else ""
-            with open_result(output_paths["csv"], name) as out:
+            with open_result(options.csv, name) as out:
                 write_csv(out, result.landed)
-    _print(results, as_json, *files)
-    return all(result.complete for result in results)
+    _print(results, options.as_json, node_findings, *files)
+    return results[-1].complete
+
+
+def _make_replay(
+    specs: Sequence[NodeSpec], options: PodOptions
+) -> tuple[Callable[..., OvercommitResult], int, list[Findings]]:
+    """Return a function that replays a policy at some ratios, the total of its progress, and the inputs' findings."""
+    from sim.replay.overcommit import fill, overcommit
+
+    if options.pods is None:
+        source, findings = _recordings(options.usage or "", options.seed)
+        until_s = options.days * DAY_S
+
+        def keep_full(policy: str, ratios: Ratios, watch: Watch, **others: Any) -> OvercommitResult:
+            others["watch"] = lambda _done, now_s: watch(round(now_s), now_s)
+            return fill(specs, source, until_s, policy, ratios, source, **others)
+
+        return keep_full, round(until_s), [findings]
+    if options.arrivals != "trace":
+        raise CommandError("--overcommit, --usage and --failures require --arrivals trace.")
+    visits, findings = read_visits(options.pods, options)
+    print_findings(findings)
+    usage, usage_findings = read_usage(options.usage, options.seed, visits)
+    names = [spec.name for spec in specs]
+    outages, others = read_failures(options.failures, names, visits[0].arrive_s, visits[-1].arrive_s, options.seed)
+    replay = partial(overcommit, specs, visits, usage=usage, outages=outages)
+    return replay, len(visits), [findings, *usage_findings, *others]
+
+
+def read_visits(path: str, options: PodOptions) -> tuple[list[Visit], Findings]:
+    """Read tasks that arrive and leave, and record the period over which averages are taken."""
+    from sim.traces.history import read_tasks
+
+    visits, findings = read_tasks(path, options.mapping, options.strict)
+    span = output.duration(visits[-1].arrive_s - visits[0].arrive_s)
+    findings.assume(f"averages cover {span}, from the first arrival to the last")
+    return visits, findings
 
 
 def parse_ratios(text: str) -> list[Ratios]:

@@ -25,7 +25,7 @@ from node.cli.sim.agents_policy import (
 )
 from node.cli.sim.changes import Study, begin_study
 from node.cli.sim.inputs import filter_option, findings_document, format_findings, print_findings, strict_option
-from node.cli.sim.overcommit import read_scenario_failures
+from node.cli.sim.overcommit import PodOptions, read_scenario_failures
 from node.cli.sim.period import period_options, select_period
 from node.cli.sim.progress import check_writable, open_result, watching
 from node.command_support import exit_codes as failures
@@ -191,7 +191,7 @@ def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], o
         )
     from node.cli.sim.nodes import place_on_nodes
 
-    return place_on_nodes(nodes, cluster, pods, policies or ("best-fit",), **options)
+    return place_on_nodes(nodes, cluster, policies or ("best-fit",), PodOptions(pods, **options))
 
 
 def _reject_homes_options(context: click.Context, options: dict[str, Any]) -> None:

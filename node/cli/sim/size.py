@@ -157,10 +157,13 @@ def size(
         verdict = verdict._replace(doubts=[*describe_failed_validation(validation), *verdict.doubts])
         extra = {"validation": validation.document(), **({"lost_work": lost._asdict()} if changes else {})}
         is_lossy = lost.is_material
-    if is_lossy and not as_json:
+    if as_json:
+        extra |= {"caveats": list(chain(*verdict)), **findings_document(findings, type_findings)}
+        output.print_json({**_document(sizing, types, resamples), **extra})
+    elif is_lossy:
         print(verdict.text)
     else:
-        _print(sizing, types, figures, targets, as_json, resamples, extra, verdict, findings, type_findings)
+        _print(sizing, types, targets, resamples, verdict)
     if is_lossy:
         raise CommandError("No size is recommended, because the replay loses work. Try a milder change, or none.")
 
@@ -189,10 +192,10 @@ def _search(
 
             return search(evaluate, types, targets, confidence, start, tried.append, unfit=unfit)
     except TargetsNotMet as error:
-        _print_trials(tried, types, as_json, resamples)
+        _print_trials(tried, types, resamples, as_json)
         raise CommandError(str(error)) from None
     except KeyboardInterrupt:
-        _print_trials(tried, types, as_json, resamples)
+        _print_trials(tried, types, resamples, as_json)
         raise CommandError(
             "The search was interrupted. The sizes tried so far are listed above.", exit_codes.INTERRUPTED
         ) from None
@@ -289,6 +292,7 @@ def _judge_changes(
     """Return the work that the changes lose, and the verdict of a comparison with the same nodes without them."""
     from sim.planning.compare import compare_once
     from sim.planning.verdict import Verdict, describe_gaps, describe_overload, verdict_of
+    from sim.purchase.useful_offers import ample_count
     from sim.results.lost_work import NO_LOSS
 
     past = future._replace(cluster=nodes, settings=study.recorded.settings, config=study.recorded.config)
@@ -304,9 +308,9 @@ def _judge_changes(
         hint = ["To bound it, add a target such as mean_turnaround<2h."] if costs.finish else []
         verdict = verdict._replace(finish=[*costs.finish, *hint], caveats=costs.caveats)
     # The result has no room for the rejected jobs, so it would hide their loss if the past ran on the same nodes.
-    counts = _ample_counts(source, max(source.workload.needs), [kind.cpu_milli // 1000 for kind in nodes.types])
-    ample = _cluster_of(nodes.types, counts)
-    unlimited = past.with_workload(source.workload).with_size(ample if on_nodes else ample.processors)
+    past = past.with_workload(source.workload)
+    ample = _cluster_of(nodes.types, [ample_count(past, kind, AMPLE) for kind in nodes.types])
+    unlimited = past.with_size(ample if on_nodes else ample.processors)
     lost = compare_once(unlimited, future, after=replay).lost
     return lost, verdict._replace(loss=lost.sentences())
 
@@ -331,6 +335,7 @@ def _batch(
     from sim.errors import BadValue
     from sim.planning.sweep import parallel_map
     from sim.planning.trials import BatchInputs
+    from sim.purchase.useful_offers import ample_count
     from sim.replay.engines import PLANNER
     from sim.replay.jobs import AGENTS
 
@@ -351,7 +356,7 @@ def _batch(
     if not (uses_agents_queue and on_nodes):
         note_ignored_requests(source, [policy], "--node-type", on_nodes=on_nodes)
     trials = BatchInputs(source, settings, scenario.config)
-    ample = _ample_counts(source, trials.largest, cores)
+    ample = [ample_count(scenario, node_type, AMPLE) for node_type in types]
 
     def machine(fleet: Sequence[int]) -> int | Cluster:
         cluster = _cluster_of(types, fleet)
@@ -361,12 +366,11 @@ def _batch(
     def rejects_more(fleet: tuple[int, ...]) -> bool:
         return trials.queue(0, machine(fleet)).refusals(source.workload).total() > always_rejected
 
+    unfit = []
     if uses_agents_queue:
         always_rejected = _count_rejected(source, trials.queue(0, machine(ample)), types, on_nodes=on_nodes)
     if uses_agents_queue and on_nodes:
         unfit = _unfit_types(source, trials, types, ample, always_rejected)
-    else:
-        unfit = []
     print_findings(source.bad, rows="jobs")
 
     def judge(fleet: tuple[int, ...]) -> list[Mapping[str, float]] | None:
@@ -400,16 +404,6 @@ def _count_rejected(source: BatchTrace, queue: AgentsQueue, types: Sequence[Node
         print_findings(source.bad, rows="jobs")
         raise CommandError("Cannot size the cluster, because the settings reject every job. Change --settings.")
     return refused.total()
-
-
-def _ample_counts(source: BatchTrace, largest: int, cores: Sequence[int]) -> list[int]:
-    """Return a number of nodes for each type that is enough for any job, which has at most `largest` processors."""
-    job_nodes_max = max((details.nodes for details in source.workload.details), default=0)
-    ample = []
-    for node_cores in cores:
-        nodes_for_largest_job = (largest + node_cores - 1) // node_cores
-        ample.append(max(AMPLE, job_nodes_max, nodes_for_largest_job))
-    return ample
 
 
 def _unfit_types(
@@ -471,37 +465,25 @@ def _format_fleet(types: Sequence[NodeType], fleet: Sequence[int]) -> str:
     return " + ".join(parts) or "nothing"
 
 
+def _document(sizing: Sizing, types: Sequence[NodeType], resamples: int) -> dict[str, Any]:
+    return {
+        "nodes": {node_type.name: count for node_type, count in zip(types, sizing.best.counts, strict=True)},
+        "price": sizing.price,
+        "share": sizing.best.share,
+        "inputs": resamples + 1,
+        "figures": dict(sizing.best.figures),
+        "trials": _trials(sizing.trials),
+        "missed": _trials(sizing.missed),
+    }
+
+
 def _print(
-    sizing: Sizing,
-    types: Sequence[NodeType],
-    figures: Sequence[str],
-    targets: Sequence[Target],
-    as_json: bool,
-    resamples: int,
-    extra: Mapping[str, Any],
-    verdict: Verdict,
-    *files: Findings,
+    sizing: Sizing, types: Sequence[NodeType], targets: Sequence[Target], resamples: int, verdict: Verdict
 ) -> None:
-    if as_json:
-        output.print_json(
-            {
-                "nodes": {node_type.name: count for node_type, count in zip(types, sizing.best.counts, strict=True)},
-                "price": sizing.price,
-                "share": sizing.best.share,
-                "inputs": resamples + 1,
-                "figures": dict(sizing.best.figures),
-                "trials": _trials(sizing.trials),
-                "missed": _trials(sizing.missed),
-                "caveats": list(chain(*verdict)),
-                **extra,
-                **findings_document(*files),
-            }
-        )
-        return
     priced = any(node_type.price for node_type in types)
     answers_first = sys.stdout.isatty()  # Scripts rely on the released order.
     if not answers_first:
-        _print_trials(sizing.trials, types, as_json, resamples)
+        _print_trials(sizing.trials, types, resamples)
     price = f", {sizing.price:.12g} in total" if priced else ""
     fleet = _format_fleet(types, sizing.best.counts)
     share = f"{sizing.best.share:.0%}"
@@ -515,7 +497,7 @@ def _print(
     print("\n" + " ".join([answer, *verdict.caveats, "Results on the trace:"]))
     output.print_table(
         [output.heading("METRIC", "FIGURE"), "VALUE"],
-        [[name, _format_metric(sizing.best.figures[name])] for name in figures],
+        [[name, _format_metric(value)] for name, value in sizing.best.figures.items()],
     )
     for trial in sizing.missed:
         values = ", ".join(f"{target.figure} {_format_metric(trial.figures[target.figure])}" for target in targets)
@@ -525,7 +507,7 @@ def _print(
         )
     if answers_first:
         print()
-        _print_trials(sizing.trials, types, as_json, resamples)
+        _print_trials(sizing.trials, types, resamples)
 
 
 def _format_metric(value: float) -> str:
@@ -536,7 +518,7 @@ def _trials(trials: Sequence[Trial]) -> list[dict[str, Any]]:
     return [{"nodes": list(trial.counts), "share": trial.share, "figures": dict(trial.figures)} for trial in trials]
 
 
-def _print_trials(trials: Sequence[Trial], types: Sequence[NodeType], as_json: bool, resamples: int) -> None:
+def _print_trials(trials: Sequence[Trial], types: Sequence[NodeType], resamples: int, as_json: bool = False) -> None:
     if as_json:
         output.print_json({"inputs": resamples + 1, "trials": _trials(trials)})
         return
