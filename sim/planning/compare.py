@@ -55,6 +55,11 @@ class Measure(NamedTuple):
     label: str
     format: Callable[[float], str]
     of: Callable[[Replay], float]
+    notable: float = 0.0
+
+
+def _utilisation_of(label: str, resource: str) -> Measure:
+    return Measure(label, "{:.1%}".format, lambda run: run.utilisation[resource], NOTABLE_UTILISATION)
 
 
 HARMS: dict[str, Measure] = {
@@ -65,8 +70,8 @@ HARMS: dict[str, Measure] = {
 """The headline states those of these figures that change clearly."""
 MEASURES: dict[str, Measure] = {
     **HARMS,
-    "memory_utilisation": Measure("memory utilisation", "{:.1%}".format, lambda run: run.utilisation[MEMORY]),
-    "gpu_utilisation": Measure("GPU utilisation", "{:.1%}".format, lambda run: run.utilisation[GPUS]),
+    "memory_utilisation": _utilisation_of("memory utilisation", MEMORY),
+    "gpu_utilisation": _utilisation_of("GPU utilisation", GPUS),
     "host_hours_saved": Measure("host time saved", "{:,.0f} h".format, lambda run: run.idle_time.asleep_s / 3600),
     "idle_time_asleep": Measure("idle time asleep", "{:.1%}".format, lambda run: run.idle_time.asleep_share),
     "host_time_asleep": Measure("all host time asleep", "{:.1%}".format, lambda run: run.idle_time.saved_share),
@@ -443,7 +448,10 @@ def _figures(jobs: range, pairs: Sequence[tuple[Replay, Replay]]) -> dict[str, C
         "utilisation": _change(utilisations, NOTABLE_UTILISATION),
         "jobs_rejected": _change([(before.rejections, after.rejections) for before, after in pairs]),
         "jobs_preempted": _change([(len(before.preempted), len(after.preempted)) for before, after in pairs]),
-        **{name: _change([(kind.of(old), kind.of(new)) for old, new in pairs]) for name, kind in MEASURES.items()},
+        **{
+            name: _change([(kind.of(old), kind.of(new)) for old, new in pairs], kind.notable)
+            for name, kind in MEASURES.items()
+        },
     }
 
 

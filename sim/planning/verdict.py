@@ -157,7 +157,9 @@ def _savings(comparison: ClusterComparison) -> list[str]:
         share = figures["host_time_asleep"]
         asleep = f"Hosts sleep for {hours.after:,.0f} h, which is {share.after:.1%} of all host time in {period}"
         sentences.append(f"{asleep}, instead of {share.before:.1%}." if hours.before else f"{asleep}.")
-    if cost := figures.get("running_cost"):
+    if comparison.node_hour_price and not comparison.period_s:
+        sentences.append("The running costs are unknown, because all jobs arrive at once.")
+    elif cost := figures.get("running_cost"):
         effect = f"costs {cost.difference:,.2f} more" if cost.difference > 0 else f"saves {abs(cost.difference):,.2f}"
         sentences.append(f"In {period}, the change {effect}, of running costs of {cost.before:,.2f}.")
     return sentences

@@ -8,8 +8,9 @@ from math import sqrt
 from random import Random
 from statistics import variance
 
+from sim.errors import BadValue
 from sim.planning.loads import EVERY_ACCOUNT, growth_factor
-from sim.replay.workload import DAY_S, UNMEASURED, Workload
+from sim.replay.workload import DAY_S, JOBS_MAX, UNMEASURED, Workload
 
 GOLDEN_RATIO = 0.6180339887498949
 """The fractional parts of this number's multiples are spread evenly between 0 and 1."""
@@ -47,10 +48,14 @@ def with_added_jobs(work: Workload, added: Workload) -> Workload:
     merged.usage = merged.usage or [UNMEASURED] * len(work)
     first_id = max(work.ids) + 1
     first_user = max(work.users) + 2  # An unknown user has the number -1.
-    period_s = (added.submit_s[-1] // DAY_S + 1) * DAY_S
-    for begin_s in range(int(work.submit_s[0]), int(work.submit_s[-1]) + 1, int(period_s)):
+    period_s = ((added.submit_s[-1] - added.submit_s[0]) // DAY_S + 1) * DAY_S
+    repeats = int((work.submit_s[-1] - work.submit_s[0]) // period_s) + 1
+    if repeats * len(added) > JOBS_MAX:
+        remedy = f"Its repetitions would exceed {JOBS_MAX:,} jobs. Select a shorter period with --since."
+        raise BadValue("add-jobs", added.name, remedy)
+    for repeat in range(repeats):
         for index, job in enumerate(added):
-            submit_s = begin_s + job.submit_s
+            submit_s = work.submit_s[0] + repeat * period_s + job.submit_s - added.submit_s[0]
             if submit_s > work.submit_s[-1]:
                 break
             merged.append(job._replace(id=first_id + len(merged), submit_s=submit_s, user=first_user + job.user))

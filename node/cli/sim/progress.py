@@ -42,9 +42,10 @@ def _check_not_in_use(path: str, option: str = "") -> None:
     for parameter in context.command.params:
         value = context.params.get(parameter.name or "")
         metavar = parameter.metavar or parameter.human_readable_name
-        if option in parameter.opts or not isinstance(value, str) or not _FILE_METAVAR.search(metavar):
+        if option in parameter.opts or not _FILE_METAVAR.search(metavar):
             continue
-        if is_same_file(path, value):
+        values = value if isinstance(value, tuple) else (value,)
+        if any(isinstance(other, str) and is_same_file(path, other) for other in values):
             if isinstance(parameter, click.Option):
                 argument_name = parameter.opts[-1]
             else:

@@ -136,6 +136,8 @@ def size(
             has_rules = study.proposed.settings or changes.keys() - {"growth"}
             policy = "fofoca" if has_rules else _default_policy(source, types, on_nodes=bool(type_texts))
         scenario = _scenario(source, policy, study)
+        if len(set(scenario.source.workload.submit_s)) == 1:
+            inputs = range(1)  # Every resample of one moment equals the trace.
         judge, start, unfit = _batch(scenario, enlarged, inputs, on_nodes=bool(type_texts))
         findings = source.bad
         validation = _validate(source, policy)

@@ -144,6 +144,8 @@ def test_recommendation_has_both_results(fofoca: Fofoca) -> None:
 def test_report_does_not_overwrite_the_history(fofoca: Fofoca) -> None:
     write(bursts(1))
     assert "would overwrite" in fofoca("sim", "overcommit", "dump", "slurm.conf", "--report", "dump").err
+    write(bursts(1), "group")
+    assert "would overwrite" in fofoca("sim", *f"{COMPARE} --add-jobs group --report group".split()).err
 
 
 @pytest.mark.parametrize(("cpu", "is_offered"), [(1.0, False), (0.5, False), (0.05, True)])
@@ -201,19 +203,36 @@ def test_prices_give_the_cost_or_the_saving(fofoca: Fofoca, options: str, effect
     assert f"In 24 h, the change {effect}" in document(fofoca, f"{COMPARE} {options}")["headline"]
 
 
+def test_second_history_may_begin_at_any_time(fofoca: Fofoca) -> None:
+    write(bursts(1))
+    Path("late.swf").write_text(f"1 900000 0 60 1 -1 -1 1 60 -1 1 1{' -1' * 6}")
+    assert "adds 2 jobs with a mean wait of 0 s" in text(fofoca, f"{SITE} --add-jobs late.swf")
+
+
+def test_size_states_an_overload_and_a_slowdown_before_its_answer(fofoca: Fofoca) -> None:
+    write(job(half_hour * 1800, limit_min=999) for half_hour in range(60))
+    size = f"size dump --node-type {NODE} --resamples 0 --target p95_wait<100h"
+    assert "The cluster cannot keep up, because jobs need 200% of the cores" in text(fofoca, size)
+    write(bursts(8, limit_min=999))
+    slowed = text(fofoca, f"{size.replace('100h', '1m')} --overcommit 2:1")
+    assert "rises from 90 min to 2.0 h. To bound it, add a target such as mean_turnaround<2h. 4 n" in slowed
+
+
 # --- Jobs that arrive together
 
 
 def test_size_begins_its_search_near_the_answer(fofoca: Fofoca) -> None:
     write(job(0, run_s=60) for _ in range(30))
-    result = document(fofoca, f"size dump --node-type {NODE} --target max_wait<2m --resamples 0")
+    result = document(fofoca, f"size dump --node-type {NODE} --target max_wait<2m")
     assert result["nodes"] == {"n": 15}
     assert max(trial["nodes"][0] for trial in result["trials"]) == 30
 
 
 def test_utilisation_does_not_come_from_the_artificial_delays(fofoca: Fofoca) -> None:
     write(job(0, owner=f"u{user}|lab|batch") for user in range(6))
-    figures = document(fofoca, f"{COMPARE} --add 4xn1")["figures"]
+    result = document(fofoca, f"{COMPARE} --add 4xn1 --node-hour-price 1")
+    assert "The running costs are unknown" in result["headline"]
+    figures = result["figures"]
     assert figures["utilisation"]["before"] == pytest.approx(6 / 8, abs=0.01)
     assert figures["memory_utilisation"]["after"] == pytest.approx(6000 / 64000, abs=0.01)
 
@@ -221,6 +240,7 @@ def test_utilisation_does_not_come_from_the_artificial_delays(fofoca: Fofoca) ->
 # --- One history and one change for every command
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 def test_commands_agree_on_the_effect_of_a_change(fofoca: Fofoca, seed: int) -> None:
     rng = Random(seed)
