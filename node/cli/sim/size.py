@@ -117,6 +117,8 @@ def size(
     from sim.planning.verdict import Verdict, describe_failed_validation
 
     _check_options(trace, pods, changes, has_types=bool(type_texts), has_period=bool(since or until))
+    if pods and strong == "strong":
+        raise CommandError("--filter can only be used with TRACE.")
     figures = BATCH_FIGURES if trace is not None else NODE_FIGURES
     targets = [parse_target(text, figures) for text in target_texts]
     types, type_findings = _types(type_texts, pods is not None)
@@ -132,9 +134,7 @@ def size(
 
         source = read_batch(trace, ANY_SIZE, strong == "strong", strict, mapping)
         source = select_period(source, since, until)
-        if not policy:
-            has_rules = study.proposed.settings or changes.keys() - {"growth"}
-            policy = "fofoca" if has_rules else _default_policy(source, types, on_nodes=bool(type_texts))
+        policy = policy or _default_policy(source, types, study, on_nodes=bool(type_texts))
         scenario = _scenario(source, policy, study)
         if len(set(scenario.source.workload.submit_s)) == 1:
             inputs = range(1)  # Every resample of one moment equals the trace.
@@ -143,8 +143,6 @@ def size(
         validation = _validate(source, policy)
     else:
         assert pods is not None
-        if strong == "strong":
-            raise CommandError("--filter can only be used with TRACE.")
         judge, start, unfit, findings = _nodes(
             pods, mapping, policy or "best-fit", study.proposed.settings, enlarged, inputs, strict
         )
@@ -253,11 +251,12 @@ def _has_speeds(types: Sequence[NodeType]) -> bool:
     return any(node_type.speed != 1 for node_type in types)
 
 
-def _default_policy(source: BatchTrace, types: Sequence[NodeType], *, on_nodes: bool) -> str:
+def _default_policy(source: BatchTrace, types: Sequence[NodeType], study: Study, *, on_nodes: bool) -> str:
     from sim.planning.node_fit import needs_larger_nodes
     from sim.planning.scenario import default_policy
 
-    if on_nodes and (_has_speeds(types) or needs_larger_nodes(source, types)):
+    has_rules = study.proposed.settings or study.changes.keys() - {"growth"}
+    if has_rules or (on_nodes and (_has_speeds(types) or needs_larger_nodes(source, types))):
         return "fofoca"
     return default_policy(source, on_nodes=on_nodes)
 
