@@ -117,8 +117,6 @@ def size(
     from sim.planning.verdict import Verdict, describe_failed_validation
 
     _check_options(trace, pods, changes, has_types=bool(type_texts), has_period=bool(since or until))
-    if pods and strong == "strong":
-        raise CommandError("--filter can only be used with TRACE.")
     figures = BATCH_FIGURES if trace is not None else NODE_FIGURES
     targets = [parse_target(text, figures) for text in target_texts]
     types, type_findings = _types(type_texts, pods is not None)
@@ -132,8 +130,7 @@ def size(
     if trace is not None:
         from sim.traces.batch import read_batch
 
-        source = read_batch(trace, ANY_SIZE, strong == "strong", strict, mapping)
-        source = select_period(source, since, until)
+        source = select_period(read_batch(trace, ANY_SIZE, strong == "strong", strict, mapping), since, until)
         policy = policy or _default_policy(source, types, study, on_nodes=bool(type_texts))
         scenario = _scenario(source, policy, study)
         if len(set(scenario.source.workload.submit_s)) == 1:
@@ -143,6 +140,8 @@ def size(
         validation = _validate(source, policy)
     else:
         assert pods is not None
+        if strong == "strong":
+            raise CommandError("--filter can only be used with TRACE.")
         judge, start, unfit, findings = _nodes(
             pods, mapping, policy or "best-fit", study.proposed.settings, enlarged, inputs, strict
         )
