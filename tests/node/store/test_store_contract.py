@@ -86,7 +86,7 @@ async def test_error_of_the_decision_changes_nothing(nodes):
 
     with pytest.raises(Conflict):
         await table.update("a", refuse)
-    assert not nodes.stores["n1"].cache.replica.records()
+    assert not nodes.stores["n1"].cache.replica.of_kind(table.kind.name)
 
 
 @in_both_modes

@@ -119,6 +119,19 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
     ),
     "6a51c10": (
         Difference(
+            "simulation/commands/shell.py::test_sleeping_host_is_no_failure",
+            "'cordon', 'n5'",
+            "It expects an error for the cordon of a sleeping host, which now succeeds.",
+        ),
+        Difference("simulation/cluster.py::test_host_stays_failed_while", "Targets(", _INTERNAL),
+        Difference("node/api/test_query_parameters.py::test_every_declared", "/v1/timeline', 'cache'", _INTERNAL),
+        Difference(
+            "node/store/test_store_contract.py::test_error_of_the_decision",
+            "guards/heartbeat",
+            "It expects an empty replica, which now has an internal record.",
+            is_intermittent=True,
+        ),
+        Difference(
             "end_to_end/test_python_calls.py::test_batches_stay_within",
             "1) == ([0, 1, 2",
             "It expects smaller batches than `chunksize`, because a task requested the sum of its calls' time limits.",
