@@ -11,9 +11,10 @@ from scheduler.executor.executor import Executor
 from scheduler.model.power import HostPower, PlanPower, PowerChange, PowerRecordsChanged, PowerRequest, PowerState
 from scheduler.placement.requirements import failover_host
 from scheduler.power.controller import PowerController
-from scheduler.power.demand import SPARE_REASON, DemandPlan
+from scheduler.power.spare import SPARE_REASON, SpareCapacity
 from scheduler.power.standby import Standby
 from scheduler.queue.leader import QueueLeader
+from scheduler.queue.wakes import WakePlan
 from scheduler.services.controller import ServiceController
 from scheduler.services.global_mode import is_global
 from scheduler.settings.shared import Component, Shared
@@ -51,8 +52,8 @@ class PowerRole(Component):
 
     def reasons_to_stay_awake(self, now: float) -> dict[str, str]:
         """Return why hosts do not sleep automatically, apart from the reasons for `PlanPower.needed`."""
-        demand = DemandPlan(self._view, self._leader.plan, now, now)
-        demand.add_spare(self._settings.power.spare)
+        no_jobs = WakePlan(self._view, self._leader.plan, now, now)
+        spare = SpareCapacity(self._settings.power.spare, self._view.nodes(), no_jobs)
         reasons = {}
         for node in sorted(self._view.nodes(), key=lambda node: -node.keep_rank):
             if self._standby.is_excluded(node):
@@ -60,7 +61,7 @@ class PowerRole(Component):
                 reasons[node.name] = "it is the queue leader" if is_leader else "it is excluded from sleep"
             elif node.usable and not node.is_empty:
                 reasons[node.name] = "it has tasks"
-            elif node.usable and node.is_idle and not demand.give_up(node):
+            elif node.usable and node.is_idle and not spare.give_up(node):
                 reasons[node.name] = SPARE_REASON
         return reasons
 

@@ -16,10 +16,11 @@ from scheduler.model.formatting import format_duration
 from scheduler.model.power import HostPower, PowerChange, PowerRequest, PowerState, Program
 from scheduler.model.settings import Reservation
 from scheduler.placement.node import Node
-from scheduler.power.demand import DemandPlan
+from scheduler.power.spare import SPARE_REASON, SpareCapacity
 from scheduler.power.standby import Standby
 from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.waitlist import Waitlist
+from scheduler.queue.wakes import WakePlan
 from scheduler.settings.shared import Component, Shared
 
 DRAIN_TIMEOUT_S = 120.0
@@ -29,6 +30,8 @@ KILL_MARGIN_S = 2.0
 RETRY_FACTOR_MAX = 8
 PLAN_INTERVAL_S = 1.0
 RATE_WINDOW_S = 60.0
+JOB_REASON = "a waiting job needs it"
+"""All users can read a host's reason, so it has no job ID."""
 
 
 class PowerController(Component):
@@ -68,19 +71,20 @@ class PowerController(Component):
         idle = [node for node in self._view.nodes() if node.is_idle and node.usable]
         self._idle_since_s = {node.name: self._idle_since_s.get(node.name, now) for node in idle}
         sleepy = [node for node in idle if self._has_been_idle(node)]
-        demand = DemandPlan(self._view, self._plan, now, now + self._standby.typical_boot_s + PLAN_INTERVAL_S)
+        jobs = WakePlan(self._view, self._plan, now, now + self._standby.typical_boot_s + PLAN_INTERVAL_S)
         if setting.enabled and (sleepy or any(node.is_standby for node in self._view.nodes())):
-            demand.place_queue(self._waitlist, is_in_order=self._config.queue_policy == "fcfs")
-            demand.add_spare(setting.spare)
+            jobs.place_queue(self._waitlist, is_in_order=self._config.queue_policy == "fcfs")
             for reservation in self._plan.reservations.values():
                 self._has_passed(reservation.due_s - self._standby.typical_boot_s)
                 self._has_passed(reservation.due_s)
-        wanted = dict(self._reserved_hosts()) | dict.fromkeys(needed, "the cluster needs it") | demand.wanted
+        spare = SpareCapacity(setting.spare if setting.enabled else {}, self._view.nodes(), jobs)
+        wanted = dict(self._reserved_hosts()) | dict.fromkeys(needed, "the cluster needs it")
+        wanted |= dict.fromkeys(jobs.taken, JOB_REASON) | dict.fromkeys(spare.to_wake, SPARE_REASON)
         self._count_starts()
         in_turn = sorted(records, key=lambda name: name not in needed)  # Jobs must not use up the start rate first.
         changes = [self._advance(records[name], wanted.get(name, "")) for name in in_turn]
         for node in sorted(sleepy, key=lambda node: -node.keep_rank):
-            if node.name not in wanted and not self._is_held_soon(node) and demand.give_up(node):
+            if node.name not in wanted and not self._is_held_soon(node) and spare.give_up(node):
                 reason = f"idle for {format_duration(setting.idle_s)}"
                 changes.append(self._change(node.name, PowerState.DRAINING, reason=reason, by=""))
         return [change for change in changes if change is not None]

@@ -40,7 +40,7 @@ from scheduler.queue.scopes import NodeScopes, NodeSet, Scope, depends_on_tasks,
 ELIGIBLE_CACHE_MAX = 256
 """The number of distinct constraint sets whose matching nodes are cached."""
 
-_BEST_RANK = Rank(-(1 << 62), 0.0, 0.0, 0)
+BEST_RANK = Rank(-(1 << 62), 0.0, 0.0, 0)
 _free_cpu = attrgetter("cpu_milli")
 _free_memory = attrgetter("memory_bytes")
 
@@ -339,7 +339,7 @@ class BackfillPlan:
         self._used_estimates.add(eq_class)
         estimate = self._estimates.get(eq_class)
         if estimate is None:
-            estimate = self._estimates[eq_class] = self._new_reservation(QueuedJob(0, _BEST_RANK, eq_class))
+            estimate = self._estimates[eq_class] = self._new_reservation(QueuedJob(0, BEST_RANK, eq_class))
         self._update_times(now, estimate)
         return estimate
 

@@ -154,6 +154,12 @@ class PriorityQueue:
         """Return the best-ranked queue key of each of the first `count` jobs."""
         return [rank.job for rank in islice(self._order, count)]
 
+    def classes(self, nodes: NodeSet | None) -> Iterator[Iterator[Rank]]:
+        """Yield the ranks of each class that could use one of `nodes`, or of every class, best class first."""
+        lanes = (lane for lane in self.lanes.values() if nodes is None or lane.scope.nodes & nodes)
+        for group in sorted((group for lane in lanes for group in lane.by_size), key=lambda group: group.members[0]):
+            yield iter(group.members)
+
     def position(self, job_id: int) -> int:
         """Return a job's position, where 0 is the first, or -1 if the job is not queued."""
         ranks = self._ranks.get(job_id)

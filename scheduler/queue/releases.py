@@ -94,6 +94,19 @@ class ReleaseEstimates:
         return clock.offset_s if clock is not None else 0.0
 
 
+class ReleasesWithin(ReleaseEstimates):
+    """The releases after `now` and until `until_s`. Overdue tasks may never exit, and do not count."""
+
+    def __init__(self, view: ClusterView, estimates: ReleaseEstimates, now: float, until_s: float) -> None:
+        super().__init__(view)
+        self._estimates = estimates
+        self._now = now
+        self._until_s = until_s
+
+    def releases(self, node: Node) -> list[tuple[float, Resources]]:
+        return [release for release in self._estimates.releases(node) if self._now < release[0] <= self._until_s]
+
+
 class ReleasesByPreemption(ReleaseEstimates):
     """The releases for one job that may preempt. Each victim counts from the time at which it can be preempted.
 

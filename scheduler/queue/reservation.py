@@ -9,6 +9,7 @@ Where a better-ranked job holds a node, the job runs beside it, after it, or in 
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections.abc import Iterable, Mapping
 from itertools import accumulate
 from math import inf
@@ -117,6 +118,33 @@ class BackfillReservation:
             for name in missed:
                 self._update_node(name)
         self.valid_until_s = min(self._gaps.values(), default=inf)
+
+    def add_node(self, name: str, start_s: float) -> bool:
+        """Add one node if the job can start there at `start_s`, and return whether it can. This replaces `update`."""
+        self._start_s = start_s
+        self._update_node(name)
+        if self.times.get(name, inf) > start_s:
+            self._plan_node(name, None)
+        return name in self.times
+
+    def tasks_on(self, node: Node, count: int) -> int:
+        """Return how many of `count` tasks can start on the node that was added last."""
+        amount = self.queued.eq_class.amount
+        return bisect_left(
+            range(1, count + 1), True, key=lambda tasks: self._free_s(amount * tasks, node) > self._start_s
+        )
+
+    def on_first(self, added: Iterable[Node]) -> dict[str, Resources]:
+        """Return a gang's amounts on as few of the first nodes as possible, or none. Iterating must add each node."""
+        start_s = -inf
+        next_try = self.needed
+        for count, _ in enumerate(added, 1):
+            start_s = max(start_s, self._start_s)
+            if count >= next_try:
+                if self.due_s <= start_s:
+                    break
+                next_try += 1 + (count - self.needed) // 8  # A try can be a search among all nodes so far.
+        return self.amounts_on(self.shadow_window()[1]) if self.due_s <= start_s else {}
 
     def _update_node(self, name: str) -> None:
         self._gaps.pop(name, None)

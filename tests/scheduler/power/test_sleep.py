@@ -124,6 +124,38 @@ def test_small_jobs_share_the_hosts_that_they_wake():
     assert cluster.starts == 2
 
 
+def on(*names: str, spec: JobSpec = WHOLE_HOST) -> JobSpec:
+    return replace(spec, constraints=(Constraint("node", Operator.IN, names),))
+
+
+def test_long_queue_for_a_busy_host_blocks_no_other_wake():
+    cluster = SleepingCluster()
+    for number in range(260):
+        cluster.submit("n1", on("n1", spec=replace(WHOLE_HOST, request=Resources(1000, (64 + number) * MIB))))
+    job = cluster.submit("n1", WHOLE_HOST)
+    cluster.run(8.0)
+    assert (cluster.state(job), cluster.starts) == (State.RUNNING, 1)
+
+
+def test_all_hosts_for_a_queue_start_together():
+    cluster = SleepingCluster()
+    for number in range(5):
+        cluster.submit("n1", replace(WHOLE_HOST, time_limit_s=1000.0 + number % 2))
+    while not cluster.starts:
+        cluster.run(0.1)
+    assert cluster.starts == 4
+
+
+def test_job_behind_a_larger_one_that_must_wait_wakes_a_host():
+    cluster = SleepingCluster()
+    cluster.submit("n1", WHOLE_HOST)
+    cluster.submit("n1", gang(6))
+    long = cluster.submit("n1", replace(WHOLE_HOST, time_limit_s=5000.0))
+    short = cluster.submit("n1", replace(WHOLE_HOST, time_limit_s=100.0))
+    cluster.run(SETTLE_S)
+    assert (cluster.state(long), cluster.state(short), cluster.starts) == (State.PENDING, State.RUNNING, 1)
+
+
 def test_only_hosts_that_meet_the_constraints_wake():
     cluster = SleepingCluster()
     cluster.submit("n1", replace(SPEC, constraints=(Constraint("node", Operator.IN, ("n5",)),)))
