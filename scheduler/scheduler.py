@@ -570,6 +570,7 @@ class Scheduler(Queries):
             messages.UsageCharges: lambda fx, sender, item: leader.on_usage_charges(sender, item),
             messages.PreemptResponse: leader.on_preempt_response,
             messages.PoolWorkers: leader.on_pool_workers,
+            messages.WakeHosts: self._parts.power.on_wake_hosts,
             messages.PendingJob: leader.on_pending_job,
             messages.SyncDone: lambda fx, sender, item: leader.on_sync_done(sender, item),
             messages.DirectiveProcessed: leader.on_directive_processed,

@@ -13,6 +13,8 @@ These jobs are stopped before they move:
 - Gangs, whose members start together.
 - Service instances that write to volumes.
 - Jobs for which no other node has capacity.
+
+If only a sleeping host has capacity, any service continues to run until that host is awake.
 """
 
 from __future__ import annotations
@@ -29,7 +31,7 @@ from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.unfit_nodes import EXCLUDED_MAX
 from scheduler.model.condition import NO_CONDITION, HealthState
-from scheduler.model.job import JobKind, OnLost
+from scheduler.model.job import Constraint, JobKind, OnLost
 from scheduler.model.task import AllocationId
 from scheduler.placement.image_locality import image_prefixes
 
@@ -131,10 +133,23 @@ class Handovers(HomeComponent):
 
     def find_other_nodes(self, fx: Effects, job: Job, node: str) -> list[str]:
         """Return other nodes that have capacity for the job or its whole gang now, or none if there are too few."""
+        nodes, missing, _ = self._search(fx, job, node)
+        return [] if missing else nodes
+
+    def awaits_boot(self, fx: Effects, job: Job, node: str) -> bool:
+        """If a service can leave a node only for standby hosts, request these hosts and return True."""
+        if job.spec.kind is not JobKind.SERVICE:
+            return False
+        _, missing, required = self._search(fx, job, node)
+        per_node = job.spec.gang.tasks_per_node if job.spec.gang is not None else 1
+        return missing > 0 and self._wake_for(fx, job.spec.request * per_node, required, missing)
+
+    def _search(self, fx: Effects, job: Job, node: str) -> tuple[list[str], int, tuple[Constraint, ...]]:
+        """Return the other nodes that have capacity, the number of nodes that the job lacks, and its constraints."""
         spec = job.spec
         required = self._job_policy.constraints(spec, fx.now)
         images = image_prefixes(spec.image_digest)
         required = with_memory_need(spec, map(job.task, islice(job.live, EXCLUDED_MAX)), required)
         count, per_node = (spec.gang.nodes, spec.gang.tasks_per_node) if spec.gang is not None else (1, 1)
         nodes = self._view.best(spec.request * per_node, required, job.id, images, count=count, avoid=frozenset({node}))
-        return nodes if len(nodes) >= count else []
+        return nodes, count - len(nodes), required

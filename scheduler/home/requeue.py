@@ -98,6 +98,8 @@ class Requeues(HomeComponent):
             if job is None or not job.is_current(id_, node):
                 self._task_actions.stop_outdated(fx, node, id_)
             elif not self._replace_job(fx, job.id):
+                if evict.within_s > 0 and self._handovers.awaits_boot(fx, job, node):
+                    continue  # The node repeats its request.
                 reason = f"node {node} is draining"
                 if not self._handovers.begin(fx, job, id_.index, evict.within_s, reason):
                     self.requeue(fx, job, id_.index, reason, again=job.spec.kind is JobKind.SERVICE)
@@ -106,7 +108,8 @@ class Requeues(HomeComponent):
         """Move a service's task to another node, without downtime if possible. Return False if no node has capacity."""
         if self._replace_job(fx, job.id):
             return True
-        if not self._handovers.find_other_nodes(fx, job, job.tasks[index].node):
+        node = job.tasks[index].node
+        if self._handovers.awaits_boot(fx, job, node) or not self._handovers.find_other_nodes(fx, job, node):
             return False
         if not self._handovers.begin(fx, job, index, inf, reason):
             self.requeue(fx, job, index, reason, again=True)

@@ -518,6 +518,15 @@ class Evict(Item, frozen=True, tag="evict"):
     within_s: float = inf
 
 
+class WakeHosts(Item, frozen=True, tag="wake hosts"):
+    """Home to leader: a running task waits for these standby hosts before it moves. From cluster version 10.
+
+    The task's replacement is not in the queue yet. The item is repeated until the hosts are awake.
+    """
+
+    names: Annotated[tuple[Text, ...], msgspec.Meta(max_length=BATCH_MAX)]
+
+
 class SiteSample(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The usage of a site's container."""
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
 from scheduler.executor.executor import Executor
+from scheduler.model.messages import WakeHosts
 from scheduler.model.power import HostPower, PlanPower, PowerChange, PowerRecordsChanged, PowerRequest, PowerState
 from scheduler.placement.requirements import failover_host
 from scheduler.power.controller import PowerController
@@ -18,6 +19,9 @@ from scheduler.queue.wakes import WakePlan
 from scheduler.services.controller import ServiceController
 from scheduler.services.global_mode import is_global
 from scheduler.settings.shared import Component, Shared
+
+REQUEST_S = 20.0
+"""How long a home's request for hosts is valid without a repetition."""
 
 
 class PowerRole(Component):
@@ -38,6 +42,9 @@ class PowerRole(Component):
         # An automatic sleep is cancelled if a service has just arrived, so it evicts none.
         evicts = own.state is PowerState.DRAINING and own.request in (PowerRequest.SLEEP, PowerRequest.REBOOT)
         self._executor.drain_state.close_for_power(fx, is_closed=is_closed, evicts=evicts)
+
+    def on_wake_hosts(self, fx: Effects, _home: str, item: WakeHosts) -> None:
+        self._controller.requested |= {name: fx.now + REQUEST_S for name in item.names if name in self._standby.records}
 
     def on_plan(self, fx: Effects, event: PlanPower) -> list[PowerChange]:
         if not (self._settings.power.enabled or self._standby.records):

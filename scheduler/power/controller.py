@@ -49,6 +49,8 @@ class PowerController(Component):
         """The serial of the latest start for which this node has run the program, by host."""
         self._recent_starts: dict[tuple[str, int], float] = {}
         """The time of each start that counts against `start_rate`, by host and serial."""
+        self.requested: dict[str, float] = {}
+        """The hosts to which services are about to move, each with the expiry of the request."""
         self._now = 0.0
         self.next_s = inf
         shared.view.on_use = self._restart_idle_time
@@ -79,6 +81,8 @@ class PowerController(Component):
                 self._has_passed(reservation.due_s)
         spare = SpareCapacity(setting.spare if setting.enabled else {}, self._view.nodes(), jobs)
         wanted = dict(self._reserved_hosts()) | dict.fromkeys(needed, "the cluster needs it")
+        self.requested = {name: until_s for name, until_s in self.requested.items() if until_s > now}
+        wanted |= dict.fromkeys(self.requested, "a service moves to it")
         wanted |= dict.fromkeys(jobs.taken, JOB_REASON) | dict.fromkeys(spare.to_wake, SPARE_REASON)
         self._count_starts()
         in_turn = sorted(records, key=lambda name: name not in needed)  # Jobs must not use up the start rate first.

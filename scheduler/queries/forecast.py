@@ -20,6 +20,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.service import ServiceView
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.placement.affinity import tags_in_flight
+from scheduler.placement.after_boot import hosts_after_boot
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.components import earliest_assignment, members_in
 from scheduler.placement.fit import first_unmet, fits
@@ -148,7 +149,7 @@ def _earliest_capacity(
 def find_stranded(
     services: Iterable[Allocation], view: ClusterView, job_policy: JobPolicy, now: float, leaving: Iterable[str] = ()
 ) -> list[Allocation]:
-    """Return the local service tasks that would fit on no other node if all of them were evicted now.
+    """Return the local service tasks that would fit on no other node if all were evicted, not even after a boot.
 
     The nodes in `leaving` take no tasks either.
     """
@@ -159,7 +160,9 @@ def find_stranded(
         spec = allocation.spec
         job_id = allocation.id.job
         constraints = job_policy.constraints(spec, now)
-        if nodes := view.best(spec.request, constraints, job_id, count=1, avoid=avoided):
+        nodes = view.best(spec.request, constraints, job_id, count=1, avoid=avoided)
+        nodes = nodes or [name for name in hosts_after_boot(view, spec.request, constraints) if name not in avoided]
+        if nodes:
             claims.append(("leaves", allocation.id))
             view.claim(claims[-1], nodes[0], spec.request, tags=tags_in_flight(job_id, spec))
         else:

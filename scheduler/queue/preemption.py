@@ -22,7 +22,7 @@ from scheduler.model.config import QUICK_RETRY_S
 from scheduler.model.messages import Preempt, PreemptResponse
 from scheduler.model.report import GangKey, PreemptibleCapacity
 from scheduler.model.resources import NOTHING, Resources
-from scheduler.model.settings import PreemptMode
+from scheduler.model.settings import Preemption, PreemptMode
 from scheduler.placement.choice import unmet_preferences
 from scheduler.placement.components import assign_nodes
 from scheduler.placement.fit import fits
@@ -34,6 +34,7 @@ from scheduler.queue.backfill import BackfillPlan
 from scheduler.queue.equivalence import ANY_QOS, QueuedJob
 from scheduler.queue.placement_directives import PlacementDirectives
 from scheduler.queue.releases import ReleaseEstimates, ReleasesByPreemption
+from scheduler.queue.wakes import WakePlan
 from scheduler.settings.shared import Component, Shared
 
 RESPONSE_TIMEOUT_S = 10.0
@@ -42,6 +43,8 @@ PAUSE_S = 2.0
 """The backoff for a node that could not free enough capacity, and for a search that found no node."""
 IN_FLIGHT_WAIT_S = 1.0
 """How long a request waits for the placements in flight to its node, which would count their capacity as free."""
+BOOT_PATIENCE = 2.0
+"""The multiple of the expected boot time after which a job preempts, because its hosts may have failed to start."""
 NODES_MAX = 16
 """The maximum number of nodes on which an array preempts at a time."""
 
@@ -140,6 +143,8 @@ class PreemptionPlanner(Component):
         self._lowest_tier_counts = Counter[int]()
         self._failed_searches: dict[int, _FailedSearch] = {}
         """The failed searches by queue key."""
+        self._boot_deadlines: dict[int, float] = {}
+        """The time until which each job waits for sleeping hosts instead of preempting."""
         self._requests = self._retransmitter("preempt_messages", self._send_pending, QUICK_RETRY_S)
 
     @property
@@ -184,7 +189,8 @@ class PreemptionPlanner(Component):
             return False
         suitable = self._suitable_nodes(queued, fx.now)
         cost_of = partial(self._cost, queued, fx.now)
-        chosen = self.choose_nodes(queued, count, cost_of) if suitable else {}
+        may_preempt_now = suitable and not self._awaits_boot(queued, fx.now)
+        chosen = self.choose_nodes(queued, count, cost_of) if may_preempt_now else {}
         chosen, gangs = self._with_fewest_gangs(queued, chosen, suitable, fx.now)
         nodes = {name: cost_of(amount, self._view.get(name) or UNKNOWN) != NO_COST for name, amount in chosen.items()}
         if not any(nodes.values()):
@@ -239,6 +245,7 @@ class PreemptionPlanner(Component):
             self._drop_node(preemption, node)
 
     def forget(self, job: int) -> None:
+        self._boot_deadlines.pop(job, None)
         preemption = self._preemptions.pop(job, None)
         if preemption is not None:
             self._plan.pin(preemption.queued.key, nodes=(), since_s=0.0)
@@ -250,6 +257,7 @@ class PreemptionPlanner(Component):
         for job in list(self._preemptions):
             self.forget(job)
         self._paused.clear()
+        self._boot_deadlines.clear()
         self._failed_searches.clear()
         self._timers.cancel(("preemption_retry", None))
 
@@ -321,10 +329,23 @@ class PreemptionPlanner(Component):
         patience_s = self._settings.preemption.patience_s
         return due_s == -inf or now - patience_s < due_s <= now + patience_s
 
+    def _awaits_boot(self, queued: QueuedJob, now: float) -> bool:
+        """Return whether a job can start without victims once sleeping hosts have booted, and may wait for that."""
+        if self._settings.preemption.patience_s != Preemption().patience_s:
+            return False  # The operator's patience also applies to boots, which `_starts_soon` covers.
+        if not any(node.is_standby for node in self._view.nodes()):
+            return False
+        wakes = WakePlan(self._view, self._plan, now, horizon_s=now)
+        wakes.place(queued, 1)
+        boot_s = max(((self._view.get(name) or UNKNOWN).usable_from_s for name in wakes.taken), default=-inf) - now
+        return boot_s > -inf and now < self._boot_deadlines.setdefault(queued.job, now + BOOT_PATIENCE * boot_s)
+
     def _releases_for(self, queued: QueuedJob, now: float, due_s: float) -> ReleaseEstimates | None:
         """Return the releases that include a job's victims, or None if it waits for `due_s` without preempting."""
         has_victims = min(self._lowest_tier_counts, default=inf) < -queued.rank.order
         if not has_victims or not self.is_on or self._starts_soon(now, due_s):
+            return None
+        if now < self._boot_deadlines.get(queued.job, -inf):
             return None
         return ReleasesByPreemption(self._plan.releases, partial(self._largest_capacity, queued))
 

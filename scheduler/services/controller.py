@@ -535,7 +535,8 @@ class ServiceController(Component):
         """Return the instances, marking each outdated one whose node cannot run the service's desired version.
 
         The mark is `frees_capacity=False`. Such a node may be cordoned or reserved, so stopping the old instance would
-        not let a new one start. With `in_place`, no instance is marked if any node can run the desired version.
+        not let a new one start. With `in_place`, no instance is marked if any node can run the desired version,
+        unless that node must boot first.
         """
         spec = service.spec_of(service.version)
         if spec is None or all(instance.version == service.version for instance in instances):
@@ -543,6 +544,9 @@ class ServiceController(Component):
         spec = self._as_placed(service.owner, spec)
         required = self._job_policy.constraints(spec, fx.now)
         anywhere = in_place and self._view.is_feasible(spec.request, required)
+        needs_other_host = not any(self._view.is_feasible_on(old.node, spec.request, required) for old in instances)
+        if anywhere and needs_other_host and not self._view.best(spec.request, required, seed=0, count=1):
+            anywhere = not self._wake_for(fx, spec.request, required)
         marked = []
         for instance in instances:
             is_current = instance.version == service.version

@@ -22,6 +22,7 @@ from scheduler.model.formatting import pluralize
 from scheduler.model.job import JobSpec, State
 from scheduler.model.service import Instance, InstanceState, InstanceView, Service
 from scheduler.model.task import AllocationId
+from scheduler.placement.after_boot import hosts_after_boot
 from scheduler.services.instances import WARM_UP_S, InstanceTable
 from scheduler.settings.shared import Component, Shared
 from scheduler.sites.site_state import HomeJobs
@@ -40,6 +41,8 @@ class ServiceObserver(Component):
         self._jobs = jobs
         self._ready_s: dict[AllocationId, float] = {}
         self._no_capacity_since_s: dict[int, float] = {}
+        self._booting_s: dict[int, float] = {}
+        """The last time at which each instance could expect a standby host. It lacks capacity only from then on."""
 
     def instances(self, service: Service, local: Iterable[Job], now: float) -> list[RolloutInstance]:
         """Return all instances that are running, starting or leaving."""
@@ -112,6 +115,7 @@ class ServiceObserver(Component):
     def forget(self, job: int) -> None:
         self._ready_s = {id_: since_s for id_, since_s in self._ready_s.items() if id_.job != job}
         self._no_capacity_since_s.pop(job, None)
+        self._booting_s.pop(job, None)
 
     # --- Internals
 
@@ -150,8 +154,11 @@ class ServiceObserver(Component):
         is_behind_others = False
         reason = ""
         if not is_ready and job.waiting and not task.tries:
-            waits_s = now - job.since_s
             explained = self._jobs.explain(job.id)
+            constraints = self._job_policy.constraints(job.spec, now)
+            if not explained.quota and hosts_after_boot(self._view, job.spec.request, constraints):
+                self._booting_s[job.id] = now
+            waits_s = now - max(job.since_s, self._booting_s.get(job.id, -inf))
             is_behind_others = explained.position > 0 and not job.queue_status.is_uncontested
             reason = explained.causes or explained.summary
             unschedulable = waits_s >= UNSCHEDULABLE_AFTER_S and explained.fits_no_node

@@ -11,6 +11,10 @@ from scheduler.core.retransmit import Retransmitter
 from scheduler.core.timers import Timers
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
+from scheduler.model.job import Constraint
+from scheduler.model.messages import BATCH_MAX, WakeHosts
+from scheduler.model.resources import Resources
+from scheduler.placement.after_boot import hosts_after_boot
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.store import ClusterSettings
@@ -54,6 +58,14 @@ class Component:
         self._number = shared.number
         self._boot_epoch = shared.boot_epoch
         self._cluster_version = shared.version
+
+    def _wake_for(self, fx: Effects, request: Resources, constraints: tuple[Constraint, ...], count: int = 1) -> bool:
+        """Request `count` standby hosts for a task that is about to move, and return whether there are enough."""
+        names = hosts_after_boot(self._view, request, constraints)[:count]
+        if len(names) < count or not self._cluster_version.allows(10):
+            return False
+        fx.send(self._view.leader, WakeHosts(names[:BATCH_MAX]))
+        return True
 
     def _retransmitter(
         self,

@@ -32,6 +32,7 @@ REPORT_S = 1.5
 HOLD_S_MAX = 4.0
 """How long a hold waits for open requests. Browsers get a waiting page after five seconds."""
 PAUSE_S_MIN = 10.0
+AWAITS_BOOT = "a host is starting for its next container"
 NO_CAPACITY = "no node has capacity and a usable home directory for its next container"
 
 
@@ -97,7 +98,8 @@ class SingleWriter(Component):
             self._stop(fx, state, current)
         elif not self._has_capacity(state, current, successor):
             self._set_hold(fx, state, None)
-            self._replacement.report_delay(fx, state, NO_CAPACITY)
+            is_waking = self._wake_for(fx, successor.spec.request, self._job_policy.constraints(successor.spec, fx.now))
+            self._replacement.report_delay(fx, state, AWAITS_BOOT if is_waking else NO_CAPACITY)
             self._steps.arm(state)
         else:
             self._advance(fx, state, current, waited_s=self._wall.unix_s(fx.now) - successor.record.submitted_unix_s)

@@ -53,6 +53,8 @@ class PowerWorld(World):
     def __init__(self, plan: Plan, setting: Power = SETTING, *, traced: bool = False) -> None:
         super().__init__(plan, traced=traced)
         self.setting = setting
+        self.boot_s = 0.0
+        """The boot time of all hosts, or 0 for a few seconds at random."""
         self.broken: set[str] = set()
         """The hosts on which the programs have no effect."""
         self.records: dict[str, HostPower] = {}
@@ -125,7 +127,7 @@ class PowerWorld(World):
             if change.program is Program.OFF:
                 self._switch_off(host)
             elif not host.up:
-                self.kernel.after(self._rng.uniform(1.0, 4.0), host.power_on)
+                self.kernel.after(self.boot_s or self._rng.uniform(1.0, 4.0), host.power_on)
         error = f"the program {behaviour}" if behaviour in ("fails", "hangs") else ""
         self.records[host.name] = after_program(self.records[host.name], change, error, behaviour, host.unix())
 

@@ -8,11 +8,11 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler.model.errors import InvalidSpec
-from scheduler.model.events import CancelJob, DeployService, EnsureSite, SetAccepting, SetSetting
+from scheduler.model.events import CancelJob, DeployService, Drain, EnsureSite, SetAccepting, SetSetting
 from scheduler.model.job import Constraint, JobKind, JobSpec, Operator, State
 from scheduler.model.power import PowerRequest, PowerState
 from scheduler.model.resources import Resources
-from scheduler.model.settings import AnySetting, Partition, Power, Reservation, User
+from scheduler.model.settings import AnySetting, Licence, Partition, Power, Preemption, PreemptMode, Reservation, User
 from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import After, Dependency, Queueing
@@ -322,3 +322,86 @@ def test_no_job_is_lost_and_no_host_with_a_task_is_switched_off(seed):
     world.run()
     assert not world.checks.violations
     assert world.seen[PowerState.ASLEEP]
+
+
+def running(cluster: SleepingCluster) -> list[str]:
+    """Return the host of each running container."""
+    hosts = cluster.world.hosts.values()
+    return [host.name for host in hosts for container in host.containers.values() if container.result is None]
+
+
+def counts_over(cluster: SleepingCluster, seconds: int) -> set[int]:
+    counts = set()
+    for _ in range(seconds * 5):
+        cluster.run(0.2)
+        counts.add(len(running(cluster)))
+    return counts
+
+
+def with_service(**fields: object) -> tuple[SleepingCluster, JobSpec]:
+    """Return a cluster whose only awake host is full with a service. A boot takes 8 seconds."""
+    cluster = SleepingCluster()
+    cluster.world.boot_s = 8.0
+    cluster.set("licence/solver", Licence(count=1))
+    spec = replace(SERVICE, request=WHOLE_HOST.request, stop_grace_s=0.5, **fields)
+    cluster.send(DeployService("ana", "web", spec, 1, None, cluster.unix_s))
+    cluster.run(8.0)
+    assert (running(cluster), cluster.starts) == (["n1"], 0)
+    return cluster, spec
+
+
+def test_drain_starts_the_replacement_on_a_woken_host_before_it_stops_a_service():
+    cluster, _ = with_service()
+    assert not cluster.agent("n1").stranded_services(cluster.world.hosts["n1"].clock())
+    cluster.send(Drain(None, cluster.unix_s))
+    assert 0 not in counts_over(cluster, 25)
+    assert (running(cluster), cluster.starts) == (["n2"], 1)
+
+
+def test_service_that_cannot_overlap_runs_until_the_host_is_awake():
+    cluster, _ = with_service(queueing=Queueing(licences={"solver": 1}))
+    cluster.send(Drain(None, cluster.unix_s))
+    assert counts_over(cluster, 8) == {1}
+    assert 2 not in counts_over(cluster, 15)
+    assert running(cluster) == ["n2"]
+
+
+def test_deadline_of_a_drain_ends_the_wait_for_a_boot():
+    cluster, _ = with_service()
+    cluster.send(Drain(2.0, cluster.unix_s))
+    cluster.run(6.0)
+    assert not running(cluster)
+
+
+def test_update_starts_the_new_version_on_a_woken_host_before_it_stops_the_old_one():
+    cluster, spec = with_service()
+    cluster.send(DeployService("ana", "web", replace(spec, argv=("serve", "2")), 1, None, cluster.unix_s))
+    assert counts_over(cluster, 30) == {1, 2}
+    assert running(cluster) == ["n2"]
+
+
+def test_update_that_stops_first_waits_for_the_only_host_that_suits_it():
+    cluster, spec = with_service(deploy=Deploy(stop_first=True))
+    cluster.send(DeployService("ana", "web", on("n4", spec=spec), 1, None, cluster.unix_s))
+    assert counts_over(cluster, 8) == {1}
+    cluster.run(SETTLE_S)
+    assert running(cluster) == ["n4"]
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_broken", "preempts"), [({}, False, False), ({"patience_s": 2.0}, False, True), ({}, True, True)]
+)
+def test_job_preempts_only_if_it_may_not_wait_for_a_sleeping_host(fields, is_broken, preempts):
+    cluster = SleepingCluster(boot_timeout_s=1000.0)
+    cluster.world.boot_s = 15.0
+    cluster.world.operate(["n2"], PowerRequest.WAKE)  # This measures the boot time.
+    cluster.run(3 * SETTLE_S)
+    cluster.world.broken = set(cluster.world.states()) if is_broken else set()
+    cluster.set("preemption/default", Preemption(mode=PreemptMode.REQUEUE, run_min_s=0.0, **fields))
+    cluster.set("partition/high", Partition(tier=5))
+    cluster.submit("n1", replace(WHOLE_HOST, stop_grace_s=0.5))
+    cluster.run(2.0)
+    urgent = cluster.submit("n1", replace(WHOLE_HOST, queueing=Queueing(partition="high")))
+    cluster.run(65.0)
+    assert cluster.state(urgent) is State.RUNNING
+    assert any(id_.job == urgent for id_ in cluster.world.hosts["n1"].containers) == preempts
