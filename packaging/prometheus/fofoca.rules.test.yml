@@ -17,6 +17,7 @@ tests:
       - {series: 'fofoca_etcd_member_broken{instance="n1", member="n2"}', values: "0x60"}
       - {series: 'fofoca_node_suspect{instance="n1"}', values: "0x60"}
       - {series: 'fofoca_node_unfit{instance="n1"}', values: "0x60"}
+      - {series: 'fofoca_hosts_power_failed{instance="n1"}', values: "0x60"}
       - {series: 'fofoca_queue_leader{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_queue_leader{instance="n2"}', values: "0x60"}
       - {series: 'fofoca_queue_oldest_wait_seconds{instance="n1"}', values: "86400x60"}
@@ -37,6 +38,7 @@ tests:
       - {eval_time: 60m, alertname: FofocaAgentDown, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaNodeSuspect, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaNodeUnfit, exp_alerts: []}
+      - {eval_time: 60m, alertname: FofocaPowerFailed, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaClusterSplit, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaQueueStuck, exp_alerts: []}
       - {eval_time: 60m, alertname: FofocaServiceDown, exp_alerts: []}
@@ -62,6 +64,7 @@ tests:
       - {series: 'fofoca_etcd_member_broken{instance="n1", member="n2"}', values: "1x60"}
       - {series: 'fofoca_node_suspect{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_node_unfit{instance="n1"}', values: "1x60"}
+      - {series: 'fofoca_hosts_power_failed{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_queue_leader{instance="n1"}', values: "1x60"}
       - {series: 'fofoca_queue_leader{instance="n2"}', values: "1x60"}
       - {series: 'fofoca_queue_startable_wait_seconds{instance="n1"}', values: "0+60x60"}
@@ -91,6 +94,7 @@ tests:
           - {labels: '{alertname="FofocaNodeSuspect"}', value: 1}
           - {labels: '{alertname="FofocaNodeUnfit"}', value: 1}
           - {labels: '{alertname="FofocaNoHostToLose"}', value: 1}
+          - {labels: '{alertname="FofocaPowerFailed"}', value: 1}
           - {labels: '{alertname="FofocaQueueStuck"}', value: 1}
           - {labels: '{alertname="FofocaServiceDown"}', value: 1}
           - {labels: '{alertname="FofocaServiceUnproven"}', value: 1}

@@ -37,6 +37,13 @@ groups:
         annotations:
           summary: "The agent at {{ $labels.instance }} is not responding, or its host is down. Run `fofoca cluster` on another host to see the impact."
           runbook: docs/operations/troubleshooting.md#fofocaagentdown
+      - alert: FofocaPowerFailed
+        expr: max(fofoca_hosts_power_failed) > 0
+        for: 5m
+        labels: {severity: ticket}
+        annotations:
+          summary: "{{ $value }} host(s) could not be switched off, switched on or rebooted. Run `fofoca node power` to see the errors."
+          runbook: docs/operations/troubleshooting.md#fofocapowerfailed
       - alert: FofocaNodeUnfit
         expr: fofoca_node_unfit == 1
         for: 5m
