@@ -12,6 +12,7 @@ from node.agent.parts import BaseParts, SchedulerParts
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import NodeError
+from node.base.host.sessions import has_user_session
 from node.driver.power_records import IN_USE_NOTE, NOTE_KEY
 from scheduler.model.power import HostPower, PowerRequest, PowerState
 
@@ -49,8 +50,8 @@ class Handover:
     async def run(self) -> None:
         while True:
             record = self._power.all.get(self._name)
-            if record is None or record.state not in (PowerState.DRAINING, PowerState.DRAINED, PowerState.STOPPING):
-                self._publish(self._reason_to_stay_awake())
+            if record is None or not record.state.is_leaving:
+                self._publish(await self._reason_to_stay_awake())
                 await aligned_sleep(AWAKE_INTERVAL_S)
                 continue
             try:
@@ -67,7 +68,7 @@ class Handover:
             self._note = note
             self._base.gossip.set_state(NOTE_KEY, note[:200].encode() or None)
 
-    def _reason_to_stay_awake(self) -> str:
+    async def _reason_to_stay_awake(self) -> str:
         """Return why this host should not sleep automatically. A failover would pause its users' jobs and sessions."""
         machine = self._machine
         if not machine.cluster_settings.power.enabled:
@@ -76,6 +77,8 @@ class Handover:
             return "it is the home node of unfinished jobs"
         if any(entry.node == self._name and not entry.is_finished for entry in self._base.operations.all()):
             return "it runs an operation"
+        if not machine.cluster_settings.power.ignore_sessions and await trio.to_thread.run_sync(has_user_session):
+            return "a user has a session or a process on it"
         return IN_USE_NOTE if self._is_in_use() else ""
 
     def _is_in_use(self) -> bool:

@@ -44,7 +44,7 @@ class Accounts:
     ) -> None:
         self._allowed = allowed
         self._is_container = is_container
-        self._first_regular_uid = _first_regular_uid() if allowed is None else 0
+        self._first_regular_uid = first_regular_uid() if allowed is None else 0
         self._cache: OrderedDict[int, tuple[float, HostUser | None]] = OrderedDict()
         self._verified: dict[tuple[str, int], tuple[float, HostUser]] = {}
 
@@ -134,7 +134,7 @@ def _group_id(name: str) -> int:
         return -1
 
 
-def _first_regular_uid() -> int:
+def first_regular_uid() -> int:
     """Return the lowest uid that useradd(8) assigns to regular users."""
     default_uid = 1000
     for line in read_text_or_empty(LOGIN_DEFS).splitlines():

@@ -24,12 +24,16 @@ class PowerSupply:
     """How long a host takes to shut down in order. With 0, its power is cut."""
     faults: dict[tuple[str, str], str] = field(default_factory=dict)
     """By "off" or "on" and host: "fail", "hang", or "ignore" for a program that succeeds without an effect."""
+    sessions: set[str] = field(default_factory=set)
+    """The hosts on which a user is logged in."""
     calls: list[tuple[str, str]] = field(default_factory=list)
     killed: list[str] = field(default_factory=list)
     """The containers that were running when their host was switched off."""
 
 
-async def run_power_program(command: Sequence[str], _variables: Mapping[str, str], timeout_s: float) -> str:
+async def run_power_program(
+    command: Sequence[str], _variables: Mapping[str, str], timeout_s: float
+) -> tuple[bool, str]:
     cluster = current_host().cluster
     supply = cluster.power
     *_, program, name = command
@@ -39,9 +43,9 @@ async def run_power_program(command: Sequence[str], _variables: Mapping[str, str
     with trio.move_on_after(timeout_s) as waiting:
         await trio.sleep(math.inf if fault == "hang" else PROGRAM_S)
     if waiting.cancelled_caught:
-        return f"no result after {timeout_s:g} s"
+        return False, f"no result after {timeout_s:g} s"
     if fault:
-        return "the controller does not respond (exit code 1)" if fault == "fail" else ""
+        return (False, "the controller does not respond (exit code 1)") if fault == "fail" else (True, "packet sent")
     host = cluster.hosts[name]
 
     def cut_power() -> None:
@@ -56,4 +60,4 @@ async def run_power_program(command: Sequence[str], _variables: Mapping[str, str
             cluster.clock.call_at(now_s + supply.shutdown_s, cut_power)
         elif not host.is_powered:
             cluster.clock.call_at(now_s + supply.boot_s, host.start)
-    return ""
+    return True, ""

@@ -164,6 +164,7 @@ HOST = {
     "node.base.host.agent_limits:read_agent_limits": returning(AgentLimits(None, None, "v2")),
     "node.base.host.inventory:read_pressure": nothing,
     "node.base.host.process_tree:find_by_path_argument": returning(()),
+    "node.base.host.sessions:has_user_session": lambda: current_host().name in current_host().cluster.power.sessions,
     "node.base.host.cgroups:Cgroups": returning(SimpleNamespace(names=list)),
     "node.containers.runtime.shutdown:running_containers": lambda _: current_host().workloads.running(),
     "node.containers.allocations.monitoring.probes:_probe_command": runtime.probe_command,
