@@ -40,6 +40,8 @@ class CandidateHost(msgspec.Struct, frozen=True):
     """Whether a learner recently failed to start on the host. Such a host is chosen last."""
     awaits_reboot: bool = False
     """Whether a reboot of the host is unfinished. Other hosts are preferred as new members."""
+    cost: int = 0
+    """The cost of keeping the host awake. It is 0 if the host never sleeps."""
 
 
 class EtcdMember(msgspec.Struct, frozen=True):
@@ -99,7 +101,7 @@ def choose_members(
 ) -> list[str]:
     """Return the hosts that should be members.
 
-    Hosts that an operator `requested` come first. Spreading over racks comes next, and current membership last. Hosts
+    Hosts that an operator `requested` come first. Racks, costs and current membership follow in that order. Hosts
     without a rack count as one rack. `absent_spares` hosts may return soon, and prevent etcd from shrinking. Voters
     come before `learners`, so that the replacement for a member that has returned displaces no other member.
     """
@@ -121,6 +123,7 @@ def choose_members(
                 host.failed_recently,
                 host.name not in requested,
                 racks[host.rack],
+                host.cost,
                 host.name not in present,
                 host.name in learners,
                 host.awaits_reboot,

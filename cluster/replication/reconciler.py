@@ -64,6 +64,8 @@ class ClusterView(msgspec.Struct, frozen=True):
     """The IDs of the members whose hosts are leaving permanently."""
     rebooting: Collection[str] = ()
     """The hosts with an unfinished reboot. Neither their drain nor their failover means that they are gone."""
+    costs: Mapping[str, int] = {}
+    """See `CandidateHost.cost`."""
 
 
 class Reconciler:
@@ -168,7 +170,7 @@ class Reconciler:
                 candidates.append(
                     CandidateHost(name, host.status.rack, host.alive, leaving, name in failed_s, name in view.rebooting)
                 )
-        return candidates
+        return [msgspec.structs.replace(host, cost=view.costs.get(host.name, 0)) for host in candidates]
 
 
 def _has_data(host: HostView, member: ListedMember, location: LedgerLocation) -> bool:

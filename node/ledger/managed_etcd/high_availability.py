@@ -70,6 +70,8 @@ class HighAvailability:
     ) -> None:
         self._is_leaving = is_leaving
         self._rebooting = rebooting
+        self.host_costs: Callable[[], Mapping[str, int]] = dict
+        """Returns the cost of keeping each host awake. The agent sets it once the scheduler runs."""
         self._unfit_for_storage = unfit_for_storage
         self._me = peers.name
         self._local = local
@@ -173,7 +175,7 @@ class HighAvailability:
         if leader is None:
             return False
         async with self.place.reused_client(self._process.client_url) as etcd:
-            return await self._manager.reconcile(etcd, leader, self._rebooting())
+            return await self._manager.reconcile(etcd, leader, self._rebooting(), self.host_costs())
 
     async def _publish_status(self, stored_in: str | None) -> None:
         """Publish this node's status if it has changed, and record an event if the member has become broken."""

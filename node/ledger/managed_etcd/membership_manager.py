@@ -53,7 +53,9 @@ class MembershipManager:
         self._reconciler = Reconciler(replace_after_s)
         self._consistency = ConsistencyCheck(locator, emit)
 
-    async def reconcile(self, etcd: EtcdClient, leader: MemberProbe, rebooting: Collection[str] = ()) -> bool:
+    async def reconcile(
+        self, etcd: EtcdClient, leader: MemberProbe, rebooting: Collection[str] = (), costs: Mapping[str, int] = {}
+    ) -> bool:
         """Perform the next membership or maintenance step, and return whether the membership changed.
 
         `etcd` is a client for the local member, and `leader` is that member's status. May raise NodeError.
@@ -69,7 +71,7 @@ class MembershipManager:
         hosts = self._statuses.hosts()
         removed = self._statuses.removed()
         retiring = {*retiring, *(member.id for member in members if host_of(member, hosts) in removed)}
-        view = ClusterView(self._locator.now, hosts, members, probes, leader, retiring, rebooting)
+        view = ClusterView(self._locator.now, hosts, members, probes, leader, retiring, rebooting, costs)
         change = self._reconciler.step(trio.current_time(), view)
         if change is not None:
             response = await etcd.call(*_request(change, hosts))
