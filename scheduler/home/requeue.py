@@ -29,6 +29,9 @@ from scheduler.model.task import AllocationId
 from scheduler.settings.job_policy import OWNER_SUSPENDED
 from scheduler.settings.preemption_notice import notice_s
 
+DEADLINE_MARGIN_S = 1.0
+"""A drain's deadline counts as reached within this time, because the node's last request can be slightly early."""
+
 
 class Requeues(HomeComponent):
     def __init__(self, actions: TaskActions, handovers: Handovers, replace_job: Callable[[Effects, int], bool]) -> None:
@@ -98,7 +101,7 @@ class Requeues(HomeComponent):
             if job is None or not job.is_current(id_, node):
                 self._task_actions.stop_outdated(fx, node, id_)
             elif not self._replace_job(fx, job.id):
-                if evict.within_s > 0 and self._handovers.awaits_boot(fx, job, node):
+                if evict.within_s > DEADLINE_MARGIN_S and self._handovers.awaits_boot(fx, job, node):
                     continue  # The node repeats its request.
                 reason = f"node {node} is draining"
                 if not self._handovers.begin(fx, job, id_.index, evict.within_s, reason):

@@ -5,7 +5,8 @@
 
 A host accepts tasks only while it is awake. Two rules guarantee that no host with a task is switched off. Only a host's
 own agent changes its state to drained, which it does when it is closed and empty. A stopping host stays closed until
-the program that switches it off has reached its deadline.
+the program that switches it off has reached its deadline. If it still runs then, it may yet go off, so it stays closed
+until it has rebooted, an operator wakes it, or the retry time has passed.
 
 Every change is a compare-and-swap of one record. `scheduler/power/` decides the changes.
 """
@@ -24,6 +25,7 @@ from scheduler.model.formatting import format_duration
 from scheduler.model.report import REASON_CHARS_MAX, Report
 
 OUTPUT_CHARS_MAX = 1000
+EXCLUDED_REASON = "it is excluded from sleep"
 
 
 class PowerState(enum.StrEnum):
@@ -100,9 +102,19 @@ class HostPower(msgspec.Struct, frozen=True, omit_defaults=True):
         """Whether the host has not returned from a start. No job relies on it while it is tried again."""
         return self.state is PowerState.FAILED or (self.state is PowerState.STARTING and self.failures > 0)
 
+    @property
+    def is_still_running(self) -> bool:
+        """Whether the host should be asleep, but its agent has reported that it runs."""
+        return self.state is PowerState.ASLEEP and bool(self.error)
+
+    @property
+    def is_cordoned(self) -> bool:
+        """Whether a host that may be off is out of service. Only an operator's request switches such a host on."""
+        return self.report is not None and not self.report.accepting
+
     def total_sleep_s(self, unix_s: float) -> float:
         """Return how long the host has slept, including its current sleep."""
-        if self.state is not PowerState.ASLEEP:
+        if self.state is not PowerState.ASLEEP or self.is_still_running:
             return self.slept_s
         return self.slept_s + max(0.0, unix_s - self.since_unix_s)
 
@@ -116,13 +128,20 @@ class HostPower(msgspec.Struct, frozen=True, omit_defaults=True):
         request = PowerRequest.NONE if self.request is PowerRequest.WAKE else self.request
         return self.to(PowerState.FAILED, unix_s, request=request, error=error, failures=self.failures + 1)
 
+    def to_still_running(self, unix_s: float) -> HostPower:
+        """Return the record of a host that has not gone off in time."""
+        error = f"it was still running {format_duration(self.stop_timeout_s)} after the program to switch it off"
+        return self.to(PowerState.ASLEEP, unix_s, error=self.with_output(error), failures=self.failures + 1)
+
+    def with_output(self, error: str) -> str:
+        return f"{error}. The program's last output was: {self.output}" if self.output else error
+
     def to_awake(self, boot_epoch: int, unix_s: float) -> HostPower:
-        """Return the record of a host whose agent is ready, whether it was switched on or has never been off."""
+        """Return the record of a host that opens, whether it was switched on or has never been off."""
         request = self.request if self.request is PowerRequest.SLEEP else PowerRequest.NONE
         if self.report is not None and self.report.boot_epoch == boot_epoch:
-            error = f"it was still running {format_duration(self.stop_timeout_s)} after the program to switch it off"
-            error += f" failed: {self.output}" if self.output else ""
-            return self.to(PowerState.AWAKE, unix_s, request=request, error=error, failures=self.failures + 1)
+            error = "" if self.request is PowerRequest.WAKE else self.error
+            return self.to(PowerState.AWAKE, unix_s, request=request, error=error, failures=max(1, self.failures))
         boot_s = self.boot_s
         if self.state is PowerState.STARTING and not self.failures:
             latest_s = max(1.0, unix_s - self.since_unix_s)
@@ -165,6 +184,8 @@ def requested(
     record: HostPower, request: PowerRequest, by: str, reason: str = "", rollout: str = "", at_once: int = 1
 ) -> HostPower:
     """Return the record with an operator's request, which replaces an earlier one."""
+    if record.is_still_running and request is not PowerRequest.WAKE:
+        record = replace(record, state=PowerState.DRAINED)  # The program runs again.
     return replace(record, request=request, by=by, reason=reason[:REASON_CHARS_MAX], rollout=rollout, at_once=at_once)
 
 

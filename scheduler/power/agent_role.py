@@ -9,7 +9,15 @@ from msgspec.structs import replace
 from scheduler.core.effects import Effects
 from scheduler.executor.executor import Executor
 from scheduler.model.messages import WakeHosts
-from scheduler.model.power import HostPower, PlanPower, PowerChange, PowerRecordsChanged, PowerRequest, PowerState
+from scheduler.model.power import (
+    EXCLUDED_REASON,
+    HostPower,
+    PlanPower,
+    PowerChange,
+    PowerRecordsChanged,
+    PowerRequest,
+    PowerState,
+)
 from scheduler.placement.requirements import failover_host
 from scheduler.power.controller import PowerController
 from scheduler.power.spare import SPARE_REASON, SpareCapacity
@@ -32,11 +40,11 @@ class PowerRole(Component):
         self._executor = executor
         self._leader = leader
         self._services = services
-        self._standby = Standby(shared)
-        self._controller = PowerController(shared, self._standby, leader.waitlist, leader.plan)
+        self.standby = Standby(shared)
+        self._controller = PowerController(shared, self.standby, leader.waitlist, leader.plan)
 
     def on_records(self, fx: Effects, event: PowerRecordsChanged) -> None:
-        self._standby.on_records(fx.now, event.records)
+        self.standby.on_records(fx.now, event.records)
         own = event.records.get(self._me) or HostPower(self._me)
         is_closed = own.state is not PowerState.AWAKE
         # An automatic sleep is cancelled if a service has just arrived, so it evicts none.
@@ -44,12 +52,12 @@ class PowerRole(Component):
         self._executor.drain_state.close_for_power(fx, is_closed=is_closed, evicts=evicts)
 
     def on_wake_hosts(self, fx: Effects, _home: str, item: WakeHosts) -> None:
-        self._controller.requested |= {name: fx.now + REQUEST_S for name in item.names if name in self._standby.records}
+        self._controller.requested |= {name: fx.now + REQUEST_S for name in item.names if name in self.standby.records}
 
     def on_plan(self, fx: Effects, event: PlanPower) -> list[PowerChange]:
-        if not (self._settings.power.enabled or self._standby.records):
+        if not (self._settings.power.enabled or self.standby.records):
             return []
-        self._standby.refresh(fx.now, event.needed, self._global_instances())
+        self.standby.refresh(fx.now, event.needed, self._global_instances())
         own_change = self._own_change(event)
         changes = [own_change] if own_change is not None else []
         if not (self._leader.knows_queue and event.can_switch):
@@ -61,14 +69,13 @@ class PowerRole(Component):
         """Return why hosts do not sleep automatically, apart from the reasons for `PlanPower.needed`."""
         no_jobs = WakePlan(self._view, self._leader.plan, now, now)
         spare = SpareCapacity(self._settings.power.spare, self._view.nodes(), no_jobs)
-        reasons = {}
+        reasons = dict(self._controller.reserved_hosts(now))
         for node in sorted(self._view.nodes(), key=lambda node: -node.keep_rank):
-            if self._standby.is_excluded(node):
-                is_leader = node.name == self._view.leader
-                reasons[node.name] = "it is the queue leader" if is_leader else "it is excluded from sleep"
+            if self.standby.is_excluded(node):
+                reasons[node.name] = EXCLUDED_REASON
             elif node.usable and not node.is_empty:
                 reasons[node.name] = "it has tasks"
-            elif node.usable and node.is_idle and not spare.give_up(node):
+            elif node.usable and node.is_idle and node.name not in reasons and not spare.give_up(node):
                 reasons[node.name] = SPARE_REASON
         return reasons
 
@@ -81,7 +88,7 @@ class PowerRole(Component):
         )
 
     def _own_change(self, event: PlanPower) -> PowerChange | None:
-        record = self._standby.records.get(self._me)
+        record = self.standby.records.get(self._me)
         reporter = self._executor.reporter
         if record is None or reporter.measured is None or failover_host(reporter.report()):
             return None
@@ -93,6 +100,10 @@ class PowerRole(Component):
             report = replace(report, accepting=not self._executor.drain_state.is_cordoned, draining=False)
             return PowerChange(record, record.to(PowerState.DRAINED, event.unix_s, report=report))
         has_returned = record.state in (PowerState.ASLEEP, PowerState.STARTING, PowerState.FAILED)
-        if has_returned and not reporter.disabled_reason:
+        if not has_returned or reporter.disabled_reason:
+            return None
+        may_go_off = record.report is not None and record.report.boot_epoch == self._boot_epoch
+        is_retry_due = record.is_still_running and event.unix_s >= record.since_unix_s + self._settings.power.retry_s
+        if not may_go_off or is_retry_due or record.request is PowerRequest.WAKE:
             return PowerChange(record, record.to_awake(self._boot_epoch, event.unix_s))
-        return None
+        return None if record.is_still_running else PowerChange(record, record.to_still_running(event.unix_s))

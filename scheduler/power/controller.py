@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from scheduler.model.formatting import format_duration
 from scheduler.model.power import HostPower, PowerChange, PowerRequest, PowerState, Program
 from scheduler.model.settings import Reservation
-from scheduler.placement.node import Node
+from scheduler.placement.node import Membership, Node
 from scheduler.power.spare import SPARE_REASON, SpareCapacity
 from scheduler.power.standby import Standby
 from scheduler.queue.backfill import BackfillPlan
@@ -30,6 +30,8 @@ KILL_MARGIN_S = 2.0
 RETRY_FACTOR_MAX = 8
 PLAN_INTERVAL_S = 1.0
 RATE_WINDOW_S = 60.0
+ABSENCE_S = 20.0
+"""How long a rolling reboot waits for an unreachable agent, which may be restarting, before it skips the host."""
 JOB_REASON = "a waiting job needs it"
 """All users can read a host's reason, so it has no job ID."""
 
@@ -45,6 +47,7 @@ class PowerController(Component):
         self._idle_since_s: dict[str, float] = {}
         self._seen: dict[str, tuple[HostPower, float]] = {}
         """The first sighting of each host's current state."""
+        self._absent_since_s: dict[str, float] = {}
         self._started: dict[str, int] = {}
         """The serial of the latest start for which this node has run the program, by host."""
         self._recent_starts: dict[tuple[str, int], float] = {}
@@ -58,6 +61,7 @@ class PowerController(Component):
     def clear(self) -> None:
         self._idle_since_s.clear()
         self._seen.clear()
+        self._absent_since_s.clear()
         self._started.clear()
 
     def _restart_idle_time(self, name: str) -> None:
@@ -80,7 +84,7 @@ class PowerController(Component):
                 self._has_passed(reservation.due_s - self._standby.typical_boot_s)
                 self._has_passed(reservation.due_s)
         spare = SpareCapacity(setting.spare if setting.enabled else {}, self._view.nodes(), jobs)
-        wanted = dict(self._reserved_hosts()) | dict.fromkeys(needed, "the cluster needs it")
+        wanted = dict(self.reserved_hosts(now)) | dict.fromkeys(needed, "the cluster needs it")
         self.requested = {name: until_s for name, until_s in self.requested.items() if until_s > now}
         wanted |= dict.fromkeys(self.requested, "a service moves to it")
         wanted |= dict.fromkeys(jobs.taken, JOB_REASON) | dict.fromkeys(spare.to_wake, SPARE_REASON)
@@ -121,15 +125,20 @@ class PowerController(Component):
         cycle_s = self._settings.power.stop_timeout_s + self._standby.boot_s(node.name)
         return any(self._now <= hold.shadow_s < self._now + cycle_s for hold in self._plan.holds.get(node.name, ()))
 
-    def _reserved_hosts(self) -> Iterator[tuple[str, str]]:
-        """Yield the hosts of the operators' reservations that are active or about to begin, each with the reason."""
+    def reserved_hosts(self, now: float) -> Iterator[tuple[str, str]]:
+        """Yield the hosts of the reservations that are active or about to begin, each with the reason.
+
+        A reservation for root alone is a maintenance window, during which hosts may be off.
+        """
+        self._now = now
         setting = self._settings.power
         for name, reservation in self._settings.of_kind(Reservation) if setting.enabled else ():
-            if not self._has_passed(self._wall.to_monotonic(reservation.end_unix_s)):
+            is_maintenance = reservation.users == ("root",) and not reservation.accounts
+            if not is_maintenance and not self._has_passed(self._wall.to_monotonic(reservation.end_unix_s)):
                 start_s = self._wall.to_monotonic(reservation.start_unix_s)
                 for host in reservation.nodes:
                     if self._has_passed(start_s - setting.stop_timeout_s - self._standby.boot_s(host)):
-                        yield host, f"reservation {name}"
+                        yield host, f"reservation {name} needs it"
 
     def _retry_s(self, record: HostPower) -> float:
         factor: int = min(RETRY_FACTOR_MAX, 2 ** max(0, record.failures - 1))
@@ -139,6 +148,9 @@ class PowerController(Component):
 
     def _advance(self, record: HostPower, wanted_for: str) -> PowerChange | None:
         """Return the next change of a host. `wanted_for` is the reason why it should be awake, or ""."""
+        if self._misses_reboot(record):
+            error = "it was not rebooted, because its agent is unreachable"
+            return self._change(record.name, PowerState.AWAKE, request=PowerRequest.NONE, error=error, failures=0)
         if record.state is PowerState.AWAKE:
             return self._from_awake(record)
         first, since_s = self._seen.get(record.name, (None, 0.0))
@@ -157,6 +169,14 @@ class PowerController(Component):
             case PowerState.FAILED:
                 return self._from_failed(record)
 
+    def _misses_reboot(self, record: HostPower) -> bool:
+        """Return whether a reboot waits for the confirmation of an agent that has been unreachable for too long."""
+        is_waiting = record.state is PowerState.DRAINING and record.request is PowerRequest.REBOOT
+        if not is_waiting or self._view.has_host(record.name):
+            self._absent_since_s.pop(record.name, None)
+            return False
+        return self._has_passed(self._absent_since_s.setdefault(record.name, self._now) + ABSENCE_S)
+
     def _from_awake(self, record: HostPower) -> PowerChange | None:
         if record.request is PowerRequest.WAKE:
             if not self._view.has_host(record.name):  # It has failed, or was switched off by hand.
@@ -165,7 +185,17 @@ class PowerController(Component):
             return PowerChange(record, replace(record, request=PowerRequest.NONE, error="", failures=0))
         if record.request is PowerRequest.SLEEP or (record.request is PowerRequest.REBOOT and self._has_turn(record)):
             return self._change(record.name, PowerState.DRAINING, error="")
+        if record.failures and self._has_gone_off_late(record):
+            change = self._start(record, "it went off late")
+            # Without its old report, a host that is only cut off opens again. It may have tasks.
+            return change and replace(change, new=replace(change.new, report=None))
         return None
+
+    def _has_gone_off_late(self, record: HostPower) -> bool:
+        node = self._view.get(record.name)
+        if not self._settings.power.enabled or node is None or node.report is None or record.is_cordoned:
+            return False
+        return node.membership in (Membership.FAILED, Membership.LEFT) and node.report.accepting
 
     def _has_turn(self, record: HostPower) -> bool:
         """Return whether a host may begin its reboot. Every leader selects the same hosts of a rollout."""
@@ -201,20 +231,23 @@ class PowerController(Component):
     def _from_asleep(self, record: HostPower, wanted_for: str) -> PowerChange | None:
         if record.request is PowerRequest.SLEEP:
             return PowerChange(record, replace(record, request=PowerRequest.NONE))
+        if record.is_still_running:  # Its own agent opens it, unless the host goes off after all.
+            has_gone_off = not self._view.has_host(record.name)
+            return self._change(record.name, PowerState.ASLEEP, error="", failures=0) if has_gone_off else None
         if record.request is not PowerRequest.NONE:
             return self._start(record, record.reason)
         node = self._view.get(record.name)
         if not record.by and node is not None and node.idle_containers is None:
             wanted_for = wanted_for or "it may no longer sleep"
-        return self._start(replace(record, by=""), wanted_for) if wanted_for else None
+        return self._start(replace(record, by=""), wanted_for) if wanted_for and not record.is_cordoned else None
 
     def _from_starting(self, record: HostPower) -> PowerChange | None:
         timeout_s = self._settings.power.boot_timeout_s
         deadline_s = self._wall.to_monotonic(record.since_unix_s + timeout_s)
         if self._has_passed(deadline_s):
-            error = f"its agent was not ready within {format_duration(timeout_s)}"
+            error = record.with_output(f"its agent was not ready within {format_duration(timeout_s)}")
             return PowerChange(record, record.to_failed(error, self._wall.unix_s(self._now)))
-        if self._started.get(record.name) == record.serial:
+        if self._started.get(record.name) == record.serial or (record.is_cordoned and not record.request):
             return None
         # The previous leader may have failed before it ran the program. Switching a host on twice is harmless.
         self._started[record.name] = record.serial
@@ -224,7 +257,8 @@ class PowerController(Component):
         if record.request is PowerRequest.SLEEP:
             return self._change(record.name, PowerState.ASLEEP, request=PowerRequest.NONE, error="", failures=0)
         retry_s = self._wall.to_monotonic(record.since_unix_s + self._retry_s(record))
-        if record.request is PowerRequest.WAKE or self._has_passed(retry_s):
+        may_retry = record.request is PowerRequest.REBOOT or not record.is_cordoned
+        if record.request is PowerRequest.WAKE or (may_retry and self._has_passed(retry_s)):
             return self._start(record, record.reason)
         return None
 

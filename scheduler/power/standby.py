@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping
 from math import inf
 from statistics import median
 
+from scheduler.model.allocated import GPU
 from scheduler.model.power import HostPower, PowerRequest, PowerState
 from scheduler.model.settings import Partition
 from scheduler.placement.fit import first_unmet
@@ -60,15 +61,20 @@ class Standby(Component):
             self._view.set_idle_containers(node, global_instances.get(node.name, 0) if may_sleep else None)
 
     def is_excluded(self, node: Node) -> bool:
-        """Return whether a host is the queue leader, or the setting excludes it from automatic sleep."""
+        """Return whether the setting excludes a host from automatic sleep."""
         setting = self._settings.power
-        if node.name == self._view.leader or node.name in setting.excluded_nodes:
+        if node.name in setting.excluded_nodes:
             return True
         for name in setting.excluded_partitions:
             partition = self._settings.get(Partition, name)
             if partition is not None and first_unmet(partition.constraints, node.labels) is None:
                 return True
         return False
+
+    def costs(self, needed: Collection[str]) -> dict[str, int]:
+        """Return the cost of keeping each host awake, which grows with its GPUs. Hosts that never sleep have none."""
+        nodes = (node for node in self._view.nodes() if self._settings.power.enabled and node.name not in needed)
+        return {node.name: 1 + node.largest.get(GPU) for node in nodes if not self.is_excluded(node)}
 
     def boot_s(self, name: str) -> float:
         record = self.records.get(name)
@@ -89,14 +95,14 @@ class Standby(Component):
             return inf
         if record.state is PowerState.DRAINING:
             return now if record.request is PowerRequest.NONE else inf
-        if record.report is None or not record.report.accepting or record.has_failed_to_start:
+        if record.report is None or record.is_cordoned or record.has_failed_to_start or record.is_still_running:
             return inf
         if record.state is PowerState.AWAKE:
             is_cordoned = node.report is not None and bool(node.report.draining or node.report.closed_for[0])
             return inf if is_cordoned else now
         boot_s = self.boot_s(record.name)
         if record.state is PowerState.STARTING:
-            return now + max(0.0, boot_s - elapsed_s)
+            return now + abs(boot_s - elapsed_s)  # The later a host is, the less a job should rely on it.
         if not self._settings.power.enabled and record.request is not PowerRequest.REBOOT:
             return inf
         if record.state is PowerState.DRAINED and record.request is PowerRequest.NONE:

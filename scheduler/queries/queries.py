@@ -231,6 +231,9 @@ class Queries(LedgerQueries, WorkloadQueries):
         """Return a job's spec in constant time. Raises UnknownJob."""
         return self._parts.home.job(job_id).spec
 
+    def costs_of_staying_awake(self, needed: Collection[str]) -> dict[str, int]:
+        return self._parts.power.standby.costs(needed)
+
     def reasons_to_stay_awake(self, now: float) -> dict[str, str]:
         return self._parts.power.reasons_to_stay_awake(now) if self.cluster_settings.power.enabled else {}
 

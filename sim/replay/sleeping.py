@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Collection
-from itertools import islice
 from math import inf
 from typing import NamedTuple
 
@@ -21,7 +20,7 @@ from scheduler.queue.waitlist import Waitlist
 from scheduler.settings.shared import Shared
 
 ETCD_MEMBERS = 3
-"""The number of hosts that stay awake because they store the cluster's state."""
+"""The number of hosts that stay awake for the cluster's state. A larger etcd shrinks when the other hosts sleep."""
 
 
 class IdleTime(NamedTuple):
@@ -53,8 +52,10 @@ class SleepingHosts:
         self._wall = shared.wall
         self._boot_s = boot_s
         self._hosts = [node for node in shared.view.nodes() if node.report is not None]
-        self._needed = {*awake, *(node.name for node in islice(self._hosts, ETCD_MEMBERS))}
         self._standby = Standby(shared)
+        costs = self._standby.costs(awake)
+        by_cost = sorted((node.name for node in self._hosts), key=lambda name: costs.get(name, 0))
+        self._needed = {*awake, *by_cost[:ETCD_MEMBERS]}
         self._controller = PowerController(shared, self._standby, waitlist, plan)
         self._records = {node.name: HostPower(node.name, boot_s=boot_s) for node in self._hosts}
         self._booting: deque[tuple[float, str]] = deque()

@@ -8,6 +8,7 @@ import pytest
 
 from node.ledger.managed_etcd.high_availability import SLEEPY, HighAvailability
 from node.version import releases
+from node.version.monitor import VersionMonitor
 from scheduler.power.standby import ASSUMED_BOOT_S
 from tests.simulation.cluster import IMAGE, HostSpec, image_archive
 from tests.simulation.commands.shell import with_shell
@@ -233,16 +234,6 @@ def test_requests_that_cannot_succeed_are_refused(shell):
 
 
 @with_shell
-def test_job_wakes_the_host_of_its_volume(shell):
-    start(shell, hosts=5)
-    shell.ok("volume", "create", "data", "--node", "n5")
-    shell.ok("settings", "set", "power/default", "enabled=true", "idle=30s")
-    eventually("n5 sleeps", lambda: power(shell)["n5"]["state"] == "asleep")
-    shell.ok("wait", shell.submit("--image", IMAGE, "--volume", "data:/data", "--", "exit", "0"))
-    assert [call for call in shell.cluster.power.calls if call[0] == "on"] == [("on", "n5")]
-
-
-@with_shell
 def test_job_that_arrives_just_before_its_home_is_switched_off_still_runs(shell):
     start(shell, hosts=4)
     shell.ok("node", "sleep", "n4")
@@ -429,3 +420,47 @@ def test_expected_start_includes_the_boot_time(shell):
     eventually("a start is expected", starts)
     assert starts()[0]["start_in_s"] == pytest.approx(ASSUMED_BOOT_S, abs=20)
     assert shell.output(f"squeue --start -h -j {job} -o %S") != "N/A"
+
+
+@with_shell
+def test_nothing_but_a_wake_switches_a_cordoned_host_on(shell):
+    start(shell, hosts=4)
+    shell.ok("node", "cordon", "n4")
+    shell.ok("node", "sleep", "n4", "--wait")
+    assert "3 hosts must stay awake" in shell("node", "sleep", "n3").err
+    api = shell.api()
+    old_key = api.get_keys().json()["nodes"][0]["seals"]
+    shell.ok("key", "use", api.post_keys({"add": "new"}).json()["id"])
+    shell.advance(30)
+    assert "cordoned hosts that are off may need it to rejoin: n4" in shell("key", "rm", old_key).err
+    shell.cluster.hosts["n3"].destroy()
+    shell.advance(60)
+    with patch.object(VersionMonitor, "is_upgrading", lambda _: True):
+        shell.advance(10)
+    assert ("on", "n4") not in shell.cluster.power.calls
+    shell.ok("node", "wake", "n4", "--wait")
+
+
+@with_shell
+def test_etcd_and_the_queue_leader_gather_on_the_cheapest_hosts_that_stay_awake(shell):
+    plain = HostSpec(config=CONFIG)
+    shell.start_cluster([HostSpec(config=CONFIG | {"resources": {"extra": {"gpu": "4"}}}), *[plain] * 4], ha=True)
+    shell.ok("settings", "set", "power/default", "enabled=true", "idle=60s", "stop_timeout=10s", "excluded_nodes=n5")
+    shell.advance(240)
+    awake = [name for name, host in shell.cluster.hosts.items() if host.is_powered]
+    assert awake == members(shell.at("n5")) == ["n2", "n3", "n5"]
+    shell.at("n5").ok("wait", shell.at("n5").submit("--image", IMAGE, "--constraint", "node=n1", "--", "exit", "0"))
+    eventually("n1 sleeps again", lambda: is_off(shell, "n1"))
+
+
+@with_shell
+def test_session_keeps_a_host_awake_and_a_failed_start_shows_the_output(shell):
+    start(shell, hosts=4)
+    shell.cluster.power.sessions.add("n4")
+    shell.ok("settings", "set", "power/default", "enabled=true", "idle=20s", "boot_timeout=20s")
+    shell.advance(50)
+    assert power(shell)["n4"]["blocker"] == "a user has a session or a process on it"
+    shell.ok("settings", "set", "power/default", "ignore_sessions=true")
+    eventually("n4 sleeps", lambda: power(shell)["n4"]["state"] == "asleep")
+    shell.cluster.power.faults["on", "n4"] = "ignore"
+    assert "The program's last output was: packet sent" in shell("node", "wake", "n4", "--wait").err

@@ -34,6 +34,8 @@ def start(
     if parts.driver.machine.config.is_failover_agent:  # It has no host, but it can be the queue leader.
         start_supervised(wiring.nursery, switch.run, needs.needed, lambda: False)
         return needs
+    assert base.protection is not None
+    base.protection.host_costs = needs.costs
     handover = Handover(base, parts, wiring.copiers)
     wiring.host_tasks.extend([handover.run, partial(switch.run, needs.needed, handover.is_released)])
     base.hosts.power.table.watch(lambda old, new: base.events.local.emit(notices_for(old, new)))

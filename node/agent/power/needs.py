@@ -24,6 +24,7 @@ class HostNeeds:
     ) -> None:
         self._base = base
         self._hosts = parts.hosts
+        self._machine = parts.driver.machine
         self._ingress = parts.ingress
         self._backups = backups
         self._locator = locator
@@ -58,6 +59,9 @@ class HostNeeds:
                 duties[name] = "it has a volume with backups, or stores such backups"
         return duties
 
+    def costs(self) -> dict[str, int]:
+        return self._machine.costs_of_staying_awake(self.duties())
+
     def _hosts_for_etcd(self) -> list[str]:
         if not isinstance(self._locator, ManagedLocator) or not self._locator.now.etcd:
             return []
@@ -73,12 +77,14 @@ class HostNeeds:
         return self._hosts.status(member).condition in (Condition.FAILED, Condition.REMOVED)
 
     def _spares(self, members: list[str]) -> list[str]:
-        """Return the hosts that could become members: first the running ones, then those that have slept longest."""
+        """Return the hosts that could become members: the running ones, and then the cheapest sleeping ones."""
         hosts = self._statuses.hosts()
         running = [name for name, host in hosts.items() if self._may_join_without_boot(host)]
         running.sort(key=lambda name: (bool(hosts[name].ineligible_reason), name))
         off = [record for record in self._power.off.values() if record.state is not PowerState.FAILED]
-        off.sort(key=lambda record: (record.state is not PowerState.STARTING, record.since_unix_s))
+        off = [record for record in off if not (record.is_cordoned or record.is_still_running)]
+        costs = self.costs()
+        off.sort(key=lambda host: (host.state is not PowerState.STARTING, costs.get(host.name, 0), host.since_unix_s))
         excluded = {*members, *self._base.hosts.unfit_for_etcd()}
         spares = dict.fromkeys((*running, *(record.name for record in off)))
         return [name for name in spares if name not in excluded]

@@ -122,6 +122,11 @@ async def _require_awake_hosts(context: RequestContext, key_id: str) -> None:
     names = sorted(power.off)
     if not names:
         return
+    if cordoned := [name for name in names if power.off[name].is_cordoned and not power.off[name].request]:
+        raise Conflict(
+            f"Cannot remove key {key_id} yet, because cordoned hosts that are off may need it to rejoin: "
+            f"{abbreviate_list(cordoned, 5)}. Wake them with `fofoca node wake`, or remove them with `fofoca node rm`."
+        )
     await power.request(
         [name for name in names if power.off[name].request is not PowerRequest.REBOOT],
         partial(requested, request=PowerRequest.WAKE, by=context.principal.name, reason="key rotation"),

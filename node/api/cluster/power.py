@@ -10,6 +10,7 @@ from typing import Annotated
 import msgspec
 import trio
 
+from cluster.host_status import Condition
 from cluster.replication.planner import MEMBERS
 from node.api.framework.forward import at_leader
 from node.api.framework.request import RequestContext
@@ -20,7 +21,7 @@ from node.base.errors import Conflict, NotFound, NotPermitted, shorten
 from node.driver.power_records import NOTE_KEY, PowerFacts
 from node.peers.gossip import GossipService
 from scheduler.model.formatting import abbreviate_list, did_you_mean
-from scheduler.model.power import HostPower, PowerRequest, PowerState, requested
+from scheduler.model.power import EXCLUDED_REASON, HostPower, PowerRequest, PowerState, requested
 from scheduler.model.risk import Risk, RiskCode
 
 HOSTS_MAX = 10_000
@@ -47,7 +48,9 @@ class SwitchedHostsDocument(msgspec.Struct, frozen=True):
 async def list_power(context: RequestContext, *, facts: PowerFacts, gossip: GossipService) -> list[HostPowerDocument]:
     """List the power state of all hosts."""
     records = context.services.hosts.records
-    reasons = context.services.jobs.machine.reasons_to_stay_awake(trio.current_time()) | facts.reasons()
+    own_reasons = context.services.jobs.machine.reasons_to_stay_awake(trio.current_time())
+    excluded = {name: reason for name, reason in own_reasons.items() if reason == EXCLUDED_REASON}
+    reasons = own_reasons | facts.reasons() | excluded  # etcd prefers the excluded hosts, so it is not the cause.
     if context.services.jobs.machine.cluster_settings.power.enabled and not facts.has_programs:
         reasons = dict.fromkeys(records.names(), f"{context.services.node} has no power programs") | reasons
     documents = []
@@ -81,8 +84,12 @@ async def sleep(context: RequestContext, body: PowerRequestBody, *, facts: Power
     for name in names:
         if name in duties:
             raise Conflict(f"Cannot put {name} to sleep: {duties[name]}. Move that to another host first.")
-    if len(context.services.hosts.records.names()) - len(names) < MEMBERS:
-        raise Conflict(f"Cannot put {', '.join(names)} to sleep: {MEMBERS} hosts must stay awake for etcd.")
+    others = set(context.services.hosts.records.names()).difference(names)
+    if sum(_can_be_awake(context.services, name) for name in others) < MEMBERS:
+        raise Conflict(
+            f"Cannot put {', '.join(names)} to sleep: {MEMBERS} hosts must stay awake for etcd. "
+            "Failed hosts and cordoned hosts that are off do not count. Wake or add another host first."
+        )
     _check_services(context, await facts.stranded_services(names, tuple(names)))
     return await _request(context, body, names, PowerRequest.SLEEP)
 
@@ -108,10 +115,21 @@ async def wake(context: RequestContext, body: PowerRequestBody, *, facts: PowerF
         names = [name for name in names if name in off]
         for name in names:
             record = off[name]
-            is_cordoned = record.report is not None and not record.report.accepting
-            if is_cordoned or record.state is PowerState.FAILED or record.request not in ("", PowerRequest.WAKE):
+            if (
+                record.is_cordoned
+                or record.is_still_running
+                or record.state is PowerState.FAILED
+                or record.request not in ("", PowerRequest.WAKE)
+            ):
                 raise NotPermitted(f"Only an operator can wake {name}, because it is out of service.")
     return await _request(context, body, names, PowerRequest.WAKE)
+
+
+def _can_be_awake(services: Services, name: str) -> bool:
+    record = services.hosts.records.power.off.get(name)
+    if record is None:
+        return services.hosts.status(name).condition is not Condition.FAILED
+    return not (record.is_cordoned or record.has_failed_to_start)
 
 
 def _check_services(context: RequestContext, stranded: list[str]) -> None:

@@ -62,7 +62,8 @@ def wake(names: tuple[str, ...], wait: bool) -> None:
 def reboot(names: tuple[str, ...], at_once: int, reason: str, wait: bool) -> None:
     """Drain hosts, and switch each one off and on when its batch tasks have finished.
 
-    If a host does not return, the remaining ones wait for it. Run `fofoca node wake` to cancel their reboot.
+    An unreachable host is skipped with an error. If a host does not return, the remaining ones wait for it. Run
+    `fofoca node wake` to cancel their reboot.
     """
     agents = connect.agents()
     hosts = _expand(names)
@@ -114,6 +115,7 @@ def _waiting(agents: Agents, names: list[str]) -> Iterator[None]:
         for host in hosts:
             name = host["name"]
             is_over = not host["request"] or host["state"] == "failed"
+            is_over = is_over or (host["state"], host["request"]) == ("asleep", "reboot")
             if is_over and host["error"] and earlier.get(name) != host["since_unix_s"]:
                 raise CommandError(f"Cannot switch {name}: {host['error']}. Fix that, and repeat the command.")
             waits_for = host["blocker"] if host["state"] == "draining" else ""

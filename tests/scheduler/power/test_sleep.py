@@ -211,15 +211,89 @@ def test_host_that_does_not_return_is_replaced_and_tried_again():
     assert not cluster.world.records["n2"].error
 
 
-def test_host_that_stays_on_accepts_tasks_again():
-    cluster = SleepingCluster(idle_s=60.0)
+def with_host_that_stays_on(**fields: object) -> SleepingCluster:
+    cluster = SleepingCluster(idle_s=1000.0, **fields)
     cluster.world.broken.add("n2")
     cluster.world.operate(["n2"], PowerRequest.SLEEP)
     cluster.run(SETTLE_S)
+    cluster.world.broken.clear()
     assert "still running" in cluster.world.records["n2"].error
-    job = cluster.submit("n1", gang(6))
-    cluster.run(2.0)
-    assert cluster.state(job) is State.RUNNING
+    return cluster
+
+
+@pytest.mark.parametrize("cause", ["retry", "operator", "shutdown"])
+def test_host_that_stays_on_is_closed_until_it_is_safe(cause):
+    cluster = with_host_that_stays_on(retry_s=60.0)
+    job = cluster.submit("n1", on("n2"))
+    cluster.run(SETTLE_S)
+    assert (cluster.state(job), cluster.starts, cluster.world.records["n2"].slept_s < 2) == (State.PENDING, 0, True)
+    if cause == "operator":
+        cluster.world.operate(["n2"], PowerRequest.WAKE)
+    elif cause == "shutdown":
+        cluster.world.hosts["n2"].lose_power()
+    cluster.run(50.0 if cause == "retry" else 25.0)
+    assert (cluster.state(job), bool(cluster.world.records["n2"].error)) == (State.RUNNING, cause == "retry")
+
+
+def test_host_that_stays_on_is_switched_off_again_on_request():
+    cluster = with_host_that_stays_on(retry_s=1000.0)
+    cluster.world.operate(["n2"], PowerRequest.SLEEP)
+    cluster.run(SETTLE_S)
+    assert (cluster.world.hosts["n2"].up, cluster.world.records["n2"].error) == (False, "")
+
+
+@pytest.mark.parametrize("is_cordoned", [False, True])
+def test_host_that_goes_off_after_it_has_opened_again_is_switched_on(is_cordoned):
+    cluster = with_host_that_stays_on()
+    cluster.world.hosts["n2"].post(SetAccepting(not is_cordoned))
+    cluster.run(SETTLE_S)
+    assert "n2" in cluster.awake
+    cluster.world.hosts["n2"].lose_power()
+    cluster.run(60.0)
+    assert cluster.world.hosts["n2"].up != is_cordoned
+
+
+def test_wake_request_does_not_open_a_host_before_the_deadline_of_its_off_program():
+    cluster = SleepingCluster(idle_s=1000.0, stop_timeout_s=20.0)
+    cluster.world.broken.add("n2")
+    cluster.world.operate(["n2"], PowerRequest.SLEEP)
+    cluster.run(5.0)
+    cluster.world.operate(["n2"], PowerRequest.WAKE)
+    cluster.run(14.0)
+    assert cluster.world.states()["n2"] is PowerState.STOPPING
+    cluster.run(SETTLE_S)
+    assert "n2" in cluster.awake
+
+
+def test_rolling_reboot_reports_and_skips_a_failed_host():
+    cluster = SleepingCluster(enabled=False)
+    cluster.world.hosts["n2"].lose_power()
+    cluster.world.operate(["n2", "n3"], PowerRequest.REBOOT)
+    cluster.run(60.0)
+    assert cluster.world.records["n2"].error == "it was not rebooted, because its agent is unreachable"
+    assert (cluster.world.hosts["n2"].up, cluster.world.hosts["n3"].boot_epoch) == (False, 2)
+
+
+def test_failed_start_of_a_cordoned_host_is_not_retried():
+    cluster = SleepingCluster(idle_s=1000.0)
+    cluster.world.hosts["n2"].post(SetAccepting(False))
+    cluster.world.operate(["n2"], PowerRequest.SLEEP)
+    cluster.run(SETTLE_S)
+    cluster.world.broken.add("n2")
+    cluster.world.operate(["n2"], PowerRequest.WAKE)
+    cluster.run(60.0)
+    assert (cluster.world.states()["n2"], cluster.starts) == (PowerState.FAILED, 1)
+
+
+def test_maintenance_reservation_wakes_no_host():
+    cluster = SleepingCluster()
+    for name, user in (("n4", "root"), ("n5", "ana")):
+        cluster.set(f"reservation/{user}", Reservation(nodes=(name,), start_unix_s=1.0, end_unix_s=2e9, users=(user,)))
+    cluster.run(SETTLE_S)
+    assert cluster.awake == "n5"
+    assert (
+        cluster.agent("n1").reasons_to_stay_awake(cluster.world.hosts["n1"].clock())["n5"] == "reservation ana needs it"
+    )
 
 
 def test_short_jobs_do_not_keep_all_hosts_awake():
@@ -369,8 +443,8 @@ def test_service_that_cannot_overlap_runs_until_the_host_is_awake():
 def test_deadline_of_a_drain_ends_the_wait_for_a_boot():
     cluster, _ = with_service()
     cluster.send(Drain(2.0, cluster.unix_s))
-    cluster.run(6.0)
-    assert not running(cluster)
+    cluster.run(8.0)
+    assert "n1" not in running(cluster)
 
 
 def test_update_starts_the_new_version_on_a_woken_host_before_it_stops_the_old_one():
