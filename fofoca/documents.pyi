@@ -1109,7 +1109,7 @@ class PowerDocument(TypedDict):
     retry_s: float
     pack: bool
     start_rate: int
-    ignore_sessions: bool
+    keep_sessions: bool
 
 class PowerRequestBody(TypedDict):
     nodes: Sequence[str]

@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.base.operator_programs import run_with_output
+from node.base.operator_programs import run_operator_program
 from node.containers.runtime.factory import RuntimeKind, open_runtime
 from node.containers.runtime.runtime import Runtime
 from node.features.backup.volumes.restic import Restic
@@ -14,7 +14,7 @@ from node.features.ingress.caddy_process import CaddyProcess
 from node.features.start_forecasts import ComputeForecast, compute_in_child
 from node.ledger.managed_etcd.etcd_process import EtcdProcess
 
-RunProgram = Callable[[Sequence[str], Mapping[str, str], float], Awaitable[tuple[bool, str]]]
+RunProgram = Callable[[Sequence[str], Mapping[str, str], float], Awaitable[str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,4 +29,4 @@ class Edges:
     run_power_program: RunProgram
 
 
-INSTALLED = Edges(open_runtime, EtcdProcess, Restic, CaddyProcess, compute_in_child, run_with_output)
+INSTALLED = Edges(open_runtime, EtcdProcess, Restic, CaddyProcess, compute_in_child, run_operator_program)

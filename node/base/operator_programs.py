@@ -11,26 +11,23 @@ from contextlib import suppress
 
 import trio
 
+from node.base import logs
 from node.base.processes import start_process
 
 OUTPUT_TAIL_BYTES = 2_000
 
+log = logs.get("programs")
+
 
 async def run_operator_program(command: Sequence[str], variables: Mapping[str, str], timeout_s: float) -> str:
     """Run a program. Return "" if it succeeds, and otherwise its last line of output and how it ended."""
-    has_succeeded, output = await run_with_output(command, variables, timeout_s)
-    return "" if has_succeeded else output
-
-
-async def run_with_output(command: Sequence[str], variables: Mapping[str, str], timeout_s: float) -> tuple[bool, str]:
-    """Run a program, and return whether it succeeded and its last line of output. A failure adds how it ended."""
     try:
         return await _run(command, variables, timeout_s)
     except OSError as error:
-        return False, f"cannot run {command[0]}: {error.strerror}"
+        return f"cannot run {command[0]}: {error.strerror}"
 
 
-async def _run(command: Sequence[str], variables: Mapping[str, str], timeout_s: float) -> tuple[bool, str]:
+async def _run(command: Sequence[str], variables: Mapping[str, str], timeout_s: float) -> str:
     # A pipe would stay open for as long as any background process of the program runs.
     with tempfile.TemporaryFile() as output:
         process = await start_process(
@@ -54,9 +51,11 @@ async def _run(command: Sequence[str], variables: Mapping[str, str], timeout_s: 
         output.seek(max(0, os.fstat(output.fileno()).st_size - OUTPUT_TAIL_BYTES))
         last_line = output.read().decode(errors="replace").strip().rpartition("\n")[2]
     if code == 0:
-        return True, last_line
+        if last_line:  # It can be the only clue if the program had no effect.
+            log.info("an operator's program succeeded", command=" ".join(command), output=last_line)
+        return ""
     if code is None:
         status = f"no result after {timeout_s:g} s"
     else:
         status = f"exit code {code}" if code > 0 else f"signal {-code}"
-    return False, f"{last_line} ({status})" if last_line else status
+    return f"{last_line} ({status})" if last_line else status

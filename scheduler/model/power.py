@@ -131,10 +131,8 @@ class HostPower(msgspec.Struct, frozen=True, omit_defaults=True):
     def to_still_running(self, unix_s: float) -> HostPower:
         """Return the record of a host that has not gone off in time."""
         error = f"it was still running {format_duration(self.stop_timeout_s)} after the program to switch it off"
-        return self.to(PowerState.ASLEEP, unix_s, error=self.with_output(error), failures=self.failures + 1)
-
-    def with_output(self, error: str) -> str:
-        return f"{error}. The program's last output was: {self.output}" if self.output else error
+        error += f" failed: {self.output}" if self.output else ""
+        return self.to(PowerState.ASLEEP, unix_s, error=error, failures=self.failures + 1)
 
     def to_awake(self, boot_epoch: int, unix_s: float) -> HostPower:
         """Return the record of a host that opens, whether it was switched on or has never been off."""

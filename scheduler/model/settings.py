@@ -350,8 +350,8 @@ class Power(Setting, frozen=True, tag="power"):
     pack: bool = False
     start_rate: int = 0
     """The maximum number of hosts that are switched on within one minute, for any reason. 0 is no limit."""
-    ignore_sessions: bool = False
-    """Whether a host sleeps although regular users have processes on it outside of containers."""
+    keep_sessions: bool = False
+    """Whether a host stays awake while regular users have processes on it outside of containers."""
     """Whether automatic rebalancing also moves services to empty their hosts."""
 
 
@@ -597,7 +597,7 @@ FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
     (Policy, "reserve_usage"): 9,
     (Partition, "mpi"): 10,
     (Power, "start_rate"): 10,
-    (Power, "ignore_sessions"): 10,
+    (Power, "keep_sessions"): 10,
 }
 """The cluster version that introduced each field that the previous release rejects, by kind of setting and field."""
 

@@ -245,7 +245,7 @@ class PowerController(Component):
         timeout_s = self._settings.power.boot_timeout_s
         deadline_s = self._wall.to_monotonic(record.since_unix_s + timeout_s)
         if self._has_passed(deadline_s):
-            error = record.with_output(f"its agent was not ready within {format_duration(timeout_s)}")
+            error = f"its agent was not ready within {format_duration(timeout_s)}"
             return PowerChange(record, record.to_failed(error, self._wall.unix_s(self._now)))
         if self._started.get(record.name) == record.serial or (record.is_cordoned and not record.request):
             return None

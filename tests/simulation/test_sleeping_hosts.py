@@ -454,13 +454,11 @@ def test_etcd_and_the_queue_leader_gather_on_the_cheapest_hosts_that_stay_awake(
 
 
 @with_shell
-def test_session_keeps_a_host_awake_and_a_failed_start_shows_the_output(shell):
+def test_session_keeps_a_host_awake_if_the_setting_allows_it(shell):
     start(shell, hosts=4)
     shell.cluster.power.sessions.add("n4")
-    shell.ok("settings", "set", "power/default", "enabled=true", "idle=20s", "boot_timeout=20s")
+    shell.ok("settings", "set", "power/default", "enabled=true", "idle=20s", "keep_sessions=true")
     shell.advance(50)
     assert power(shell)["n4"]["blocker"] == "a user has a session or a process on it"
-    shell.ok("settings", "set", "power/default", "ignore_sessions=true")
+    shell.ok("settings", "set", "power/default", "keep_sessions=false")
     eventually("n4 sleeps", lambda: power(shell)["n4"]["state"] == "asleep")
-    shell.cluster.power.faults["on", "n4"] = "ignore"
-    assert "The program's last output was: packet sent" in shell("node", "wake", "n4", "--wait").err

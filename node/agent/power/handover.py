@@ -77,7 +77,7 @@ class Handover:
             return "it is the home node of unfinished jobs"
         if any(entry.node == self._name and not entry.is_finished for entry in self._base.operations.all()):
             return "it runs an operation"
-        if not machine.cluster_settings.power.ignore_sessions and await trio.to_thread.run_sync(has_user_session):
+        if machine.cluster_settings.power.keep_sessions and await trio.to_thread.run_sync(has_user_session):
             return "a user has a session or a process on it"
         return IN_USE_NOTE if self._is_in_use() else ""
 

@@ -104,10 +104,10 @@ class PowerSwitch:
             variables = {"PATH": DEFAULT_PATH, "FOFOCA_NODE_ADDRESS": profile.gossip_address[0] if profile else ""}
             # `timeout` kills the program even if this agent dies. A late program could switch off a host with tasks.
             guard = ["timeout", "--signal=KILL", f"{timeout_s + KILL_MARGIN_S:g}"]
-            has_succeeded, output = await self._run([*guard, str(self._programs[program]), name], variables, timeout_s)
+            output = await self._run([*guard, str(self._programs[program]), name], variables, timeout_s)
         else:
-            has_succeeded, output = False, "no time was left to run it"
-        failure = "" if has_succeeded else f"power.{program}_program failed on {self._driver.machine.node}: {output}"
+            output = "no time was left to run it"
+        failure = f"power.{program}_program failed on {self._driver.machine.node}: {output}" if output else ""
         try:
             await self._table.update(
                 name, lambda stored: stored and after_program(stored, change, failure, output, time.time())

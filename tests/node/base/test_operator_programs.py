@@ -23,3 +23,9 @@ GUARD = ("timeout", "--signal=KILL", "600")
 def test_failure_is_reported_with_the_last_line_of_output(script: str, timeout_s: float, report: str) -> None:
     command = [*GUARD, "sh", "-c", script, "n4"]
     assert trio.run(run_operator_program, command, {"PATH": DEFAULT_PATH}, timeout_s) == report
+
+
+def test_output_of_a_program_that_succeeds_is_logged(caplog):
+    caplog.set_level("INFO")
+    assert trio.run(run_operator_program, ["printf", r"packet\040sent"], {"PATH": DEFAULT_PATH}, 30) == ""
+    assert "packet sent" in str([vars(record) for record in caplog.records])

@@ -31,9 +31,7 @@ class PowerSupply:
     """The containers that were running when their host was switched off."""
 
 
-async def run_power_program(
-    command: Sequence[str], _variables: Mapping[str, str], timeout_s: float
-) -> tuple[bool, str]:
+async def run_power_program(command: Sequence[str], _variables: Mapping[str, str], timeout_s: float) -> str:
     cluster = current_host().cluster
     supply = cluster.power
     *_, program, name = command
@@ -43,9 +41,9 @@ async def run_power_program(
     with trio.move_on_after(timeout_s) as waiting:
         await trio.sleep(math.inf if fault == "hang" else PROGRAM_S)
     if waiting.cancelled_caught:
-        return False, f"no result after {timeout_s:g} s"
+        return f"no result after {timeout_s:g} s"
     if fault:
-        return (False, "the controller does not respond (exit code 1)") if fault == "fail" else (True, "packet sent")
+        return "the controller does not respond (exit code 1)" if fault == "fail" else ""
     host = cluster.hosts[name]
 
     def cut_power() -> None:
@@ -60,4 +58,4 @@ async def run_power_program(
             cluster.clock.call_at(now_s + supply.shutdown_s, cut_power)
         elif not host.is_powered:
             cluster.clock.call_at(now_s + supply.boot_s, host.start)
-    return True, ""
+    return ""
