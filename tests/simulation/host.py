@@ -73,6 +73,7 @@ class Host:
         """How far the agent's wall clock is ahead."""
         self.tripwire: Tripwire | None = None
         self.is_powered = False
+        self._power_changes: list[tuple[float, bool]] = []
         self.is_destroyed = False
         self.boot_count = 0
         self.kernel = Process(self)
@@ -141,10 +142,17 @@ class Host:
             self._agent.thaw()
         if not self.is_powered:
             self.is_powered = True
+            self._power_changes.append((self.cluster.clock.unix_s(), True))
             self.boot_count += 1
             self.kernel = Process(self)
             self.firewall = Firewall(self.cluster.reachability.on_change)
         self._start_if_enabled()
+
+    def was_powered(self, start_unix_s: float, end_unix_s: float) -> bool:
+        """Return whether the host was on at any time of a period."""
+        earlier = [is_on for unix_s, is_on in self._power_changes if unix_s <= start_unix_s]
+        during = [is_on for unix_s, is_on in self._power_changes if start_unix_s < unix_s < end_unix_s]
+        return any((*earlier[-1:], *during))
 
     def heal(self) -> None:
         """End this host's faults."""
@@ -230,6 +238,7 @@ class Host:
 
     def _power_off(self) -> None:
         self.is_powered = False
+        self._power_changes.append((self.cluster.clock.unix_s(), False))
         self.crash()
         self.kernel.kill()
         if self.etcd_server is not None:

@@ -26,7 +26,7 @@ from tests.simulation.edges.tripwire import RESPONSE, STEPS
 from tests.simulation.planted import PlantedFault
 from tests.simulation.scenarios.player import SCENARIO_CHECKS, play
 from tests.simulation.scenarios.table import Scenario
-from tests.simulation.workload import faults, thresholds
+from tests.simulation.workload import faults, sleepers, thresholds
 from tests.simulation.workload.plan import RANDOM, Fault, Plan, Request
 from tests.simulation.workload.session import WAIT_S_MAX, Session, host_spec
 
@@ -41,6 +41,7 @@ CHECK_NAMES = (
     COMPLETES,
     *CHECKS,
     *SCENARIO_CHECKS,
+    sleepers.RETURN_CHECK,
     *(check.__name__ for check in (ending.cluster_recovers, *ending.CONDITIONS)),
 )
 COUNTED = (*CHECK_NAMES, *(f"interrupted_{step}" for step in (*STEPS, RESPONSE)))
@@ -114,12 +115,17 @@ def _run_scenario(scenario: Scenario, traced: bool) -> Outcome:
 
 
 async def _run_plan(plan: Plan, traced: bool, cluster: Cluster) -> Outcome:
-    await cluster.start([host_spec(plan, machine) for machine in plan.machines.values()], ha=plan.ha)
+    machines = [*plan.machines.values(), *[sleepers.MACHINE] * plan.sleepers]
+    await cluster.start([host_spec(plan, machine) for machine in machines], ha=plan.ha)
     session = Session(cluster, plan)
+    if plan.sleepers:
+        await sleepers.begin(session)
     await _perform_steps(session)
     session.history.plan_end_unix_s = time.time()
     await ending.finish(session)
     _judge(Evidence(session))
+    if plan.sleepers and not session.history.violations:
+        await sleepers.return_after_a_year(session)
     violations = sorted(session.history.violations, key=lambda violation: violation.at_s)
     routes = frozenset(exchange.request.route for exchange in session.history.successes(".*"))
     trace = _trace(session) if traced else []

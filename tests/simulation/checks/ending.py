@@ -10,6 +10,7 @@ import trio
 from tests.simulation.checks.ledgers import ledger_errors
 from tests.simulation.workload.history import SPREAD_S, Exchange
 from tests.simulation.workload.session import UNFINISHED, Session, poll
+from tests.simulation.workload.sleepers import send_to_sleep
 
 PATIENCE_S = 400.0
 """Exceeds the longest backoff, so a cluster that is still not right after this time is stuck."""
@@ -26,6 +27,8 @@ async def finish(session: Session) -> None:
     await trio.sleep(SPREAD_S + 1)
     await _read_everything(session)
     for condition in CONDITIONS:
+        if condition is workloads_can_be_removed and session.plan.sleepers:
+            await send_to_sleep(session, patience_s=20)  # They miss the removals.
         if not await _eventually(session, condition):
             return
     await session.call("GET /v1/usage", by="job")

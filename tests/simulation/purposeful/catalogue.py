@@ -12,6 +12,7 @@ from tests.simulation.purposeful import (
     controllers,
     failures,
     layouts,
+    power,
     preemption,
     queues,
     recovery,
@@ -21,6 +22,7 @@ from tests.simulation.purposeful.script import Script
 from tests.simulation.scenarios import table
 from tests.simulation.workload.generate import generate
 from tests.simulation.workload.plan import RANDOM, Plan
+from tests.simulation.workload.sleepers import with_sleepers
 
 FIXED_SEEDS = {
     restrictions.access: 1,
@@ -48,9 +50,12 @@ FIXED_SEEDS = {
     connections.yielding: 1,
     controllers.rollouts: 2,
     controllers.schedules: 2,
+    power.sleeping: 1,
 }
 """The number of fixed seeds of each purposeful workload. Scenarios and fresh seeds cover its other variants."""
 RANDOM_SEEDS = 1
+SLEEPERS_EVERY = 5
+"""Every fifth seed of a workload adds a sleeping host. Workloads have fewer variants, so each variant gets one."""
 PURPOSEFUL = {workload.__name__: workload for workload in FIXED_SEEDS}
 SCENARIOS = table.load()
 WORKLOADS = (*SCENARIOS, *PURPOSEFUL, RANDOM)
@@ -64,10 +69,12 @@ def plan_of(workload: str, seed: int) -> Plan | table.Scenario:
     if workload in SCENARIOS:
         return dataclasses.replace(SCENARIOS[workload], seed=seed)
     if workload == RANDOM:
-        return generate(seed)
-    script = Script(workload, seed)
-    PURPOSEFUL[workload](script)
-    return script.plan()
+        plan = generate(seed)
+    else:
+        script = Script(workload, seed)
+        PURPOSEFUL[workload](script)
+        plan = script.plan()
+    return with_sleepers(plan) if plan.sleepers or seed % SLEEPERS_EVERY == SLEEPERS_EVERY - 1 else plan
 
 
 def fixed_seeds() -> list[tuple[str, int]]:

@@ -34,6 +34,7 @@ class Script:
             self.large: Machine(8, 16 * GIB, 2, {"rack": "a", "switch": "s1", "ssd": "yes"}),
         }
         self.ha = False
+        self.sleepers = 0
         self.config: dict[str, Any] = {}
         self._steps: list[Step] = []
         self._pause_s = 0.0
@@ -52,7 +53,15 @@ class Script:
     def plan(self) -> Plan:
         self.send("GET /v1/queue")  # This step carries the last pause.
         machines = dict(sorted(self.machines.items()))
-        return Plan(self.seed, machines, tuple(self._steps), self.ha, self.config, workload=self.workload)
+        return Plan(
+            self.seed,
+            machines,
+            tuple(self._steps),
+            self.ha,
+            self.config,
+            workload=self.workload,
+            sleepers=self.sleepers,
+        )
 
     def variant(self, *choices: Any) -> Any:
         """Return the choices in turn for consecutive seeds, so that a few seeds cover all of them."""

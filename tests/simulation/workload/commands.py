@@ -48,6 +48,7 @@ def format_plan(plan: Plan) -> str:
     for name, machine in plan.machines.items():
         lines.append(f"# {name}: {machine.cpus} cores, {machine.gpus} GPUs, labels {json.dumps(machine.labels)}")
     lines += [f"# {name} = {value}" for name, value in (plan.config | plan.thresholds).items()]
+    lines += [f"# {name} is a further host, which is asleep" for name in plan.sleeper_names]
     for step in plan.steps:
         if step.pause_s:
             lines.append(f"sleep {step.pause_s:g}")

@@ -108,3 +108,9 @@ class Plan(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_field
     thresholds: dict[str, int] = {}
     """Replacements of constants, by `MODULE.NAME`."""
     workload: str = RANDOM
+    sleepers: int = 0
+    """The number of further hosts, which are asleep when the steps begin. See `sleepers.py`."""
+
+    @property
+    def sleeper_names(self) -> list[str]:
+        return [f"n{len(self.machines) + number}" for number in range(1, self.sleepers + 1)]

@@ -15,6 +15,7 @@ import trio
 
 from node.base.security.tokens import Tokens
 from tests.simulation.cluster import Cluster, HostSpec, Unreachable
+from tests.simulation.edges.power import CONFIG
 from tests.simulation.workload.history import Exchange, History
 from tests.simulation.workload.plan import ADMIN, NOW, OPERATOR, REFERENCE, Machine, Plan, Request
 from tests.simulation.workload.requests import ALL_ROUTES, SET_SETTING
@@ -32,6 +33,8 @@ def host_spec(plan: Plan, machine: Machine) -> HostSpec:
         "files": {"own_volumes_bytes": 8 * GIB},
         "resources": {"overcommit_step_s": 5.0},
     }
+    if plan.sleepers:
+        config |= CONFIG
     if machine.gpus:
         config["resources"]["extra"] = {"gpu": str(machine.gpus)}
     for path, value in plan.config.items():
@@ -66,8 +69,9 @@ class Session:
 
     @property
     def nodes(self) -> list[str]:
-        """The hosts that have not been destroyed."""
-        return [name for name in self.machines if name not in self.history.destroyed]
+        """The hosts that have not been destroyed, without the sleepers."""
+        absent = self.history.destroyed | set(self.plan.sleeper_names)
+        return [name for name in self.machines if name not in absent]
 
     def _any_node(self) -> str:
         ready = [name for name in self.nodes if self.cluster.hosts[name].is_ready]
