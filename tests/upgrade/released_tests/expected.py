@@ -118,6 +118,17 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
         ),
     ),
     "6a51c10": (
+        Difference("scheduler/home/test_meters.py::test_exclusive_script_is_charged", "interval_usage()", _INTERNAL),
+        Difference(
+            "scheduler/settings/test_submit_rule.py::test_job_gets_the_totals",
+            "assert Submission(",
+            "It compares whole submissions, whose new read-only maxima do not follow a rule's changes.",
+        ),
+        Difference(
+            "scheduler/settings/test_user_bounds.py::test_manual_names_the_bound",
+            "'add-host'",
+            "It looks up every current option in the release's manual, which lacks the new ones.",
+        ),
         Difference(
             "simulation/commands/shell.py::test_sleeping_host_is_no_failure",
             "'cordon', 'n5'",
