@@ -309,6 +309,8 @@ def compare_clusters(
         cores = replay.utilisation[CPU] * scenario.processors / physical_cores[side]
         return replay._replace(utilisation={**replay.utilisation, CPU: cores})
 
+    if after.uses_fast_queue:  # The workers and the verdict inherit the cache, so each job is resolved only once.
+        after.resolver().refusals(after.source.workload)
     replays = parallel_map(play, range(2 * runs), processes)
     pairs = list(zip(replays[::2], replays[1::2], strict=True))
     first_waits_s = replays[0].waits_s
@@ -432,19 +434,34 @@ def common_waits(jobs: Iterable[int], before: Replay, after: Replay) -> tuple[li
     return sorted(before.waits_s[job] for job in common), sorted(after.waits_s[job] for job in common)
 
 
-def _common_finishes(jobs: Iterable[int], before: Replay, after: Replay) -> tuple[list[float], list[float]]:
-    common = [job for job in jobs if job in before.waits_s and job in after.waits_s]
-    return [before.finishes_s[job] for job in common], [after.finishes_s[job] for job in common]
+def _mean_changes(
+    jobs: Sequence[int], pairs: Sequence[tuple[Replay, Replay]], quantiles: Mapping[int, float] = _STUDENT_95
+) -> tuple[list[int], Change, Change]:
+    """Return how many of the jobs run on both sides in each run, and their mean wait and mean time to finish."""
+    counts = []
+    waits_s = []
+    finishes_s = []
+    for before, after in pairs:
+        common = list(filter(after.waits_s.__contains__, filter(before.waits_s.__contains__, jobs)))
+        counts.append(len(common))
+        waits_s.append((_mean_of(before.waits_s, common), _mean_of(after.waits_s, common)))
+        finishes_s.append((_mean_of(before.finishes_s, common), _mean_of(after.finishes_s, common)))
+    return counts, _wait_change(waits_s, quantiles), _wait_change(finishes_s, quantiles)
+
+
+def _mean_of(times_s: Mapping[int, float], jobs: Sequence[int]) -> float:
+    return mean(list(map(times_s.__getitem__, jobs)))
 
 
 def _figures(jobs: range, pairs: Sequence[tuple[Replay, Replay]]) -> dict[str, Change]:
     waits = [common_waits(jobs, *pair) for pair in pairs]
+    _, wait_s, finish_s = _mean_changes(jobs, pairs)
     utilisations = [(before.utilisation[CPU], after.utilisation[CPU]) for before, after in pairs]
     return {
-        "mean_wait_s": _wait_change(waits, mean),
-        "mean_finish_s": _wait_change([_common_finishes(jobs, *pair) for pair in pairs], mean),
-        "p50_wait_s": _wait_change(waits, lambda waits_s: percentile(waits_s, 50)),
-        "p95_wait_s": _wait_change(waits, lambda waits_s: percentile(waits_s, 95)),
+        "mean_wait_s": wait_s,
+        "mean_finish_s": finish_s,
+        "p50_wait_s": _wait_change([(percentile(old_s, 50), percentile(new_s, 50)) for old_s, new_s in waits]),
+        "p95_wait_s": _wait_change([(percentile(old_s, 95), percentile(new_s, 95)) for old_s, new_s in waits]),
         "utilisation": _change(utilisations, NOTABLE_UTILISATION),
         "jobs_rejected": _change([(before.rejections, after.rejections) for before, after in pairs]),
         "jobs_preempted": _change([(len(before.preempted), len(after.preempted)) for before, after in pairs]),
@@ -477,11 +494,9 @@ def _size_class(cores: int) -> str:
 def _groups(members: Members, pairs: Sequence[tuple[Replay, Replay]]) -> list[GroupChange]:
     groups = []
     for (kind, name), jobs in members.items():
-        waits = [common_waits(jobs, *pair) for pair in pairs]
-        counts = [len(before_s) for before_s, _ in waits]
+        counts, wait_s, finish_s = _mean_changes(jobs, pairs, _STUDENT_99)
         if all(counts):
-            finish_s = _wait_change([_common_finishes(jobs, *pair) for pair in pairs], mean, _STUDENT_99)
-            groups.append(GroupChange(kind, name, counts[0], _wait_change(waits, mean, _STUDENT_99), finish_s))
+            groups.append(GroupChange(kind, name, counts[0], wait_s, finish_s))
     return sorted(groups, key=lambda group: group.finish_s.difference)
 
 
@@ -504,12 +519,7 @@ def _increase(jobs: set[int], affected: Sequence[tuple[Iterable[int], Iterable[i
     return max(0, ceil(change.difference))
 
 
-def _wait_change(
-    waits: Sequence[tuple[list[float], list[float]]],
-    measure: Callable[[list[float]], float],
-    quantiles: Mapping[int, float] = _STUDENT_95,
-) -> Change:
-    samples = [(measure(before_s), measure(after_s)) for before_s, after_s in waits]
+def _wait_change(samples: Sequence[tuple[float, float]], quantiles: Mapping[int, float] = _STUDENT_95) -> Change:
     return _change(samples, max(NOTABLE_S, NOTABLE * fmean(before_s for before_s, _ in samples)), quantiles)
 
 

@@ -153,8 +153,9 @@ def summarise(schedule: Schedule) -> Summary:
 
 def costs_of(schedule: Schedule) -> Costs:
     starts_s = schedule.starts_s if isinstance(schedule.starts_s, StartTimes) else StartTimes((), {})
+    work = schedule.workload
     return Costs(
-        mean_turnaround_s=mean([outcome.end_s - outcome.submit_s for outcome in outcomes(schedule)]),
+        mean_turnaround_s=mean([at_s + work.run_s[job] - work.submit_s[job] for job, at_s in finished_jobs(schedule)]),
         rejected=schedule.starts_s.count(None) if schedule.complete else len(schedule.dropped),
         evictions=sum(starts_s.evicted.values()),
         lost_core_s=starts_s.lost_core_s,
