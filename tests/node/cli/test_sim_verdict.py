@@ -177,6 +177,15 @@ def test_planner_on_an_overcommitted_cluster_is_marked_in_the_results(fofoca: Fo
     assert "ignores the slowdowns and evictions" in text(fofoca, "run dump --cluster c.toml --policy sjbf")
 
 
+@pytest.mark.parametrize(
+    ("change", "is_stated"), [("--growth 9%", False), ("--overcommit 1", False), ("--overcommit 3", True)]
+)
+def test_only_a_new_ratio_gets_the_pessimistic_replay(fofoca: Fofoca, change: str, is_stated: bool) -> None:
+    write(bursts(8, cpu=0.1, limit_min=999))
+    Path("c.toml").write_text('[[node]]\nname = "n"\ncpu = 16\nmemory = "8G"\n[scheduler]\novercommit_cpu = 2\n')
+    assert ("pessimistic replay" in document(fofoca, f"compare dump c.toml --runs 2 {change}")["headline"]) == is_stated
+
+
 # --- The planners' questions
 
 
