@@ -24,7 +24,7 @@ from sim.replay.contention import changes_ratios
 from sim.replay.engines import AGENT_SIMULATION, FAST_QUEUE, FOFOCA_QUEUE, PLANNER, Engine, fastest_engine
 from sim.replay.fast_queue import JobCache
 from sim.replay.job_resolver import NOT_REQUEUED
-from sim.replay.jobs import Schedule
+from sim.replay.jobs import Schedule, rare_garbage_collection
 from sim.replay.sleeping import IdleTime
 from sim.replay.workload import Workload
 from sim.results.lost_work import LostWork, lost_jobs, lost_work, work_share
@@ -283,6 +283,7 @@ def on_common_engine(scenarios: Sequence[Scenario], engine: Engine | None = None
     return [scenario._replace(fast=fast, homes=homes, drops_jobs=True) for scenario in scenarios]
 
 
+@rare_garbage_collection()
 def compare_clusters(
     before: Scenario,
     after: Scenario,
