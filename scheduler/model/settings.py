@@ -348,11 +348,11 @@ class Power(Setting, frozen=True, tag="power"):
     retry_s: float = 600.0
     """The pause after a failure to switch a host. It doubles with each further failure, up to eight times as long."""
     pack: bool = False
+    """Whether automatic rebalancing also moves services to empty their hosts."""
     start_rate: int = 0
     """The maximum number of hosts that are switched on within one minute, for any reason. 0 is no limit."""
     keep_sessions: bool = False
     """Whether a host stays awake while regular users have processes on it outside of containers."""
-    """Whether automatic rebalancing also moves services to empty their hosts."""
 
 
 AnySetting = (
