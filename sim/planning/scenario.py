@@ -156,11 +156,16 @@ class Scenario(Record):
         return self.cluster is not None and overcommits(self.config)
 
     @property
+    def ignores_contention(self) -> bool:
+        """Whether the nodes are overcommitted, and the engine can neither slow down nor evict jobs."""
+        return self.overcommits and self.engine is not FOFOCA_QUEUE
+
+    @property
     def overcommit_assumption(self) -> str:
         """A clause about the assumption that can reverse a conclusion about overcommit, or "" if there is none."""
         if not self.overcommits:
             return ""
-        if self.engine is not FOFOCA_QUEUE:
+        if self.ignores_contention:
             return f"overcommit neither slows nor evicts jobs, because the {self.engine.name} only enlarges the nodes"
         of_services = "services use only their requests divided by the ratio" if self.services else ""
         return usage_assumption(self.source.workload, self.config) or of_services

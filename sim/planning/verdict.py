@@ -63,9 +63,13 @@ def verdict_of(comparison: ClusterComparison) -> Verdict:
     if not lost.is_material:
         caveats += describe_pessimistic(comparison)
     assumptions = dict.fromkeys(side.overcommit_assumption for side in (comparison.past, comparison.future))
+    doubts = [*_unreliability(comparison), *describe_gaps(gaps)]
+    if comparison.future.ignores_contention:
+        doubts.append(f"The result is too optimistic: {comparison.future.overcommit_assumption}.")
+        del assumptions[comparison.future.overcommit_assumption]
     finish = f"The {_describe('mean time from submission to finish', comparison.figures['mean_finish_s'])}."
     return Verdict(
-        doubts=[*_unreliability(comparison), *describe_gaps(gaps)],
+        doubts=doubts,
         overload=describe_overload(comparison.future),
         loss=loss,
         groups=_most_affected(comparison),

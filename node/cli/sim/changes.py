@@ -64,18 +64,6 @@ class Study(NamedTuple):
         if self.proposed.config.learn_cpu or self.proposed.config.learn_memory:
             raise CommandError("This command needs one fixed ratio, such as 2. To test auto, use `fofoca sim compare`.")
 
-    def require_simulated_ratios(self, *futures: Scenario) -> None:
-        """Raise CommandError if the change overcommits nodes, and the engine cannot slow down or evict jobs."""
-        from sim.replay.contention import changes_ratios
-        from sim.replay.engines import FOFOCA_QUEUE
-
-        engines = {future.engine for future in futures if future.overcommits} - {FOFOCA_QUEUE}
-        if engines and changes_ratios(self.recorded.config, self.proposed.config):
-            raise CommandError(
-                f"Cannot simulate another overcommit ratio, because the {engines.pop().name} does not slow down or "
-                "evict jobs. Remove --policy sjbf, --homes or --engine agents."
-            )
-
     def gaps(self, past: Scenario, future: Scenario) -> list[str]:
         """Return the parts of the change that the replays lack."""
         from node.cli.sim.compare_gaps import unsimulated_changes

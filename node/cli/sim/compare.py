@@ -166,7 +166,6 @@ def _scenarios(source: BatchTrace, study: Study, engine: str) -> list[Scenario]:
     scenarios = on_common_engine(scenarios, {"queue": FOFOCA_QUEUE, "agents": AGENT_SIMULATION}.get(engine))
     for description, scenario in zip(descriptions, scenarios, strict=True):
         scenario.note_omissions(description.findings)
-    study.require_simulated_ratios(scenarios[1])
     return scenarios
 
 

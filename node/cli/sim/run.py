@@ -260,8 +260,6 @@ def _batch(
         scenario = _through_agents(scenario, queue_findings, gossip, homes=homes, loss=loss, seed=seed, faster=faster)
     default_policy = scenario.default_policy() if settings is None and placement is None else AGENTS
     scenarios = scenario.with_policies(policies or [default_policy])
-    if study is not None:
-        study.require_simulated_ratios(*scenarios)
     placements: Placements = [{} for _ in scenarios]
     schedules = _play_all(scenarios, queue_findings, placements if files["csv"] else None)
     warn_about_long_tail(schedules[0], queue_findings)

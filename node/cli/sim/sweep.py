@@ -203,7 +203,8 @@ def _batch(trace: str, options: SimpleNamespace) -> _Plan:
         clusters = _scaled_clusters(study.proposed.batch_nodes(), options.nodes, description.findings)
         for policy, (share, cluster) in product(policies, clusters.items()):
             future = scenarios[policy]._replace(cluster=cluster, config=config)
-            study.require_simulated_ratios(future)
+            if future.ignores_contention:
+                description.findings.assume(future.overcommit_assumption)
             futures[policy, description.batch_nodes().scaled(share).processors, ratio] = future
     print_findings(*findings, rows="jobs")
     validation = validate_recorded_cluster(scenarios[policies[0]])
@@ -211,6 +212,8 @@ def _batch(trace: str, options: SimpleNamespace) -> _Plan:
     def work(run: Parameters) -> Mapping[str, Any]:
         future = futures[run["policy"], run["processors"], run.get("overcommit", "")]
         figures = batch_figures(future.with_workload(trials.get(run["input"]))._replace(clairvoyant=run["clairvoyant"]))
+        if future.ignores_contention:
+            figures = {**figures, "is_optimistic": True}
         return {**figures, "node_count": future.cluster.node_count} if future.cluster else figures
 
     files = options.mapping, options.cluster, options.settings, *included_files(options.cluster)

@@ -165,10 +165,13 @@ def test_plan_offers_only_a_ratio_that_overcommit_recommends(fofoca: Fofoca, cpu
         f"{COMPARE} --engine agents",
     ],
 )
-def test_engine_that_cannot_slow_jobs_refuses_a_new_ratio(fofoca: Fofoca, command: str) -> None:
+def test_engine_that_cannot_slow_jobs_marks_a_new_ratio(fofoca: Fofoca, command: str) -> None:
     write(bursts(8))
     done = fofoca("sim", *command.split(), "--overcommit", "2")
-    assert (done.code, "does not slow down or evict jobs" in done.err) == (2, True)
+    assert done.code == 0
+    marks = {"run": "ignores the slowdowns", "sweep": '"is_optimistic":true', "compare": "The result is too optimistic"}
+    result = Path("runs").read_text() if command.startswith("sweep") else done.out
+    assert marks[command.split()[0]] in " ".join(result.split())
 
 
 def test_planner_on_an_overcommitted_cluster_is_marked_in_the_results(fofoca: Fofoca) -> None:
