@@ -199,7 +199,7 @@ class Scenario(Record):
         if assumption := self.overcommit_assumption:
             findings.assume(assumption)
         if self.sleeps and engine is FOFOCA_QUEUE:
-            findings.assume(f"every host starts in {self.boot_s:g} s, and the first {ETCD_MEMBERS} stay awake for etcd")
+            findings.assume(f"every host starts in {self.boot_s:g} s, and {ETCD_MEMBERS} hosts stay awake for etcd")
         disabled = features & engine.honours & self._disabled_features
         if disabled:
             findings.assume(f"the replays ignore {engines.format_features(disabled)}, so that all run the same jobs")

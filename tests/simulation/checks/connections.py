@@ -76,7 +76,8 @@ def routine_operations_interrupt_no_port(evidence: Evidence) -> Iterator[Verdict
     end_unix_s = evidence.history.plan_end_unix_s
     failure = next((failure for failure in ports.failures if failure.unix_s < end_unix_s), None)
     yield verdict(failure is None, failure.unix_s if failure else 0.0, failure)
-    yield verdict(len(ports.working) == 2 * len(evidence.machines), end_unix_s, f"only {ports.working} ever worked")
+    working = [host for host, _ in ports.working if host in evidence.machines]  # A sleeper has ports when it wakes.
+    yield verdict(len(working) == 2 * len(evidence.machines), end_unix_s, f"only {ports.working} ever worked")
     yield verdict(any(run.freezes for run in evidence.runs), end_unix_s, "no backup paused an instance")
 
 

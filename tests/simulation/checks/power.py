@@ -21,10 +21,10 @@ def no_job_waits_while_a_host_that_fits_it_sleeps(evidence: Evidence):
         is_plain = isinstance(body, dict) and body.keys() <= PLAIN_FIELDS and body.get("image") == "busybox"
         if not is_plain or body.get("cpu_milli", 0) >= 1000 * MACHINE.cpus or not evidence.is_calm(0, end_unix_s):
             continue
-        if end_unix_s > evidence.history.plan_end_unix_s or _was_changed(evidence, job):
+        if end_unix_s > evidence.history.plan_end_unix_s or _was_changed(evidence, job, end_unix_s):
             continue
         has_started = any(run.started_unix_s < end_unix_s for run in evidence.runs_of[job])
-        hosts = [evidence.cluster.hosts[name] for name in evidence.plan.sleeper_names]
+        hosts = [evidence.cluster.hosts[name] for name in evidence.plan.sleeper_names if name in evidence.machines]
         were_off = [host.name for host in hosts if not host.was_powered(start_unix_s, end_unix_s + BOOT_S)]
         yield verdict(has_started or not were_off, end_unix_s, f"job {job} waits while {were_off} sleep")
 
@@ -32,7 +32,7 @@ def no_job_waits_while_a_host_that_fits_it_sleeps(evidence: Evidence):
 @check
 def cordoned_hosts_stay_off(evidence: Evidence):
     end_unix_s = evidence.history.plan_end_unix_s
-    for name in evidence.plan.sleeper_names if evidence.plan.workload not in WAKING else ():
+    for name in set(evidence.plan.sleeper_names) - evidence.machines.keys():
         was_on = evidence.cluster.hosts[name].was_powered(evidence.history.start_unix_s, end_unix_s)
         yield verdict(not was_on, end_unix_s, f"{name} was switched on")
 
@@ -45,6 +45,7 @@ def _may_block_jobs(evidence: Evidence) -> bool:
     return has_limits or has_gangs or "scheduler.queue_policy" in evidence.plan.config
 
 
-def _was_changed(evidence: Evidence, job: int) -> bool:
+def _was_changed(evidence: Evidence, job: int, until_unix_s: float) -> bool:
     changes = evidence.history.unrefused("(POST|PATCH|DELETE) /v1/jobs/.*")
-    return any(str(job) in f"{change.request.arguments} {change.request.body}" for change in changes)
+    requests = [change.request for change in changes if change.sent_unix_s < until_unix_s]
+    return any(str(job) in f"{request.arguments} {request.body}" for request in requests)

@@ -6,8 +6,8 @@ from tests.simulation.purposeful.script import GIB, Script
 
 
 def sleeping(script: Script) -> None:
-    """Fill the awake hosts and queue a backlog for one of them. Later work fits only on the two sleeping hosts."""
-    script.sleepers = 2
+    """Fill the awake hosts and queue a backlog for one of them. Later work fits only on the sleeping hosts."""
+    script.sleepers = 3
     script.send("PUT /v1/services/{name}", "web", user="ana", body=script.job("serve", on=script.small))
     script.sleep(2)
     for node, machine in script.machines.items():

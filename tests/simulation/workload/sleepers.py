@@ -16,6 +16,8 @@ from tests.simulation.workload.session import Session, poll
 
 WAKING = (RANDOM, "sleeping")
 MACHINE = Machine(labels={"rack": "a"})
+USABLE_MAX = 2
+"""Any further sleepers are cordoned in every workload."""
 BOOT_S = 10.0
 STOP_S = 5.0
 PATIENCE_S = 120.0
@@ -42,10 +44,10 @@ async def begin(session: Session) -> None:
     session.cluster.power.boot_s = BOOT_S
     setting = {"enabled": True, "idle_s": 10, "stop_timeout_s": STOP_S, "excluded_nodes": session.nodes}
     assert (await session.call("PUT /v1/settings/{kind}/{name}", "power", "default", body=setting)).succeeded
-    if session.plan.workload in WAKING:
-        session.machines |= dict.fromkeys(names, MACHINE)
-    else:
-        for name in names:  # The checks take a recorded cordon for a part of the workload.
+    usable = names[:USABLE_MAX] if session.plan.workload in WAKING else []
+    session.machines |= dict.fromkeys(usable, MACHINE)
+    for name in names:
+        if name not in usable:  # The checks take a recorded cordon for a part of the workload.
             assert (await session.cluster.request("n1", "POST", f"/v1/nodes/{name}/cordon")).is_success
     assert await send_to_sleep(session), "the additional hosts did not fall asleep"
     session.history.exchanges.clear()
