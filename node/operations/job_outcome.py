@@ -31,8 +31,11 @@ def memory_advice(job: JobDocument) -> list[str]:
     if job["state"] != "failed" or not failure or not is_out_of_memory(failure["reason"]):
         return []
     request = job["asked"]
-    size_bytes = max(request.get("memory_bytes", 0), request.get("retry_memory_bytes", 0))
+    granted = (grant["memory_bytes"] for task in job.get("tasks", ()) for grant in task.get("grants", ()))
+    size_bytes = max(request.get("memory_bytes", 0), request.get("retry_memory_bytes", 0), *granted)
     rerun = f"fofoca job rerun {job['id']} --failed --memory {format_size(2 * size_bytes)}"
+    if request.get("whole_node") or request.get("nodes"):
+        return [f"To give it more memory, run `{rerun}`."]
     retry = f"--retry-memory {format_size(16 * size_bytes)}"
     return [f"To give it more memory, run `{rerun}`. To find the amount automatically, submit it with `{retry}`."]
 

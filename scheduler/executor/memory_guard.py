@@ -44,6 +44,7 @@ from scheduler.executor.part import (
 from scheduler.executor.site_watch import SiteWatch
 from scheduler.executor.sleeping_sites import SleepingSites
 from scheduler.model.actions import CapMemory
+from scheduler.model.allocated import has_all_memory
 from scheduler.model.events import MemoryMeasured
 from scheduler.model.job import JobSpec
 from scheduler.model.notice import NoticeKind, format_notice_text
@@ -439,4 +440,4 @@ def _limit_bytes(spec: JobSpec) -> int:
 
 
 def _is_burstable(spec: JobSpec) -> bool:
-    return _limit_bytes(spec) > spec.request.memory_bytes
+    return _limit_bytes(spec) > spec.request.memory_bytes and not has_all_memory(spec)

@@ -36,6 +36,11 @@ def has_all_gpus(spec: JobSpec) -> bool:
     return spec.is_batch_script and spec.queueing.exclusive and whole_node(spec) != "memory"
 
 
+def has_all_memory(spec: JobSpec) -> bool:
+    """Return whether a job is a script that requested all memory, so that its request is only a placeholder."""
+    return spec.sizing is not None and spec.sizing.memory_per is MemoryUnit.ALL
+
+
 def grant_on(spec: JobSpec, request: Resources, node: Resources) -> Resources:
     """Return what a task with this request gets on a node whose allocatable resources are `node`.
 

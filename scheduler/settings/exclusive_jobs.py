@@ -192,11 +192,17 @@ class ExclusiveJobs:
         return self._fewest[constraints, excluded]
 
     def largest_total(self, owner: str, spec: JobSpec, nodes: int) -> Resources:
-        """Return the most that an exclusive job gets on this many of the nodes that its limits allow."""
-        self._invalidate_caches()
+        """Return the most that an exclusive job gets on this many of the nodes that its limits allow.
+
+        Closed nodes count, because they can return. If no known node matches, the job may wait for any size.
+        """
         oversized = set(self.demand(owner, spec).oversized_nodes)
-        usable = self._nodes_by_size(spec).items()
-        sizes = {size: [name for name in names if name not in oversized] for size, names in usable}
+        allowed = [node for node in self._view.nodes() if node.name not in oversized]
+        constraints = requirements(spec)
+        matching = [node for node in allowed if first_unmet(constraints, node.labels) is None]
+        sizes: dict[Resources, list[str]] = {}
+        for node in [node for node in matching if fits(spec.request, node.largest)] or allowed:
+            sizes.setdefault(self._view.allocatable(node.name), []).append(node.name)
         if spec.gang is not None and spec.gang.is_flexible:
             return _flexible_total(spec, sizes, nodes)
         return _fixed_total(spec, [size for size, names in sizes.items() for _ in names[:nodes]] + [NOTHING] * nodes)

@@ -309,7 +309,7 @@ class JobPolicy:
     def _apply_partition(self, owner: str, account: str, spec: JobSpec, name: str, partition: Partition) -> JobSpec:
         account = charged_account(self.settings, owner, account)
         self._check_access(partition, name, owner, account, spec.queueing.qos)
-        spec = _within_memory_limits(spec, name, partition)
+        spec = within_memory_limits(spec, name, partition)
         check_partition_size(self.settings, owner, spec)
         limit_s = spec.time_limit_s
         if limit_s is None and spec.kind is JobKind.BATCH:
@@ -371,7 +371,7 @@ class JobPolicy:
         partition = self.settings.get(Partition, name)
         if partition is not None:
             check_partition_size(self.settings, owner, spec)
-            allowed = _within_memory_limits(spec, name, partition)
+            allowed = within_memory_limits(spec, name, partition)
             expected = f"Partition {name} needs more cores for this amount of memory."
             if allowed.request != spec.request:
                 cores = allowed.request.cpu_milli // 1000
@@ -612,7 +612,7 @@ def _check_time_limit(limit_s: float | None, name: str, partition: Partition) ->
         raise InvalidSpec("time_limit_s", limit_s, f"Partition {name} allows at most {maximum_s:.15g} seconds.")
 
 
-def _within_memory_limits(spec: JobSpec, name: str, partition: Partition) -> JobSpec:
+def within_memory_limits(spec: JobSpec, name: str, partition: Partition) -> JobSpec:
     """Return the spec with enough cores for its memory, as in Slurm. Raises InvalidSpec if it has too much per node."""
     spec = with_bounded_shares(spec, name, partition)
     request = spec.request

@@ -6,6 +6,7 @@ These pure functions form the boundary between the scheduler's types and the run
 from __future__ import annotations
 
 from base64 import b64decode, b64encode
+from dataclasses import replace
 from typing import Any
 
 import msgspec
@@ -20,7 +21,7 @@ from node.containers.runtime.spec import DEFAULT_PATH, OWN_ADDRESS, SYSTEMD_HALT
 from node.images.config import EMPTY, ImageConfig
 from node.images.errors import ImageError
 from node.images.stack import ContainerUser, ImageStack
-from scheduler.model.allocated import inferred_grant
+from scheduler.model.allocated import has_all_memory, inferred_grant
 from scheduler.model.gang_members import ranks_by_node, runs_script
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.label_form import in_label_form
@@ -212,6 +213,8 @@ def base_limits(
     memory_bytes = spec.limit.memory_bytes or spec.request.memory_bytes
     if spec.sizing is not None and spec.sizing.memory_per in (MemoryUnit.CORE, MemoryUnit.GPU):
         memory_bytes = max(memory_bytes, grant.memory_bytes)  # The amount applies to each granted core or GPU.
+    elif has_all_memory(spec):
+        memory_bytes = min(memory_bytes, grant.memory_bytes)
     return {
         "memory_bytes": memory_bytes,
         "cpu_milli": spec.request.cpu_milli,
@@ -350,6 +353,8 @@ def result(exit_: Exit, spec: JobSpec) -> Result:
     The result has no exit code if the lease expired, or if the task was killed because other tasks used up the memory.
     The latter is the node's fault, and home nodes of the first release recognize it only by the missing exit code.
     """
+    if exit_.killed_for_others and has_all_memory(spec):  # The node's limit is the task's own.
+        exit_ = replace(exit_, oom_killed=True, killed_for_others=False)
     # A script can exit with 0 although a killed child left its work undone. A service may have recovered long ago.
     has_recovered = spec.kind is JobKind.SERVICE and exit_.exit_code == 0
     oom_victim = exit_.killed_for_others and not has_recovered and not exit_.timed_out

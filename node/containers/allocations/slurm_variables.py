@@ -57,7 +57,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "TASK_PID": 2,
         "CPUS_ON_NODE": cpus,
         "JOB_CPUS_PER_NODE": format_repeated_counts(node_cpus),
-        "GPUS_ON_NODE": spec.request.get(GPU) or None,  # also on nodes that only count their GPUs
+        "GPUS_ON_NODE": grant.get(GPU) or None,  # also on nodes that only count their GPUs
         "TASKS_PER_NODE": format_repeated_counts(per_node),
         "SUBMIT_HOST": allocation.home,
         "JOB_PARTITION": spec.queueing.partition or ALL_NODES,

@@ -219,3 +219,20 @@ def test_seff_compares_usage_with_the_grant(shell: Shell) -> None:
     assert "% of 4.00 GB" in report
     held_s, wall_s = map(int, re.search(r"00:00:(\d\d) core-walltime\n.* 00:00:(\d\d)", report).groups())
     assert held_s == pytest.approx(4 * wall_s, abs=4)
+
+
+@with_shell
+def test_job_with_all_memory_is_limited_to_its_grant_and_fails_once(shell: Shell) -> None:
+    ana = start_site(shell)
+    (ana.home / "job.sh").write_text("#!/bin/sh\ntrue\n")
+    job = start(ana, "--exclusive --mem=0 -w n2")
+    (run,) = shell.running(job)
+    container = shell.cluster.hosts["n2"].containers[run.name]
+    assert (container.spec.memory_bytes, dict(container.spec.env)["SLURM_GPUS_ON_NODE"]) == (4096 * MIB, "2")
+    assert not run.cap_bytes
+    container.plan(shell.cluster.clock.now_s, Exit(exit_code=137, killed_for_others=True, memory_peak_bytes=4000 * MIB))
+    ana.advance(60)
+    assert (sacct(shell, job, "state"), shell.attempts(job)) == (["OUT_OF_MEMORY"], [1])
+    report = ana.run(f"fofoca job show {job}").err
+    assert "--memory 8G" in report
+    assert "--retry-memory" not in report

@@ -115,8 +115,15 @@ def start_unequal(shell):
 @with_shell
 def test_rule_sees_the_size_that_a_job_can_get(shell: Shell, rules) -> None:
     ana = start_unequal(shell)
+    shell.ok("settings", "set", "partition/lean", "memory_per_cpu_max=512M")
     seen = []
     rules.append(seen.append)
+    shell.ok("node", "drain", "n2")
+    shell.advance(3)
+    ana.output("sbatch -H --exclusive -w n2 --wrap true")
+    assert seen[-1].cpus == 8
+    shell.ok("node", "uncordon", "n2")
+    shell.advance(3)
     for options, size, largest in (
         ("-c2", (2, 1, 0, 1), None),
         ("--exclusive", (8, 4, 4, 1), None),
@@ -127,6 +134,7 @@ def test_rule_sees_the_size_that_a_job_can_get(shell: Shell, rules) -> None:
         ("-N1-2 --mem=1G", (1, 1, 0, 1), (2, 2, 0, 2)),
         ("-N1-2 --exclusive --mem=0", (8, 16, 4, 1), (10, 20, 4, 2)),
         ("--mem=1G : --mem=0", (2, 17, 0, 2), None),
+        ("-p lean --mem=1G", (1, 1, 0, 1), (2, 1, 0, 1)),
     ):
         ana.output(f"sbatch -H --wrap true {options}")
         job = seen[-1]
