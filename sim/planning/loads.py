@@ -71,6 +71,8 @@ class Demand:
             cpu_factor = used if scenario.config.learn_cpu else max(1.0, used)
         for job, run_s in enumerate(work.run_s):
             details = work.details_of(job)
+            if details.backlog:  # It is the demand of an earlier period.
+                continue
             partition = ""
             if resolver is not None:
                 resolved = resolver.resolve(0.0, work.needs[job], work.estimate_s[job], details)

@@ -70,7 +70,7 @@ def with_unserved(source: BatchTrace) -> Workload:
         submit_s = job.submit_s
         if submit_s < ran.submit_s[0] - DAY_S:
             submit_s = ran.submit_s[0]
-            details = details._replace(carried=True)
+            details = details._replace(carried=True, backlog=True)
         for _ in range(job.count_of_jobs):
             work.append(Job(0, submit_s, run_s, max(job.limit_s, run_s), job.need, user))
             if ran.details:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Mapping, Sequence
+from collections.abc import Callable, Hashable, Mapping, Sequence
 from copy import copy
 from functools import cached_property
 from itertools import chain, pairwise
@@ -99,6 +99,17 @@ class Draw:
         draw = copy(self)
         work = draw._queued = copy(self._queued)
         work.run_s = [run_s * shares.get(size_of(work, job), 1.0) for job, run_s in enumerate(work.run_s)]
+        return draw
+
+    def without_backlog(self, is_relieved: Callable[[str], bool]) -> Draw:
+        """Return a draw in which the initial backlog of some partitions takes almost no time and is not measured."""
+        draw = copy(self)
+        cleared = {job for job, details in enumerate(self.work.details) if details.backlog}
+        cleared = {job for job in cleared if is_relieved(self.work.details[job].partition)}
+        if cleared:
+            work = draw._queued = copy(self._queued)
+            work.run_s = [1 if job in cleared else run_s for job, run_s in zip(self._order, work.run_s, strict=True)]
+            draw._rows = [[[job for job in jobs if job not in cleared] for jobs in row] for row in self._rows]
         return draw
 
     @cached_property

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from functools import cache, partial
 from typing import NamedTuple
 
 from sim.planning.fleet_search import Fleet, Score
@@ -69,6 +70,7 @@ class Forecaster:
         self._metrics = metrics
         self._expansion = expansion
         self._ample = ample
+        self._recorded = recorded
         self._failures = failures
         self._progress = progress
         self._replays: dict[tuple[str, Fleet, int], Measured] = {}
@@ -172,12 +174,23 @@ class Forecaster:
         draw = trial.draws[index]
         scenario, unplaced = self.bought(trial.future, fleet)
         scenario = scenario.with_workload(draw.work)
+        if any(fleet):  # Only today's cluster has the recorded backlog. As a burst, it would inflate the purchase.
+            draw = draw.without_backlog(cache(partial(self._relieves, scenario)))
         if self._failures is not None and can_replay(scenario):
             times_s = draw.work.submit_s
             outages = by_rate(len(scenario.hosts), times_s[-1], *self._failures, trial.seed + index, times_s[0])
             scenario = scenario._replace(outages=outages)
         waits_s = draw.replay(scenario, trial.model)
         return draw.measure(waits_s)._replace(unrunnable=unplaced + self._unrunnable(scenario, waits_s))
+
+    def _relieves(self, scenario: Scenario, partition: str) -> bool:
+        """Return whether a cluster has more of the partition's scarcest resource than the recorded one."""
+        peaks = []
+        for cluster in (scenario, self._recorded):
+            loads = self.demand.loads(cluster, {})
+            own_shares = [load.share for load in loads if load.partition == partition]
+            peaks.append(max(own_shares or [load.share for load in loads], default=0.0))
+        return peaks[0] < peaks[1]
 
     def _unrunnable(self, scenario: Scenario, waits_s: Sequence[float | None]) -> int:
         """Return the number of jobs that did not start, and that some purchase would let run."""

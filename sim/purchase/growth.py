@@ -58,6 +58,8 @@ def with_added_jobs(work: Workload, added: Workload) -> Workload:
             submit_s = work.submit_s[0] + repeat * period_s + job.submit_s - added.submit_s[0]
             if submit_s > work.submit_s[-1]:
                 break
+            if added.details_of(index).backlog:
+                continue
             merged.append(job._replace(id=first_id + len(merged), submit_s=submit_s, user=first_user + job.user))
             merged.details.append(added.details_of(index))
             merged.usage[-1] = added.usage[index] if added.usage else UNMEASURED

@@ -46,7 +46,7 @@ def between(source: BatchTrace, begin_s: float, end_s: float) -> BatchTrace:
         if waits_s[job] is not None:
             recent_work.recorded_waits_s[index] = max(0.0, start_s - begin_s)
         if recent_work.details:
-            recent_work.details[index] = recent_work.details[index]._replace(carried=True)
+            recent_work.details[index] = work.details[job]._replace(carried=True, backlog=start_s > begin_s)
     unserved = source.unserved and [job for job in source.unserved if begin_s <= job.submit_s < end_s]
     # Skipped rows have no times, so they are assumed to be spread evenly.
     left_out = {reason: count * len(recent_work) // len(work) for reason, count in source.left_out.items()}

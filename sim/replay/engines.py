@@ -108,7 +108,7 @@ WITHOUT_EFFECT = (
     | _features("qos", "deny_on_limit")
     | _features("reservation", "users accounts")
     # The remaining fields do not concern the scheduling of batch jobs.
-    | _features("job", "carried")
+    | _features("job", "carried backlog")
     | _features("partition", "default_for_services sandbox propagate mpi")
     | _features("account", "description organization coordinators")
     | _features("qos", "description")

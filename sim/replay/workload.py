@@ -57,6 +57,8 @@ class Details(NamedTuple):
     """Whether the job was already running or pending when the trace began. Such jobs are not arrivals of that day."""
     refusal: str = ""
     """The reason why a submission rule keeps the job from finishing."""
+    backlog: bool = False
+    """Whether the job is carried and was still pending. A larger cluster would have run it before the trace."""
 
 
 class JobUsage(NamedTuple):

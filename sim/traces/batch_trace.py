@@ -223,7 +223,7 @@ def _from_window_start(findings: Findings, rows: Sequence[TraceRow]) -> Sequence
     for row in sorted(early, key=lambda row: row.start_s or 0):
         done_s = max(0, start_s - (row.start_s or 0))
         job = row.job._replace(submit_s=start_s, run_s=row.job.run_s - done_s, estimate_s=row.job.estimate_s - done_s)
-        details = row.details and row.details._replace(carried=True)
+        details = row.details and row.details._replace(carried=True, backlog=(row.start_s or 0) > start_s)
         carried.append(row._replace(job=job, details=details, start_s=max(start_s, row.start_s or 0)))
     return [*carried, *later]
 

@@ -115,6 +115,27 @@ def test_lost_work_separates_long_requests_from_long_runs(fofoca: Fofoca) -> Non
     assert "If users request only the time that they need, it loses 60.0% of the work." in headline
 
 
+# --- A backlog at the start
+
+
+def write_overload(first_hour: int = 0) -> None:
+    """Write five days at 150% load, without the jobs that ended before an hour."""
+    starts_s = [rank // 4 * HOUR_S + rank % 4 * 600 for rank in range(720)]
+    write(job(rank * 600, at_s - rank * 600) for rank, at_s in enumerate(starts_s) if at_s >= first_hour * HOUR_S)
+
+
+def test_backlog_is_no_part_of_the_load(fofoca: Fofoca) -> None:
+    write_overload()
+    assert "cannot keep up" not in text(fofoca, f"{COMPARE} --since 1d --add 4xn1")
+    assert "cannot keep up" in text(fofoca, f"{COMPARE} --since 1d --add 1xn1")
+
+
+@pytest.mark.parametrize(("first_hour", "period"), [(0, ""), (0, "--since 2d"), (78, "")])
+def test_backlog_does_not_inflate_the_purchase(fofoca: Fofoca, first_hour: int, period: str) -> None:
+    write_overload(first_hour)
+    assert document(fofoca, f"{PLAN} {period}")["recommendation"]["add"] == {"n": 3}
+
+
 # --- Overcommit
 
 
