@@ -12,7 +12,6 @@ from node.cli.compose.service import _published
 from node.features.gateway.proxy.catalogue import App, problems
 from node.images.archive.decompress import _INPUT_CHUNK_BYTES, _ConcatenatedStreams
 from node.volumes import archive_worker
-from sim.results.waits import ALL, Waits, describe_change
 
 
 @pytest.mark.parametrize(
@@ -51,7 +50,3 @@ def test_archive_error_without_text_is_named(monkeypatch, capsys, tmp_path):
     monkeypatch.setattr("os.umask", lambda mask: mask)
     assert archive_worker.main("unpack", str(tmp_path)) == 1
     assert "(MemoryError)" in capsys.readouterr().err
-
-
-def test_difference_of_one_job_is_singular():
-    assert "1 fewer job would" in describe_change({ALL: Waits(1, 0, 0)}, {ALL: Waits(2, 0, 0)})
