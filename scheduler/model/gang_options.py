@@ -21,8 +21,7 @@ GANG = (
            "Waiting time after which the --within label is only a preference.", default="no limit", since=4),
     Option("", "gang.components", API_ONLY,
            "Sizes of the nodes of a heterogeneous gang, as a list of `nodes`, `cpu_milli`, `memory_bytes` and `extra`.",
-           "Each size must be at least the job's own request. With `has_own_memory`, a component of an exclusive "
-           "script gets only its request. `sbatch` sets this field for `#SBATCH hetjob`.", since=4),
+           "Each size must be at least the job's own request. `sbatch` sets this field for `#SBATCH hetjob`.", since=4),
     Option("prefer-within", "gang.prefer_within", text("LABEL"),
            "Run the gang on nodes with as few different values of this label as possible, without waiting.",
            default="switch", since=4),
