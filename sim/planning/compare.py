@@ -132,6 +132,8 @@ class Replay(NamedTuple):
     """The jobs of `not_run`, and those that finish only after their time limits."""
     added_waits_s: Sequence[float | None]
     """The waits of the jobs that the history lacks, with None for a job that does not run."""
+    added_lost: Mapping[int, str]
+    """The jobs of a second history that do not run, by their index in the scenario. Growth only copies known jobs."""
 
     @property
     def mean_wait_s(self) -> float:
@@ -139,7 +141,7 @@ class Replay(NamedTuple):
 
     @property
     def rejections(self) -> int:
-        return sum(reason != NOT_REQUEUED for reason in self.not_run.values())
+        return sum(reason != NOT_REQUEUED for reason in (*self.not_run.values(), *self.added_lost.values()))
 
 
 @dataclass(frozen=True)
@@ -230,6 +232,8 @@ class ClusterComparison:
 
     @cached_property
     def lost(self) -> LostWork:
+        if self.after.added_lost:
+            return self._lost_with_added_jobs()
         replayed = [*self.after.waits_s, *self.after.not_run]  # A decline or a sample omits some jobs.
         lost = lost_work(self.workload, replayed, self.before.lost, self.after.lost)
         if not (self.newly_rejected and self.future.engine is not PLANNER):
@@ -247,6 +251,16 @@ class ClusterComparison:
                 if isinstance(as_requested, str) and not isinstance(as_needed, str):
                     avoidable.append(original)
         return lost._replace(long_request_share=work_share(self.workload, avoidable, replayed))
+
+    def _lost_with_added_jobs(self) -> LostWork:
+        work = self.future.source.workload
+        originals = list(enumerate(_originals(self.workload, work)))
+        before = {job for job, original in originals if original in self.before.lost}
+        after = {job: self.after.lost[old] for job, old in originals if old is not None and old in self.after.lost}
+        lost = lost_work(work, range(len(work)), before, {**after, **self.after.added_lost})
+        # A small group that mostly cannot run is a failure even on a large cluster.
+        loses_most = 2 * len(self.after.added_lost) > len(self.after.added_waits_s)
+        return lost._replace(is_material=lost.is_material or loses_most)
 
     @property
     def newly_killed(self) -> dict[int, str]:
@@ -383,12 +397,16 @@ def replay_of(scenario: Scenario, schedule: Schedule, history: Workload, order: 
     preempted = {}
     lost = {}
     added_waits_s = []
+    added_lost = {}
+    last_id = max(history.ids, default=0)
     reasons = lost_jobs(schedule)
     preemptions = schedule.preempted
     for index, start_s in enumerate(schedule.starts_s):
         job = originals[order[index] if order else index]
         if job is None:
             added_waits_s.append(None if start_s is None else start_s - work.submit_s[index])
+            if start_s is None and work.ids[index] > last_id:
+                added_lost[order[index] if order else index] = reasons[index]
             continue
         if index in reasons:
             lost[job] = reasons[index]
@@ -401,7 +419,8 @@ def replay_of(scenario: Scenario, schedule: Schedule, history: Workload, order: 
             preempted[job] = preemptions[index]
     utilisation = _utilisation(scenario, schedule)
     costs = costs_of(schedule)
-    return Replay(waits_s, not_run, preempted, utilisation, finishes_s, costs, schedule.idle_time, lost, added_waits_s)
+    idle = schedule.idle_time
+    return Replay(waits_s, not_run, preempted, utilisation, finishes_s, costs, idle, lost, added_waits_s, added_lost)
 
 
 def _utilisation(scenario: Scenario, schedule: Schedule) -> dict[str, float]:

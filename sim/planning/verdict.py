@@ -50,7 +50,7 @@ def verdict_of(comparison: ClusterComparison) -> Verdict:
     if gaps and comparison.before == comparison.after:
         return Verdict([*_unreliability(comparison), *describe_gaps(gaps, "The effect is unknown")])
     lost = comparison.lost
-    loss = [*lost.sentences()] if lost.is_material else []
+    loss = [*lost.sentences()] if lost.is_material or comparison.after.added_lost else []
     caveats = [
         f"The {_describe(measure.label, comparison.figures[name], measure.format)}."
         for name, measure in HARMS.items()
@@ -58,7 +58,7 @@ def verdict_of(comparison: ClusterComparison) -> Verdict:
     ]
     added_s = comparison.after.added_waits_s
     if None in added_s:
-        loss.append(f"{added_s.count(None):,} of the {count_jobs(len(added_s))} that the change adds cannot run.")
+        loss.insert(0, f"{added_s.count(None):,} of the {count_jobs(len(added_s))} that the change adds cannot run.")
     caveats += _savings(comparison)
     if not lost.is_material:
         caveats += describe_pessimistic(comparison)

@@ -164,7 +164,8 @@ def plan(
 
 def _require_feasible(result: PurchasePlan) -> None:
     if result.lost.is_material:
-        raise CommandError(f"{' '.join(result.lost.sentences())} Plan again with a milder change, or without it.")
+        remedy = "Plan again with a milder change, or add the partition or node type that these jobs need."
+        raise CommandError(" ".join([*result.lost.sentences(), remedy]))
     if not result.is_feasible:
         remedy = (
             "Raise --budget" if result.request.budget is not None else "Change the settings, offer other node types"

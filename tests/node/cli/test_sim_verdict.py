@@ -220,6 +220,7 @@ def test_jobs_of_a_new_group_repeat_until_the_history_ends(fofoca: Fofoca) -> No
     assert headline.startswith("2 of the 5 jobs that the change adds cannot run.")
     assert "The change adds 3 jobs with a mean wait of 60 min." in headline
     assert document(fofoca, PLAN)["verdict"] == "buy_nothing"
+    write([job(0, owner="neo|new|batch")], "group")
     assert document(fofoca, f"{PLAN} --add-jobs group")["recommendation"]["add"] == {"n": 1}
 
 
@@ -249,6 +250,20 @@ def test_size_states_an_overload_and_a_slowdown_before_its_answer(fofoca: Fofoca
     write(bursts(8, limit_min=999))
     slowed = text(fofoca, f"{size.replace('100h', '1m')} --overcommit 2:1")
     assert "rises from 90 min to 2.0 h. To bound it, add a target such as mean_turnaround<2h. 4 n" in slowed
+
+
+@pytest.mark.parametrize(
+    "options", [{"owner": "neo|new|missing"}, {"tres": "cpu=4,gres/gpu=1,node=1"}, {"tres": "cpu=4,mem=99G,node=1"}]
+)
+def test_added_jobs_that_cannot_run_are_lost_work(fofoca: Fofoca, options: dict[str, Any]) -> None:
+    write(bursts(4, count=3))
+    write([job(0, **options)], "group")
+    done = fofoca("sim", *PLAN.split(), "--add-jobs", "group", "--json")
+    lost = json.loads(done.out)["lost_work"]
+    assert (done.code != 0, lost["jobs"], lost["is_material"]) == (True, 1, True)
+    assert document(fofoca, f"{COMPARE} --add-jobs group")["figures"]["jobs_rejected"]["after"] == 1
+    for command in (PLAN, COMPARE, SITE, WHAT_IF):
+        assert "Most frequent reason: " in text(fofoca, f"{command} --add-jobs group")
 
 
 # --- Jobs that arrive together
