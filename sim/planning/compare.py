@@ -140,6 +140,10 @@ class Replay(NamedTuple):
         return mean(list(self.waits_s.values()))
 
     @property
+    def mean_wait_of_all_s(self) -> float:
+        return mean([*self.waits_s.values(), *(wait_s for wait_s in self.added_waits_s if wait_s is not None)])
+
+    @property
     def rejections(self) -> int:
         return sum(reason != NOT_REQUEUED for reason in (*self.not_run.values(), *self.added_lost.values()))
 
@@ -183,6 +187,9 @@ class ClusterComparison:
     @cached_property
     def figures(self) -> dict[str, Change]:
         figures = _figures(range(len(self.workload)), self.pairs)
+        if self.after.added_waits_s:
+            means_s = [(old.mean_wait_s, new.mean_wait_of_all_s) for old, new in self.pairs]
+            figures["mean_wait_of_all_s"] = _wait_change(means_s)
         if self.node_hour_price:
             costs = [(self._cost(self.past, old), self._cost(self.future, new)) for old, new in self.pairs]
             figures["running_cost"] = _change(costs)

@@ -71,6 +71,8 @@ def describe_size(scenario: Scenario) -> str:
 def summary_tables(comparison: ClusterComparison) -> list[Table]:
     """Return the overall figures, and the groups that gain and lose most. The latter tables can be empty."""
     rows = [[label, *_cells(comparison.figures[name], formatter)] for name, (label, formatter) in _FIGURES.items()]
+    if of_all := comparison.figures.get("mean_wait_of_all_s"):
+        rows.insert(0, ["mean wait with added jobs", *_cells(of_all, format_wait)])
     for name, measure in MEASURES.items():
         change = comparison.figures[name]
         if change.before or change.after:

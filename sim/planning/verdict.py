@@ -146,7 +146,8 @@ def _waits(comparison: ClusterComparison) -> list[str]:
     if not added_s:
         return [f"{sentence}."]
     return [
-        f"{sentence}.",
+        f"With the added jobs, the {_describe('mean wait', comparison.figures['mean_wait_of_all_s'])}.",
+        f"For the recorded jobs alone, t{sentence[1:]}.",
         f"The change adds {count_jobs(len(added_s))} with a mean wait of {format_wait(mean(added_s))}.",
     ]
 

@@ -64,8 +64,13 @@ def with_added_jobs(work: Workload, added: Workload) -> Workload:
             merged.details.append(added.details_of(index))
             merged.usage[-1] = added.usage[index] if added.usage else UNMEASURED
     merged.recorded_waits_s = []
-    merged.sort()
-    return merged
+    # The two histories take turns among simultaneous jobs, so that neither always waits for the other.
+    turns: Counter[tuple[float, bool]] = Counter()
+    keys = []
+    for index, submit_s in enumerate(merged.submit_s):
+        turns[submit_s, index < len(work)] += not merged.details[index].carried
+        keys.append((submit_s, turns[submit_s, index < len(work)]))
+    return merged.select(sorted(range(len(merged)), key=keys.__getitem__))
 
 
 def grow(

@@ -81,9 +81,13 @@ def rows_of(columns: Mapping[str, Groups], baseline: Groups) -> list[list[Any]]:
     users = [name for name in names if name.startswith("user")]
     rows = []
     for name in (ALL, *partitions[:GROUPS_SHOWN], *users[:GROUPS_SHOWN]):
-        means = [format_wait(column[name].mean_s) if name in column else "" for column in columns.values()]
+        means = [_cell(column[name], baseline[name]) if name in column else "" for column in columns.values()]
         rows.append([name, baseline[name].jobs, *means])
     return rows
+
+
+def _cell(waits: Waits, baseline: Waits) -> str:
+    return format_wait(waits.mean_s) + (f" ({waits.jobs:,} jobs)" if waits.jobs > baseline.jobs else "")
 
 
 def waits_table(columns: Mapping[str, Groups], baseline: Groups) -> dict[str, Any]:

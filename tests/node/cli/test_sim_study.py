@@ -87,7 +87,7 @@ def test_plan_applies_settings_and_nodes_to_the_forecast(fofoca: Fofoca) -> None
 
 def test_site_does_not_count_added_jobs_as_rescued(fofoca: Fofoca) -> None:
     (answer,) = document(fofoca, "site slurm.conf --sacct dump --growth 50%")["answers"].values()
-    assert answer == "The mean wait rises from 20 min to 73 min. The change adds 18 jobs with a mean wait of 75 min."
+    assert answer.endswith("rises from 20 min to 73 min. The change adds 18 jobs with a mean wait of 75 min.")
 
 
 def test_size_applies_growth(fofoca: Fofoca) -> None:

@@ -266,6 +266,19 @@ def test_added_jobs_that_cannot_run_are_lost_work(fofoca: Fofoca, options: dict[
         assert "Most frequent reason: " in text(fofoca, f"{command} --add-jobs group")
 
 
+@pytest.mark.parametrize("command", [COMPARE, SITE, WHAT_IF])
+def test_headline_has_the_mean_wait_of_all_jobs(fofoca: Fofoca, command: str) -> None:
+    write(bursts(8))
+    assert "With the added jobs, the mean wait rises from 30 min to " in text(fofoca, f"{command} --add-jobs dump")
+
+
+def test_added_jobs_do_not_lose_every_tie(fofoca: Fofoca) -> None:
+    write(bursts(8))
+    result = text(fofoca, f"{SITE} --add-jobs dump")
+    assert "all 32 30 min 30 min 90 min (64 jobs)" in result
+    assert "The change adds 32 jobs with a mean wait of 90 min." in result
+
+
 # --- Jobs that arrive together
 
 
