@@ -13,6 +13,7 @@ from sim.planning.cluster import Cluster
 from sim.planning.resample import resample_jobs, resample_visits
 from sim.planning.scenario import Scenario, Settings
 from sim.replay.agents_queue import AgentsQueue
+from sim.replay.jobs import Schedule
 from sim.replay.nodes import NodeSpec
 from sim.replay.overcommit import NO_OVERCOMMIT, Ratios, overcommit
 from sim.replay.tasks import PlacementOutcome, Visit, visit
@@ -75,7 +76,18 @@ def batch_figures(scenario: Scenario) -> dict[str, float]:
     schedule = scenario.replay()
     summary = summarise(schedule)
     figures = {name: getattr(summary, name) for name in BATCH_FIGURES}
-    return {**figures, "overruns": costs_of(schedule).overruns} if scenario.overcommits else figures
+    return {**figures, **overcommit_figures(scenario, schedule)} if scenario.overcommits else figures
+
+
+def overcommit_figures(scenario: Scenario, schedule: Schedule) -> dict[str, float]:
+    """Return the harm of overcommit, and the utilisation of the physical cores instead of the permitted ones."""
+    costs = costs_of(schedule)
+    return {
+        "overruns": costs.overruns,
+        "evictions": costs.evictions,
+        "lost_core_hours": costs.lost_core_s / 3600,
+        "physical_utilisation": summarise(schedule).utilisation * scenario.config.cpu_ratio_permille / 1000,
+    }
 
 
 class NodeInputs:

@@ -383,6 +383,7 @@ def _print(
     validation: Validation,
     comparison: ClusterComparison | None,
 ) -> None:
+    from sim.planning.trials import overcommit_figures
     from sim.planning.verdict import verdict_of
     from sim.replay.engines import FOFOCA_QUEUE, format_features
     from sim.results.measures import Summary, summarise
@@ -399,12 +400,17 @@ def _print(
             **findings_document(*findings),
         }
         runs = [{**summary._asdict(), "engine": engine} for summary, engine in zip(summaries, engines, strict=True)]
+        for figures, scenario, schedule in zip(runs, scenarios, schedules, strict=False):
+            figures.update(overcommit_figures(scenario, schedule) if scenario.overcommits else {})
         print_json({**runs[0], **metadata} if len(runs) == 1 else {**metadata, "runs": runs})
         return
-    if comparison and comparison.lost.jobs:
+    if comparison and (comparison.lost.jobs or comparison.figures["evictions"].difference > 0):
         print(verdict_of(comparison).text, end="\n\n")
     rows = [[name, *(_cell(name, getattr(summary, name)) for summary in summaries)] for name in Summary._fields[1:]]
     print_table(["", *(summary.policy for summary in summaries)], [*rows, ["engine", *engines]])
+    if (ratio := scenarios[0].config.cpu_ratio_permille / 1000) > 1:
+        physical = f"Jobs request {summaries[0].utilisation * ratio:.1%} of the physical cores"
+        print(f"{physical}. The rows processors and utilisation count each core {ratio:g} times.")
     honoured = {feature for scenario in scenarios for feature in scenario.rule_features & scenario.engine.honours}
     for scenario in scenarios:
         ignored = honoured - scenario.engine.honours

@@ -212,6 +212,8 @@ def _batch(trace: str, options: SimpleNamespace) -> _Plan:
     def work(run: Parameters) -> Mapping[str, Any]:
         future = futures[run["policy"], run["processors"], run.get("overcommit", "")]
         figures = batch_figures(future.with_workload(trials.get(run["input"]))._replace(clairvoyant=run["clairvoyant"]))
+        if ratios:
+            figures.setdefault("physical_utilisation", figures["utilisation"])
         if future.ignores_contention:
             figures = {**figures, "is_optimistic": True}
         return {**figures, "node_count": future.cluster.node_count} if future.cluster else figures
@@ -228,7 +230,8 @@ def _batch(trace: str, options: SimpleNamespace) -> _Plan:
     metrics: Sequence[str] = BATCH_METRICS
     if ratios:  # Other sweeps keep their parameters, so that their result files resume.
         axes["overcommit"] = ratios
-        metrics = ("overruns", "mean_turnaround_s", *metrics)
+        shown = ["physical_utilisation" if name == "utilisation" else name for name in metrics]
+        metrics = ("overruns", "evictions", "lost_core_hours", "mean_turnaround_s", *shown)
     return _Plan(axes, work, metrics, findings_document(*findings)["assumed"], validation.document())
 
 

@@ -279,6 +279,22 @@ def test_added_jobs_do_not_lose_every_tie(fofoca: Fofoca) -> None:
     assert "The change adds 32 jobs with a mean wait of 90 min." in result
 
 
+def test_run_and_sweep_show_evictions(fofoca: Fofoca) -> None:
+    write(row.replace("|500M", "|7900M") for row in bursts(8, tres="cpu=1,mem=8000M,node=1"))
+    options = "dump --cluster slurm.conf --overcommit 1:2"
+    assert "The number of evictions rises from 0 to 16." in text(fofoca, f"run {options}")
+    assert document(fofoca, f"run {options}")["evictions"] == 16
+    assert "evictions lost_core_hours" in text(fofoca, f"sweep {options} --out runs")
+    assert document(fofoca, f"sweep {options} --out runs")[0]["figures"]["evictions"] == 16
+
+
+def test_utilisation_of_the_physical_cores_does_not_depend_on_the_ratio(fofoca: Fofoca) -> None:
+    write(bursts(4, count=1, cpu=0.1))
+    runs = document(fofoca, "sweep dump --cluster slurm.conf --overcommit 1,2:1 --out runs")
+    assert [run["figures"]["physical_utilisation"] for run in runs] == [1, 1]
+    assert "Jobs request 100.0% of the physical cores" in text(fofoca, "run dump --cluster slurm.conf --overcommit 2:1")
+
+
 # --- Jobs that arrive together
 
 
