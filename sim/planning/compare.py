@@ -163,6 +163,8 @@ class ClusterComparison:
     """The name of the change."""
     node_hour_price: float = 0.0
     """The cost of keeping one node on for an hour, or 0 if it is unknown."""
+    new_nodes: Sequence[tuple[float, float]] = ()
+    """The price and the yearly running cost of each added node of --node-type."""
 
     @property
     def workload(self) -> Workload:

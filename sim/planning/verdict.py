@@ -166,7 +166,12 @@ def _savings(comparison: ClusterComparison) -> list[str]:
         sentences.append("The running costs are unknown, because all jobs arrive at once.")
     elif cost := figures.get("running_cost"):
         effect = f"costs {cost.difference:,.2f} more" if cost.difference > 0 else f"saves {abs(cost.difference):,.2f}"
-        sentences.append(f"In {period}, the change {effect}, of running costs of {cost.before:,.2f}.")
+        totals = f"running all nodes costs {cost.after:,.2f} instead of {cost.before:,.2f}"
+        sentences.append(f"In {period}, the change {effect}, because {totals}.")
+    if any(map(any, comparison.new_nodes)):
+        price, running = map(sum, zip(*comparison.new_nodes, strict=True))
+        yearly = f" and {running:,.0f} a year to run" if running else ""
+        sentences.append(f"By the prices of --node-type, the new nodes cost {price:,.0f} to buy{yearly}.")
     return sentences
 
 

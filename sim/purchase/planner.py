@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from sim.planning.compare import compare_once
 from sim.planning.fleet_search import Fleet, with_count
-from sim.planning.loads import BATCH, Load
+from sim.planning.loads import BATCH, Demand, Load
 from sim.planning.node_fit import describe_oversized
 from sim.planning.scenario import Scenario, partition_members
 from sim.planning.verdict import verdict_of
@@ -43,6 +43,7 @@ from sim.purchase.request import PurchaseRequest
 from sim.purchase.result import Basis, Chances, Confidence, ModelRange, Option, Purchase, PurchasePlan, Recorded
 from sim.purchase.services import is_pinned
 from sim.purchase.study import Study
+from sim.purchase.useful_offers import ample_cluster
 from sim.purchase.wording import plural
 from sim.replay.jobs import AGENTS
 from sim.results.lost_work import NO_LOSS, LostWork, cpu_use
@@ -99,6 +100,9 @@ class _Planner(Study):
         self._older_jobs = len(scenario.source.workload) - len(self.recorded.source.workload)
         self._table = load_table()
         self._demand = weekly_demand(self.today.source.workload, self.periods, request.growth)
+        self._demand_today = self.forecaster.demand
+        if self.proposed is not self.today:
+            self._demand_today = Demand(ample_cluster(self.today, self.expansion), self.periods.edges_s[-1])
         costs = [offer.cost(request.years) for offer in self.request.offers]
         self._spreadsheet = proportional_fleet(
             self._loads_today(), lambda fleet: self._loads(self.future, fleet), costs, self.search.first_guess
@@ -381,12 +385,12 @@ class _Planner(Study):
         return [weekly_demand(self.today.source.workload, self.periods, self.request.growth, key) for key in resources]
 
     def _loads_today(self) -> list[Load]:
-        return self._loads(future_of(self.today, self.request, 0), self.nothing)
+        return self._loads(future_of(self.today, self.request, 0), self.nothing, self._demand_today)
 
-    def _loads(self, future: Future, fleet: Fleet) -> list[Load]:
+    def _loads(self, future: Future, fleet: Fleet, demand: Demand | None = None) -> list[Load]:
         scenario, unplaced = place_services(self.expansion.apply(future.scenario, fleet), future.replicas)
         requests = [replica.request for replica in unplaced]
-        return [*self.forecaster.demand.loads(scenario, future.growth), *service_loads(scenario, requests)]
+        return [*(demand or self.forecaster.demand).loads(scenario, future.growth), *service_loads(scenario, requests)]
 
     def _causes(self, history: Trial) -> Causes:
         if self.evidence.causes is not None:

@@ -111,6 +111,7 @@ def compare(
             comparison = compare_clusters(first, second, runs, progress=progress, physical_cores=cores)
         gaps = sides.study.gaps(first, second)
         comparison = replace(comparison, change=sides.change, not_simulated=gaps, node_hour_price=hourly_price)
+        comparison = replace(comparison, new_nodes=_prices(sides.study))
         verdict = verdict_of(comparison)
     except KeyboardInterrupt:
         raise CommandError("The comparison was interrupted. Fewer --runs are faster.", exit_codes.INTERRUPTED) from None
@@ -133,6 +134,12 @@ def compare(
         )
     else:
         _print(comparison, verdict.text, before, after)
+
+
+def _prices(study: Study) -> list[tuple[float, float]]:
+    prices = {offer.node.name: (offer.node.price, offer.running) for offer in study.offers}
+    additions = (text.partition("x") for text in study.changes.get("add", ()))
+    return [prices[name] for count, _, name in additions if name in prices for _ in range(int(count))]
 
 
 def _scenarios(source: BatchTrace, study: Study, engine: str) -> list[Scenario]:

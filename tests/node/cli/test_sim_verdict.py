@@ -227,8 +227,8 @@ def test_jobs_of_a_new_group_repeat_until_the_history_ends(fofoca: Fofoca) -> No
 @pytest.mark.parametrize(
     ("options", "effect"),
     [
-        ("--add 1xn1 --node-hour-price 0.5", "costs 12.00 more, of running costs of 48.00"),
-        ("--remove n[3-4] --energy-price 0.25 200", "saves 2.40, of running costs of 4.80"),
+        ("--add 1xn1 --node-hour-price 0.5", "costs 12.00 more, because running all nodes costs 60.00 instead of 48.00"),
+        ("--remove n[3-4] --energy-price 0.25 200", "saves 2.40, because running all nodes costs 2.40 instead of 4.80"),
         ("--sleep-after 1h --node-hour-price 1", "saves 2"),
     ],
 )
@@ -293,6 +293,17 @@ def test_utilisation_of_the_physical_cores_does_not_depend_on_the_ratio(fofoca: 
     runs = document(fofoca, "sweep dump --cluster slurm.conf --overcommit 1,2:1 --out runs")
     assert [run["figures"]["physical_utilisation"] for run in runs] == [1, 1]
     assert "Jobs request 100.0% of the physical cores" in text(fofoca, "run dump --cluster slurm.conf --overcommit 2:1")
+
+
+def test_compare_states_the_prices_of_a_node_type(fofoca: Fofoca) -> None:
+    write(bursts(1))
+    options = "--add 2xbox --node-type box:cpu=4,memory=8G,price=900,running=70"
+    assert "the new nodes cost 1,800 to buy and 140 a year to run." in text(fofoca, f"{COMPARE} {options}")
+
+
+def test_load_of_today_excludes_the_added_jobs(fofoca: Fofoca) -> None:
+    write(bursts(8, count=6))
+    assert "partition batch, cores 25% 50%" in text(fofoca, f"{PLAN} --add-jobs dump")
 
 
 # --- Jobs that arrive together
