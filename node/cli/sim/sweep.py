@@ -212,8 +212,7 @@ def _batch(trace: str, options: SimpleNamespace) -> _Plan:
     def work(run: Parameters) -> Mapping[str, Any]:
         future = futures[run["policy"], run["processors"], run.get("overcommit", "")]
         figures = batch_figures(future.with_workload(trials.get(run["input"]))._replace(clairvoyant=run["clairvoyant"]))
-        if ratios:
-            figures.setdefault("physical_utilisation", figures["utilisation"])
+        figures = {"physical_utilisation": figures["utilisation"], **figures} if ratios else figures
         if future.ignores_contention:
             figures = {**figures, "is_optimistic": True}
         return {**figures, "node_count": future.cluster.node_count} if future.cluster else figures

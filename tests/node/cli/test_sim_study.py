@@ -101,7 +101,7 @@ def test_size_applies_growth(fofoca: Fofoca) -> None:
         ("--add 1xn1", "1 new node like n1? The mean wait falls"),
         ("--add 1xbig --node-type big:cpu=8,memory=64G", "1 new node like big? The mean wait falls"),
         ("--remove n2", "the removal of n2? The mean wait rises"),
-        ("--growth 200%", "a growth of 200%? The mean wait rises"),
+        ("--growth 200%", "a growth of 200%? With the added jobs, the mean wait rises"),
         ("--growth=-50%", "a growth of -50%? The mean wait falls"),
         ("--failures down.csv", "node failures (down.csv)? The mean wait rises"),
     ],
