@@ -136,6 +136,15 @@ def test_backlog_does_not_inflate_the_purchase(fofoca: Fofoca, first_hour: int, 
     assert document(fofoca, f"{PLAN} {period}")["recommendation"]["add"] == {"n": 3}
 
 
+def test_backlog_depends_on_the_load_of_its_own_partition(fofoca: Fofoca) -> None:
+    Path("slurm.conf").write_text(f"{CONF}NodeName=g1 CPUs=4 RealMemory=8000\nPartitionName=accel Nodes=g1\n")
+    write_overload()
+    batch = [line.partition("|")[2] for line in Path("dump").read_text().splitlines()[1:]]
+    write([*batch, *(job(rank * 1200, rank * 2400, owner="vera|vision|accel") for rank in range(360))])
+    plan = f"plan dump --slurm-conf slurm.conf --node-type {NODE},partitions=batch --target batch:p95_wait<10m"
+    assert document(fofoca, f"{plan} --since 2d")["recommendation"]["add"] == {"n": 3}
+
+
 # --- Overcommit
 
 
@@ -264,6 +273,12 @@ def test_added_jobs_that_cannot_run_are_lost_work(fofoca: Fofoca, options: dict[
     assert document(fofoca, f"{COMPARE} --add-jobs group")["figures"]["jobs_rejected"]["after"] == 1
     for command in (PLAN, COMPARE, SITE):
         assert "Most frequent reason: " in text(fofoca, f"{command} --add-jobs group")
+
+
+def test_small_group_that_cannot_run_fails_a_plan(fofoca: Fofoca) -> None:
+    write(job(rank * 600, 0, run_s=60) for rank in range(120))
+    write([job(0, run_s=60, owner="neo|new|missing")], "group")
+    assert document(fofoca, f"{PLAN} --add-jobs group")["lost_work"]["is_material"]
 
 
 @pytest.mark.parametrize("command", [COMPARE, SITE, WHAT_IF])
