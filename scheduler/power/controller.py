@@ -54,6 +54,8 @@ class PowerController(Component):
         """The time of each start that counts against `start_rate`, by host and serial."""
         self.requested: dict[str, float] = {}
         """The hosts to which services are about to move, each with the expiry of the request."""
+        self._has_planned = False
+        """Whether this node has counted the starts since it became the leader."""
         self._now = 0.0
         self.next_s = inf
         shared.view.on_use = self._restart_idle_time
@@ -63,6 +65,7 @@ class PowerController(Component):
         self._seen.clear()
         self._absent_since_s.clear()
         self._started.clear()
+        self._has_planned = False
 
     def _restart_idle_time(self, name: str) -> None:
         """Record the use of a host at once, because a task can start and exit between two plans."""
@@ -109,6 +112,10 @@ class PowerController(Component):
         for record in self._standby.records.values() if self._settings.power.start_rate else ():
             if record.state is PowerState.STARTING:
                 starts.setdefault((record.name, record.serial), self._wall.to_monotonic(record.since_unix_s))
+            elif record.state is PowerState.AWAKE and record.boot_s and not self._has_planned:
+                # It may have started in the last minute, although its boot is over.
+                starts.setdefault((record.name, record.serial - 1), self._wall.to_monotonic(record.since_unix_s))
+        self._has_planned = True
         self._recent_starts = {key: at_s for key, at_s in starts.items() if not self._has_passed(at_s + RATE_WINDOW_S)}
 
     def _has_been_idle(self, node: Node) -> bool:

@@ -116,6 +116,20 @@ def test_start_rate_limits_the_starts_of_each_minute(cause):
     assert starts == [2, 4, 5]
 
 
+def test_new_leader_counts_a_start_whose_boot_is_over():
+    cluster = SleepingCluster(start_rate=1)
+    cluster.set("power/default", replace(SETTING, start_rate=1, idle_s=1000.0))
+    cluster.world.operate(["n5", "n6"], PowerRequest.WAKE)
+    cluster.run(20.0)
+    assert cluster.awake in ("n5", "n6")
+    cluster.agent("n1")._parts.power._controller._recent_starts.clear()
+    cluster.agent("n1")._parts.power._controller.clear()
+    cluster.run(30.0)
+    assert cluster.starts == 1
+    cluster.run(60.0)
+    assert cluster.starts == 2
+
+
 def test_small_jobs_share_the_hosts_that_they_wake():
     cluster = SleepingCluster()
     jobs = [cluster.submit("n1", replace(SPEC, time_limit_s=1000.0 + number)) for number in range(10)]
