@@ -209,6 +209,8 @@ class Diagnosis:
 
 def _unavailability(node: Node) -> tuple[str, str]:
     """Return the kind and the details of the reason why a node accepts no tasks."""
+    if node.drained_report is not None and not node.drained_report.accepting:
+        return CORDONED, ""
     if node.power.may_be_off:
         return (SWITCHED_OFF, "use `fofoca node wake`") if node.power.is_leaving else (START_FAILED, "will be retried")
     if not node.alive or node.report is None:
