@@ -45,6 +45,8 @@ def add_power_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     advice = "set power.off_program and power.on_program in each node's agent.toml"
     if saving:
         advice += ", and then run `fofoca settings set power/default enabled=true`"
+    else:
+        advice += ". Without a finite SuspendTime, Slurm suspends no host, so leave `enabled` off"
     yield Hazard(f"SuspendProgram and ResumeProgram ({advice})")
 
 
@@ -73,7 +75,8 @@ def _add_excluded_nodes(site: SlurmSite, saving: list[dict[str, str]], power: di
         excluded += (name for name in site.may_sleep if name not in sleepers)
     for entry in re.findall(r"(?:\[[^\]]*\]|[^,])+", rules.get("suspendexcnodes", "")):
         hosts, _, count = entry.partition(":")
-        names = [name for word in expand_hosts(hosts, "SuspendExcNodes") for name in site.node_sets.get(word, [word])]
+        node_sets = {"ALL": list(site.may_sleep), **site.node_sets}
+        names = [name for word in expand_hosts(hosts, "SuspendExcNodes") for name in node_sets.get(word, [word])]
         if count:
             names = names[: parse_number({"SuspendExcNodes": count}, "SuspendExcNodes", default=0)]
             yield f"the choice of hosts in SuspendExcNodes={entry} (the same ones stay awake: {compress_hosts(names)})"

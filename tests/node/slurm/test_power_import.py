@@ -22,6 +22,7 @@ def imported(text):
     [
         ("SuspendTime=600 SuspendExcNodes=c[1,3-4]:2,login1", ["c1", "c3", "login1"]),
         ("SuspendTime=600 SuspendExcNodes=fronts\nNodeSet=fronts Feature=front", ["login1"]),
+        ("SuspendTime=600 SuspendExcNodes=ALL", ["c1", "c2", "c3", "c4", "login1"]),
         ("SuspendTime=600\nNodeName=s1 SuspendTime=INFINITE State=DOWN", ["s1"]),
         ("SuspendTime=600\nNodeName=DEFAULT SuspendTime=-1\nNodeName=s[1-2]", ["s1", "s2"]),
         ("PartitionName=cloud Nodes=c[2-4] SuspendTime=600", ["c1", "login1"]),
@@ -39,6 +40,11 @@ def test_longest_time_of_any_partition_applies_and_is_reported():
     assert power == {"idle_s": 900, "stop_timeout_s": 30, "boot_timeout_s": 60, "start_rate": 7}
     assert "a SuspendTime for each partition (all hosts get the longest one, 900 seconds)" in notes
     assert "SuspendTimeout" not in notes
+
+
+def test_site_that_suspends_no_host_is_advised_to_leave_sleep_off():
+    _, notes = imported("SuspendTime=INFINITE")
+    assert "leave `enabled` off" in notes
 
 
 def test_hosts_beyond_the_limit_of_the_setting_are_reported():
