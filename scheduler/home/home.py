@@ -662,7 +662,7 @@ class Home(Component):
                 former = job.exclusive_demand
                 self._on_reviewed(fx, self.eligibility.review(fx, job))
                 if job.exclusive_demand != former:
-                    self.queue_client.resend(job)
+                    self.queue_client.resend(job, is_resized=job.exclusive_demand.total != former.total)
 
     # --- Placement
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping
+from copy import copy
 from math import inf
 
 from scheduler.core.effects import Effects
@@ -35,7 +36,6 @@ from scheduler.placement import image_locality
 from scheduler.placement.affinity import tags_in_flight
 from scheduler.placement.cluster_view import claim_key
 from scheduler.placement.fit import first_unmet
-from scheduler.placement.flexible import with_node_range
 from scheduler.placement.requirements import requirements
 from scheduler.settings.associations import charged_account
 from scheduler.settings.quotas import quota_demands
@@ -107,12 +107,14 @@ class QueueClient(Component):
         if self._view.is_feasible(*request):
             self._feasible += 1
 
-    def resend(self, job: Job) -> None:
+    def resend(self, job: Job, *, is_resized: bool = False) -> None:
         """Report a queued job again, because its request may have changed although its task count has not."""
         if job.id in self._queued:
             self._dequeue(job.id)
             self._enqueue(job)
             self._send(job)
+            if is_resized:
+                job.queue_status.resize_version = job.queue_status.version
 
     def remove(self, job_id: int) -> None:
         self._dequeue(job_id)
@@ -154,6 +156,7 @@ class QueueClient(Component):
         outdated = isinstance(directive, PlaceGang) != (job.spec.gang is not None)  # The job was updated since.
         outdated |= job.queue_status.resize_version > 0  # The leader may have checked the quotas for another size.
         outdated |= _raised_memory_bytes(job) != job.queue_status.raised_memory_bytes
+        outdated |= not self._may_get_nodes(job, directive)
         count = 0 if outdated else min(directive.count, job.placeable)
         if count and not self._select_partition(fx, job, directive):
             count = 0
@@ -165,6 +168,14 @@ class QueueClient(Component):
         for node in directive.nodes:
             self._view.release(claim_key(directive.epoch, directive.directive_id, node))
         return count
+
+    def _may_get_nodes(self, job: Job, directive: PlaceTasks | PlaceGang) -> bool:
+        """Return whether an exclusive job's limits allow these nodes. The leader can know nodes before this home."""
+        if not job.spec.queueing.exclusive or self._settings.empty:
+            return True
+        spec = other_specs(self._job_policy, job).get(directive.partition, job.spec)
+        oversized = self._job_policy.exclusive_demand(job.record.owner, spec).oversized_nodes
+        return all(self._view.allocatable(node).cpu_milli and node not in oversized for node in directive.nodes)
 
     def _select_partition(self, fx: Effects, job: Job, directive: PlaceTasks | PlaceGang) -> bool:
         """Adopt the partition that the leader has chosen. Return False if the job can no longer start there."""
@@ -378,14 +389,13 @@ class QueueClient(Component):
         policy = self._job_policy
         owner = job.record.owner
         demand = policy.exclusive_demand(owner, spec)
-        constraints = self._constraints(job, spec, fx.now)
-        if demand.node_range is not None:
-            constraints = with_node_range(constraints, *demand.node_range)
+        in_partition = copy(job)
+        in_partition.exclusive_demand = demand
         return PartitionOption(
             partition=spec.queueing.partition,
             priority=policy.priority(spec),
             request=spec.request,
-            constraints=constraints,
+            constraints=self._constraints(in_partition, spec, fx.now),
             estimate_s=occupancy_s(spec, self._config),
             draws=quota_demands(self._settings, owner, spec, demand.total),
             node_draws=demand.node_draws,

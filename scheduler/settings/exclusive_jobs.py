@@ -218,14 +218,17 @@ class ExclusiveJobs:
             self._fewest = {}
 
     def _nodes_by_size(self, spec: JobSpec) -> dict[Resources, list[str]]:
-        """Return the names of the nodes that could run the job, grouped by size with the smallest first."""
+        """Return the names of the nodes that could run the job, grouped by size with the smallest first.
+
+        Closed nodes count, because the queue leader can see one reopen before the job's home does.
+        """
         constraints = requirements(spec)
         key = spec.request, constraints
         if key not in self._sizes:
             sizes: dict[Resources, list[str]] = {}
-            for node in self._view.nodes():
+            for node in sorted(self._view.nodes(), key=lambda node: not node.is_plannable):
                 is_suitable = fits(spec.request, node.largest) and first_unmet(constraints, node.labels) is None
-                if is_suitable and node.is_plannable:
+                if is_suitable and node.report is not None:
                     sizes.setdefault(self._view.allocatable(node.name), []).append(node.name)
             smallest_first = sorted(sizes, key=lambda size: list(size.items()))
             self._sizes[key] = {size: sizes[size] for size in smallest_first}

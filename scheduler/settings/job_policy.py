@@ -433,8 +433,9 @@ class JobPolicy:
     def may_start_in_partition(self, owner: str, spec: JobSpec) -> bool:
         """Return whether the job's partition is open, and the job is within the limits on a single job there."""
         partition = self.settings.get(Partition, spec.queueing.partition) or _NO_PARTITION
-        total = self.exclusive_demand(owner, spec).total
-        return partition.open and not job_limit_violations(self.settings, owner, spec, total)
+        demand = self.exclusive_demand(owner, spec)
+        exceeds_limit = demand.partition_limit or job_limit_violations(self.settings, owner, spec, demand.total)
+        return partition.open and not exceeds_limit
 
     def check_time_limit(self, spec: JobSpec) -> None:
         """Raise InvalidSpec if the job's time limit exceeds its partition's maximum."""

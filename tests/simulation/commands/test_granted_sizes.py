@@ -236,3 +236,31 @@ def test_job_with_all_memory_is_limited_to_its_grant_and_fails_once(shell: Shell
     report = ana.run(f"fofoca job show {job}").err
     assert "--memory 8G" in report
     assert "--retry-memory" not in report
+
+
+@pytest.mark.parametrize("limit", ["user/ana resources_max=cpu=6", "partition/main job_resources_max=cpu=6"])
+@with_shell
+def test_waiting_exclusive_job_keeps_its_limit_when_a_large_node_returns(shell: Shell, limit: str) -> None:
+    ana = start_site(shell, limit)
+    jobs = [ana.at(home).output("sbatch --parsable --exclusive -w n3 --wrap true") for home in NODES]
+    for name in NODES:
+        shell.cluster.hosts[name].crash()
+        shell.start_hosts(name)
+        shell.wait_for_all_nodes()
+        shell.output("fofoca node cordon n3")
+        shell.advance(10)
+        shell.output("fofoca node uncordon n3")
+        shell.advance(10)
+    assert [shell.attempts(int(job)) for job in jobs] == [[], [], []]
+
+
+@with_shell
+def test_exclusive_job_starts_in_the_partition_that_allows_its_node(shell: Shell) -> None:
+    ana = start_site(shell, "partition/main job_resources_max=cpu=6")
+    shell.output("fofoca settings set partition/wide job_resources_max=cpu=8")
+    shell.advance(3)
+    (ana.home / "job.sh").write_text("#!/bin/sh\ntrue\n")
+    for partitions in ("main,wide", "wide,main"):
+        job = start(ana, f"-p {partitions} --exclusive -w n3")
+        assert (sacct(shell, job, "partition"), listed(shell, job).cores) == (["wide"], 8)
+        finish(shell, job)
