@@ -83,7 +83,7 @@ def _report(agent: AgentClient, job: ListedJob, ranges: Ranges) -> list[str]:
         *report,
         *_efficiency(line, usage, sum(row.core_s for row in rows)),
         *_memory_lines(line, usage, request.get("memory_bytes", 0)),
-        *(f"Advice: {suggestion}" for suggestion in advice(line.asked, usage)),
+        *(f"Advice: {suggestion}" for suggestion in advice({**line.asked, **request}, usage)),
     ]
 
 
