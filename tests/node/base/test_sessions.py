@@ -14,7 +14,7 @@ CHECK = f"{sys.executable} -c 'from node.base.host.sessions import has_user_sess
     ("prefix", "uid", "is_session"), [("", 4321, True), ("", 1, False), ("unshare --pid --fork", 4321, False)]
 )
 def test_only_a_regular_user_outside_of_containers_has_a_session(prefix, uid, is_session):
-    script = f"{prefix} setpriv --reuid {uid} sleep 60 & until pgrep -u {uid} -x sleep >&2; do :; done; {CHECK}"
+    script = f"{prefix} setpriv --reuid {uid} sleep 60 & until grep -qsx sleep /proc/*/comm; do :; done; {CHECK}"
     command = ["unshare", "--pid", "--cgroup", "--fork", "--kill-child", "--mount-proc", "sh", "-c", script]
     result = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60)
     assert result.stdout.strip() == str(is_session)
