@@ -25,6 +25,7 @@ from sim.replay.engines import AGENT_SIMULATION, FAST_QUEUE, FOFOCA_QUEUE, PLANN
 from sim.replay.fast_queue import JobCache
 from sim.replay.job_resolver import NOT_REQUEUED
 from sim.replay.jobs import Schedule, rare_garbage_collection
+from sim.replay.outages import downtime_s
 from sim.replay.sleeping import IdleTime
 from sim.replay.workload import Workload
 from sim.results.lost_work import LostWork, lost_jobs, lost_work, work_share
@@ -199,7 +200,8 @@ class ClusterComparison:
 
     def _cost(self, scenario: Scenario, replay: Replay) -> float:
         assert scenario.cluster is not None
-        awake_s = scenario.cluster.node_count * self.period_s - replay.idle_time.asleep_s
+        down_s = downtime_s(scenario.outages, self.workload.submit_s[0], self.workload.submit_s[-1])
+        awake_s = scenario.cluster.node_count * self.period_s - sum(down_s.values()) - replay.idle_time.asleep_s
         return self.node_hour_price * awake_s / 3600
 
     @cached_property

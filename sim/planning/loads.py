@@ -12,6 +12,7 @@ from typing import NamedTuple
 from sim.planning.scenario import Scenario, partition_members
 from sim.replay.contention import overcommits_cpu
 from sim.replay.jobs import AGENTS
+from sim.replay.outages import downtime_s
 from sim.replay.workload import DAY_S, Workload
 from sim.results.lost_work import cpu_use
 
@@ -65,6 +66,7 @@ class Demand:
         resolver = scenario.resolver() if scenario.policy == AGENTS else None
         if span_s < DAY_S:
             return
+        self._period_s = work.submit_s[0], work.submit_s[0] + span_s
         cpu_factor = 1.0
         if overcommits_cpu(scenario.config):  # The physical cores can run out before the permitted ones.
             used = (cpu_use(work) or 1.0) * scenario.config.cpu_ratio_permille / 1000
@@ -97,6 +99,10 @@ class Demand:
         assert scenario.cluster is not None
         speeds = {spec.name: kind.speed for kind in scenario.cluster.types for spec in kind.specs()}
         hosts = {host.name: host for host in scenario.hosts}
+        if scenario.outages and self._rates:
+            down_s = downtime_s(scenario.outages, *self._period_s)
+            for index, name in enumerate(hosts):
+                speeds[name] *= 1 - down_s.get(index, 0.0) / (self._period_s[1] - self._period_s[0])
         members = {name: set(nodes) for name, nodes in partition_members(scenario).items()}
         used = sorted({partition for partition, _ in self._rates if partition in members})
         loads = []

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from sim.planning.compare import ClusterComparison
+from sim.planning.loads import CPU, MEMORY
 from sim.planning.verdict import describe_pessimistic
 from sim.replay.overcommit import NO_OVERCOMMIT, Ratios
 from sim.results.lost_work import EXPORT_USAGE, HARM_MAX, cpu_use
@@ -75,6 +76,14 @@ def _setting(ratios: Ratios) -> str:
     return " and ".join(lines)
 
 
+def _lacks_usage(baseline: ClusterComparison) -> bool:
+    """Return whether the CPU usage is mostly unknown, or the memory usage if memory is the scarcer resource."""
+    work = baseline.workload
+    utilisation = baseline.before.utilisation
+    lacks_peaks = 2 * sum(usage.memory is not None for usage in work.usage) <= len(work)
+    return cpu_use(work) is None or (lacks_peaks and utilisation[MEMORY] > utilisation[CPU])
+
+
 def describe_advice(trials: Trials, best: Ratios, objections: Mapping[Ratios, str]) -> list[str]:
     """Return the advice and its reason, followed by the harm of the recommended or the fastest ratio."""
     baseline = trials[NO_OVERCOMMIT]
@@ -88,7 +97,7 @@ def describe_advice(trials: Trials, best: Ratios, objections: Mapping[Ratios, st
             f"This site should use {_setting(best)}, which shortens {gain(best)}.",
             *trials[best].lost.sentences("It"),
         ]
-    if cpu_use(baseline.workload) is None and baseline.figures["mean_wait_s"].before > GAIN_MIN * _finish_s(baseline):
+    if _lacks_usage(baseline) and baseline.figures["mean_wait_s"].before > GAIN_MIN * _finish_s(baseline):
         return ["Cannot tell whether this site should overcommit, because the history lacks usage.", EXPORT_USAGE]
     tried = ", ".join(f"{cpu}:{memory}".replace(".0:", ":").removesuffix(".0") for cpu, memory in list(trials)[1:])
     refusal = f"This site should not overcommit at the ratios tried ({tried}), because"

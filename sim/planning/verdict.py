@@ -145,10 +145,11 @@ def _waits(comparison: ClusterComparison) -> list[str]:
     added_s = [wait_s for wait_s in comparison.after.added_waits_s if wait_s is not None]
     if not added_s:
         return [f"{sentence}."]
+    of_all_runs_s = [wait_s for _, run in comparison.pairs for wait_s in run.added_waits_s if wait_s is not None]
     return [
         f"With the added jobs, the {_describe('mean wait', comparison.figures['mean_wait_of_all_s'])}.",
         f"For the recorded jobs alone, t{sentence[1:]}.",
-        f"The change adds {count_jobs(len(added_s))} with a mean wait of {format_wait(mean(added_s))}.",
+        f"The change adds {count_jobs(len(added_s))} with a mean wait of {format_wait(mean(of_all_runs_s))}.",
     ]
 
 
@@ -164,7 +165,9 @@ def _savings(comparison: ClusterComparison) -> list[str]:
         sentences.append(f"{asleep}, instead of {share.before:.1%}." if hours.before else f"{asleep}.")
     if comparison.node_hour_price and not comparison.period_s:
         sentences.append("The running costs are unknown, because all jobs arrive at once.")
-    elif cost := figures.get("running_cost"):
+    elif (cost := figures.get("running_cost")) and not cost.difference:
+        sentences.append(f"In {period}, running all nodes costs {cost.after:,.2f} with or without the change.")
+    elif cost:
         effect = f"costs {cost.difference:,.2f} more" if cost.difference > 0 else f"saves {abs(cost.difference):,.2f}"
         totals = f"running all nodes costs {cost.after:,.2f} instead of {cost.before:,.2f}"
         sentences.append(f"In {period}, the change {effect}, because {totals}.")

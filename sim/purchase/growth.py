@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Mapping
+from itertools import accumulate
 from math import sqrt
 from random import Random
 from statistics import variance
@@ -41,7 +43,17 @@ def pattern_share(work: Workload) -> float:
     return 0.0
 
 
-def with_added_jobs(work: Workload, added: Workload) -> Workload:
+def busiest_period(work: Workload, length_s: float) -> Workload:
+    """Return the jobs of the period that requests the most core time. Periods begin whole days after the first job."""
+    core_s = [0.0, *accumulate(need * run_s for need, run_s in zip(work.needs, work.run_s, strict=True))]
+    days = dict.fromkeys((submit_s - work.submit_s[0]) // DAY_S for submit_s in work.submit_s)
+    firsts = (bisect_left(work.submit_s, work.submit_s[0] + day * DAY_S) for day in days)
+    periods = (range(first, bisect_right(work.submit_s, work.submit_s[first] + length_s)) for first in firsts)
+    busiest = max(periods, key=lambda jobs: core_s[jobs.stop] - core_s[jobs.start])
+    return work.select(busiest)
+
+
+def with_added_jobs(work: Workload, added: Workload, *, may_repeat: bool = True) -> Workload:
     """Return the workload with the jobs of another history, which repeats after whole days until `work` ends."""
     merged = work.select(range(len(work)))
     merged.details = [work.details_of(job) for job in range(len(work))]
@@ -49,7 +61,7 @@ def with_added_jobs(work: Workload, added: Workload) -> Workload:
     first_id = max(work.ids) + 1
     first_user = max(work.users) + 2  # An unknown user has the number -1.
     period_s = ((added.submit_s[-1] - added.submit_s[0]) // DAY_S + 1) * DAY_S
-    repeats = int((work.submit_s[-1] - work.submit_s[0]) // period_s) + 1
+    repeats = int((work.submit_s[-1] - work.submit_s[0]) // period_s) + 1 if may_repeat else 1
     if repeats * len(added) > JOBS_MAX:
         remedy = f"Its repetitions would exceed {JOBS_MAX:,} jobs. Select a shorter period with --since."
         raise BadValue("add-jobs", added.name, remedy)

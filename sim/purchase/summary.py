@@ -52,6 +52,8 @@ def summary(plan: PurchasePlan) -> list[tuple[str, str]]:
     """Return the plan's main statements as (heading, text), starting with the recommendation."""
     if plan.lost.is_material:  # The waits and loads omit the lost jobs, so they would mislead.
         lines = [" ".join(plan.lost.sentences()), "No purchase is recommended with this change.", *plan.caveats]
+        if plan.recommendation.add:
+            lines.append(f"These figures include the purchase of {describe_nodes(plan.recommendation)}.")
         return [("Recommendation", "\n".join(lines)), ("Basis", "\n".join(_basis(plan)))]
     sections = [
         ("Recommendation", _recommendation(plan)),

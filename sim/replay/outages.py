@@ -47,6 +47,17 @@ def outage_changes(outages: Iterable[Outage]) -> list[OutageChange]:
     return sorted(changes, reverse=True)
 
 
+def downtime_s(outages: Iterable[Outage], from_s: float, until_s: float) -> dict[int, float]:
+    """Return how long each node is down within a period. Overlapping outages count once."""
+    total_s: dict[int, float] = {}
+    counted_until_s: dict[int, float] = {}
+    for node, down_s, up_s in sorted(outages):
+        begin_s = max(down_s, counted_until_s.get(node, from_s))
+        counted_until_s[node] = max(begin_s, up_s)
+        total_s[node] = total_s.get(node, 0.0) + max(0.0, min(up_s, until_s) - begin_s)
+    return total_s
+
+
 def by_rate(
     nodes: int, until_s: float, mean_up_s: float, mean_down_s: float, seed: int, from_s: float = 0.0
 ) -> list[Outage]:

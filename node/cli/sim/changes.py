@@ -158,18 +158,25 @@ def _grow(scenario: Scenario, texts: Sequence[str], study: Study) -> Scenario:
 
 
 def _add_jobs(scenario: Scenario, paths: Sequence[str], study: Study) -> Scenario:
-    from sim.purchase.growth import with_added_jobs
+    from sim.purchase.growth import busiest_period, with_added_jobs
     from sim.traces.batch import read_batch
 
     if not len(scenario.source.workload):
         raise CommandError("--add-jobs adds to a history of batch jobs, but there is none. Specify a TRACE.")
     for path in paths:
         added = read_batch(path, ANY_SIZE)
-        added.bad.assume("these jobs begin with the history, and repeat until its last submission")
-        print_findings(added.bad, rows="jobs")
         if not scenario.source.knows_memory:
             added = added.without_memory()
-        scenario = scenario.with_workload(with_added_jobs(scenario.source.workload, added.workload))
+        history = scenario.source.workload
+        jobs = busiest_period(added.workload, history.submit_s[-1] - history.submit_s[0])
+        is_whole = len(jobs) == len(added.workload)
+        if is_whole:
+            added.bad.assume("these jobs begin with the history, and repeat after whole days until its last submission")
+        else:
+            share = f"{len(jobs):,} of {len(added.workload):,} jobs"
+            added.bad.assume(f"the history is shorter, so only the busiest period of that length is added ({share})")
+        print_findings(added.bad, rows="jobs")
+        scenario = scenario.with_workload(with_added_jobs(history, jobs, may_repeat=is_whole))
     return scenario
 
 

@@ -368,4 +368,7 @@ def _print(metrics: Sequence[str], results: Sequence[tuple[Parameters, Mapping[s
     if any("node_count" in figures for _, figures in results):  # Results of earlier versions lack the count.
         head.append("NODE_COUNT")
         rows = [[*row, str(figures.get("node_count", "-"))] for row, (_, figures) in zip(rows, results, strict=True)]
+    if any(figures.get("jobs_unfinished") for _, figures in results):  # The waits omit these jobs.
+        head.append("JOBS_UNFINISHED")
+        rows = [[*row, str(figures.get("jobs_unfinished", 0))] for row, (_, figures) in zip(rows, results, strict=True)]
     output.print_table(head, rows)

@@ -12,6 +12,7 @@ from typing import Any
 import pytest
 
 from sim.planning.live_snapshot import write_live
+from sim.results.measures import format_wait
 from tests.sim.planning.live_cluster import Cluster
 from tests.sim.results.test_report_page import data_of
 
@@ -384,3 +385,48 @@ def test_commands_agree_on_the_effect_of_a_change(fofoca: Fofoca, seed: int) -> 
         )
     assert waits_s == pytest.approx(dict.fromkeys(waits_s, waits_s["site"])), f"seed {seed}"
     assert set(losses) == {compared["lost_work"]["jobs"]}, f"seed {seed}"
+
+
+# --- Facts that a mean would hide
+
+
+def test_longer_second_history_adds_its_busiest_period(fofoca: Fofoca) -> None:
+    write(bursts(1))
+    quiet = [job(day * 24 * HOUR_S) for day in range(3)]
+    write([*quiet, *(job(72 * HOUR_S + rank * 60) for rank in range(30))], "group")
+    done = fofoca("sim", *f"{COMPARE} --add-jobs group".split())
+    assert "only the busiest period of that length is added (30 of 33 jobs)" in done.err
+    assert "The change adds 30 jobs" in " ".join(done.out.split())
+
+
+def test_mean_wait_of_all_jobs_lies_between_its_parts(fofoca: Fofoca) -> None:
+    write(job(rank // 2 * HOUR_S, 0) for rank in range(48))
+    result = document(fofoca, f"{COMPARE} --add-jobs dump")
+    recorded_s, all_s = (result["figures"][name]["after"] for name in ("mean_wait_s", "mean_wait_of_all_s"))
+    assert all_s > recorded_s / 2
+    assert f"adds 48 jobs with a mean wait of {format_wait(2 * all_s - recorded_s)}." in result["headline"]
+
+
+def test_failed_nodes_count_as_removed_ones(fofoca: Fofoca) -> None:
+    write(job(half_hour * 1800, 0) for half_hour in range(96))
+    Path("down.csv").write_text("node,down_s,up_s\nn2,0,\nn2,100,200\nn3,0,\nn4,0,\n")
+    for change in ("--remove n[2-4]", "--failures down.csv"):
+        headline = document(fofoca, f"{COMPARE} {change} --node-hour-price 1")["headline"]
+        assert "jobs need 200% of the cores" in headline
+        assert "costs 47.50 instead of 190.00" in headline
+
+
+def test_overcommit_cannot_tell_without_the_usage_of_the_scarce_memory(fofoca: Fofoca) -> None:
+    write(row.removesuffix("500M") for row in bursts(8, tres="cpu=1,mem=8000M,node=1"))
+    assert "Cannot tell whether this site should overcommit" in text(fofoca, "overcommit dump slurm.conf")
+
+
+def test_sweep_counts_the_jobs_that_do_not_run(fofoca: Fofoca) -> None:
+    write([*bursts(1), job(25 * HOUR_S, 0, tres="cpu=4,mem=32000M,node=4")])
+    table = text(fofoca, "sweep dump --cluster slurm.conf --nodes 75%,100% --out runs")
+    assert re.search(r"NODE_COUNT JOBS_UNFINISHED .* 3 1 16 .* 4 0$", table)
+
+
+def test_plan_names_the_purchase_with_which_work_is_lost(fofoca: Fofoca) -> None:
+    write(bursts(10))
+    assert "These figures include the purchase of " in text(fofoca, f"{PLAN} --overcommit 2:1")
