@@ -1,6 +1,5 @@
 """The search for users' processes, in a PID namespace that has no others."""
 
-import os
 import subprocess
 import sys
 
@@ -9,7 +8,7 @@ import pytest
 CHECK = f"{sys.executable} -c 'from node.base.host.sessions import has_user_session; print(has_user_session())'"
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to create namespaces")
+@pytest.mark.root
 @pytest.mark.parametrize(
     ("prefix", "uid", "is_session"), [("", 4321, True), ("", 1, False), ("unshare --pid --fork", 4321, False)]
 )
