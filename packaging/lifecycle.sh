@@ -6,7 +6,7 @@ data=/var/lib/fofoca
 former_state=/run/fofoca.before
 # The files that the tarball's installer has created.
 manifest=/usr/lib/fofoca/installed-files
-# Running commands lock a directory in here. See node/base/host/running_release.py.
+# Running commands lock a directory in here. See node/host/running_release.py.
 in_use=/usr/lib/fofoca/in-use
 
 fail() {
@@ -86,7 +86,7 @@ track_running_commands() {
 create_configuration() {
     [ ! -e /etc/fofoca/agent.toml ] || return 0
     install -m 640 /usr/share/fofoca/agent.toml /etc/fofoca/agent.toml
-    # This may be an image for many hosts. The text is PLACEHOLDER in node/base/security/keys.py.
+    # This may be an image for many hosts. The text is PLACEHOLDER in node/security/keys.py.
     if [ ! -e /etc/fofoca/cluster.key ]; then
         (umask 077 && echo '# Fofoca generates a key here at its first use.' >/etc/fofoca/cluster.key)
     fi

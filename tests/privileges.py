@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from node.base.host import privileges
+from node.host import privileges
 
 CONFINED = Path(__file__).parents[1] / "tools/confined"
 

@@ -39,7 +39,7 @@ LONG = (
     "cluster/test_gossip_guarantees.py",
     "cluster/test_gossip_properties.py",
     "node/api/test_application.py",
-    "node/base/test_tokens.py",
+    "node/security/test_tokens.py",
     "node/cli/test_check_etcd.py",
     "node/cli/test_file_limits.py",
     "node/cli/test_hints.py",

@@ -17,7 +17,7 @@ import sys
 import time
 from pathlib import Path
 
-from node.base.host.public_programs import PROGRAMS_DIRECTORY, public_python
+from node.host.public_programs import PROGRAMS_DIRECTORY, public_python
 from node.lab import layout
 
 sys.path.append(str(Path(__file__).parents[1] / "queue"))

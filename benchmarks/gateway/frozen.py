@@ -34,7 +34,7 @@ from statistics import median
 from benchmarks.gateway import density
 from benchmarks.gateway.density import Response, fofoca
 from benchmarks.gateway.inside import api
-from node.base.host.swap import read_swap
+from node.host.swap import read_swap
 
 WARM_UP_SITES = 4
 SETTLE_S = 12.0

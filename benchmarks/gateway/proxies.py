@@ -22,7 +22,7 @@ from pathlib import Path
 
 import trio
 
-from node.base.config.gateway import GatewaySection
+from node.config.gateway import GatewaySection
 from node.features.gateway.proxy.catalogue import Catalogue
 from node.features.gateway.proxy.server import serve
 from scheduler.model.site import Site, SitePhase, SiteView

@@ -30,10 +30,10 @@ from typing import Any
 import trio
 
 from node.api.framework.auth import LOCAL_ADMIN
-from node.base.host.cgroups import PAYLOAD, Cgroups, remove_tree
 from node.containers.runtime.protocol import Usage
 from node.driver.task_sampler import PERIOD_S, TaskSampler
 from node.driver.usage import INTERVAL_S
+from node.host.cgroups import PAYLOAD, Cgroups, remove_tree
 from node.images.busybox import build_busybox_rootfs
 from node.ledger.sqlite.ledger import SqliteLedger
 from scheduler.core.records import LEARNED

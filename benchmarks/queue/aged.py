@@ -31,10 +31,10 @@ from goals import Goal, show
 from lab import Client, agents, agents_cpu_s, command, job, lab
 
 from cluster.history import Segment
-from node.base.security import keys
-from node.base.security.tokens import Role, Tokens
 from node.history.catalogue import SEGMENTS
 from node.lab import layout, state
+from node.security import keys
+from node.security.tokens import Role, Tokens
 from node.store.cache_file import write_records
 from scheduler.model.job_id import make_job_id, split_job_id
 

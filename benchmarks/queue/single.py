@@ -32,9 +32,9 @@ sys.path.append(str(Path(__file__).parents[1] / "runtime"))
 from other_runtimes import make_stamp_image, timed
 from start_overhead import BRIDGE, raw_lxc_runtime, spec
 
-from node.base.host.cgroups import remove_tree
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.supervisor import build
+from node.host.cgroups import remove_tree
 from node.network.bridges import ensure_bridge, remove_interface
 
 Times = dict[str, list[float]]

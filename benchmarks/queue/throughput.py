@@ -56,10 +56,10 @@ from counts import EVENTS, counted
 from goals import Goal, as_json, show
 from lab import Client, agents_cpu_s, host_cpu_s, job, lab
 
-from node.base.host.cgroups import remove_tree
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.supervisor import build
+from node.host.cgroups import remove_tree
 from node.network.bridges import ensure_bridge, remove_interface
 
 sys.path.append(str(Path(__file__).parents[1] / "runtime"))

@@ -45,9 +45,9 @@ import trio
 from other_runtimes import OTHER_RUNTIMES, Run, Timing, make_stamp_image, timed
 from start_overhead import percentile, raw_lxc_runtime, spec
 
-from node.base.host.cgroups import remove_tree
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.supervisor import build
+from node.host.cgroups import remove_tree
 
 CONCURRENCY = 8
 WARM_UP = 2

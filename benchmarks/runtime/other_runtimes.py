@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from start_overhead import make_image
 
-from node.base.host.cgroups import remove_tree
+from node.host.cgroups import remove_tree
 
 STAMP_SOURCE = r"""
 #include <stdio.h>

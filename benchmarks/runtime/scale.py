@@ -29,10 +29,10 @@ from pathlib import Path
 import trio
 from start_overhead import BRIDGE, make_image, raw_lxc_runtime, spec
 
-from node.base.host.cgroups import remove_tree
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.supervisor import build
+from node.host.cgroups import remove_tree
 from node.network.bridges import ensure_bridge, remove_interface
 
 CONCURRENCY = 8

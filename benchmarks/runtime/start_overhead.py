@@ -27,11 +27,11 @@ from pathlib import Path
 
 import trio
 
-from node.base.host.cgroups import remove_tree
 from node.containers.runtime.lxc.cgroup_joiner import CgroupJoiner
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.supervisor import build
+from node.host.cgroups import remove_tree
 from node.network.bridges import ensure_bridge, remove_interface
 from node.network.interface import NetworkSpec
 

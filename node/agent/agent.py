@@ -52,15 +52,15 @@ from node.api.framework.auth import Authenticator
 from node.api.framework.rpc import serve_calls
 from node.api.framework.server import serve
 from node.base import logs
-from node.base.config.addresses import join_address
-from node.base.config.agent import AgentConfig
 from node.base.errors import IdentityTaken
-from node.base.host.boot import BootRecord
 from node.base.supervision import start_supervised
+from node.config.addresses import join_address
+from node.config.agent import AgentConfig
 from node.driver.cluster_objects import drop_removed_objects
 from node.driver.driver import SchedulerDriver
 from node.driver.home_registry import HomeRegistry
 from node.driver.members import Members
+from node.host.boot import BootRecord
 from node.ledger.etcd.objects import EtcdObjects
 from node.ledger.factory import ConfiguredLocator, RecordOwner, open_ledger
 from node.ledger.home_record import HomeRecord, RecordLocator

@@ -21,16 +21,16 @@ from node.api.framework.providers import Providers
 from node.api.framework.server import ListenConfig
 from node.api.framework.services import AdmissionRules, RequestLimits, Services
 from node.base import lab_hints
-from node.base.config.agent import AgentConfig
-from node.base.host.accounts import account_of
-from node.base.host.mounts.volumes import read_roots
-from node.base.security.tokens import Claims
 from node.base.version import version
+from node.config.agent import AgentConfig
 from node.driver.recorded_homes import RecordedHomes
+from node.host.accounts import account_of
+from node.host.mounts.volumes import read_roots
 from node.ledger.factory import read_home
 from node.ledger.home_record import RecordLocator
 from node.operations.runner import Caller
 from node.peers.events.cluster import ClusterEvents
+from node.security.tokens import Claims
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.spec.files import HOMES

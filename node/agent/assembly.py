@@ -35,15 +35,9 @@ from node.agent.services import NodeServices
 from node.agent.sites import NodeSites
 from node.api.framework.tls import server_context
 from node.base import logs
-from node.base.config.addresses import split_address
-from node.base.config.agent import AgentConfig
 from node.base.errors import Busy, NodeError
-from node.base.host.device_watch import DeviceWatch
-from node.base.host.mounts.secret_files import SecretFiles
-from node.base.host.mounts.volumes import read_roots
-from node.base.security.job_secrets import JobSecrets
-from node.base.security.keys import ClusterKeys
-from node.base.security.secret_box import SecretBox
+from node.config.addresses import split_address
+from node.config.agent import AgentConfig
 from node.containers.allocations.hooks import NodeHooks
 from node.containers.allocations.resources.allowances import read_allowances
 from node.containers.allocations.resources.grants import Grants
@@ -72,6 +66,9 @@ from node.features.ingress.directory import IngressDirectory
 from node.files.exchange import FileExchange
 from node.files.removals import Removals
 from node.files.store import FileStore
+from node.host.device_watch import DeviceWatch
+from node.host.mounts.secret_files import SecretFiles
+from node.host.mounts.volumes import read_roots
 from node.images.exchange import ImageExchange
 from node.images.names import ImageNames
 from node.images.registry.allowed import PURPOSE as REGISTRIES
@@ -95,6 +92,9 @@ from node.peers.gossip import GossipService, GossipSettings
 from node.peers.gossip_throttle import GossipThrottle
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers, body_cipher
+from node.security.job_secrets import JobSecrets
+from node.security.keys import ClusterKeys
+from node.security.secret_box import SecretBox
 from node.store.credentials import Credentials
 from node.store.store import Store
 from node.store.stored_secrets import PURPOSE as STORED_SECRETS

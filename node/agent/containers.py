@@ -16,24 +16,9 @@ from node.agent.edges import Edges
 from node.agent.parts import BaseParts
 from node.base import logs
 from node.base.affinity import daemon_cores, usable_cores
-from node.base.config.agent import AgentConfig
 from node.base.errors import NodeError
-from node.base.host.accounts import Accounts
-from node.base.host.devices.cores import CorePool, cores_by_memory_node
-from node.base.host.devices.cpu_topology import read_cores
-from node.base.host.devices.dedicated_cores import DedicatedCores
-from node.base.host.devices.device_instances import Instances, amounts, rules
-from node.base.host.devices.device_pool import DevicePool
-from node.base.host.inventory import (
-    Inventory,
-    UsageSampler,
-    available_bytes,
-    swap_bytes,
-    take_inventory,
-)
-from node.base.host.public_programs import MODULES_DIRECTORY, PROGRAMS_DIRECTORY
-from node.base.host.user_ranges import UserRanges
 from node.base.version import version
+from node.config.agent import AgentConfig
 from node.containers.allocations.container_spec import OfferedResources
 from node.containers.allocations.monitoring.conditions import Conditions
 from node.containers.allocations.monitoring.disk_watch import DiskWatch
@@ -54,6 +39,21 @@ from node.driver.task_sampler import PERIOD_S
 from node.driver.usage import UsageMeter
 from node.files.exchange import FileExchange
 from node.files.layers import LayerCache
+from node.host.accounts import Accounts
+from node.host.devices.cores import CorePool, cores_by_memory_node
+from node.host.devices.cpu_topology import read_cores
+from node.host.devices.dedicated_cores import DedicatedCores
+from node.host.devices.device_instances import Instances, amounts, rules
+from node.host.devices.device_pool import DevicePool
+from node.host.inventory import (
+    Inventory,
+    UsageSampler,
+    available_bytes,
+    swap_bytes,
+    take_inventory,
+)
+from node.host.public_programs import MODULES_DIRECTORY, PROGRAMS_DIRECTORY
+from node.host.user_ranges import UserRanges
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
 from scheduler.model.spec.health import CHECKS
 from scheduler.model.task_range import RANGES, RANGES_FOR_ALL

@@ -10,7 +10,7 @@ import os
 import stat
 from pathlib import Path
 
-from node.base.host.errors import HostError
+from node.host.errors import HostError
 
 # The directory can be traversed but not listed, because a container's mapped root user must reach its overlay below it.
 # Files and directories with secrets have restrictive modes of their own.
@@ -66,7 +66,7 @@ class DataDirectory:
         self.host_id = root / "host-id"
         """The random ID of this host (node.agent.host_id)."""
         self.boot = root / "boot"
-        """The id of the host boot in which the other files were last written (node.base.host.boot)."""
+        """The id of the host boot in which the other files were last written (node.host.boot)."""
         self.run = root / "run"
         """Sockets and other files that need not survive a reboot."""
         self.interventions = self.run / "interventions"

@@ -11,9 +11,9 @@ import trio
 from node.agent.assembly import gossip_settings
 from node.agent.data_directory import DataDirectory
 from node.base import logs
-from node.base.config.agent import AgentConfig
-from node.base.config.node_address import with_node_address
 from node.base.errors import NodeError, PeerError
+from node.config.agent import AgentConfig
+from node.config.node_address import with_node_address
 from node.driver.home_registry import HomeRegistry
 from node.driver.members import ANNOUNCEMENT_KEY, RETIRED_METHOD, RETIRED_TIMEOUT_S, decode_announcement
 from node.peers.gossip import GossipService

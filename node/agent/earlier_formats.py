@@ -8,8 +8,8 @@ from typing import Any
 import trio
 
 from node.agent.data_directory import DataDirectory
-from node.base.host.errors import HostError
 from node.features.backup.summary import EARLIER_VOLUME_FILES
+from node.host.errors import HostError
 from node.images.names import IMAGE_NAMES
 from node.images.registry.allowed import REGISTRIES
 from node.store.kinds import Kind

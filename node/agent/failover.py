@@ -30,13 +30,13 @@ import trio
 from cluster.replication.failover import FailoverPlanner
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
-from node.base.config.addresses import join_address
-from node.base.config.agent import AgentConfig
-from node.base.config.gateway import GatewaySection
-from node.base.config.limits import LimitsSection
-from node.base.config.resources import ResourcesSection
-from node.base.config.sections import NetworkSection
 from node.base.errors import NodeError, first_leaf
+from node.config.addresses import join_address
+from node.config.agent import AgentConfig
+from node.config.gateway import GatewaySection
+from node.config.limits import LimitsSection
+from node.config.resources import ResourcesSection
+from node.config.sections import NetworkSection
 from node.ledger.home_record import RecordLocator
 from node.ledger.protocol import LedgerElsewhere, LedgerError, LedgerLocked
 from node.ledger.unowned import UnownedLedgers

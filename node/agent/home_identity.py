@@ -21,12 +21,12 @@ import trio
 from node.agent.data_directory import DataDirectory
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
-from node.base.config.addresses import join_address
-from node.base.config.agent import AgentConfig
 from node.base.errors import IdentityTaken, InvalidConfig
-from node.base.host import cgroups
-from node.base.host.process_tree import find_by_path_argument
+from node.config.addresses import join_address
+from node.config.agent import AgentConfig
 from node.driver.members import Members
+from node.host import cgroups
+from node.host.process_tree import find_by_path_argument
 from node.ledger.protocol import Content
 from node.ledger.row_check import AGENT_TABLE, LONG_NUMBER_KEY, NUMBER_KEY, node_number, number_key
 from node.ledger.witness import LedgerWitness

@@ -14,10 +14,10 @@ import trio
 from cluster.hosts import Host
 from cluster.store.quorum import Read
 from node.base import logs
-from node.base.config.addresses import join_address
 from node.base.errors import IdentityTaken
-from node.base.host.durable_file import write_durably
+from node.config.addresses import join_address
 from node.driver.host_list import HOSTS, HostList
+from node.host.durable_file import write_durably
 from node.peers.gossip import HOST_ID_KEY, GossipService
 from node.store.authority import Quorum
 from scheduler.core.clock import format_time

@@ -12,12 +12,12 @@ from pathlib import Path
 from cluster.replication.model import VERSION_MIN, format_version
 from node.agent.data_directory import DataDirectory
 from node.agent.network import settings_of
-from node.base.config.agent import AgentConfig
-from node.base.host.mounts.idmap import MountError, idmap_error
-from node.base.host.mounts.volumes import VolumeRoot, read_roots
-from node.base.host.preflight import selinux
-from node.base.host.preflight.checks import Finding, Severity, finding
-from node.base.host.preflight.host_view import HostView
+from node.config.agent import AgentConfig
+from node.host.mounts.idmap import MountError, idmap_error
+from node.host.mounts.volumes import VolumeRoot, read_roots
+from node.host.preflight import selinux
+from node.host.preflight.checks import Finding, Severity, finding
+from node.host.preflight.host_view import HostView
 from node.ledger.managed_etcd import etcd_program
 from node.network.bridges import NetworkError
 from node.network.container_network import ContainerNetwork

@@ -11,11 +11,11 @@ import trio
 
 from node.agent import dns
 from node.agent.services import read_saved_instances
-from node.base.config.addresses import split_address
-from node.base.config.agent import AgentConfig
-from node.base.config.node_address import with_own_pool
-from node.base.config.sections import BRIDGE
 from node.base.errors import InvalidConfig
+from node.config.addresses import split_address
+from node.config.agent import AgentConfig
+from node.config.node_address import with_own_pool
+from node.config.sections import BRIDGE
 from node.containers.runtime.runtime import Runtime
 from node.network import docker, routes
 from node.network.bridges import INTERFACES, NetworkError, is_agent_bridge, remove_interface

@@ -9,8 +9,6 @@ from node.agent.actions import ActionHandlers
 from node.agent.notify.notifier import Notifier
 from node.agent.services import NodeServices
 from node.agent.sites import NodeSites
-from node.base.host.device_watch import DeviceWatch
-from node.base.host.inventory import Inventory
 from node.containers.allocations.hooks import NodeHooks
 from node.containers.allocations.monitoring.disk_watch import DiskWatch
 from node.containers.allocations.monitoring.memory_watch import MemoryWatch
@@ -32,6 +30,8 @@ from node.driver.usage import UsageMeter
 from node.driver.usage_copies import UsageCopies
 from node.features.ingress.directory import IngressDirectory
 from node.files.exchange import FileExchange
+from node.host.device_watch import DeviceWatch
+from node.host.inventory import Inventory
 from node.images.exchange import ImageExchange
 from node.images.registry.shared import SharedRegistries
 from node.ledger.backups import LedgerBackups

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from node.base import logs
-from node.base.config.sections import SchedulingSection
+from node.config.sections import SchedulingSection
 from scheduler.model.errors import InvalidSpec
 from scheduler.placement.custom_score import PolicyError, ScoreFunction
 from scheduler.policy_loading import load_score_function

@@ -15,13 +15,13 @@ from pathlib import Path
 
 from node.agent import network
 from node.agent.data_directory import DataDirectory
-from node.base.config.agent import AgentConfig
 from node.base.errors import InvalidValue
-from node.base.host.cgroups import Cgroups
-from node.base.host.mounts import mount_calls
-from node.base.host.mounts.mount_calls import list_mount_points
+from node.config.agent import AgentConfig
 from node.containers.runtime.lxc.paths import LXC_LOCKS
 from node.features.ingress.caddy_process import CaddyProcess
+from node.host.cgroups import Cgroups
+from node.host.mounts import mount_calls
+from node.host.mounts.mount_calls import list_mount_points
 from node.ledger.managed_etcd.local_member import LocalMember
 from node.ledger.protocol import LedgerError
 from node.ledger.replacement import read_backup

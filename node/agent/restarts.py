@@ -12,11 +12,11 @@ from node.agent.edges import INSTALLED, Edges
 from node.agent.garbage_collection import tune_malloc
 from node.base import logs
 from node.base.affinity import pin_agent
-from node.base.config.agent import AgentConfig
-from node.base.config.node_address import with_node_address, with_own_pool
 from node.base.errors import NodeError, first_leaf
-from node.base.host.process_tree import child_pids, reap
+from node.config.agent import AgentConfig
+from node.config.node_address import with_node_address, with_own_pool
 from node.containers.runtime.errors import ContainerError
+from node.host.process_tree import child_pids, reap
 from node.ledger.protocol import LedgerTaken
 from node.network.bridges import NetworkError
 from scheduler.model.errors import SchedulerError

@@ -8,10 +8,9 @@ import trio
 
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
-from node.base.config.addresses import split_address
-from node.base.config.agent import AgentConfig
 from node.base.errors import NodeError
-from node.base.security.tokens import Principal
+from node.config.addresses import split_address
+from node.config.agent import AgentConfig
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.runtime.protocol import Usage
 from node.driver.driver import SchedulerDriver
@@ -27,6 +26,7 @@ from node.features.gateway.sites.ownership import SiteOwnership
 from node.ledger.home_record import HomeRecord
 from node.network.container_network import ContainerNetwork
 from node.peers.rpc import Peers
+from node.security.tokens import Principal
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import Event, MemberDown, MemberFailed, MemberForgotten, MemberLeft, MemberUp
 from scheduler.model.site import SINGLE_WRITER_SINCE, has_single_writer

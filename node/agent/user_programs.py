@@ -5,9 +5,9 @@ from __future__ import annotations
 import shutil
 from pathlib import Path
 
-from node.base.host import public_programs
-from node.base.host.slurm_commands import LONG_COMMANDS
 from node.containers.runtime import command_launcher, compiler, steps
+from node.host import public_programs
+from node.host.slurm_commands import LONG_COMMANDS
 
 
 def install(directory: Path, library: Path) -> None:

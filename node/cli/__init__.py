@@ -15,8 +15,8 @@ import os
 import sys
 from typing import NoReturn
 
-from node.base.host.running_release import retain_modules
 from node.command_support import repeated_commands
+from node.host.running_release import retain_modules
 
 SHORT_COMMANDS = (
     "cancel", "create", "explain", "history", "hold", "jobs", "ls", "ps", "queue", "release", "rm", "show", "status",

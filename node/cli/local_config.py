@@ -12,7 +12,7 @@ from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 
 if TYPE_CHECKING:
-    from node.base.config.agent import AgentConfig
+    from node.config.agent import AgentConfig
 
 DEFAULT_CONFIG_PATH = Path("/etc/fofoca/agent.toml")
 
@@ -27,7 +27,7 @@ def load_local_config(path: Path | None) -> AgentConfig:
 
     Raises CommandError if there is no readable default file, and InvalidConfig if the file is invalid.
     """
-    from node.base.config import agent
+    from node.config import agent
 
     path = path or find_local_config()
     if path is None:

@@ -15,7 +15,7 @@ def run_agent(path: Path, first_start: Path | None) -> None:
     """Run the agent until SIGTERM. `first_start` is a marker file that exists until the node has started once."""
     gc.disable()  # imports create no garbage, and collection would add 10% to their time
     from node.agent import restarts
-    from node.base.config import agent as config
+    from node.config import agent as config
     from node.ledger.protocol import LedgerCorrupt
 
     gc.enable()

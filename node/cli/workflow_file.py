@@ -11,13 +11,13 @@ import click
 
 from fofoca.documents import NamedJobsDocument, WorkflowBody
 from fofoca.workflows import Step, WorkflowError, correction_body, parse_workflow, workflow_body
-from node.base.config.section import unknown_key
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.toml_files import read_toml
 from node.cli import job_body
 from node.cli.options.service_file import long_options, option_value
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.config.section import unknown_key
 from scheduler.text_encoding import BadText
 
 FILE_BYTES_MAX = 8 << 20

@@ -14,7 +14,6 @@ import trio
 from cluster.gossip.encryption import KeyRing
 from node.base import logs
 from node.base.errors import NodeError
-from node.base.security.job_secrets import JobSecrets
 from node.driver.driver import SchedulerDriver
 from node.files.exchange import FileExchange
 from node.history.archive import JobArchive
@@ -30,6 +29,7 @@ from node.peers.dependents import (
 )
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers
+from node.security.job_secrets import JobSecrets
 from node.store.maintenance import referenced
 from node.store.store import Store
 from scheduler.model.errors import SchedulerError

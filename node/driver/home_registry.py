@@ -16,8 +16,8 @@ import msgspec
 import trio
 
 from node.base import logs
-from node.base.host.durable_file import write_durably
-from node.base.host.set_aside import set_aside_if_damaged
+from node.host.durable_file import write_durably
+from node.host.set_aside import set_aside_if_damaged
 
 HOMES_MAX = 30_000
 RETRY_S = 10.0

@@ -19,7 +19,6 @@ from trio.lowlevel import ParkingLot
 from cluster.store.quorum import Change
 from node.base import logs
 from node.base.errors import Busy, Conflict, InvalidValue, PeerError
-from node.base.security.job_secrets import JobSecrets
 from node.driver.driver import SchedulerDriver
 from node.driver.home_activity import HomeActivity
 from node.history.archive import JobArchive
@@ -29,6 +28,7 @@ from node.images.exchange import ImageExchange
 from node.images.tag_lookup import TagLookup
 from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
+from node.security.job_secrets import JobSecrets
 from node.volumes import implied
 from node.volumes.names import ambiguous_names, resolve_names
 from node.volumes.project_plan import plan_together

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from node.base.host.set_aside import set_aside
+from node.host.set_aside import set_aside
 
 KEEP_HOURS = 35 * 24
 ROWS_MAX = 2_000_000

@@ -17,9 +17,9 @@ import trio
 
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
-from node.base.host.durable_file import write_durably
-from node.base.host.set_aside import set_aside_if_damaged
 from node.driver.trends import LoadSample, Trend
+from node.host.durable_file import write_durably
+from node.host.set_aside import set_aside_if_damaged
 from node.peers.gossip import GossipService
 from scheduler import Scheduler
 from scheduler.core.counts import Count

@@ -15,13 +15,13 @@ from dataclasses import dataclass, field
 import trio
 
 from node.base import logs
-from node.base.security.job_secrets import JobSecrets
 from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
 from node.history.archive import JobArchive
 from node.images.exchange import ImageExchange
 from node.ledger.protocol import Content, LedgerError
 from node.ledger.row_check import node_number
+from node.security.job_secrets import JobSecrets
 from scheduler import Scheduler
 from scheduler.core.records import ENVIRONMENTS, JOBS, META, TASKS, USAGE, parse_task_key, read_table
 from scheduler.model.codec import encode

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from node.base.host.inventory import Pressure
+from node.host.inventory import Pressure
 from scheduler.model.actions import Action, StartContainer
 from scheduler.model.events import ContainerEnded, ContainerStarted, Event
 from scheduler.model.task import AllocationId

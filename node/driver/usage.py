@@ -1,7 +1,7 @@
 """Measure this node's capacity and usage periodically, and post them to the scheduler.
 
 If the node has only a part of its host, `used` covers only this node's containers. Otherwise it covers the whole host.
-Both include short tasks and exclude reclaimable caches (see node/base/host/cgroups/usage.py).
+Both include short tasks and exclude reclaimable caches (see node/host/cgroups/usage.py).
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ import trio
 
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
-from node.base.host.inventory import Inventory, Pressure, UsageSampler, available_bytes, read_pressure, swap_bytes
 from node.containers.runtime.meter import Meter
 from node.driver.task_sampler import PERIOD_S, TaskSampler
+from node.host.inventory import Inventory, Pressure, UsageSampler, available_bytes, read_pressure, swap_bytes
 from scheduler.model.events import Event, ResourcesMeasured
 from scheduler.model.resources import Resources
 

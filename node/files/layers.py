@@ -16,10 +16,10 @@ import trio
 
 from fofoca.archives import DIGEST_PREFIX
 from node.base import logs
-from node.base.host.disk_usage import usage_by_directory
-from node.base.host.mounts.layered_directory import unsupported_reason
 from node.base.keyed_locks import KeyedLocks
 from node.files.store import FileStore
+from node.host.disk_usage import usage_by_directory
+from node.host.mounts.layered_directory import unsupported_reason
 
 log = logs.get("files")
 

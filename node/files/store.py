@@ -22,7 +22,7 @@ import trio
 
 from fofoca.archives import CHUNK_BYTES, DIGEST_PREFIX
 from node.base.errors import DiskFull, InvalidValue, TooLarge
-from node.base.host.durable_file import sync_directory
+from node.host.durable_file import sync_directory
 from scheduler.model.formatting import format_size
 from scheduler.model.spec.transfers import DIGEST, DIGEST_EXPECTED
 

@@ -20,7 +20,7 @@ from typing import NamedTuple
 import msgspec
 
 from cluster.history import Segment
-from node.base.host.durable_file import sync_directory, write_durably
+from node.host.durable_file import sync_directory, write_durably
 from scheduler.home.archived import FinishedJob, decode_jobs, encode_job, last_id
 from scheduler.home.jobs import Job
 from scheduler.model.encoding import Encoder

@@ -16,10 +16,10 @@ from cluster.copies import counted_holders
 from cluster.history import Segment
 from node.base import logs
 from node.base.errors import Busy, DiskFull, NodeError, NotFound
-from node.base.host.set_aside import set_aside
 from node.history import segment_file
 from node.history.catalogue import Catalogue
 from node.history.segment_file import DIGEST_LENGTH, PIECE_BYTES, Entry, Query
+from node.host.set_aside import set_aside
 from node.peers.method import BYTES, NOTHING, TEXT, Method, msgpack
 from node.peers.rpc import Peers
 

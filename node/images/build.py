@@ -19,10 +19,10 @@ import msgspec
 import trio
 
 from node.base import lab_hints
-from node.base.config.sections import ImagesSection
 from node.base.errors import InvalidValue
 from node.base.plain_text import printable
 from node.base.processes import Process, start_process
+from node.config.sections import ImagesSection
 from node.images.errors import ImageError
 
 PACKAGES_MAX = 500

@@ -12,8 +12,8 @@ import subprocess
 from functools import cache
 from pathlib import Path
 
-from node.base.host import bundled_programs
-from node.base.host.errors import HostError
+from node.host import bundled_programs
+from node.host.errors import HostError
 
 BUSYBOX_PATHS = (Path("/bin/busybox"), Path("/usr/bin/busybox"), Path("/usr/lib/busybox/busybox"))
 INIT_LXC_PATH = Path("/usr/sbin/init.lxc.static")

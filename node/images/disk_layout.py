@@ -28,8 +28,8 @@ from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
 
-from node.base.host.durable_file import closing_fd, sync_directory
-from node.base.host.mounts.mount_calls import list_mount_points
+from node.host.durable_file import closing_fd, sync_directory
+from node.host.mounts.mount_calls import list_mount_points
 from node.images import config as image_config
 from node.images import shared_files
 from node.images.archive.canonical_tar import CanonicalTar

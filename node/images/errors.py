@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 
 from node.base.errors import CallerError, DiskFull
-from node.base.host.errors import HostError
+from node.host.errors import HostError
 
 
 class ImageError(HostError, CallerError):

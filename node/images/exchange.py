@@ -18,8 +18,8 @@ from pathlib import Path
 
 from cluster.store.replica import next_version
 from node.base import lab_hints, logs
-from node.base.config.sections import ImagesSection
 from node.base.errors import KEEP_IMAGE, Conflict, NodeError, NotFound, UnknownImage
+from node.config.sections import ImagesSection
 from node.images.build import BuildRequest
 from node.images.config import EMPTY
 from node.images.errors import FetchInterrupted, ImageError, ImageUnreachable

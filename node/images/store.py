@@ -25,9 +25,9 @@ import msgspec
 import trio
 
 from node.base import logs
-from node.base.config.sections import ImagesSection
 from node.base.errors import Busy
 from node.base.lazy_module import lazy_module
+from node.config.sections import ImagesSection
 from node.images import build as image_build
 from node.images import disk_layout, shared_files
 from node.images.archive.canonical_tar import CanonicalTar

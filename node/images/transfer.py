@@ -20,7 +20,7 @@ import trio
 
 from node.base import logs
 from node.base.errors import Busy, PeerError, PeerRefused
-from node.base.host.durable_file import closing_fd
+from node.host.durable_file import closing_fd
 from node.images.archive.entries import RootfsEntry
 from node.images.errors import FetchInterrupted
 from node.images.shared_files import files_of

@@ -11,8 +11,8 @@ SHORT_TOKEN_S = 3600.0
 
 
 def new_token(lifetime_s: float | None = None) -> str:
-    from node.base.security import keys
-    from node.base.security.tokens import LIFETIME_S_DEFAULT, Role, Tokens
+    from node.security import keys
+    from node.security.tokens import LIFETIME_S_DEFAULT, Role, Tokens
 
     tokens = Tokens(keys.read_keys(layout.key_path()).primary)
     return tokens.create(ADMINISTRATOR, Role.ADMIN, time.time(), lifetime_s or LIFETIME_S_DEFAULT)

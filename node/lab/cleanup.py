@@ -16,10 +16,10 @@ from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from node.base.host import cgroups
-from node.base.host.cgroups.files import write
 from node.base.lazy_module import lazy_module
 from node.containers.runtime.lxc.paths import LXC_LOCKS
+from node.host import cgroups
+from node.host.cgroups.files import write
 from node.lab import layout, network
 
 if TYPE_CHECKING:

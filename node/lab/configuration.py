@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from node.base.host.accounts import NOBODY
 from node.base.own_modules import RUN_MODULE
+from node.host.accounts import NOBODY
 from node.lab import layout
 from node.lab.host_process import HOSTS
 from node.lab.state import LabNode
@@ -107,7 +107,7 @@ def write_hosts(nodes: Iterable[LabNode]) -> None:
 
 
 def create_key() -> None:
-    from node.base.security import keys
+    from node.security import keys
 
     keys.create_key(layout.key_path())
 

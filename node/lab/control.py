@@ -19,8 +19,8 @@ from fofoca.documents import ImageDocument
 from fofoca.routes import API
 from node.base.client import high_availability
 from node.base.errors import ClientError
-from node.base.host import privileges
-from node.base.host.errors import HostError
+from node.host import privileges
+from node.host.errors import HostError
 from node.images import upload
 from node.images.reference import HUB
 from node.lab import administrator, cleanup, configuration, hosts, layout, network, state, uplink

@@ -15,8 +15,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from node.base import lab_hints
-from node.base.host import cgroups
 from node.base.own_modules import RUN_MODULE
+from node.host import cgroups
 from node.lab import configuration, layout, state
 from node.lab.configuration import NodeShape
 from node.lab.errors import LabFailure

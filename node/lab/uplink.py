@@ -12,8 +12,8 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from node.base.host import cgroups
-from node.base.host.durable_file import read_text_or_empty
+from node.host import cgroups
+from node.host.durable_file import read_text_or_empty
 from node.lab import hosts, layout, network
 from node.lab.errors import LabFailure, LabMisuse
 from node.network.services.service_addresses import POOL

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 import msgspec
 import trio
 
-from node.base.config.ledger import LedgerSection
+from node.config.ledger import LedgerSection
 from node.ledger.etcd.client import EtcdAccess, EtcdClient
 from node.ledger.home_record import HomeRecord, RecordLocator, is_same_location
 from node.ledger.origin import origin

@@ -17,7 +17,7 @@ from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 from node.base.errors import InvalidValue
-from node.base.host.durable_file import sync_directory
+from node.host.durable_file import sync_directory
 from node.ledger.origin import LedgerOrigin, origin, read_origin
 from node.ledger.protocol import Content, LedgerCorrupt
 from node.ledger.row_check import AGENT_TABLE, check_rows, find_bad_rows, node_number, number_key

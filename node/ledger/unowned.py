@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from node.base.config.agent import AgentConfig
+from node.config.agent import AgentConfig
 from node.ledger.home_record import RecordLocator, is_same_location
 from scheduler.home.jobs import any_unfinished
 

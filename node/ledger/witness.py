@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from node.base import logs
-from node.base.host.durable_file import sync_directory
+from node.host.durable_file import sync_directory
 from node.ledger.protocol import Content, Ledger, LedgerReplaced
 from scheduler.core.records import JOBS
 from scheduler.model.actions import Change, Put

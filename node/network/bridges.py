@@ -12,7 +12,7 @@ import subprocess
 from contextlib import suppress
 from pathlib import Path
 
-from node.base.host.durable_file import read_text_or_empty
+from node.host.durable_file import read_text_or_empty
 
 INTERFACES = Path("/sys/class/net")
 SYSCTL_NET = Path("/proc/sys/net")

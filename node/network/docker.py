@@ -9,7 +9,7 @@ from __future__ import annotations
 import shutil
 from collections.abc import Iterable, Iterator
 
-from node.base.host.preflight.firewall import FORWARDED_MARK
+from node.host.preflight.firewall import FORWARDED_MARK
 from node.network.bridges import NetworkError, has_interface, run
 
 LINK = "docker0"

@@ -14,7 +14,7 @@ from typing import TypeVar
 
 import msgspec
 
-from node.base.host.durable_file import sync_directory
+from node.host.durable_file import sync_directory
 from node.network.pools import PortKey
 from node.network.remote.status import NetworkStatus
 from node.network.rules import IngressAccess

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from ipaddress import ip_address
 from pathlib import Path
 
-from node.base.host.durable_file import read_text_or_empty
+from node.host.durable_file import read_text_or_empty
 from node.network.rules import DNS_PORT
 
 PROC_NET = Path("/proc/self/net")

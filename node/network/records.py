@@ -20,8 +20,8 @@ from pathlib import Path
 import msgspec
 
 from node.base import logs
-from node.base.host.durable_file import closing_fd
-from node.base.host.set_aside import set_aside_if_damaged
+from node.host.durable_file import closing_fd
+from node.host.set_aside import set_aside_if_damaged
 from node.network.pools import QUARANTINE_S, PortKey
 from scheduler.model.layout import RANK_STRIDE
 from scheduler.model.task import AllocationId

@@ -25,7 +25,7 @@ from functools import partial
 import msgspec
 
 from cluster.address_book import Entry
-from node.base.host.preflight.firewall import FORWARDED_MARK
+from node.host.preflight.firewall import FORWARDED_MARK
 from node.network import remote_rules
 from node.network.nftables import Script
 from node.network.pools import AddressRange

@@ -13,7 +13,7 @@ import msgspec
 
 from cluster.address_book import Peer
 from node.base import logs
-from node.base.host.boot import boot_id
+from node.host.boot import boot_id
 
 GUARDS_SUFFIX = "+guards"
 """Follows the boot ID of a record of a peer that supports guards, so that release 0.7 discards the record.

@@ -11,8 +11,8 @@ from msgspec.structs import replace
 
 from cluster.operations import Operation
 from node.base.errors import TooLarge
-from node.base.security.secret_box import SecretBox
 from node.operations.program import FAILED, problem
+from node.security.secret_box import SecretBox
 from node.store.store import Store
 from node.store.tables import Kind, Table
 

@@ -11,12 +11,12 @@ import trio
 from cluster.operations import Operation
 from node.base import logs
 from node.base.errors import Conflict, NodeError
-from node.base.security.tokens import Principal, Role
 from node.operations.program import progress
 from node.operations.rebalancing import KIND, steps_for
 from node.operations.runner import Caller, Operations, Output
 from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
+from node.security.tokens import Principal, Role
 from node.store.store import Store
 from node.store.tables import Kind, Table
 from scheduler import Scheduler

@@ -32,12 +32,12 @@ from cluster.operations import (
 from fofoca.api import Request
 from node.base import logs
 from node.base.errors import ApiProblem, Conflict, NodeError, NotFound, PeerUnreachable
-from node.base.security.secret_box import SecretBox
-from node.base.security.tokens import Principal
 from node.operations import containers, project_versions, rebalancing, restores
 from node.operations.payloads import Payloads
 from node.operations.program import FAILED, Activity, Memo, Pause, Plan, Program, Step, perform, problem
 from node.operations.volumes import abandon_transfer
+from node.security.secret_box import SecretBox
+from node.security.tokens import Principal
 from node.store.kinds import Reference
 from node.store.store import Store
 from node.store.tables import Kind, Table

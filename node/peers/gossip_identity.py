@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from cluster.gossip.membership import Address, Identity
-from node.base.host.durable_file import write_durably
+from node.host.durable_file import write_durably
 
 FILE_NAME: Final = "gossip.json"
 

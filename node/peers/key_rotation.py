@@ -20,10 +20,10 @@ from cluster import InvalidKey, KeyRing
 from cluster.gossip.encryption import KEY_BYTES
 from node.base import logs
 from node.base.errors import Busy, InvalidValue, KeysNotInSync, PeerError
-from node.base.security.keys import ClusterKeys, write_keys
 from node.peers.fan_out import call_all
 from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
+from node.security.keys import ClusterKeys, write_keys
 
 METHOD = Method("keys", msgpack(ClusterKeys), msgpack(ClusterKeys))
 CALL_TIMEOUT_S = 5.0

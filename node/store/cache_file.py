@@ -10,8 +10,8 @@ from pathlib import Path
 
 from cluster.store.replica import Record, decode_record, encode
 from node.base import logs
-from node.base.host.errors import HostError
-from node.base.host.set_aside import set_aside
+from node.host.errors import HostError
+from node.host.set_aside import set_aside
 
 FORMAT = 1
 

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from cluster.store.quorum import Change
 from node.base.errors import Conflict
-from node.base.security.secret_box import SecretBox
+from node.security.secret_box import SecretBox
 from node.store.store import Store
 from node.store.stored_secrets import SECRETS, EncryptedEntries, StoredSecret
 

@@ -13,7 +13,7 @@ from typing import Any, Generic, NamedTuple, TypeVar
 import msgspec
 
 from cluster.store.replica import TOMBSTONE_TTL_S, Record, encode, next_version, successor
-from node.base.security.secret_box import SecretBox
+from node.security.secret_box import SecretBox
 from scheduler.queries.dependencies import DataKind
 
 VERSION_MAX = 1 << 53

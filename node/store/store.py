@@ -23,9 +23,9 @@ from cluster.store.quorum import Change, Outcome, decide_all, guards_of
 from cluster.store.repair import split
 from cluster.store.replica import Record
 from node.base.errors import Busy, Conflict, DiskFull, LedgerUnreachable, OutcomeUnknown
-from node.base.security.secret_box import SecretBox
 from node.peers.fan_out import call_all
 from node.peers.rpc import Peers
+from node.security.secret_box import SecretBox
 from node.store.authority import Authority, Quorum
 from node.store.cache import Cache
 from node.store.exchange import SEND_TIMEOUT_S, Exchange

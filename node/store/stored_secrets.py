@@ -10,7 +10,7 @@ import re
 import msgspec
 
 from node.base.errors import Conflict, InvalidValue, NotFound
-from node.base.security.secret_box import SecretBox
+from node.security.secret_box import SecretBox
 from node.store.kinds import Kind, OwnVersion, tombstone_lifetime_s
 from node.store.store import Store
 from node.store.tables import Table

@@ -15,7 +15,7 @@ from typing import Generic, TypeVar
 
 from cluster.store.quorum import Change
 from cluster.store.replica import Record
-from node.base.security.secret_box import SecretBox
+from node.security.secret_box import SecretBox
 from node.store.kinds import Kind, with_fields
 from node.store.store import Receipt, Store
 

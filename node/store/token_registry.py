@@ -17,9 +17,9 @@ import trio
 from cluster.store.replica import TOMBSTONE_TTL_S, Record
 from node.base import logs
 from node.base.errors import DiskFull, OutcomeUnknown
-from node.base.host.durable_file import write_durably
-from node.base.host.set_aside import set_aside_if_damaged
-from node.base.security.tokens import Claims
+from node.host.durable_file import write_durably
+from node.host.set_aside import set_aside_if_damaged
+from node.security.tokens import Claims
 from node.store.store import Store
 
 KIND = "revoked-tokens"

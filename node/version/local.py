@@ -7,7 +7,7 @@ from pathlib import Path
 from cluster.gossip.config import GREETING_PROTOCOL
 from cluster.version import UNDECIDED
 from node.base.errors import NodeError
-from node.base.host.durable_file import write_durably
+from node.host.durable_file import write_durably
 from scheduler.model.cluster_version import CURRENT, PREVIOUS, ActiveVersion
 
 FILE_NAME = "cluster-version"

@@ -21,8 +21,8 @@ import trio
 from msgspec.structs import replace
 
 from node.base import logs
-from node.base.host.durable_file import sync_directory
 from node.base.processes import start_process
+from node.host.durable_file import sync_directory
 from node.volumes import staging
 from node.volumes.registry import UserVolume, new_id
 

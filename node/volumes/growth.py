@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from node.base.host.disk_usage import usage_by_directory
+from node.host.disk_usage import usage_by_directory
 from node.volumes.staging import INSTANCE
 from scheduler.model.events import VolumeGrowth
 

@@ -20,10 +20,10 @@ from msgspec.structs import replace
 
 from node.base import logs
 from node.base.errors import VolumeUnavailable
-from node.base.host.durable_file import read_text_or_empty, write_durably
-from node.base.host.mounts.mount_calls import mount_types
-from node.base.host.mounts.remote_mounts import is_remote
-from node.base.host.mounts.volumes import VolumeRoot
+from node.host.durable_file import read_text_or_empty, write_durably
+from node.host.mounts.mount_calls import mount_types
+from node.host.mounts.remote_mounts import is_remote
+from node.host.mounts.volumes import VolumeRoot
 from node.volumes import shared_homes
 from node.volumes.shared_homes import Difference, Directory
 from scheduler.model.job import JobSpec

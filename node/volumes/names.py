@@ -8,7 +8,7 @@ from itertools import chain
 from msgspec.structs import replace
 
 from node.base.errors import InvalidValue
-from node.base.host.mounts.volumes import NAME
+from node.host.mounts.volumes import NAME
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, UNAVAILABLE_LABEL, Volume
 from scheduler.scheduler import Scheduler

@@ -15,7 +15,7 @@ from typing import NamedTuple
 import trio
 
 from node.base import logs
-from node.base.host.mounts.volumes import VolumeError
+from node.host.mounts.volumes import VolumeError
 from node.volumes import directories
 from scheduler.model.events import Event, RootFilled
 from scheduler.model.formatting import format_size

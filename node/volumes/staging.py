@@ -12,8 +12,8 @@ import subprocess
 import time
 from pathlib import Path
 
-from node.base.host.durable_file import sync_directory
-from node.base.host.mounts.directory_quota import rename_in_place
+from node.host.durable_file import sync_directory
+from node.host.mounts.directory_quota import rename_in_place
 from node.volumes.registry import UserVolume
 
 CREATING = ".creating-"

@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from node.base.host.durable_file import closing_fd
-from node.base.host.mounts.mount_calls import open_beneath
+from node.host.durable_file import closing_fd
+from node.host.mounts.mount_calls import open_beneath
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Volume
 

@@ -34,8 +34,8 @@ from node.base.errors import (
     PeerError,
     VolumeUnavailable,
 )
-from node.base.host.mounts.directory_quota import create_with_quota, rename_in_place
-from node.base.host.mounts.volumes import VolumeError
+from node.host.mounts.directory_quota import create_with_quota, rename_in_place
+from node.host.mounts.volumes import VolumeError
 from node.peers.method import NOTHING, TEXT, Method, flag, msgpack
 from node.peers.rpc import Peers
 from node.store.kinds import version_of

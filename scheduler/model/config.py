@@ -42,7 +42,7 @@ RESULT_RETENTION_S = 7 * 86_400.0
 
 @dataclass(frozen=True, slots=True)
 class SchedulerConfig:
-    """Scheduler settings: those that operators configure (node/base/config/sections.py), and timings that simulations
+    """Scheduler settings: those that operators configure (node/config/sections.py), and timings that simulations
     of large clusters also adjust.
 
     The constructor raises InvalidSpec with the name of the invalid field.

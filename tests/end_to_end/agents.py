@@ -20,10 +20,10 @@ from typing import Any
 
 import trio
 
-from node.base.security.keys import ClusterKeys, write_keys
-from node.base.security.tokens import Tokens
 from node.containers.runtime.factory import open_runtime
 from node.lab.configuration import endpoints
+from node.security.keys import ClusterKeys, write_keys
+from node.security.tokens import Tokens
 from tests.end_to_end.command_line import eventually
 from tests.waiting import HANG_S
 

@@ -27,10 +27,10 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from node.base.host import cgroups
-from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
 from node.containers.runtime.directory_pool import PREFIX
 from node.containers.runtime.lxc.launch import PID_FILE
+from node.host import cgroups
+from node.host.mounts.staged_mounts import scratch_unavailable_reason
 from tests.end_to_end.command_line import CommandLine, eventually, files_below, lab_leftovers
 from tests.waiting import remaining
 

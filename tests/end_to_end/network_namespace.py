@@ -9,7 +9,7 @@ OPEN = """
 import subprocess, sys, tempfile
 from pathlib import Path
 from node.agent.network import remove, settings_of
-from node.base.config.agent import from_tables
+from node.config.agent import from_tables
 from node.network.bridges import NetworkError
 from node.network.container_network import open_network
 

@@ -20,14 +20,14 @@ from pathlib import Path
 
 import trio
 
-from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
-from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.runtime import supervisor
 from node.containers.runtime.directory_pool import PREFIX
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.process import ProcessRuntime
 from node.containers.runtime.spec import ContainerSpec, FileMounts, VolumeMount
+from node.host.mounts.staged_mounts import scratch_unavailable_reason
+from node.host.mounts.volumes import VolumeRoot
 from node.network.bridges import ensure_bridge, remove_interface
 from node.network.interface import NetworkSpec
 from node.network.pools import AddressPool, AddressRange

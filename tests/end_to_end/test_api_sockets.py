@@ -22,8 +22,8 @@ from node.api.framework import server
 from node.api.framework.rpc import serve_calls
 from node.api.framework.server import ListenConfig, serve
 from node.base.errors import AgentUnreachable, ApiProblem, PeerRefused
-from node.base.security.tokens import Tokens
 from node.peers.rpc import Peers, body_cipher
+from node.security.tokens import Tokens
 from tests.node.api.conftest import as_loader
 from tests.node.peers.raw import raw
 from tests.waiting import HANG_S, fail_on_hang

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import pytest
 
-from node.base.config import agent as agent_config
-from node.base.security.tokens import id_of
+from node.config import agent as agent_config
 from node.ledger.managed_etcd.local_member import LocalMember
+from node.security.tokens import id_of
 from tests.end_to_end.command_line import CommandLine, eventually, stop
 
 pytestmark = [

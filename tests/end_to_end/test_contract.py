@@ -36,7 +36,7 @@ def lab(fofoca: CommandLine) -> dict[str, Any]:
 
 @pytest.fixture(scope="module")
 def rootfs(lab: dict[str, Any], tmp_path_factory: pytest.TempPathFactory) -> Path:
-    from node.base.host.errors import HostError
+    from node.host.errors import HostError
     from node.images.busybox import build_busybox_rootfs
 
     directory = tmp_path_factory.mktemp("image") / "rootfs"

@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from node.base.config.agent import from_tables
-from node.base.host.preflight.checks import Severity
+from node.config.agent import from_tables
+from node.host.preflight.checks import Severity
 from node.ledger.etcd.check import check_etcd
 from node.ledger.etcd.client import EtcdAccess, EtcdClient, EtcdError
 from node.ledger.etcd.ledger import EtcdLedger

@@ -11,7 +11,7 @@ import trio
 
 from cluster import Member, Status
 from cluster.replication.model import EtcdMembership, Fault, HaNodeStatus, LedgerLocation
-from node.base.config.agent import from_tables
+from node.config.agent import from_tables
 from node.lab.configuration import endpoints
 from node.ledger.etcd.client import EtcdClient, EtcdError, put, transact
 from node.ledger.etcd.homes import list_homes

@@ -16,7 +16,7 @@ from typing import Any
 import pytest
 
 import fofoca as library
-from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
+from node.host.mounts.staged_mounts import scratch_unavailable_reason
 from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually, stop
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]

@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
-from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
 from node.containers.runtime.factory import lxc_problems
+from node.host.mounts.staged_mounts import scratch_unavailable_reason
 from tests.end_to_end.command_line import CommandLine, CommandResult, eventually
 from tests.end_to_end.small_disk import RESERVE_BYTES, SmallDisk
 

@@ -21,7 +21,7 @@ import pytest
 import trio
 
 from cluster import InvalidConfig, MemberChanged, StateChanged, Status
-from node.base.host import privileges
+from node.host import privileges
 from node.peers.gossip import GossipService, GossipSettings
 from node.peers.gossip_identity import FILE_NAME
 from tests.waiting import eventually, until

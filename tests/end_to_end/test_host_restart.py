@@ -13,11 +13,11 @@ from typing import Any
 
 import pytest
 
-from node.base.host import cgroups
-from node.base.host.boot import boot_id
-from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
 from node.containers.runtime.directory_pool import PREFIX
 from node.containers.runtime.factory import lxc_problems
+from node.host import cgroups
+from node.host.boot import boot_id
+from node.host.mounts.staged_mounts import scratch_unavailable_reason
 from tests.end_to_end.command_line import CommandLine, eventually
 
 pytestmark = [

@@ -13,7 +13,6 @@ from typing import Any, NamedTuple
 import pytest
 import trio
 
-from node.base.host.cgroups import ExtraLimits
 from node.containers.runtime import launcher, shutdown
 from node.containers.runtime.errors import EnterError
 from node.containers.runtime.index import WARM_PREFIX
@@ -22,6 +21,7 @@ from node.containers.runtime.lxc import job_reuse, warm_containers
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec, HostFolders, Login, Session
+from node.host.cgroups import ExtraLimits
 from scheduler.model.spec.limits import Rlimit
 from tests.waiting import fail_on_hang, until
 

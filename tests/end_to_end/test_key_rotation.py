@@ -12,8 +12,8 @@ from typing import Any
 
 import pytest
 
-from node.base.security.keys import read_keys
-from node.base.security.tokens import Tokens
+from node.security.keys import read_keys
+from node.security.tokens import Tokens
 from tests.end_to_end.agents import Agents
 from tests.end_to_end.command_line import CommandLine, eventually
 

@@ -22,8 +22,8 @@ from node.containers.runtime.factory import lxc_problems
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.images.store import ImageStore
 from tests.end_to_end.lxc_containers import find_leftovers
-from tests.node.base.host.folders import import_folder
 from tests.node.conftest import ALLOCATION_ID, Disk
+from tests.node.host.folders import import_folder
 from tests.waiting import until
 
 REPOSITORY = Path(__file__).parents[2]

@@ -16,8 +16,8 @@ from typing import Any
 
 import pytest
 
-from node.base.host import cgroups
 from node.containers.runtime.lxc.paths import LXC_LOCKS
+from node.host import cgroups
 from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually, lab_leftovers, stop
 
 pytestmark = [pytest.mark.slow]

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from node.base.host import privileges
+from node.host import privileges
 from node.ledger.sqlite.ledger import SqliteLedger
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from scheduler.model.actions import Put

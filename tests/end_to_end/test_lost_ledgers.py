@@ -15,10 +15,10 @@ import trio
 
 from cluster import KeyRing
 from node.agent.home_identity import NEWEST
-from node.base.security.keys import read_keys
-from node.base.security.tokens import Tokens
 from node.lab.configuration import endpoints
 from node.peers.name_check import NameCheck
+from node.security.keys import read_keys
+from node.security.tokens import Tokens
 from scheduler.model.job_id import split_job_id
 from tests.end_to_end.agents import AgentProcess, Agents
 from tests.end_to_end.command_line import eventually

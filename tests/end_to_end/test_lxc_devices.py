@@ -16,13 +16,13 @@ from pathlib import Path
 import pytest
 import trio
 
-from node.base.host.devices.cdi import read_kinds
-from node.base.host.devices.device_instances import DevicesUnavailable, read_instances, rules
-from node.base.host.devices.device_pool import DevicePool
 from node.containers.allocations.resources.device_grants import DeviceGrants
 from node.containers.runtime.factory import lxc_problems
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
+from node.host.devices.cdi import read_kinds
+from node.host.devices.device_instances import DevicesUnavailable, read_instances, rules
+from node.host.devices.device_pool import DevicePool
 from scheduler.model.resources import Resources
 
 pytestmark = [pytest.mark.lxc, pytest.mark.root]

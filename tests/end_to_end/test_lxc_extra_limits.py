@@ -17,11 +17,6 @@ from typing import Any
 import pytest
 import trio
 
-from node.base.host.cgroups import CgroupError, DiskRate, ExtraLimits, HugePageLimit
-from node.base.host.devices.block_devices import whole_disk
-from node.base.host.devices.cdi import Device
-from node.base.host.devices.cores import CorePool, cores_by_memory_node
-from node.base.host.swap import read_swap
 from node.containers.allocations.resources.limit_policy import LimitPolicy
 from node.containers.allocations.resources.limiter import Limiter
 from node.containers.runtime.errors import StartError, UpdateError
@@ -31,6 +26,11 @@ from node.containers.runtime.lxc.limits import group_limits
 from node.containers.runtime.lxc.paths import OPEN_FILES_HARD
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
+from node.host.cgroups import CgroupError, DiskRate, ExtraLimits, HugePageLimit
+from node.host.devices.block_devices import whole_disk
+from node.host.devices.cdi import Device
+from node.host.devices.cores import CorePool, cores_by_memory_node
+from node.host.swap import read_swap
 from scheduler.model.spec.limits import Limits, Rlimit
 from tests.waiting import HANG_S, until
 

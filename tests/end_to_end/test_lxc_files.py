@@ -14,13 +14,13 @@ from typing import Any
 
 import pytest
 
-from node.base.host.devices.cdi import HostFile
-from node.base.host.mounts.secret_files import SecretFiles
-from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
-from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import FileMounts, VolumeMount
+from node.host.devices.cdi import HostFile
+from node.host.mounts.secret_files import SecretFiles
+from node.host.mounts.staged_mounts import scratch_unavailable_reason
+from node.host.mounts.volumes import VolumeRoot
 from scheduler.model.spec.files import Scratch, Tmpfs
 from tests.end_to_end.inside import BASE, ContainerShell, loop_files
 from tests.waiting import eventually

@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 import trio
 
-from node.base.host.mounts import mount_calls
-from node.base.host.mounts.idmap import is_mounted
-from node.base.host.mounts.image_layers import ShiftedCopies, directory_changes_error, overlay_options, probe_overlay
-from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import USER_RANGE, ContainerSpec, FileMounts
+from node.host.mounts import mount_calls
+from node.host.mounts.idmap import is_mounted
+from node.host.mounts.image_layers import ShiftedCopies, directory_changes_error, overlay_options, probe_overlay
+from node.host.mounts.staged_mounts import scratch_unavailable_reason
 from scheduler.model.spec.files import Scratch, Tmpfs
 from tests.waiting import until
 
@@ -349,7 +349,7 @@ def test_probe_reports_a_file_system_without_user_attributes(tmp_path: Path, bus
 
 
 def test_probe_skips_overlay_options_that_the_kernel_rejects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("node.base.host.mounts.image_layers.OVERLAY_OPTIONS", ("userxattr,uuid=unknown", "userxattr"))
+    monkeypatch.setattr("node.host.mounts.image_layers.OVERLAY_OPTIONS", ("userxattr,uuid=unknown", "userxattr"))
     mount_calls.mount("tmpfs", tmp_path)
     try:
         assert overlay_options(tmp_path) == "userxattr"

@@ -10,11 +10,11 @@ import psutil
 import pytest
 import trio
 
-from node.base.host.cgroups import values
-from node.base.host.mounts.idmap import RECENT_RANGES_MAX
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc.cgroup_joiner import CgroupJoiner
 from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.host.cgroups import values
+from node.host.mounts.idmap import RECENT_RANGES_MAX
 from node.images.stack import locate
 from node.network.interface import NetworkSpec
 from scheduler.overcommit.relief import kernel_score

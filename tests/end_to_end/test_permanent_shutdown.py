@@ -12,7 +12,7 @@ LINES = """
 import subprocess, sys
 from pathlib import Path
 from node.agent import network
-from node.base.config import agent
+from node.config import agent
 subprocess.run(["mount", "-t", "sysfs", "sysfs", "/sys"], check=True)  # it shows the interfaces of who mounts it
 config = agent.load(Path(sys.argv[1]))
 network.open_network(network.settings_of(config), Path(config.data_dir) / "network")

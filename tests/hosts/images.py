@@ -15,7 +15,7 @@ from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
 
-from node.base.host import selinux
+from node.host import selinux
 
 CHECKOUT = Path(__file__).parents[2]
 CACHE = Path(os.environ.get("FOFOCA_HOSTS_CACHE") or Path.home() / ".cache/fofoca/hosts")

@@ -10,15 +10,8 @@ import msgspec
 import pytest
 import trio
 
-from node.base.config.host import HostSection
-from node.base.config.sections import RuntimeSection as RuntimeSettings
-from node.base.host.accounts import Accounts
-from node.base.host.devices.cores import CorePool
-from node.base.host.devices.device_instances import read_instances
-from node.base.host.devices.device_pool import DevicePool
-from node.base.host.mounts.secret_files import SecretFiles
-from node.base.host.user_ranges import UserRanges
-from node.base.security.job_secrets import JobSecrets
+from node.config.host import HostSection
+from node.config.sections import RuntimeSection as RuntimeSettings
 from node.containers.allocations.container_spec import OfferedResources
 from node.containers.allocations.resources.allowances import Allowances
 from node.containers.allocations.resources.device_grants import DeviceGrants
@@ -35,18 +28,25 @@ from node.containers.runtime.runtime import Runtime
 from node.files.exchange import FileExchange
 from node.files.layers import LayerCache
 from node.files.store import FileStore
+from node.host.accounts import Accounts
+from node.host.devices.cores import CorePool
+from node.host.devices.device_instances import read_instances
+from node.host.devices.device_pool import DevicePool
+from node.host.mounts.secret_files import SecretFiles
+from node.host.user_ranges import UserRanges
 from node.images.exchange import ImageExchange
 from node.images.names import ImageNames
 from node.images.store import ImageStore
 from node.network.container_network import ContainerNetwork
 from node.network.local_networks import DEFAULT_NETWORK, NetworkSettings
 from node.network.pools import AddressRange
+from node.security.job_secrets import JobSecrets
 from node.store.store import Store
 from scheduler.model.condition import Condition
 from scheduler.model.events import ContainerCondition, ContainerEnded, ContainerStarted, Event
 from scheduler.model.task import Allocation, AllocationId
-from tests.node.base.host.folders import import_folder
 from tests.node.containers.runtime.fake_runtime import FakeHost, FakeRuntime
+from tests.node.host.folders import import_folder
 from tests.node.shell import SPEC, Wire
 
 ALLOCATION_ID = AllocationId(1001, 0, 1)

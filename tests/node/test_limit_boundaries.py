@@ -14,8 +14,8 @@ import pytest
 from msgspec.structs import replace
 
 from cluster import BadPacket, BodyCipher, KeyRing
-from node.base.config.agent import AgentConfig
 from node.base.errors import Busy
+from node.config.agent import AgentConfig
 from node.network.bridges import PoolExhausted
 from node.network.pools import AddressPool, AddressRange
 from node.peers.events.event import EventQuery

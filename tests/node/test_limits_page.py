@@ -5,11 +5,11 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from node.base.config.agent import AgentConfig
 from node.base.notation import toml_files
 from node.cli.commands import settings
 from node.cli.compose import document, values, yaml_reader
 from node.cli.options import environment
+from node.config.agent import AgentConfig
 from node.peers.events.log import OTHER_EVENTS_SHARE
 from node.volumes import registry, transfers
 from scheduler import text_encoding

@@ -29,8 +29,8 @@ from unittest.mock import patch
 import httpx
 import trio
 
-from node.base.security.keys import ClusterKeys
-from node.base.security.tokens import LIFETIME_S_MAX, Tokens
+from node.security.keys import ClusterKeys
+from node.security.tokens import LIFETIME_S_MAX, Tokens
 from tests.simulation.edges import guard
 from tests.simulation.edges.clock import Clock
 from tests.simulation.edges.etcd import Etcd

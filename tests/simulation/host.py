@@ -15,9 +15,9 @@ import trio
 from node.agent.edges import Edges
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.restarts import Restarts, is_operator_error
-from node.base.config.agent import AgentConfig, from_tables
 from node.base.errors import first_leaf
-from node.base.security.keys import ClusterKeys, read_keys
+from node.config.agent import AgentConfig, from_tables
+from node.security.keys import ClusterKeys, read_keys
 from tests.simulation.edges.disk import Disk
 from tests.simulation.edges.etcd_server import EtcdServer, SimulatedEtcdProcess
 from tests.simulation.edges.firewall import Firewall

@@ -7,8 +7,8 @@ from dataclasses import replace
 import pytest
 import trio
 
-from node.base.host.accounts import AccountMismatch
 from node.containers.runtime.errors import StartError
+from node.host.accounts import AccountMismatch
 from node.slurm.job_listing import lines
 from tests.node.containers.runtime.fake_runtime import FakeRuntime
 from tests.simulation.cluster import IMAGE, HostSpec, simulate

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from node.base.host.durable_file import write_durably
+from node.host.durable_file import write_durably
 from node.ledger.sqlite.ledger import SqliteLedger
 from scheduler.model.actions import Put
 from tests.simulation.cluster import IMAGE, HostSpec, Unreachable, simulated

@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from node.api.framework.auth import Authenticator
-from node.base.security.tokens import TASK_PREFIX
+from node.security.tokens import TASK_PREFIX
 from scheduler.model.spec.user import HostUser
 from tests.simulation.cluster import HostSpec, simulated
 

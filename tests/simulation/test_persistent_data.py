@@ -6,7 +6,7 @@ import base64
 
 import trio
 
-from node.base.security.job_secrets import JobSecrets
+from node.security.job_secrets import JobSecrets
 from tests.node.images.packing import docker_archive, entry, tar
 from tests.simulation.cluster import HostSpec, image_archive, simulated
 from tests.simulation.support.persistent_data import SERVER, WITH_QUOTA, operate, send

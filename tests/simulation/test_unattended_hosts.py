@@ -49,7 +49,7 @@ async def test_members_and_copies_stay_on_disks(simulation):
 
 @simulated
 async def test_two_disks_keep_their_third_member_until_another_disk_joins(simulation, monkeypatch):
-    monkeypatch.setattr("node.base.config.agent.AgentConfig.is_diskless", lambda config: config.node.name == "n3")
+    monkeypatch.setattr("node.config.agent.AgentConfig.is_diskless", lambda config: config.node.name == "n3")
     await simulation.start([HostSpec()] * 3, ha=True)
     assert await members(simulation, "n1") == ["n1", "n2", "n3"]
     await simulation.add_host(DISK).wait_ready()

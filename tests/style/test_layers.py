@@ -29,10 +29,10 @@ ORDER = {
         < schedules | rebalance | power < components | snapshot < queries < .""",
     "cluster": "gossip < . < replication | store",
     "sim": ". < gossip < replay < traces < results < checks < faults < agents < planning < purchase",
-    "node": """base < peers < store < files | history | network < images < volumes < ledger | containers | version
-        < driver < operations < features < api < agent < lab
+    "node": """base < host < security < config < peers < store < files | history | network < images < volumes
+        < ledger | containers | version < driver < operations < features < api < agent < lab
         < command_support < slurm < cli""",
-    "node/base": ". < terminal < notation < http < client < host < security < config",
+    "node/base": ". < terminal < notation < http < client",
     "node/peers": "joining | events",
     "node/ledger": "sqlite | etcd < managed_etcd",
     "node/containers": "runtime < allocations",
@@ -47,9 +47,9 @@ OLD_PATHS = {"node/cli/slurm/program.py", "scheduler/backfill.py", "scheduler/mo
 MODULE_NAME = re.compile(rf"({'|'.join(PACKAGES)})(\.\w+)+(:\w+)?")
 # The modules that these files name are not loaded by their code.
 NOT_USED = {
-    ("node/base/host/public_programs.py", "node.slurm.commands.program"),  # It is written into the installed scripts.
+    ("node/host/public_programs.py", "node.slurm.commands.program"),  # It is written into the installed scripts.
     # These start the `fofoca` command as a program.
-    ("node/base/host/public_programs.py", "node.cli"),
+    ("node/host/public_programs.py", "node.cli"),
     ("node/lab/configuration.py", "node.cli"),
     ("node/lab/demo.py", "node.cli"),
 }

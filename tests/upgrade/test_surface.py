@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from node.base.config.agent import all_sections
+from node.config.agent import all_sections
 from tests.upgrade import released
 from tests.upgrade.surface import accepts
 

@@ -8,7 +8,7 @@ from itertools import chain
 from node.agent.features.wiring import Wiring
 from node.agent.parts import BaseParts
 from node.api.framework.login_codes import LoginCodes
-from node.base.config.agent import AgentConfig
+from node.config.agent import AgentConfig
 from node.ledger.managed_etcd.ha_status import HaStatusTable
 from node.network.peer_networks import KEY as NETWORK_CARD
 from node.network.peer_networks import pools_of

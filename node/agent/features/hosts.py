@@ -6,7 +6,7 @@ from node.agent.data_directory import DataDirectory
 from node.agent.earlier_formats import backed_up_files
 from node.agent.features.wiring import Wiring
 from node.agent.parts import BaseParts, SchedulerParts
-from node.base.config.agent import AgentConfig
+from node.config.agent import AgentConfig
 from node.driver.host_removal import HostRemoval
 from node.features.backup.collector import BackupCollector
 from node.ledger.home_record import RecordLocator

@@ -12,8 +12,8 @@ from cluster.history import Retention
 from cluster.replication.planner import quorum
 from node.agent.features.wiring import Wiring
 from node.agent.parts import BaseParts, SchedulerParts
-from node.base.config.agent import AgentConfig
 from node.base.supervision import start_supervised
+from node.config.agent import AgentConfig
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.driver.archiver import Archiver

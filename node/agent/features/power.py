@@ -11,8 +11,8 @@ from node.agent.power.handover import Handover
 from node.agent.power.needs import HostNeeds
 from node.agent.power.stranded import StrandedServices
 from node.agent.power.switch import PowerSwitch, notices_for
-from node.base.config.power import PowerSection
 from node.base.supervision import start_supervised
+from node.config.power import PowerSection
 from node.driver.power_records import PowerFacts
 from node.features.backup.volumes.catalogue import BackupCatalogue
 from node.ledger.home_record import RecordLocator

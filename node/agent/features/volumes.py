@@ -13,13 +13,13 @@ from node.agent.features.wiring import Wiring
 from node.agent.parts import BaseParts, SchedulerParts
 from node.base import logs
 from node.base.errors import ApiProblem, NodeError
-from node.base.security.tokens import Principal, Role
 from node.base.supervision import start_supervised
 from node.features.backup.volumes.catalogue import BackupCatalogue
 from node.features.backup.volumes.pause import Pauses
 from node.features.backup.volumes.restic import Restic
 from node.features.backup.volumes.runner import VolumeBackups
 from node.operations.runner import Caller, Send
+from node.security.tokens import Principal, Role
 from node.volumes.transfers import VolumeTransfers
 
 CHECK_S = 5.0

@@ -23,11 +23,11 @@ from node.agent.notify import texts, web
 from node.agent.notify.addresses import AddressPolicy
 from node.agent.notify.web import DeliveryError
 from node.base import logs
-from node.base.config.notify import NotifySection
 from node.base.errors import InvalidValue
-from node.base.host.durable_file import write_durably
-from node.base.host.set_aside import is_set_aside, set_aside_if_damaged
 from node.base.lazy_module import lazy_module
+from node.config.notify import NotifySection
+from node.host.durable_file import write_durably
+from node.host.set_aside import is_set_aside, set_aside_if_damaged
 from scheduler.core.shares import is_below_threshold
 from scheduler.model.errors import UnknownJob
 from scheduler.model.job import JobSpec

@@ -12,8 +12,8 @@ from node.agent.parts import BaseParts, SchedulerParts
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import NodeError
-from node.base.host.sessions import has_user_session
 from node.driver.power_records import IN_USE_NOTE, NOTE_KEY
+from node.host.sessions import has_user_session
 from scheduler.model.power import HostPower, PowerRequest, PowerState
 
 INTERVAL_S = 1.0

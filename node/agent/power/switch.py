@@ -11,8 +11,8 @@ import trio
 from node.agent.edges import RunProgram
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
-from node.base.config.power import PowerSection
 from node.base.errors import NodeError
+from node.config.power import PowerSection
 from node.containers.runtime.spec import DEFAULT_PATH
 from node.driver.driver import SchedulerDriver
 from node.driver.host_list import HostList

@@ -13,10 +13,10 @@ from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, route
 from node.base.errors import NotPermitted, UnknownSite, shorten
-from node.base.security.tokens import check_user_name
 from node.driver.hourly_file import KEEP_HOURS, Hour
 from node.driver.hourly_usage import HOUR_S, SITE_KEY_MAX, HourlyUsage
 from node.features.gateway.sites.directory import SiteDirectory
+from node.security.tokens import check_user_name
 
 
 class HourDocument(msgspec.Struct, frozen=True, kw_only=True):

@@ -15,9 +15,9 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.api.framework.services import Services
 from node.base.errors import Conflict, InvalidValue, NotPermitted
-from node.base.security.keys import parse_key
 from node.peers.dependents import Dependents
 from node.peers.key_rotation import KeyRotation, KeyTable
+from node.security.keys import parse_key
 from node.store.maintenance import reencrypt_durably
 from node.store.store import Store
 from scheduler.model.formatting import abbreviate_list

@@ -20,10 +20,10 @@ from cluster.host_status import REACHABLE_STATES, SLEEP_STATES, STATES
 from cluster.volume_backups import BackupState
 from node.api.framework import ingress_documents, node_documents
 from node.api.framework.services import Services
-from node.base.host.inventory import Pressure, read_pressure
 from node.driver.timings import Histogram, MeasureSource
 from node.features.backup.volumes.runner import VolumeBackups
 from node.features.ingress.directory import IngressDirectory
+from node.host.inventory import Pressure, read_pressure
 from node.ledger.managed_etcd.high_availability import HighAvailability
 from node.store.store import Store
 from scheduler.model.service import ServiceState, ServiceView

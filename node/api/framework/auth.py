@@ -23,7 +23,7 @@ import trio
 from cluster import KeyRing
 from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import BadToken, InvalidValue, MalformedToken, NotPermitted, RevokedToken, UserSuspended
-from node.base.security.tokens import TASK_PREFIX, Claims, Principal, Role, Tokens, check_user_name
+from node.security.tokens import TASK_PREFIX, Claims, Principal, Role, Tokens, check_user_name
 from node.store.suspensions import Suspensions
 from node.store.token_registry import TokenRegistry
 from scheduler.model.spec.user import HostUser

@@ -42,10 +42,10 @@ from node.base.errors import (
     shorten,
 )
 from node.base.notation.task_ranges import format_ranges, parse_ranges
-from node.base.security.tokens import Principal
 from node.driver.home_service import HomeService
 from node.peers.fan_out import Responses, Targets, fan_out
 from node.peers.method import Method, msgpack
+from node.security.tokens import Principal
 from scheduler.model.errors import ForeignJob, UnknownJob, UnknownService
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.job_id import home_number

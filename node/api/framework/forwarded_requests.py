@@ -23,8 +23,8 @@ from fofoca.transport.agents import (
 )
 from node.api.framework.request import DELEGATED, FORWARDED, FORWARDED_HOST_USER, REQUEST_KEY
 from node.base.errors import NotFound
-from node.base.security.tokens import Principal, Role
 from node.operations.runner import Caller
+from node.security.tokens import Principal, Role
 
 PREFIX = "/v1/"
 FORWARDED_HEADERS = (

@@ -6,7 +6,7 @@ Owning or managing a job is not sufficient, because a schedule can run as the ac
 from __future__ import annotations
 
 from node.base.errors import NotPermitted
-from node.base.security.tokens import Principal
+from node.security.tokens import Principal
 from scheduler.model.file_patterns import expand_file_pattern
 from scheduler.model.job import JobSpec
 from scheduler.settings.change import Change

@@ -14,7 +14,7 @@ import trio
 
 from cluster import KeyRing
 from node.base.errors import ExpiredToken, NotPermitted
-from node.base.security.tokens import Principal, Tokens, id_of
+from node.security.tokens import Principal, Tokens, id_of
 from node.store.token_registry import IssuedToken
 
 CODE_LIFETIME_S = 300

@@ -16,7 +16,7 @@ from node.api.framework.http_server import WHOLE_BODY
 from node.api.framework.parameters import Parameter
 from node.api.framework.services import Services
 from node.base.errors import InvalidValue, NotPermitted, TooLarge
-from node.base.security.tokens import Principal, check_user_name
+from node.security.tokens import Principal, check_user_name
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.ranges import Ranges
 from scheduler.model.risk import Consent, Risk, risks_to_warn_about

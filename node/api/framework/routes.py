@@ -30,8 +30,8 @@ from node.api.framework.request import DELEGATED, FORWARDED, RequestContext
 from node.api.framework.services import Services
 from node.api.schema.job_schema import decode
 from node.base.errors import BadToken, NotPermitted
-from node.base.security.tokens import Role
 from node.peers.method import Method
+from node.security.tokens import Role
 from scheduler.model.risk import Risk
 
 READS = ("GET", "HEAD")

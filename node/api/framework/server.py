@@ -23,11 +23,11 @@ from node.api.framework.auth import ACCOUNT, FROM_CONTAINER, FROM_SANDBOX, FROM_
 from node.api.framework.http_server import HttpServer, Load
 from node.api.framework.rpc import FIRST_LINE
 from node.base import logs
-from node.base.host.accounts import Accounts, with_primary_group
-from node.base.host.confinement import confinement_of
-from node.base.host.durable_file import closing_fd
 from node.base.http.connections import ServerConnections
 from node.base.http.streams import BufferedStream
+from node.host.accounts import Accounts, with_primary_group
+from node.host.confinement import confinement_of
+from node.host.durable_file import closing_fd
 
 LOCAL_CONNECTIONS_MAX = 2560
 """srun needs up to two connections for each node of its job."""

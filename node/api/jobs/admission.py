@@ -26,7 +26,7 @@ from node.api.jobs.warnings import WARNINGS_MAX, dependency_warnings, ineffectiv
 from node.api.schema.job_schema import AUTO_NETWORK, body_field
 from node.api.storage.files import require_uploads
 from node.base.errors import InvalidValue, WouldWait
-from node.base.security.tokens import Role
+from node.security.tokens import Role
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import JobWarning, WarningCode, warning_code

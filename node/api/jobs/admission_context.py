@@ -23,8 +23,8 @@ from node.api.framework.request import RequestContext
 from node.api.jobs.plain_processes import ignored_in_lab
 from node.api.schema.job_schema import JobBody, decode, job_spec, read_submission
 from node.base.errors import Conflict
-from node.base.host.mounts import shared_directory
 from node.base.notation.output_paths import private_directory
+from node.host.mounts import shared_directory
 from node.images import busybox
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobSpec

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from node.api.jobs.admission_checks import Lowered, Request
 from node.api.schema.service_definition import job_definition
 from node.base.errors import NotPermitted
-from node.base.host.accounts import group_names
+from node.host.accounts import group_names
 from scheduler.model.formatting import format_duration, format_size
 from scheduler.model.job import JobSpec
 from scheduler.model.job_name import job_name

@@ -10,7 +10,7 @@ from collections.abc import Collection
 
 from node.api.framework.services import Services
 from node.base.errors import InvalidValue
-from node.base.host.mounts.volumes import SHARED_HOMES
+from node.host.mounts.volumes import SHARED_HOMES
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.files import HOMES, Volume
 

@@ -18,7 +18,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.api.schema.documents import ProblemDocument
 from node.base.errors import Conflict, HomeUnreachable, NodeError
-from node.base.security.tokens import Principal
+from node.security.tokens import Principal
 from scheduler.home.bulk_changes import ChangeJobs, JobChange
 from scheduler.model.errors import SchedulerError, UnknownJob
 from scheduler.model.events import CancelJob, HoldJob, ReleaseJob

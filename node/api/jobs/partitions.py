@@ -6,7 +6,7 @@ import trio
 from msgspec.structs import replace
 
 from node.api.jobs.admission_checks import Request
-from node.base.host.accounts import is_in_groups
+from node.host.accounts import is_in_groups
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.job_warning import JobWarning, WarningCode, warning_code

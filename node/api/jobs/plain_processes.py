@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from node.api.framework.services import Services
 from node.api.schema.job_schema import JobBody
-from node.base.config.addresses import split_address
+from node.config.addresses import split_address
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import JobWarning, WarningCode

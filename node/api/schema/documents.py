@@ -11,7 +11,7 @@ from typing import Any, NotRequired, TypedDict
 import msgspec
 
 from node.api.schema.power_documents import NodePowerDocument
-from node.base.security.tokens import Role
+from node.security.tokens import Role
 from scheduler.home.aliases import JobAlias
 from scheduler.model.spec.gang import Gang, GangComponent
 from scheduler.model.spec.script_component import ScriptComponent

@@ -43,7 +43,6 @@ from node.base.errors import (
     NotPermitted,
     PeerUnreachable,
 )
-from node.base.security.tokens import Principal, Role
 from node.containers.allocations.sessions.exec_process import IDLE_S, ExecRequest
 from node.containers.allocations.sessions.exec_sessions import (
     INPUT_BYTES_MAX,
@@ -54,6 +53,7 @@ from node.containers.allocations.sessions.exec_sessions import (
 )
 from node.peers.method import BYTES as OPAQUE
 from node.peers.method import DECIMAL, NOTHING, TEXT, Method, msgpack
+from node.security.tokens import Principal, Role
 from scheduler.model.condition import SUSPENDED
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
 from scheduler.model.events import SuspendTask

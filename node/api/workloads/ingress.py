@@ -14,9 +14,8 @@ from node.api.framework.ingress_documents import HostNameDocument, host_names, n
 from node.api.framework.parameters import OWNER
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
-from node.base.config.addresses import split_address
 from node.base.errors import Conflict, InvalidValue, NotFound
-from node.base.security.tokens import check_user_name
+from node.config.addresses import split_address
 from node.features.ingress.caddy_config import AccountBinding, Certificate
 from node.features.ingress.caddy_process import PORTS
 from node.features.ingress.directory import (
@@ -26,6 +25,7 @@ from node.features.ingress.directory import (
     IngressDirectory,
     storage_group_of,
 )
+from node.security.tokens import check_user_name
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.spec.ingress import HOST_NAME
 

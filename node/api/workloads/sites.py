@@ -21,11 +21,11 @@ from node.api.jobs.admission import Work, admit
 from node.api.schema.documents import SiteDocument, SiteIncidentDocument, SiteStatisticsDocument
 from node.api.schema.render import to_document
 from node.base.errors import NotPermitted, PeerUnreachable, UnknownSite
-from node.base.security.tokens import Role
 from node.features.gateway.proxy.catalogue import Catalogue
 from node.features.gateway.proxy.site_builder import build_site
 from node.features.gateway.proxy.site_request import Busy, SiteRequest, busy_s, check
 from node.features.gateway.sites.directory import SiteDirectory
+from node.security.tokens import Role
 from scheduler.model.job import JobSpec
 from scheduler.model.site import SiteStatistics, SiteView
 from scheduler.model.spec_size import SERVICE_BYTES_MAX, check_total_size

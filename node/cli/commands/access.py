@@ -48,7 +48,7 @@ def keys() -> None:
 @click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
 def keys_create(path: Path) -> None:
     """Create a key file that only its owner can read. Copy it to every node and keep it secret."""
-    from node.base.security.keys import create_key
+    from node.security.keys import create_key
 
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
@@ -71,7 +71,7 @@ def keys_add(path: Path | None, new: bool) -> None:
     """
     import base64
 
-    from node.base.security.keys import read_keys
+    from node.security.keys import read_keys
 
     if new == (path is not None):
         raise CommandError("Specify either FILE or --new.")
@@ -181,7 +181,7 @@ def token_revoke(ids: tuple[str, ...]) -> None:
 
 def _revoke(text: str, agents: Agents) -> ApiResponse[RevokedTokenDocument]:
     """Revoke a token, given its ID or the token itself. Only the ID appears in the request path."""
-    from node.base.security.tokens import PREFIX, id_of
+    from node.security.tokens import PREFIX, id_of
 
     if not text.startswith(PREFIX):
         return agents.remove_token(text)
@@ -210,8 +210,8 @@ def token_create(name: str | None, user: str | None, role: str, lifetime: str, p
     The token's ID, which you can use to revoke it, is printed on stderr. The command also registers the ID with the
     cluster, so that `fofoca token ls` shows it.
     """
-    from node.base.security.keys import read_keys
-    from node.base.security.tokens import Tokens, id_of
+    from node.security.keys import read_keys
+    from node.security.tokens import Tokens, id_of
 
     if (name is None) == (user is None):
         raise click.UsageError(
@@ -229,7 +229,7 @@ def _register(new_token: str, key: bytes) -> None:
     import msgspec
 
     from cluster import KeyRing
-    from node.base.security.tokens import Tokens
+    from node.security.tokens import Tokens
 
     ((key_id, _),) = KeyRing(key).list()
     try:

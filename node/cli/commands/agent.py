@@ -26,8 +26,8 @@ def agent(path: Path, check: bool, first_start: Path | None) -> None:
     if not check:
         run_agent(path, first_start)
         return
-    from node.base.config import agent as config
-    from node.base.security.keys import is_placeholder
+    from node.config import agent as config
+    from node.security.keys import is_placeholder
 
     settings = config.load(path)
     if settings.key_file is not None and not is_placeholder(settings.key_file):  # An image must not get a key.

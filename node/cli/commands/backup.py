@@ -20,7 +20,7 @@ from scheduler.core.clock import format_time
 from scheduler.model.formatting import abbreviate_list
 
 if TYPE_CHECKING:
-    from node.base.config.agent import AgentConfig
+    from node.config.agent import AgentConfig
     from node.ledger.home_record import RecordLocator
     from node.ledger.replacement import Repair
 

@@ -19,10 +19,10 @@ from node.command_support.exit_codes import TASK_FAILED, CommandError
 from scheduler.model.formatting import abbreviate_list
 
 if TYPE_CHECKING:
-    from node.base.config.agent import AgentConfig
-    from node.base.config.ledger import LedgerSection
-    from node.base.host.preflight.checks import Finding
-    from node.base.host.preflight.host_view import HostView
+    from node.config.agent import AgentConfig
+    from node.config.ledger import LedgerSection
+    from node.host.preflight.checks import Finding
+    from node.host.preflight.host_view import HostView
 
 
 @click.group()
@@ -48,11 +48,11 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
     exit code is 1 if there is an error.
     """
     from node.agent.host_trials import run_trials
-    from node.base.config.agent import AgentConfig
-    from node.base.host.devices.device_check import check_devices
-    from node.base.host.preflight import checks, sysctls
-    from node.base.host.preflight.firewall import check_firewall
-    from node.base.host.preflight.host_view import HostView
+    from node.config.agent import AgentConfig
+    from node.host.devices.device_check import check_devices
+    from node.host.preflight import checks, sysctls
+    from node.host.preflight.firewall import check_firewall
+    from node.host.preflight.host_view import HostView
 
     settings = load_local_config(config) if config or find_local_config() else None
     host = HostView() if settings is None else build_host_view(settings)
@@ -163,8 +163,8 @@ def _check_volumes(data_dir: Path, *, leave: bool) -> None:
 
 def check_containers(host: HostView) -> list[Finding]:
     """Check the prerequisites for containers, and start a test container if there are no errors."""
-    from node.base.host.preflight import checks
     from node.containers.runtime.smoke_test import try_container
+    from node.host.preflight import checks
 
     findings = list(checks.check_host(host))
     if checks.worst_severity(findings) is checks.Severity.ERROR:
@@ -174,8 +174,8 @@ def check_containers(host: HostView) -> list[Finding]:
 
 def build_host_view(settings: AgentConfig) -> HostView:
     """Return a `HostView` of this host that uses the agent's configuration."""
-    from node.base.config.node_address import with_node_address
-    from node.base.host.preflight.host_view import HostView
+    from node.config.node_address import with_node_address
+    from node.host.preflight.host_view import HostView
 
     runtime = settings.runtime
     ledger = settings.ledger
@@ -245,8 +245,8 @@ def _check_etcd_members(settings: LedgerSection) -> Sequence[Finding]:
 
 def warn_about_firewall(settings: AgentConfig) -> None:
     """Print a warning for each firewall problem that affects containers or other nodes."""
-    from node.base.host.preflight.checks import Severity
-    from node.base.host.preflight.firewall import check_firewall
+    from node.host.preflight.checks import Severity
+    from node.host.preflight.firewall import check_firewall
 
     for finding in check_firewall(build_host_view(settings)):
         if finding.severity is not Severity.OK:
@@ -254,7 +254,7 @@ def warn_about_firewall(settings: AgentConfig) -> None:
 
 
 def _print(findings: Sequence[Finding], everything: bool) -> None:
-    from node.base.host.preflight.checks import Severity
+    from node.host.preflight.checks import Severity
 
     order = (Severity.ERROR, Severity.WARNING, Severity.NOTE, Severity.OK)
     shown = order if everything else order[:-1]

@@ -23,7 +23,7 @@ from node.command_support.exit_codes import BAD_INPUT, TEMPORARY_FAILURE, Comman
 
 if TYPE_CHECKING:
     from fofoca.transport.agents import AgentAddress
-    from node.base.config.agent import AgentConfig
+    from node.config.agent import AgentConfig
     from node.peers.joining.invitation import Invitation, Newcomer, Welcome
 
 TOKEN_FILE_BYTES_MAX = 4_096

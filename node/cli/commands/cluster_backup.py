@@ -22,7 +22,7 @@ from scheduler.core.clock import format_time
 from scheduler.model.formatting import abbreviate_list
 
 if TYPE_CHECKING:
-    from node.base.config.agent import AgentConfig
+    from node.config.agent import AgentConfig
     from node.features.backup.archive import Archive, BackupSummary, ClusterBackup
 
 TIMEOUT_S = 900.0
@@ -124,7 +124,7 @@ def restore(
 
     Jobs submitted after the backup are lost, and tasks that finished after the backup run again.
     """
-    from node.base.config import agent
+    from node.config import agent
     from node.features.backup.restore import require_readable, require_restorable
     from node.features.backup.summary import summarize
     from node.peers.joining import host_setup

@@ -15,12 +15,12 @@ import click
 
 from fofoca.routes import API
 from node.base.errors import ApiProblem
-from node.base.host.durable_file import sync_directory
 from node.cli import output
 from node.cli.progress import with_progress
 from node.command_support import connect
 from node.features.backup.archive import Archive
 from node.files.store import archive_path
+from node.host.durable_file import sync_directory
 
 TIMEOUT_S = 3600.0
 

@@ -15,7 +15,7 @@ from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
 
 if TYPE_CHECKING:
-    from node.base.config.agent import AgentConfig
+    from node.config.agent import AgentConfig
 
 STARTUP_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.5
@@ -47,9 +47,9 @@ def host_options(function: Any) -> Any:
 
 def check_host(previous_config: AgentConfig, force: bool) -> None:
     """Print the errors of `fofoca node check`. Raises CommandError if there are any, unless `force` is true."""
-    from node.base.host.preflight import checks
-    from node.base.host.preflight.host_view import HostView
     from node.cli.commands.check import check_containers
+    from node.host.preflight import checks
+    from node.host.preflight.host_view import HostView
 
     host = HostView(data_directory=str(previous_config.data_dir))
     errors = [finding for finding in check_containers(host) if finding.severity is checks.Severity.ERROR]
@@ -130,8 +130,8 @@ def _wait_until_ready(nodes_min: int) -> None:
 
 def make_image(as_json: bool) -> None:
     """Import the host's busybox as the first image. If the host has none, images must come from registries."""
-    from node.base.host.errors import HostError
     from node.cli.commands.image import import_busybox
+    from node.host.errors import HostError
 
     with suppress(HostError):
         import_busybox(connect.agents())
@@ -157,7 +157,7 @@ def configure_first_host(
     import base64
     import secrets
 
-    from node.base.config.agent import AgentConfig
+    from node.config.agent import AgentConfig
     from node.peers.joining import host_setup
     from node.peers.joining.address_plan import NEW_CLUSTER_POOL, free_pool
     from node.peers.joining.invitation import Welcome

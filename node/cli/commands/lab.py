@@ -12,7 +12,6 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from node.base.errors import InvalidConfig
-from node.base.host.public_programs import PROGRAMS_DIRECTORY, is_public
 from node.base.notation.quantities import parse_cpu, parse_size
 from node.base.terminal.streams import unfiltered
 from node.cli import output
@@ -21,6 +20,7 @@ from node.cli.names import NODE
 from node.cli.progress import progress_line
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
+from node.host.public_programs import PROGRAMS_DIRECTORY, is_public
 
 if TYPE_CHECKING:
     from node.lab.state import Lab, LabNode

@@ -87,8 +87,8 @@ def _recovery_question(agents: Agents) -> str:
 def _recover_here(path: Path, yes: bool) -> ClusterDocument:
     import trio
 
-    from node.base.config import agent
-    from node.base.config.node_address import with_node_address
+    from node.config import agent
+    from node.config.node_address import with_node_address
     from node.ledger.managed_etcd.local_member import LocalMember
 
     config = with_node_address(agent.load(path))

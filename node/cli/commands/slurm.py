@@ -8,12 +8,12 @@ from pathlib import Path
 
 import click
 
-from node.base.host import public_programs
-from node.base.host.slurm_commands import SLURM_COMMANDS
 from node.base.plain_text import printable
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.command_support.repeated_commands import MODE_VARIABLE
+from node.host import public_programs
+from node.host.slurm_commands import SLURM_COMMANDS
 
 PROGRAM = "fofoca-slurm"
 MODULES = ".fofoca-slurm"

@@ -12,11 +12,11 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from node.base.config.section import unknown_key
 from node.base.notation.toml_files import read_text
 from node.cli.compose.values import Table, list_of
 from node.cli.compose.yaml_reader import Size, TaggedTable, parse_yaml, size_of
 from node.command_support.exit_codes import CommandError
+from node.config.section import unknown_key
 from scheduler.text_encoding import BadText
 
 REPLACED_LISTS = frozenset({"command", "entrypoint", "test"})

@@ -17,7 +17,6 @@ from tarfile import TarInfo
 from typing import IO, Any
 
 from fofoca.routes import API
-from node.base.host.durable_file import read_text_or_empty
 from node.base.plain_text import printable
 from node.cli import volume_transfer
 from node.cli.lxc_import.config_file import read_config
@@ -30,6 +29,7 @@ from node.cli.options.forms import read
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.command_support.risk_prompt import print_warning
+from node.host.durable_file import read_text_or_empty
 from node.images.stack import locate, real_path
 from node.operations.containers import INIT, check_names
 from node.operations.volumes import DeleteVolume

@@ -10,8 +10,8 @@ import re
 from collections.abc import Collection, Iterable
 from pathlib import Path, PurePosixPath
 
-from node.base.host.mounts.mount_calls import mount_types
 from node.cli.lxc_import.values import Unsupported, format_bytes, parse_bytes
+from node.host.mounts.mount_calls import mount_types
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.spec import files

@@ -10,11 +10,11 @@ from typing import Any
 import click
 
 from fofoca.local_process import current_umask
-from node.base.host.login_environment import login_environment
 from node.base.notation.output_paths import missing_directory_warnings, private_directory_warnings
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.host.login_environment import login_environment
 from node.slurm.commands.submission import with_compatibility, with_default_memory
 from node.slurm.options.directives import check_script, script_components
 from node.slurm.options.flexible import FLEXIBLE_OPTION

@@ -19,10 +19,10 @@ from typing import Any, NamedTuple
 
 import click
 
-from node.base.config.section import unknown_key
 from node.base.notation.toml_files import read_toml
 from node.cli.options.project import checked_project
 from node.command_support.exit_codes import CommandError
+from node.config.section import unknown_key
 from scheduler.text_encoding import BadText
 
 NON_OPTION_KEYS = ("name", "project", "command")

@@ -9,8 +9,8 @@ import socket
 import subprocess
 import sys
 
-from node.base.host.pidfds import open_pidfd
 from node.command_support.server.context import oldest_equal_ancestor
+from node.host.pidfds import open_pidfd
 
 SOCKET_PREFIX = "\0fofoca-commands-"
 MEMORY_BYTES_MIN = 1 << 30
@@ -84,7 +84,7 @@ def _has_spare_memory() -> bool:
         return False  # Each of a job's many tasks could start a server.
     if is_in_job and job_mb:
         return job_mb << 20 >= MEMORY_BYTES_MIN
-    from node.base.host.agent_limits import read_agent_limits  # imported lazily: it needs memory itself
+    from node.host.agent_limits import read_agent_limits  # imported lazily: it needs memory itself
 
     limit_bytes = read_agent_limits().memory_bytes
     if limit_bytes is None:

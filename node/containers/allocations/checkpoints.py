@@ -18,12 +18,12 @@ from msgspec.structs import replace
 from fofoca.archives import ArchiveError, pack_labelled
 from node.base import logs
 from node.base.errors import NodeError
-from node.base.host.mounts.mount_calls import MountError
 from node.containers.allocations.live_artifacts import Version, entries, is_log, scan, temporary_files
 from node.containers.allocations.monitoring.conditions import Conditions
 from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.work_directories import in_thread, watched_patterns
 from node.containers.runtime.protocol import Exit
+from node.host.mounts.mount_calls import MountError
 from scheduler.model.checkpoint import Checkpoint, CheckpointReport, quiet_s
 from scheduler.model.condition import shorten_text
 from scheduler.model.gang_members import runs_script

@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 
 from node.base import logs
-from node.base.config.sections import RuntimeSection as RuntimeSettings
 from node.base.notation.job_syntax import SUBMIT_LINE
+from node.config.sections import RuntimeSection as RuntimeSettings
 from node.containers.allocations.slurm_variables import slurm_variables
 from node.containers.runtime.launcher import SCRIPT
 from node.containers.runtime.protocol import Exit

@@ -9,15 +9,15 @@ from __future__ import annotations
 import errno
 
 from node.base.errors import Busy, DiskFull, NodeError, PeerError, VolumeUnavailable
-from node.base.host.accounts import AccountMismatch
-from node.base.host.devices.device_instances import DevicesUnavailable
-from node.base.host.errors import HostError
-from node.base.host.mounts.mount_calls import MountError
-from node.base.host.mounts.remote_mounts import MountUnavailable
-from node.base.host.selinux import PolicyRefusal
-from node.base.host.user_ranges import RangeTaken
 from node.containers.allocations.hooks import PrologFailed
 from node.containers.runtime.errors import ContainerError
+from node.host.accounts import AccountMismatch
+from node.host.devices.device_instances import DevicesUnavailable
+from node.host.errors import HostError
+from node.host.mounts.mount_calls import MountError
+from node.host.mounts.remote_mounts import MountUnavailable
+from node.host.selinux import PolicyRefusal
+from node.host.user_ranges import RangeTaken
 from node.images.errors import FetchInterrupted, ImageUnreachable
 from node.network.bridges import NetworkError, NetworkMissing, PoolExhausted, RulesRefused
 

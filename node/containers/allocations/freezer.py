@@ -16,10 +16,10 @@ import trio
 
 from node.base import logs
 from node.base.errors import CallerError, NotFound, NotPermitted
-from node.base.host.cgroups import CgroupError
 from node.base.keyed_locks import KeyedLocks
 from node.containers.runtime.errors import ContainerError, UnknownContainerError
 from node.containers.runtime.runtime import Runtime
+from node.host.cgroups import CgroupError
 from scheduler.model.actions import FreezeContainer, ThawContainer
 from scheduler.model.condition import NODE_PRESSURE, SUSPENDED
 from scheduler.model.events import ContainerEvent, ContainerFrozen, ContainerThawed

@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 import trio
 
 from node.base import logs
-from node.base.config.hooks import HooksSection
 from node.base.errors import NodeError
 from node.base.operator_programs import run_operator_program
+from node.config.hooks import HooksSection
 from node.containers.allocations.slurm_variables import file_values
 from node.containers.runtime.spec import DEFAULT_PATH
 from scheduler.model.gang_members import runs_script

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from node.base.host.user_ranges import HOST_SUFFIX, RangeTaken
 from node.containers.allocations.services import RunnerServices
+from node.host.user_ranges import HOST_SUFFIX, RangeTaken
 from node.images.stack import ImageStack
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT

@@ -18,8 +18,8 @@ from typing import NamedTuple
 
 from fofoca.archives import ENTRIES_MAX, ArchiveError, Entry, artifact_sources, find_matches
 from fofoca.sync_manifest import link_target
-from node.base.host.durable_file import closing_fd
-from node.base.host.mounts.mount_calls import open_beneath
+from node.host.durable_file import closing_fd
+from node.host.mounts.mount_calls import open_beneath
 from scheduler.model.spec.files import INTERNAL_PATH
 
 LOG_NAME = re.compile(r".*\.log|(.*[._-])?logs?([._-].*)?\.txt|.*tfevents.*")

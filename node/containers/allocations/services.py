@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from node.base.config.sections import RuntimeSection as RuntimeSettings
-from node.base.host.user_ranges import UserRanges
+from node.config.sections import RuntimeSection as RuntimeSettings
 from node.containers.allocations.container_spec import OfferedResources
 from node.containers.allocations.hooks import NodeHooks
 from node.containers.allocations.resources.device_grants import DeviceGrants
@@ -16,6 +15,7 @@ from node.containers.allocations.task_credentials import TaskCredentials
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.allocations.work_directories import WorkDirectories
 from node.containers.runtime.runtime import Runtime
+from node.host.user_ranges import UserRanges
 from node.images.exchange import ImageExchange
 from node.network.container_network import ContainerNetwork
 

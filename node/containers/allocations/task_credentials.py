@@ -11,9 +11,9 @@ import secrets
 from dataclasses import replace
 from pathlib import Path
 
-from node.base.host.mounts.volumes import VolumeRoot
-from node.base.security.tokens import TASK_PREFIX
 from node.containers.runtime.spec import ContainerSpec, VolumeMount
+from node.host.mounts.volumes import VolumeRoot
+from node.security.tokens import TASK_PREFIX
 from scheduler.model.task import Allocation
 
 TARGET = "/run/fofoca-task"

@@ -26,10 +26,6 @@ from fofoca.environment_builder import PACKAGES
 from fofoca.sync_manifest import INHERITED, MANIFEST, read_manifest
 from node.base import logs
 from node.base.errors import NodeError, PeerRefused, PeerUnreachable
-from node.base.host.mounts.idmap import idmap_error
-from node.base.host.mounts.layered_directory import MERGED, UPPER, mount_layers, visible_path
-from node.base.host.mounts.mount_calls import MountError, detach
-from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.allocations.directory_copies import (
     changed_files,
     hide_deleted_artifacts,
@@ -41,6 +37,10 @@ from node.containers.allocations.live_artifacts import file_names
 from node.containers.runtime.spec import ContainerSpec, VolumeMount
 from node.files.exchange import FileExchange
 from node.files.layers import LayerCache, LayerKey
+from node.host.mounts.idmap import idmap_error
+from node.host.mounts.layered_directory import MERGED, UPPER, mount_layers, visible_path
+from node.host.mounts.mount_calls import MountError, detach
+from node.host.mounts.volumes import VolumeRoot
 from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
 from scheduler.model.gang_members import runs_script

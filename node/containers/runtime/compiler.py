@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.base.host.public_programs import is_public
+from node.host.public_programs import is_public
 
 SOURCE_DIRECTORY = Path(__file__).with_name("native")
 SHARED_DIRECTORY = SOURCE_DIRECTORY / "shared"

@@ -39,10 +39,10 @@ from pathlib import Path
 
 import msgspec
 
-from node.base.host.boot import boot_id
-from node.base.host.durable_file import write_all
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import ContainerSpec
+from node.host.boot import boot_id
+from node.host.durable_file import write_all
 
 EXIT_BYTES_MAX = 1024
 FIELDS_BYTES_MAX = 16 * 1024

@@ -9,15 +9,15 @@ from typing import Literal
 
 import trio
 
-from node.base.host import bundled_programs, privileges
-from node.base.host.cgroups import CgroupError, detect
-from node.base.host.preflight import lxc_release
 from node.containers.runtime import supervisor
 from node.containers.runtime.errors import UnavailableError
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.lxc.shared_files import SHARED_FILTER
 from node.containers.runtime.process import ProcessRuntime
 from node.containers.runtime.runtime import Runtime
+from node.host import bundled_programs, privileges
+from node.host.cgroups import CgroupError, detect
+from node.host.preflight import lxc_release
 
 RuntimeKind = Literal["auto", "lxc", "process"]
 

@@ -8,9 +8,9 @@ from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from node.base.host.cgroups import ExtraLimits
-from node.base.host.devices.cdi import Device
-from node.base.host.durable_file import closing_fd
+from node.host.cgroups import ExtraLimits
+from node.host.devices.cdi import Device
+from node.host.durable_file import closing_fd
 from scheduler.model.spec.limits import UNLIMITED, Rlimit
 
 

@@ -11,12 +11,12 @@ from contextlib import suppress
 import trio
 
 from node.base import logs
-from node.base.host.disk_usage import usage_by_directory
-from node.base.host.inventory import Pressure
-from node.base.host.open_files import deleted_file_usage, written_bytes
 from node.containers.runtime.directory import strip_removal_marker
 from node.containers.runtime.index import ContainerIndex
 from node.containers.runtime.protocol import TotalUsage, Usage
+from node.host.disk_usage import usage_by_directory
+from node.host.inventory import Pressure
+from node.host.open_files import deleted_file_usage, written_bytes
 
 OPEN_FILES_TIMEOUT_S = 20.0
 

@@ -17,7 +17,6 @@ from pathlib import Path
 
 import trio
 
-from node.base.host.durable_file import read_text_or_empty
 from node.containers.runtime import enter_process, launcher
 from node.containers.runtime.access import Freezer, ProcessAccess
 from node.containers.runtime.directives import (
@@ -33,6 +32,7 @@ from node.containers.runtime.runtime import Runtime, run_inline
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec, Feature
 from node.containers.runtime.updates import LimitUpdates
 from node.containers.runtime.workers import Directives, Workers
+from node.host.durable_file import read_text_or_empty
 
 TREE_MAX = 10_000
 """The maximum number of processes counted per container, so that a fork bomb cannot stall the agent."""

@@ -13,14 +13,14 @@ from pathlib import Path
 
 import trio
 
-from node.base.host.cgroups import CgroupError
-from node.base.host.errors import HostError
-from node.base.host.preflight.checks import Finding, Severity
-from node.base.host.preflight.host_view import HostView
 from node.containers.runtime.errors import ContainerError
 from node.containers.runtime.factory import open_runtime
 from node.containers.runtime.lxc.exec_failure import NOT_FOUND
 from node.containers.runtime.spec import ContainerSpec, Privileges
+from node.host.cgroups import CgroupError
+from node.host.errors import HostError
+from node.host.preflight.checks import Finding, Severity
+from node.host.preflight.host_view import HostView
 
 NAME = "test container"
 UNMASKED_DIRECTORY = "/run/fofoca-whole"

@@ -12,12 +12,12 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Literal
 
-from node.base.host.cgroups import ExtraLimits
-from node.base.host.devices.cdi import HostFile
-from node.base.host.mounts.idmap import IdMapping, range_mapping
-from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.runtime.errors import SpecError
 from node.containers.runtime.limits import AdditionalLimits
+from node.host.cgroups import ExtraLimits
+from node.host.devices.cdi import HostFile
+from node.host.mounts.idmap import IdMapping, range_mapping
+from node.host.mounts.volumes import VolumeRoot
 from node.network.interface import NetworkSpec
 from scheduler.model.spec.files import Scratch, Tmpfs
 from scheduler.model.spec.networking import HOSTNAME_PATTERN, SYSCTL

@@ -16,12 +16,12 @@ from pathlib import Path
 import trio
 
 from node.base.affinity import unpinned
-from node.base.host import pidfds
-from node.base.host.durable_file import closing_fd
-from node.base.host.process_tree import reap
 from node.containers.runtime import compiler
 from node.containers.runtime.directory import ContainerDirectory
 from node.containers.runtime.errors import UnavailableError
+from node.host import pidfds
+from node.host.durable_file import closing_fd
+from node.host.process_tree import reap
 
 SUPERVISOR = compiler.Program("supervise", shared=("launch_report.c", "sockets.c", "writer.c"))
 STATUS_FD = 3

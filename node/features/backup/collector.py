@@ -15,8 +15,8 @@ from tempfile import TemporaryDirectory
 import trio
 
 from node.base import logs
-from node.base.config.agent import AgentConfig
 from node.base.errors import Conflict, LedgerUnreachable, NodeError, PeerRefused
+from node.config.agent import AgentConfig
 from node.driver.members import HOMES_METHOD
 from node.driver.usage_copies import without_copies_of
 from node.features.backup.archive import ClusterBackup

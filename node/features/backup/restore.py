@@ -13,11 +13,11 @@ from pathlib import Path
 import msgspec
 
 from node.base.errors import InvalidValue
-from node.base.host.durable_file import write_durably
 from node.driver import home_registry
 from node.features.backup.archive import BackupError, ClusterBackup
 from node.features.backup.merge import merge, parts_of
 from node.features.backup.volumes.catalogue import with_missing_repositories
+from node.host.durable_file import write_durably
 from node.ledger import replacement
 from node.ledger.home_record import LOCATION_TABLE
 from node.ledger.origin import LedgerOrigin

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from cluster.ingress import SITES, IngressSettings, Route
-from node.base.config.addresses import join_address
+from node.config.addresses import join_address
 from node.features.gateway.proxy.site_request import HEADERS
 
 ADMIN = "unix/state/admin.sock"

@@ -19,12 +19,12 @@ import trio
 
 from node.base.affinity import pin_daemon
 from node.base.errors import Conflict
-from node.base.host import bundled_programs
-from node.base.host.durable_file import ensure_content, read_text_or_empty, write_durably
-from node.base.host.process_tree import find_by_command_prefix, uid_of
 from node.base.processes import proxy_variables, start_process
 from node.features.ingress import acme_log
 from node.features.ingress.caddy_config import ACME_ROOT, ADMIN, STORAGE
+from node.host import bundled_programs
+from node.host.durable_file import ensure_content, read_text_or_empty, write_durably
+from node.host.process_tree import find_by_command_prefix, uid_of
 from node.network.listening_ports import listening_ports
 
 PORTS = (80, 443)

@@ -13,8 +13,8 @@ import trio
 
 from cluster.ingress import SITES, IngressSettings, NodeReport, Route, active_routes, choose_issuer
 from node.base import logs
-from node.base.config.addresses import join_address, split_address
 from node.base.errors import NodeError
+from node.config.addresses import join_address, split_address
 from node.features.ingress import caddy_config
 from node.features.ingress.acme_requests import AcmeRequests
 from node.features.ingress.caddy_config import Entry

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import msgspec
 
-from node.base.host.durable_file import ensure_content, read_text_or_empty
 from node.features.ingress.caddy_config import Entry
 from node.features.ingress.caddy_process import ConfigRejected
+from node.host.durable_file import ensure_content, read_text_or_empty
 
 RETRY_S = 300.0
 """The cause of a rejection can be temporary, such as a full disk. A rejected trial does not affect clients."""

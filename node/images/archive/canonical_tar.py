@@ -25,7 +25,7 @@ from pathlib import Path
 
 from fofoca.tar.header import CONFIG_RECORD
 from fofoca.tar.members import EntryKind, format_name
-from node.base.host.durable_file import closing_fd
+from node.host.durable_file import closing_fd
 from node.images.archive.entries import RootfsEntry
 from node.images.errors import ImageError
 

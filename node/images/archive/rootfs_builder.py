@@ -26,7 +26,7 @@ from pathlib import Path
 import msgspec
 
 from fofoca.tar.members import ArchiveMember, EntryKind, format_name
-from node.base.host.durable_file import closing_fd
+from node.host.durable_file import closing_fd
 from node.images.archive.entries import (
     CAPABILITY,
     CONTAINER_ID_MAX,

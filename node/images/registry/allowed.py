@@ -12,8 +12,8 @@ from fnmatch import fnmatchcase
 import msgspec
 
 from node.base.errors import InvalidValue, NotFound
-from node.base.security.secret_box import SecretBox
 from node.images.reference import HUB
+from node.security.secret_box import SecretBox
 from node.store.kinds import VERSION_MAX, Kind, OwnVersion, tombstone_lifetime_s
 from node.store.store import Store
 from node.store.tables import Table

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from urllib.parse import urlsplit
 
 from cluster.replication.model import VERSION_MIN
-from node.base.host.preflight.checks import Finding, Severity, finding
+from node.host.preflight.checks import Finding, Severity, finding
 from node.ledger.etcd.client import EtcdClient, EtcdError
 
 MEMBERS_MIN = 3

@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from node.base.host.durable_file import write_durably
+from node.host.durable_file import write_durably
 from node.ledger.managed_etcd.ledger_location import AUTHORITIES, NODE_CERTIFICATE
 
 PEM = serialization.Encoding.PEM

@@ -21,12 +21,12 @@ import psutil
 from cluster.replication.model import UNKNOWN_ID, EtcdMembership, Fault, LedgerLocation
 from node.base import logs
 from node.base.affinity import pin_daemon
-from node.base.config.addresses import join_address
-from node.base.config.ledger import MEMBER_QUOTA_BYTES
 from node.base.errors import NodeError
-from node.base.host.durable_file import write_durably
-from node.base.host.process_tree import find_own_by_first_argument
-from node.base.host.set_aside import set_aside
+from node.config.addresses import join_address
+from node.config.ledger import MEMBER_QUOTA_BYTES
+from node.host.durable_file import write_durably
+from node.host.process_tree import find_own_by_first_argument
+from node.host.set_aside import set_aside
 from node.ledger.managed_etcd import etcd_program
 from node.ledger.managed_etcd.ledger_location import AUTHORITIES, NODE_CERTIFICATE
 

@@ -9,7 +9,7 @@ import subprocess
 from collections.abc import Iterable
 
 from cluster.replication.model import VERSION_MIN, Fault, format_version
-from node.base.host import bundled_programs
+from node.host import bundled_programs
 
 OPERATORS_PROGRAM = "/usr/local/bin/etcd"
 """This program replaces an older bundled etcd, which might be unable to open the data that this one has written."""

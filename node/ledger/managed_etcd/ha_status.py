@@ -20,7 +20,7 @@ from cluster.replication.model import (
 )
 from cluster.replication.planner import MEMBERS, failure_tolerance
 from node.base import logs
-from node.base.config.addresses import join_address
+from node.config.addresses import join_address
 from node.peers.gossip import GossipService
 from scheduler.model.errors import BadMessage
 from scheduler.model.gossip import REPORT_KEY, decode_gossip

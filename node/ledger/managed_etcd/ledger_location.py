@@ -22,7 +22,7 @@ import msgspec
 import trio
 
 from cluster.replication.model import LedgerLocation
-from node.base.host.durable_file import write_durably
+from node.host.durable_file import write_durably
 from node.ledger.etcd.client import EtcdAccess, EtcdClient, EtcdError
 from node.ledger.home_record import is_same_location
 from node.ledger.protocol import LedgerError

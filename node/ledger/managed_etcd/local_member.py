@@ -16,9 +16,9 @@ import trio
 from cluster.replication.model import EXCLUDED, Fault, HostView, ListedMember, MemberProbe, describe_fault
 from cluster.replication.supervisor import Action, LocalView, Supervisor
 from node.base import logs
-from node.base.config.agent import AgentConfig
 from node.base.errors import NodeError
-from node.base.host.set_aside import is_set_aside
+from node.config.agent import AgentConfig
+from node.host.set_aside import is_set_aside
 from node.ledger.etcd.client import EtcdError
 from node.ledger.managed_etcd import etcd_program, member_calls, space
 from node.ledger.managed_etcd.etcd_process import EtcdProcess

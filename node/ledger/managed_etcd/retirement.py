@@ -11,9 +11,9 @@ from cluster.replication.founding import Refusal, Retirement, retirement_step
 from cluster.replication.model import ListedMember
 from cluster.replication.planner import MEMBERS
 from cluster.replication.reconciler import updated_location
-from node.base.config.agent import AgentConfig
-from node.base.config.node_address import with_node_address
 from node.base.errors import Conflict
+from node.config.agent import AgentConfig
+from node.config.node_address import with_node_address
 from node.ledger.etcd.client import EtcdClient, EtcdError
 from node.ledger.etcd.homes import has_holder, list_homes
 from node.ledger.etcd.ledger import home_prefix

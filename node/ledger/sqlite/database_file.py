@@ -24,7 +24,7 @@ from urllib.parse import quote
 from zlib import crc32
 
 from node.base import logs
-from node.base.host.durable_file import sync_directory
+from node.host.durable_file import sync_directory
 from node.ledger.origin import LedgerOrigin
 from node.ledger.protocol import Content, LedgerCorrupt, LedgerError, LedgerFull, LedgerLocked
 from node.ledger.sqlite import backup_form

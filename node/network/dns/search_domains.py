@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from node.base.host.durable_file import read_text_or_empty
+from node.host.durable_file import read_text_or_empty
 
 RESOLV_CONF = Path("/etc/resolv.conf")
 DOMAINS_MAX = 6

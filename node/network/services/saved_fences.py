@@ -10,7 +10,7 @@ import trio
 
 from cluster.backend_fences import BackendFences, FenceState, Target
 from node.base import logs
-from node.base.host.durable_file import write_durably
+from node.host.durable_file import write_durably
 from scheduler.model.messages import NodeInstances
 
 FILE = "fences"

@@ -19,7 +19,7 @@ import trio
 
 from node.base import logs
 from node.base.errors import NodeError
-from node.base.host.set_aside import set_aside
+from node.host.set_aside import set_aside
 from node.peers.events.event import Event, EventFilter, EventPage, EventQuery
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.ranges import union_ranges

@@ -14,15 +14,15 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from node.base.config import agent, reference
-from node.base.config.addresses import split_address
-from node.base.config.agent import AgentConfig
-from node.base.config.host import LOGIN, SANDBOX
-from node.base.config.node_address import with_own_pool
 from node.base.errors import InvalidValue, NodeError
-from node.base.host.durable_file import write_durably
-from node.base.security.keys import read_keys
+from node.config import agent, reference
+from node.config.addresses import split_address
+from node.config.agent import AgentConfig
+from node.config.host import LOGIN, SANDBOX
+from node.config.node_address import with_own_pool
+from node.host.durable_file import write_durably
 from node.peers.joining.invitation import Welcome
+from node.security.keys import read_keys
 
 CONFIG = Path("/etc/fofoca/agent.toml")
 FIRST_USER_ID = 1_900_000_000

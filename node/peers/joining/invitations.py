@@ -13,8 +13,8 @@ from typing import Any
 
 import msgspec
 
-from node.base.config.addresses import join_address
 from node.base.errors import Busy, InvalidValue, NotPermitted
+from node.config.addresses import join_address
 from node.peers.joining.address_plan import free_pool
 from node.peers.joining.invitation import ID_BYTES, Invitation, Newcomer, Welcome
 

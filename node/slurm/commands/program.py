@@ -12,13 +12,13 @@ from contextlib import redirect_stderr, suppress
 from typing import Any, NoReturn, TextIO, cast
 
 from node.base.errors import ClientError, InvalidValue, NodeError, is_outcome_unknown
-from node.base.host.running_release import retain_modules
-from node.base.host.slurm_commands import LONG_COMMANDS
-from node.base.host.slurm_commands import SLURM_COMMANDS as COMMANDS
 from node.base.terminal.encoding import configure_stdout_encoding
 from node.base.terminal.streams import EscapedOutput, discard_output, is_failed_write, open_closed_streams
 from node.command_support import repeated_commands
 from node.command_support.exit_codes import INCOMPLETE, OUTCOME_UNKNOWN, die_by_signal
+from node.host.running_release import retain_modules
+from node.host.slurm_commands import LONG_COMMANDS
+from node.host.slurm_commands import SLURM_COMMANDS as COMMANDS
 from node.slurm.agent_client import ClusterUnreachable
 from node.slurm.options.option_parser import HelpRequested, OptionError, OptionSyntaxError
 

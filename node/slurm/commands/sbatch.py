@@ -10,11 +10,11 @@ from typing import Any
 from fofoca.documents import TaskDocument
 from fofoca.local_process import current_umask
 from node.base.errors import NodeError
-from node.base.host.login_environment import login_environment
 from node.base.notation.output_paths import missing_directory_warnings
 from node.base.terminal.streams import discard_output
 from node.command_support.repeated_commands import require_own_process
 from node.command_support.task_pages import with_all_tasks
+from node.host.login_environment import login_environment
 from node.slurm.agent_client import AgentClient
 from node.slurm.commands.submission import (
     dry_run,

@@ -12,9 +12,9 @@ from typing import Any
 
 from fofoca.documents import ScheduleDocument
 from node.base.errors import ApiProblem, InvalidValue
-from node.base.host.login_environment import login_environment
 from node.base.notation.timezone import local_timezone
 from node.base.terminal.streams import print_file
+from node.host.login_environment import login_environment
 from node.slurm.agent_client import AgentClient, current_user
 from node.slurm.commands.submission import with_compatibility, with_default_memory, with_default_requeue
 from node.slurm.options.crontab import CrontabEntry, entries

@@ -1,6 +1,6 @@
 """The cgroup limits and rlimits of a task, other than memory, CPU and process count.
 
-This module defines and validates the options. node/base/host/cgroups applies them on a host, and
+This module defines and validates the options. node/host/cgroups applies them on a host, and
 scheduler/placement/requirements.py determines which nodes support them. Users refer to disks and devices by names that
 an operator has defined, never by path.
 """

@@ -13,7 +13,7 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator
 from typing import Any
 
-from node.base.security.tokens import id_of
+from node.security.tokens import id_of
 from tests.end_to_end.endurance.load import OK, REFUSED, Load
 from tests.upgrade.mixed_lab import MixedLab
 

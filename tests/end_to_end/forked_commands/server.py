@@ -20,11 +20,11 @@ import time
 from functools import partial
 
 from node import cli
-from node.base.host import pidfds
 from node.cli import commands
+from node.host import pidfds
 from node.lab.fork_server import exit_with
 
-PRELOADED = ("node.cli.program", "node.lab.control", "node.lab.administrator", "node.base.security.tokens")
+PRELOADED = ("node.cli.program", "node.lab.control", "node.lab.administrator", "node.security.tokens")
 
 
 def run_command(request, streams):

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from node.base.host.public_programs import public_python
+from node.host.public_programs import public_python
 
 PINNED = Path(__file__).parents[3] / "requirements/slurm-clients.txt"
 CACHE = Path("/var/cache/fofoca-tests")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from node.agent.data_directory import DataDirectory
-from node.base.host.errors import HostError
+from node.host.errors import HostError
 from tests.privileges import needs_root_account
 
 

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from node.agent.earlier_formats import delete_earlier_files, import_earlier_files
-from node.base.host.errors import HostError
+from node.host.errors import HostError
 from node.store.kinds import encode_list
 from node.store.suspensions import Suspension, Suspensions
 from tests.node.store.nodes import lone_store

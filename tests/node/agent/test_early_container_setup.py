@@ -7,7 +7,7 @@ from __future__ import annotations
 import pytest
 import trio
 
-from node.base.config.sections import RuntimeSection as RuntimeSettings
+from node.config.sections import RuntimeSection as RuntimeSettings
 from node.containers.allocations.runner import AllocationRunner
 from node.driver.driver import SchedulerDriver
 from node.ledger.protocol import LedgerFull

@@ -11,8 +11,8 @@ from trio.testing import MockClock
 
 from cluster.replication.failover import DISCOVERY_S, STAGGER_S, FailoverPlanner
 from node.agent.failover import FailoverManager, failover_config
-from node.base.config.agent import AgentConfig, from_tables
 from node.base.errors import InvalidConfig, NodeError
+from node.config.agent import AgentConfig, from_tables
 from node.ledger.factory import ConfiguredLocator
 from node.ledger.protocol import LedgerLocked
 from node.ledger.unowned import UnownedLedgers

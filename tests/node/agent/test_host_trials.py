@@ -6,10 +6,10 @@ import subprocess
 import pytest
 
 from node.agent.host_trials import run_trials, try_etcd, try_network_rules, try_volume
-from node.base.config.agent import AgentConfig
-from node.base.config.sections import FilesSection
-from node.base.host.mounts import mount_calls
-from node.base.host.preflight.host_view import HostView
+from node.config.agent import AgentConfig
+from node.config.sections import FilesSection
+from node.host.mounts import mount_calls
+from node.host.preflight.host_view import HostView
 from node.network import rules
 
 

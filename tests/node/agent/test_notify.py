@@ -29,9 +29,9 @@ from node.agent.notify.mail import message
 from node.agent.notify.notifier import DeliveryLimiter, Notifier
 from node.agent.notify.texts import document
 from node.agent.notify.web import DeliveryError
-from node.base.config.notify import NotifySection
 from node.base.errors import InvalidConfig, InvalidValue
 from node.base.plain_text import printable
+from node.config.notify import NotifySection
 from scheduler.model.errors import UnknownJob
 from scheduler.model.job import JobSpec, State
 from scheduler.model.notice import Notice, NoticeKind

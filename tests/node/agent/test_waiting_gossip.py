@@ -13,8 +13,8 @@ from cluster.gossip.membership import Address
 from node.agent.data_directory import DataDirectory
 from node.agent.host_id import ensure_host_id, refuse_copy_of_running_host
 from node.agent.waiting_gossip import WaitingGossip
-from node.base.config.agent import AgentConfig
 from node.base.errors import IdentityTaken
+from node.config.agent import AgentConfig
 from node.ledger.managed_etcd.local_member import LocalMember
 from node.peers.gossip import HOST_ID_KEY, GossipService, GossipSettings
 from tests.waiting import until

@@ -28,7 +28,6 @@ from node.api.framework.login_codes import LoginCodes
 from node.api.framework.providers import Providers
 from node.api.framework.services import AdmissionRules, RequestLimits, Services
 from node.base.errors import AgentUnreachable, NotFound, UnknownImage
-from node.base.security.tokens import Tokens
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.containers.runtime.log_times import TimeMark
@@ -61,6 +60,7 @@ from node.peers.gossip import GossipService
 from node.peers.joining.invitations import Invitations
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers, body_cipher
+from node.security.tokens import Tokens
 from node.store.store import Store
 from node.store.stored_secrets import StoredSecrets
 from node.store.suspensions import Suspensions

@@ -9,8 +9,8 @@ import pytest
 
 from cluster import KeyRing
 from node.api.framework.forwarded_requests import ForwardedRequest, ForwardedResponse
-from node.base.security.tokens import Role, Tokens
 from node.peers.rpc import PlainBodies, body_cipher
+from node.security.tokens import Role, Tokens
 from tests.node.peers.raw import raw
 
 KEY = bytes(range(32))

@@ -13,8 +13,8 @@ from node.api.app import ROUTES
 from node.api.jobs import admission, admission_checks
 from node.api.jobs.admission import Work, admit
 from node.base.errors import InvalidValue
-from node.base.host.mounts.volumes import SHARED_HOMES
-from node.base.security.tokens import Principal, Role
+from node.host.mounts.volumes import SHARED_HOMES
+from node.security.tokens import Principal, Role
 from scheduler.core.clock import WallClock
 from scheduler.model.cluster_version import ActiveVersion, VersionTooLow
 from scheduler.model.config import SchedulerConfig

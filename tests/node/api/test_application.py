@@ -13,8 +13,8 @@ from cluster import KeyRing
 from node.agent.api_setup import application
 from node.api.framework.forward import METHOD
 from node.api.framework.forwarded_requests import ForwardedRequest
-from node.base.security.tokens import Role
 from node.peers.rpc import Peers, body_cipher
+from node.security.tokens import Role
 
 REQUEST_MODULES = {"starlette", "anyio", "asyncio", "node.api.app"}
 OPTIONAL_MODULES = {

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from node.api.framework.auth import Authenticator
-from node.base.security.tokens import Principal, Role
+from node.security.tokens import Principal, Role
 from scheduler.model.spec.user import HostUser
 from tests.node.api.conftest import FakeCluster
 

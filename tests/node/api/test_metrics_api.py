@@ -6,8 +6,8 @@ from prometheus_client.openmetrics.parser import text_string_to_metric_families 
 from prometheus_client.parser import text_string_to_metric_families as prometheus
 
 from node.api.cluster.metrics import NodeCollector
-from node.base.host.inventory import Pressure
 from node.driver.timings import Measures, MeasureSource, Timings
+from node.host.inventory import Pressure
 
 
 async def test_metrics_parse_in_prometheus_and_openmetrics_formats(cluster) -> None:

@@ -19,7 +19,6 @@ from cluster.operations import When
 from node.api.app import ROUTES
 from node.api.operations.tracking import check_restarts
 from node.base.errors import NotPermitted, OutcomeUnknown
-from node.base.security.tokens import Principal, Role
 from node.driver.cluster_objects import ClusterObjects
 from node.driver.service_control import ServiceControl
 from node.features.gateway.sites.directory import SiteDirectory
@@ -27,6 +26,7 @@ from node.features.ingress.directory import IngressDirectory
 from node.operations.containers import SetRunning
 from node.operations.program import Plan
 from node.operations.services import Scale
+from node.security.tokens import Principal, Role
 from node.store.store import Store
 from scheduler.model.actions import StartContainer, StopContainer, UpdateContainer
 from scheduler.model.events import ContainerEnded, ContainerStarted, ContainerUpdated, ResourcesMeasured

@@ -15,7 +15,7 @@ from node.api.schema.job_schema import read_submission
 from node.api.schema.setting_fields import setting
 from node.api.schema.syntax import parse_array
 from node.base.errors import InvalidValue
-from node.base.security.job_secrets import JobSecrets
+from node.security.job_secrets import JobSecrets
 from scheduler.model.errors import InvalidSpec, Overloaded
 from scheduler.model.events import SetSchedule
 from scheduler.model.job import ArrayRange, JobKind, JobSpec

@@ -19,9 +19,9 @@ from fofoca.errors import InvalidArgument
 from fofoca.transport.agents import Agents, parse_address
 from node.api.framework.server import CALLS, ListenConfig, serve
 from node.api.framework.tls import server_context
-from node.base.config.api import ApiSection
 from node.base.errors import AgentUnreachable, ApiProblem, InvalidConfig
 from node.base.http.streams import BufferedStream
+from node.config.api import ApiSection
 from tests.node.api.certificates import write_certificate
 from tests.node.api.conftest import as_loader
 

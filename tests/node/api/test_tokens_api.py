@@ -11,7 +11,7 @@ import trio
 
 from node.api.framework import auth
 from node.base.errors import DiskFull
-from node.base.security.tokens import Tokens, id_of
+from node.security.tokens import Tokens, id_of
 from node.store import token_registry
 from node.store.token_registry import TokenRegistry
 from tests.node.store.nodes import lone_store

@@ -5,13 +5,13 @@ import os
 import pytest
 
 from node.base import affinity
-from node.base.config.resources import ResourcesSection
 from node.base.errors import InvalidConfig, NodeError
-from node.base.host.devices.cores import CorePool, cores_by_memory_node
-from node.base.host.devices.cpu_topology import read_cores
-from node.base.host.devices.dedicated_cores import CoreRequest, DedicatedCores
-from node.base.host.inventory import take_inventory
 from node.base.processes import run_process
+from node.config.resources import ResourcesSection
+from node.host.devices.cores import CorePool, cores_by_memory_node
+from node.host.devices.cpu_topology import read_cores
+from node.host.devices.dedicated_cores import CoreRequest, DedicatedCores
+from node.host.inventory import take_inventory
 from scheduler.model.resources import Resources
 
 CORES = os.sched_getaffinity(0)

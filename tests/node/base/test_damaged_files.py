@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
-from node.base.host.set_aside import set_aside
 from node.containers.runtime.directory import REMOVED_SUFFIX, all_directories, finish_removals
 from node.driver import load_history
 from node.driver.home_registry import HomeRegistry
+from node.host.set_aside import set_aside
 from node.network.records import AttachmentRecords
 from node.peers.events.log import EventLog
 

@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-CHECK = f"{sys.executable} -c 'from node.base.host.sessions import has_user_session; print(has_user_session())'"
+CHECK = f"{sys.executable} -c 'from node.host.sessions import has_user_session; print(has_user_session())'"
 
 
 @pytest.mark.root

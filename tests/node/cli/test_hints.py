@@ -21,7 +21,7 @@ OPTION = re.compile(r"(?<![\w`-])--[a-z][a-z0-9-]+|(?<=`)--[a-z][a-z0-9-]+")
 OTHER_PROGRAM = re.compile(r"\b(sacct|sbatch|nsenter|tar --|etcd|firewall-cmd|systemctl)|^\W*(-[Am] |--\w+=)|--option=")
 """Matches a text that names the options of another program."""
 OTHER_PROGRAMS = (
-    "node/slurm/", "node/ledger/etcd/", "node/base/host/preflight/firewall.py", "node/cli/dockerfile.py",
+    "node/slurm/", "node/ledger/etcd/", "node/host/preflight/firewall.py", "node/cli/dockerfile.py",
     "node/cli/image_build.py", "node/cli/lab_urls.py", "node/cli/buildkit_flags.py",
 )  # fmt: skip
 """Source whose messages mostly name the options of other programs."""

@@ -7,12 +7,12 @@ import time
 from pathlib import Path
 
 from fofoca.transport.agents import Agents
-from node.base.config import agent as agent_config
 from node.base.errors import AgentUnreachable, InvalidValue
-from node.base.host.preflight import checks
-from node.base.security.keys import create_key, read_keys
+from node.config import agent as agent_config
+from node.host.preflight import checks
 from node.peers.joining import host_setup
 from node.peers.joining.invitation import Welcome
+from node.security.keys import create_key, read_keys
 from tests.node.cli.joining_host import KEY
 from tests.node.cli.joining_host import welcoming as welcoming
 

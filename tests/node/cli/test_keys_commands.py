@@ -8,8 +8,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
-from node.base.security.keys import create_key, read_keys
-from node.base.security.tokens import Role, Tokens
+from node.security.keys import create_key, read_keys
+from node.security.tokens import Role, Tokens
 
 WITH_KEYS = {"name": "n1", "seals": "3fa9", "ids": ["3fa9", "77c0"], "why": ""}
 DOWN: dict[str, Any] = {"name": "n3", "seals": None, "ids": [], "why": "not asked: it is down"}

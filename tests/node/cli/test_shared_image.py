@@ -4,10 +4,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from node.base.config import agent as agent_config
-from node.base.config.sections import RuntimeSection
 from node.base.errors import InvalidConfig
-from node.base.security.keys import PLACEHOLDER, read_keys
+from node.config import agent as agent_config
+from node.config.sections import RuntimeSection
+from node.security.keys import PLACEHOLDER, read_keys
 from tests.node.cli.joining_host import welcoming as welcoming
 
 

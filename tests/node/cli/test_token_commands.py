@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any
 
 from node.base.errors import ApiProblem
-from node.base.security.keys import create_key
-from node.base.security.tokens import id_of
+from node.security.keys import create_key
+from node.security.tokens import id_of
 
 TOKEN = {"id": "3fa9c1", "name": "ana", "role": "user", "issued_unix_s": 1_700_000_000, "expires_unix_s": 1_731_536_000}
 

@@ -17,11 +17,11 @@ from pathlib import Path
 import psutil
 import pytest
 
-from node.base.host import public_programs
 from node.command_support.exit_codes import OUTCOME_UNKNOWN
 from node.command_support.repeated_commands import REPETITIONS, SLOT_BYTES
 from node.command_support.server.start import SOCKET_PREFIX
 from node.containers.runtime import command_launcher, compiler
+from node.host import public_programs
 from tests.waiting import HANG_S, eventually
 
 SERVER = "probe 'print(server())'"

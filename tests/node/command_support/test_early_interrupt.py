@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from node.base.host import public_programs
+from node.host import public_programs
 
 INTERRUPT_IMPORT = """
 import runpy, signal, sys
@@ -36,5 +36,5 @@ def test_interrupted_import_is_quiet(tmp_path: Path, monkeypatch: pytest.MonkeyP
     (tmp_path / "worker").write_text(WORKER)
     assert interrupted(tmp_path / "squeue", "node.base.errors") == (-signal.SIGINT, "")
     for script in ("fofoca", "entry"):
-        assert interrupted(tmp_path / script, "node.base.host.running_release") == (130, "")
+        assert interrupted(tmp_path / script, "node.host.running_release") == (130, "")
     assert interrupted(tmp_path / "worker", "node.cli.quick") == (130, "")

@@ -19,9 +19,6 @@ import psutil
 import pytest
 import trio
 
-from node.base.host.cgroups import ExtraLimits
-from node.base.host.devices.cdi import Device, HostFile
-from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.runtime import compiler, launcher, steps, supervisor
 from node.containers.runtime.errors import (
     FEATURE_DESCRIPTIONS,
@@ -49,6 +46,9 @@ from node.containers.runtime.spec import (
     missing_features,
     without_unsupported,
 )
+from node.host.cgroups import ExtraLimits
+from node.host.devices.cdi import Device, HostFile
+from node.host.mounts.volumes import VolumeRoot
 from node.network.bridges import ensure_bridge, remove_interface
 from node.network.interface import NetworkSpec
 from scheduler.model.spec.files import Scratch, Tmpfs

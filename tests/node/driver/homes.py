@@ -7,9 +7,9 @@ from typing import cast
 import trio
 
 from node.base.errors import UnknownImage
-from node.base.security.job_secrets import JobSecrets
 from node.driver.home_service import HomeService
 from node.images.exchange import ImageExchange
+from node.security.job_secrets import JobSecrets
 from scheduler.model.actions import Action, JobChanged
 from tests.node.shell import Node
 

@@ -7,9 +7,9 @@ import trio
 from msgspec.structs import replace
 
 from cluster.gossip.encryption import KeyRing
-from node.base.security.job_secrets import JobSecrets, SecretUnreadable
 from node.driver.dependency_service import DependencyService
 from node.peers.dependents import Dependents
+from node.security.job_secrets import JobSecrets, SecretUnreadable
 from scheduler.model.actions import StartContainer
 from scheduler.model.events import CancelJob, ContainerEnded, ContainerStarted
 from scheduler.model.spec.files import Files, Secret

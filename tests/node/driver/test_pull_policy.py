@@ -9,10 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from node.base.errors import UnknownImage
-from node.base.security.job_secrets import JobSecrets
 from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
 from node.images.registry.allowed import Registry
+from node.security.job_secrets import JobSecrets
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.spec.deploy import Deploy, Pull

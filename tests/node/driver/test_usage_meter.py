@@ -8,11 +8,11 @@ from collections.abc import Mapping
 import pytest
 import trio
 
-from node.base.host.inventory import Inventory
 from node.containers.runtime.meter import UsageSum
 from node.containers.runtime.protocol import TotalUsage, Usage
 from node.driver.task_sampler import TaskSampler
 from node.driver.usage import DISK_TIMEOUT_S, INTERVAL_S, UsageMeter
+from node.host.inventory import Inventory
 from scheduler.model.events import Event, ResourcesMeasured
 from scheduler.model.resources import Resources
 

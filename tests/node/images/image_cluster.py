@@ -9,7 +9,7 @@ from node.images.exchange import ImageExchange
 from node.images.names import ImageNames
 from node.images.store import ImageStore
 from node.store.store import Store
-from tests.node.base.host.folders import import_folder
+from tests.node.host.folders import import_folder
 from tests.node.shell import Wire
 
 

@@ -14,8 +14,8 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from node.base.config.sections import ImagesSection
 from node.base.errors import Busy
+from node.config.sections import ImagesSection
 from node.images import build
 from node.images.build import BuildRequest
 from node.images.errors import ArchiveError, ImageError

@@ -23,7 +23,7 @@ from node.images.store import ImageStore
 from node.images.transfer import READ_METHOD
 from node.peers.method import BYTES, Method
 from node.store.store import Store
-from tests.node.base.host.folders import import_folder
+from tests.node.host.folders import import_folder
 from tests.node.images.packing import docker_archive, entry, tar
 from tests.node.shell import Wire
 

@@ -18,7 +18,7 @@ import trio
 from node.images.errors import ImageError, ImageInUse
 from node.images.eviction import ImageUseCounts
 from node.images.store import ImageStore
-from tests.node.base.host.folders import import_folder
+from tests.node.host.folders import import_folder
 from tests.waiting import next_clock_tick
 
 KIB = 1 << 10
@@ -149,7 +149,7 @@ CHURN = """
 import sys, trio
 from pathlib import Path
 from node.images.store import ImageStore
-from tests.node.base.host.folders import import_folder
+from tests.node.host.folders import import_folder
 
 async def main():
     source = Path(sys.argv[2])

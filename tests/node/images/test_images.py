@@ -23,14 +23,14 @@ import pytest
 import trio
 import trio.testing
 
-from node.base.host.errors import HostError
+from node.host.errors import HostError
 from node.images import disk_layout, downloads
 from node.images.archive.entries import ArchiveLimits
 from node.images.busybox import build_busybox_rootfs
 from node.images.errors import ArchiveError, FetchInterrupted, ImageError, ImageInUse
 from node.images.reference import parse_image_name, registry_host
 from node.images.store import Image, ImageStore
-from tests.node.base.host.folders import import_folder
+from tests.node.host.folders import import_folder
 from tests.privileges import needs_root_account
 
 
@@ -377,7 +377,7 @@ IMPORTER = """
 import sys, trio
 from pathlib import Path
 from node.images.store import ImageStore
-from tests.node.base.host.folders import import_folder
+from tests.node.host.folders import import_folder
 
 async def main():
     store = await ImageStore.open(Path(sys.argv[1]))

@@ -18,7 +18,6 @@ import trio
 
 from cluster.gossip.encryption import KeyRing
 from node.base.errors import DiskFull, InvalidValue, NotFound, UnknownImage
-from node.base.security.secret_box import SecretBox
 from node.images import downloads
 from node.images.errors import FetchInterrupted, ImageError
 from node.images.exchange import ImageExchange
@@ -29,6 +28,7 @@ from node.images.registry.client import RegistryClient
 from node.images.registry.errors import RegistryRefused, RegistryUnavailable
 from node.images.registry.shared import SharedRegistries
 from node.images.store import ImageStore
+from node.security.secret_box import SecretBox
 from node.store.maintenance import reencrypt, reencrypt_durably
 from node.store.store import Store
 from tests.node.api.certificates import write_certificate

@@ -68,8 +68,8 @@ def test_exited_agent_is_reported_with_tail_of_its_log(tmp_path: Path) -> None:
 
 
 def test_lab_remains_usable_after_key_change() -> None:
-    from node.base.security.keys import read_keys
-    from node.base.security.tokens import Tokens
+    from node.security.keys import read_keys
+    from node.security.tokens import Tokens
 
     layout.key_path().parent.mkdir(parents=True)
     configuration.create_key()
@@ -110,8 +110,8 @@ def test_agent_log_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_generated_agent_configuration_is_valid(tmp_path: Path) -> None:
-    from node.base.config import agent
-    from node.base.security.keys import create_key
+    from node.config import agent
+    from node.security.keys import create_key
 
     key = tmp_path / "key"
     create_key(key)

@@ -11,7 +11,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from node.base.host import privileges
+from node.host import privileges
 from node.lab import cleanup, control, layout, state, status
 from node.lab.errors import LabFailure
 from node.lab.hosts import LabPlan

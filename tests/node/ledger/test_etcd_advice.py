@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 import trio
 
-from node.base.host.preflight.checks import Severity
+from node.host.preflight.checks import Severity
 from node.ledger.etcd import check
 from node.ledger.etcd.client import EtcdError
 

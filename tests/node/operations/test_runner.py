@@ -11,11 +11,11 @@ import trio
 from cluster.gossip.encryption import KeyRing
 from cluster.operations import CANCELLED
 from node.base.errors import Conflict
-from node.base.security.secret_box import SecretBox
-from node.base.security.tokens import Principal, Role
 from node.operations import containers, volumes
 from node.operations.program import problem
 from node.operations.runner import Caller, Operations, Output, drive
+from node.security.secret_box import SecretBox
+from node.security.tokens import Principal, Role
 from node.store.store import Store
 
 CALLER = Caller(Principal("ana", Role.OPERATOR))

@@ -15,9 +15,9 @@ import trio
 
 from cluster import BodyCipher, KeyRing
 from node.base.errors import AgentUnreachable, InvalidConfig, InvalidValue, KeysNotInSync
-from node.base.security.keys import ClusterKeys, read_keys, write_keys
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers
+from node.security.keys import ClusterKeys, read_keys, write_keys
 from tests.waiting import until
 
 OLD = bytes(32)

@@ -12,11 +12,11 @@ import pytest
 
 from node.api.schema.job_schema import read_submission
 from node.base.errors import InvalidValue
-from node.base.host.public_programs import PROGRAMS
 from node.base.notation.job_components import VARIABLE, component_variables, variables
 from node.base.notation.job_syntax import parse_dependencies
 from node.base.notation.output_paths import missing_directory_warnings, private_directory_warnings
 from node.base.notation.task_ranges import element_number
+from node.host.public_programs import PROGRAMS
 from node.slurm.commands.program import COMMANDS
 from node.slurm.options.directives import script_components
 from node.slurm.options.option_parser import OptionError, check_support

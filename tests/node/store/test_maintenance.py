@@ -6,11 +6,11 @@ import pytest
 
 from cluster import KeyRing
 from cluster.store.replica import Record
-from node.base.security.secret_box import SecretBox
-from node.base.security.tokens import Principal
 from node.operations.program import Plan
 from node.operations.runner import Caller, Operations, Output
 from node.operations.services import Deploy
+from node.security.secret_box import SecretBox
+from node.security.tokens import Principal
 from node.store.credentials import Credentials
 from node.store.kinds import Kind, Reference
 from node.store.maintenance import backed_up_records, reencrypt_durably, referenced

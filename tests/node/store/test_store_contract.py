@@ -10,8 +10,8 @@ import trio
 
 from cluster.store.replica import Record
 from node.base.errors import Conflict, DiskFull, LedgerUnreachable, OutcomeUnknown
-from node.base.host.errors import HostError
 from node.driver.cluster_objects import ClusterObjects
+from node.host.errors import HostError
 from node.ledger.etcd.client import EtcdAccess, put, transact
 from node.store import authority, cache, exchange, store
 from node.store.tables import Kind, Table

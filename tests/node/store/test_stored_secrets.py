@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from cluster import KeyRing
 from node.base.errors import Conflict, InvalidValue
-from node.base.security.job_secrets import JobSecrets
-from node.base.security.secret_box import SecretBox
+from node.security.job_secrets import JobSecrets
+from node.security.secret_box import SecretBox
 from node.store.store import Store
 from node.store.stored_secrets import PURPOSE, StoredSecrets
 from scheduler.model.spec.files import SECRET_BYTES_MAX, Files, Secret

@@ -14,10 +14,10 @@ from msgspec.structs import replace
 
 from cluster import KeyRing
 from node.base.errors import Busy, InvalidValue, VolumeUnavailable
-from node.base.security.job_secrets import JobSecrets
 from node.containers.allocations.faults import is_node_fault
 from node.driver.home_service import HomeService
 from node.images.exchange import ImageExchange
+from node.security.job_secrets import JobSecrets
 from node.volumes.registry import VOLUMES_PER_OWNER_MAX, UserVolume, VolumeRegistry
 from scheduler.model.errors import InvalidSpec, OwnerOverloaded
 from scheduler.model.events import DeployService, Drain, ResourcesMeasured, SetSetting

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.base.security.tokens import Tokens
+from node.security.tokens import Tokens
 from scheduler.model.user_names import USER_NAME, dns_name, short_name
 
 names = st.from_regex(USER_NAME, fullmatch=True)

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from node.base.config.topology_file import read_topology_labels
 from node.base.errors import InvalidConfig
+from node.config.topology_file import read_topology_labels
 from scheduler.components import UNEXPLAINED
 from scheduler.model.events import CancelJob, ResourcesMeasured
 from scheduler.model.job import Constraint, JobSpec, Operator, State

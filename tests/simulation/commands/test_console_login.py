@@ -5,8 +5,8 @@ from dataclasses import replace
 import pytest
 
 from node.base.errors import ApiProblem
-from node.base.host.confinement import Confinement
-from node.base.security.tokens import id_of
+from node.host.confinement import Confinement
+from node.security.tokens import id_of
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import with_shell
 

@@ -6,7 +6,7 @@ import random
 from pathlib import Path
 from typing import Any
 
-from node.base.config.sections import RuntimeSection
+from node.config.sections import RuntimeSection
 from node.containers.allocations.container_spec import OfferedResources, base_limits
 from node.containers.allocations.slurm_variables import slurm_variables
 from node.slurm.syntax import parse_memory

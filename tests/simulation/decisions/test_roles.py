@@ -13,7 +13,7 @@ from fofoca.transport.agents import Agents
 from node.api.app import ROUTES
 from node.api.manual import heading
 from node.base.errors import ApiProblem
-from node.base.security.tokens import Role, check_role, id_of
+from node.security.tokens import Role, check_role, id_of
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.waiting import eventually

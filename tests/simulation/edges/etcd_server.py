@@ -12,7 +12,7 @@ import msgspec
 from cryptography import x509
 
 from cluster.replication.model import EtcdMembership, Fault
-from node.base.host.durable_file import write_durably
+from node.host.durable_file import write_durably
 from node.ledger.etcd.client import UNAVAILABLE, Body, EtcdAccess
 from node.ledger.etcd.connection import GrpcError
 from node.ledger.etcd.messages import CALLS, Call

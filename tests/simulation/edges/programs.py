@@ -16,12 +16,12 @@ import msgspec
 import trio
 
 from node.base.errors import Conflict, NodeError, NotFound, PeerRefused
-from node.base.host.durable_file import read_text_or_empty, write_durably
 from node.containers.allocations.sessions.exec_process import ExecSession
 from node.containers.runtime import session_holder
 from node.features.backup.volumes.repositories import CONFIG
 from node.features.backup.volumes.restic import TOP, Restic, StorageRefused
 from node.features.ingress.caddy_process import SHARED_FILE, CaddyProcess
+from node.host.durable_file import read_text_or_empty, write_durably
 from tests.simulation.edges.process import current_host
 
 RUN_S = 0.2

@@ -20,11 +20,11 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from node.base.host.swap import Swap
 from node.containers.allocations.container_spec import allocation_of
 from node.containers.runtime.errors import NO_OTHER_USER, EnterError, StartError
 from node.containers.runtime.protocol import Exit, RecoveredContainer, SignalTarget, Stream, Usage
 from node.containers.runtime.spec import ContainerSpec, Feature
+from node.host.swap import Swap
 from scheduler.model.resize import NO_LIMIT_BYTES
 from scheduler.model.task import AllocationId
 from tests.node.containers.runtime.fake_runtime import ALL_FEATURES, FakeHost, FakeRuntime, _Container

@@ -17,8 +17,8 @@ from typing import Any
 
 import trio
 
-from node.base.host.agent_limits import AgentLimits
 from node.base.version import RELEASE
+from node.host.agent_limits import AgentLimits
 from tests.simulation.edges import etcd, etcd_server, firewall, programs, runtime
 from tests.simulation.edges.clock import Clock
 from tests.simulation.edges.disk import Database
@@ -138,13 +138,13 @@ STORAGE = {
     "fcntl:flock": _flock,
     "sqlite3:connect": partial(REAL.connect, factory=Database),
     "node.images.disk_layout:_sync_file_system": lambda path: current_host().disk.sync_tree(path),
-    "node.base.host.disk_usage:usage_by_directory": programs.usage_by_directory,
-    "node.base.host.mounts.directory_quota:create_with_quota": lambda path, _: bool(path.mkdir(exist_ok=True)),
-    "node.base.host.mounts.idmap:idmap_error": nothing,
-    "node.base.host.mounts.layered_directory:unsupported_reason": returning("the host is simulated"),
-    "node.base.host.mounts.memory_storage:is_in_memory": returning(False),
-    "node.base.host.mounts.mount_calls:mount": nothing,
-    "node.base.host.mounts.mount_calls:detach": nothing,
+    "node.host.disk_usage:usage_by_directory": programs.usage_by_directory,
+    "node.host.mounts.directory_quota:create_with_quota": lambda path, _: bool(path.mkdir(exist_ok=True)),
+    "node.host.mounts.idmap:idmap_error": nothing,
+    "node.host.mounts.layered_directory:unsupported_reason": returning("the host is simulated"),
+    "node.host.mounts.memory_storage:is_in_memory": returning(False),
+    "node.host.mounts.mount_calls:mount": nothing,
+    "node.host.mounts.mount_calls:detach": nothing,
     "node.features.backup.volumes.restic:run_program": programs.run_program,
     "node.features.backup.volumes.capture:_can_clone": returning(False),
     "node.features.backup.volumes.view:open_view": programs.open_view,
@@ -160,12 +160,12 @@ STORAGE = {
 HOST = {
     "platform:release": returning("6.12.0"),
     "shutil:which": lambda name, **_: f"/usr/bin/{name}" if name in ("etcd", "tc", "unshare", "nsenter") else None,
-    "node.base.host.boot:boot_id": lambda: f"boot-{current_host().boot_count}",
-    "node.base.host.agent_limits:read_agent_limits": returning(AgentLimits(None, None, "v2")),
-    "node.base.host.inventory:read_pressure": nothing,
-    "node.base.host.process_tree:find_by_path_argument": returning(()),
-    "node.base.host.sessions:has_user_session": lambda: current_host().name in current_host().cluster.power.sessions,
-    "node.base.host.cgroups:Cgroups": returning(SimpleNamespace(names=list)),
+    "node.host.boot:boot_id": lambda: f"boot-{current_host().boot_count}",
+    "node.host.agent_limits:read_agent_limits": returning(AgentLimits(None, None, "v2")),
+    "node.host.inventory:read_pressure": nothing,
+    "node.host.process_tree:find_by_path_argument": returning(()),
+    "node.host.sessions:has_user_session": lambda: current_host().name in current_host().cluster.power.sessions,
+    "node.host.cgroups:Cgroups": returning(SimpleNamespace(names=list)),
     "node.containers.runtime.shutdown:running_containers": lambda _: current_host().workloads.running(),
     "node.containers.allocations.monitoring.probes:_probe_command": runtime.probe_command,
     "node.containers.allocations.monitoring.memory_watch:_stall_fraction": returning(0.0),

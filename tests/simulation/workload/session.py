@@ -13,7 +13,7 @@ from typing import Any
 import msgspec
 import trio
 
-from node.base.security.tokens import Tokens
+from node.security.tokens import Tokens
 from tests.simulation.cluster import Cluster, HostSpec, Unreachable
 from tests.simulation.edges.power import CONFIG
 from tests.simulation.workload.history import Exchange, History

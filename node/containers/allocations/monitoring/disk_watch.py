@@ -18,9 +18,9 @@ from msgspec.structs import replace
 
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
-from node.base.host.disk_usage import usage_by_directory
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.runtime.runtime import Runtime
+from node.host.disk_usage import usage_by_directory
 from node.volumes.growth import GrowthMeter
 from scheduler.model.events import DiskMeasured, Event
 from scheduler.model.task import AllocationId

@@ -16,9 +16,9 @@ import trio
 
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
-from node.base.host.cgroups import CgroupError
 from node.containers.runtime.protocol import Throttler
 from node.containers.runtime.spec import ContainerSpec
+from node.host.cgroups import CgroupError
 from scheduler.executor.sleeping_sites import FREE_MEMORY_MIN
 from scheduler.model.actions import CapMemory, SetCpuWeight, SwapOut
 from scheduler.model.events import Event, MemoryMeasured

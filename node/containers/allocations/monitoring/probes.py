@@ -15,11 +15,11 @@ from pathlib import Path
 
 import trio
 
-from node.base.host.process_tree import kill_tree
 from node.base.processes import Process, start_process
 from node.containers.runtime.errors import ContainerError
 from node.containers.runtime.runtime import Runtime
 from node.containers.runtime.spec import DEFAULT_UMASK
+from node.host.process_tree import kill_tree
 from node.network.listening_ports import unreachable_port_hint
 from scheduler.model.condition import TEXT_MAX
 from scheduler.model.spec.health import Health, HttpCheck

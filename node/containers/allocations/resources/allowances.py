@@ -15,13 +15,13 @@ from pathlib import Path
 import msgspec
 
 from node.base import logs
-from node.base.config.sections import FilesSection as FilesSettings
-from node.base.config.sections import SecuritySection as SecuritySettings
 from node.base.errors import DiskFull, InvalidConfig, NodeError
-from node.base.host.mounts.idmap import MountError, idmap_error
-from node.base.host.mounts.staged_mounts import scratch_unavailable_reason
-from node.base.host.mounts.volumes import SHARED_HOMES, VolumeRoot, read_roots
+from node.config.sections import FilesSection as FilesSettings
+from node.config.sections import SecuritySection as SecuritySettings
 from node.containers.runtime.spec import ROOT_MOUNT, Feature, FileMounts, Privileges, VolumeMount
+from node.host.mounts.idmap import MountError, idmap_error
+from node.host.mounts.staged_mounts import scratch_unavailable_reason
+from node.host.mounts.volumes import SHARED_HOMES, VolumeRoot, read_roots
 from scheduler.model.formatting import format_size
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, ROOT_TARGET, UNAVAILABLE_LABEL
 from scheduler.model.spec.security import CAPABILITIES_DEFAULT, capabilities

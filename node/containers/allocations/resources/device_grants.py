@@ -13,11 +13,11 @@ from pathlib import Path
 
 import trio
 
-from node.base.host.devices.cdi import Device, Edits, HostFile, is_library
-from node.base.host.devices.device_files import is_slice
-from node.base.host.devices.device_instances import GPU, DeviceInstance, DevicesUnavailable, Instances
-from node.base.host.devices.device_pool import DevicePool
 from node.containers.runtime.spec import ContainerSpec, Feature
+from node.host.devices.cdi import Device, Edits, HostFile, is_library
+from node.host.devices.device_files import is_slice
+from node.host.devices.device_instances import GPU, DeviceInstance, DevicesUnavailable, Instances
+from node.host.devices.device_pool import DevicePool
 from scheduler.model.resources import Resources
 
 VENDOR_VARIABLES = {

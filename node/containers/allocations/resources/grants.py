@@ -11,14 +11,14 @@ from dataclasses import replace
 import msgspec
 import trio
 
-from node.base.host.devices.cdi import HostFile
-from node.base.host.mounts.acting_as import Ids
-from node.base.host.mounts.secret_files import SecretFiles
-from node.base.security.job_secrets import JobSecrets
 from node.containers.allocations.resources.allowances import Allowances
 from node.containers.allocations.resources.volume_owner import prepare_volumes
 from node.containers.runtime.errors import UnsupportedError
 from node.containers.runtime.spec import SYSTEMD_HALT, SYSTEMD_REBOOT, ContainerSpec, Feature
+from node.host.devices.cdi import HostFile
+from node.host.mounts.acting_as import Ids
+from node.host.mounts.secret_files import SecretFiles
+from node.security.job_secrets import JobSecrets
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Config
 from scheduler.model.system_container import POWEROFF_EXIT_CODE

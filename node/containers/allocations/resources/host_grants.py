@@ -15,18 +15,18 @@ import msgspec
 import trio
 
 from node.base import lab_hints
-from node.base.config.host import HOME_DIRECTORIES, LOGIN, SANDBOX, HostSection
-from node.base.host.accounts import Accounts, with_primary_group
-from node.base.host.devices.cdi import Device
-from node.base.host.devices.login_devices import EVERY_DEVICE, rules_without
-from node.base.host.devices.shared_devices import shared_devices
-from node.base.host.mounts.shared_directory import ENVIRONMENT_VARIABLES
-from node.base.host.public_programs import PROGRAMS_DIRECTORY
+from node.config.host import HOME_DIRECTORIES, LOGIN, SANDBOX, HostSection
 from node.containers.allocations.resources.allowances import NotAllowed
 from node.containers.allocations.slurm_variables import default_output, file_values
 from node.containers.runtime import login_profile
 from node.containers.runtime.launcher import AGENT_DIRECTORY
 from node.containers.runtime.spec import ContainerSpec, Feature, HostFolders, Login, Session
+from node.host.accounts import Accounts, with_primary_group
+from node.host.devices.cdi import Device
+from node.host.devices.login_devices import EVERY_DEVICE, rules_without
+from node.host.devices.shared_devices import shared_devices
+from node.host.mounts.shared_directory import ENVIRONMENT_VARIABLES
+from node.host.public_programs import PROGRAMS_DIRECTORY
 from node.peers.method import DECIMAL, TEXT, Method
 from scheduler.model.file_patterns import expand_file_pattern
 from scheduler.model.gang_members import runs_script

@@ -15,16 +15,16 @@ from pathlib import Path
 import msgspec
 
 from node.base import logs
-from node.base.config.limit_syntax import parse_amount, parse_bounds, parse_rates
-from node.base.config.limits import LimitsSection as Settings
 from node.base.errors import InvalidConfig, NodeError
-from node.base.host.cgroups import DiskRate, ExtraLimits, HugePageLimit
-from node.base.host.devices.block_devices import scheduler, whole_disk
-from node.base.host.devices.cdi import Device
-from node.base.host.devices.cores import cores_by_memory_node
-from node.base.host.devices.shared_devices import devices_at
+from node.config.limit_syntax import parse_amount, parse_bounds, parse_rates
+from node.config.limits import LimitsSection as Settings
 from node.containers.runtime.limits import AdditionalLimits, hard_maximum
 from node.containers.runtime.spec import Feature
+from node.host.cgroups import DiskRate, ExtraLimits, HugePageLimit
+from node.host.devices.block_devices import scheduler, whole_disk
+from node.host.devices.cdi import Device
+from node.host.devices.cores import cores_by_memory_node
+from node.host.devices.shared_devices import devices_at
 from scheduler.model.spec.limits import RLIMITS, UNLIMITED, Limits, Rlimit, class_number, parse_cpu_list
 from scheduler.placement.requirements import (
     ACCOUNTING,

@@ -16,13 +16,13 @@ import trio
 
 from node.base import logs
 from node.base.affinity import usable_cores
-from node.base.host.devices.cores import CorePool
-from node.base.host.devices.cpu_topology import memory_nodes_of
-from node.base.host.devices.dedicated_cores import CoreRequest, DedicatedCores
 from node.containers.allocations.resources.limit_policy import LimitPolicy, NotOffered
 from node.containers.runtime.errors import ContainerError
 from node.containers.runtime.limits import AdditionalLimits
 from node.containers.runtime.spec import ContainerSpec, Feature
+from node.host.devices.cores import CorePool
+from node.host.devices.cpu_topology import memory_nodes_of
+from node.host.devices.dedicated_cores import CoreRequest, DedicatedCores
 from scheduler.model.allocated import whole_node
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.limits import Limits, parse_cpu_list

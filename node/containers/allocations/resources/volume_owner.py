@@ -16,11 +16,11 @@ from contextlib import suppress
 from msgspec.structs import replace
 
 from node.base import logs
-from node.base.host.durable_file import closing_fd
-from node.base.host.mounts.acting_as import Ids, acting_as
-from node.base.host.mounts.idmap import can_idmap
-from node.base.host.mounts.volumes import VolumeError, VolumeRoot, create_directory, open_directory, open_nearest
 from node.containers.runtime.spec import VolumeMount
+from node.host.durable_file import closing_fd
+from node.host.mounts.acting_as import Ids, acting_as
+from node.host.mounts.idmap import can_idmap
+from node.host.mounts.volumes import VolumeError, VolumeRoot, create_directory, open_directory, open_nearest
 
 DERIVED_IDS = range(2_001_000_000, 2_147_000_000)
 """The ids for directories without a usable owner. They are above those of SSSD and systemd, and below 2**31."""

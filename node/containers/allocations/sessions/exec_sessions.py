@@ -21,7 +21,6 @@ from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import Busy, CallerError, InvalidValue, NotFound
 from node.base.keyed_locks import KeyedLocks
-from node.base.security.tokens import ID_BYTES
 from node.containers.allocations.freezer import Freezer
 from node.containers.allocations.sessions.exec_process import IDLE_S, SIGNALS, ExecRequest, ExecSession, SessionHolders
 from node.containers.runtime.errors import ContainerError, UnknownContainerError
@@ -30,6 +29,7 @@ from node.containers.runtime.runtime import Runtime
 from node.containers.runtime.session_holder import CONTROL, END, METADATA, READ, RUNNING, WRITE
 from node.images.errors import ImageError
 from node.images.stack import find_user
+from node.security.tokens import ID_BYTES
 
 ACCESS_LENGTH = 2 * ID_BYTES
 """A session id starts with the id of the access token that opened it, so that the next agent can check for revocation

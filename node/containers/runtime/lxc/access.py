@@ -6,10 +6,6 @@ import sys
 from dataclasses import replace
 from pathlib import Path
 
-from node.base.host import bundled_programs
-from node.base.host.cgroups import PAYLOAD
-from node.base.host.pidfds import open_pidfd
-from node.base.host.process_tree import find_by_command_prefix, find_init_process, is_child_of, kill_tree
 from node.containers.runtime import launcher, session_holder
 from node.containers.runtime.access import Freezer, ProcessAccess
 from node.containers.runtime.directory import ContainerDirectory
@@ -23,6 +19,10 @@ from node.containers.runtime.lxc.supplementary_groups import groups_prefix, with
 from node.containers.runtime.lxc.warm_containers import pids_with_runner
 from node.containers.runtime.protocol import COPY_HELPER, RELAY_HELPER, AttachCommand, AttachUser
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec
+from node.host import bundled_programs
+from node.host.cgroups import PAYLOAD
+from node.host.pidfds import open_pidfd
+from node.host.process_tree import find_by_command_prefix, find_init_process, is_child_of, kill_tree
 
 ATTACH_PROCESSES = 2
 """lxc-attach has an intermediate process in the container while it starts the command."""

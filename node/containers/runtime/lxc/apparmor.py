@@ -13,7 +13,7 @@ import shutil
 import subprocess
 from pathlib import Path
 
-from node.base.host.durable_file import ensure_content
+from node.host.durable_file import ensure_content
 
 NAME = "fofoca-container"
 SYSTEMD_PROFILE = f"{NAME}-systemd"

@@ -11,12 +11,12 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
-from node.base.host.cgroups import PAYLOAD, PIVOT, Cgroups
-from node.base.host.cgroups.layouts import Hierarchy
 from node.containers.runtime import compiler
 from node.containers.runtime.lxc.limits import device_rules, group_limits
 from node.containers.runtime.lxc.paths import CONTAINER_GROUP
 from node.containers.runtime.spec import ContainerSpec
+from node.host.cgroups import PAYLOAD, PIVOT, Cgroups
+from node.host.cgroups.layouts import Hierarchy
 
 LIBRARY = compiler.Program(
     "join",

@@ -12,7 +12,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Iterator
 
-from node.base.host.cgroups import PAYLOAD
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import SpecError
 from node.containers.runtime.index import WARM_PREFIX
@@ -29,6 +28,7 @@ from node.containers.runtime.lxc import (
 from node.containers.runtime.lxc.exec_failure import FIRST_SYSCTL
 from node.containers.runtime.lxc.paths import CONTAINER_GROUP, HostFacts, Line, LxcPaths
 from node.containers.runtime.spec import DEFAULT_PATH, ContainerSpec
+from node.host.cgroups import PAYLOAD
 
 SAFE_PATH = re.compile(r"/[A-Za-z0-9_./+-]*")
 """Matches paths that are safe in the configuration.

@@ -14,14 +14,6 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from node.base.host.cgroups import PIVOT, Cgroups
-from node.base.host.devices.cdi import HostFile
-from node.base.host.mounts import new_volumes, shared_directory
-from node.base.host.mounts.host_files import HostMounts, remote_mounts_with
-from node.base.host.mounts.image_layers import ShiftedCopies
-from node.base.host.mounts.layered_directory import mount_layers
-from node.base.host.mounts.mount_points import make_file_points, make_mount_points, make_world_writable
-from node.base.host.mounts.staged_mounts import StagedMounts
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc import (
@@ -40,6 +32,14 @@ from node.containers.runtime.lxc.paths import CONTAINER_GROUP, PROGRAM, LxcPaths
 from node.containers.runtime.lxc.shared_files import SharedFiles, image_layers, root_options
 from node.containers.runtime.lxc.supplementary_groups import enters_workdir_itself, groups_prefix
 from node.containers.runtime.spec import ContainerSpec, HostFolders, VolumeMount
+from node.host.cgroups import PIVOT, Cgroups
+from node.host.devices.cdi import HostFile
+from node.host.mounts import new_volumes, shared_directory
+from node.host.mounts.host_files import HostMounts, remote_mounts_with
+from node.host.mounts.image_layers import ShiftedCopies
+from node.host.mounts.layered_directory import mount_layers
+from node.host.mounts.mount_points import make_file_points, make_mount_points, make_world_writable
+from node.host.mounts.staged_mounts import StagedMounts
 from node.images.stack import merged_directories
 from node.network import rates
 from node.network.interface import host_end

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import trio
 
-from node.base.host.cgroups import CgroupError
 from node.containers.runtime.access import Freezer
 from node.containers.runtime.errors import FreezeError
 from node.containers.runtime.lxc.parts import LxcParts
+from node.host.cgroups import CgroupError
 
 FREEZE_TIMEOUT_S = 5.0
 FREEZE_POLL_S = 0.002

@@ -12,13 +12,13 @@ import stat
 from contextlib import suppress
 from pathlib import Path
 
-from node.base.host.durable_file import closing_fd, read_text_or_empty, write_all
-from node.base.host.mounts import host_files
-from node.base.host.public_programs import PROGRAMS_DIRECTORY
 from node.containers.runtime import launcher, steps
 from node.containers.runtime.lxc import name_service
 from node.containers.runtime.lxc.network import etc_files
 from node.containers.runtime.spec import ContainerSpec, Session
+from node.host.durable_file import closing_fd, read_text_or_empty, write_all
+from node.host.mounts import host_files
+from node.host.public_programs import PROGRAMS_DIRECTORY
 
 STEPS_MODE = 0o600
 

@@ -20,8 +20,6 @@ from pathlib import Path
 import trio
 
 from node.base import logs
-from node.base.host.cgroups import PAYLOAD
-from node.base.host.cgroups.memory_pool import MemoryPool
 from node.containers.runtime import launcher
 from node.containers.runtime.errors import ContainerError
 from node.containers.runtime.index import WARM_PREFIX
@@ -33,6 +31,8 @@ from node.containers.runtime.lxc.warm_containers import JOBS_IDLE_S, WarmContain
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import ContainerSpec, with_limits
 from node.containers.runtime.updates import LimitUpdates
+from node.host.cgroups import PAYLOAD
+from node.host.cgroups.memory_pool import MemoryPool
 
 log = logs.get("runtime")
 

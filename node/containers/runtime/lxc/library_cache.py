@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from node.base import logs
-from node.base.host.devices.cdi import HostFile, is_library
-from node.base.host.mounts.mount_points import make_file_points
 from node.containers.runtime.lxc.host_user import write_file
+from node.host.devices.cdi import HostFile, is_library
+from node.host.mounts.mount_points import make_file_points
 from node.images.stack import locate, merged_directories, real_path
 
 CACHE = "/etc/ld.so.cache"

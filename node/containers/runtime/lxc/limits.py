@@ -1,6 +1,6 @@
 """Generate the LXC keys for rlimits and devices, and collect a container's cgroup limits.
 
-The cgroup limits are applied by node/base/host/cgroups, on the parent of LXC's group.
+The cgroup limits are applied by node/host/cgroups, on the parent of LXC's group.
 """
 
 from __future__ import annotations
@@ -13,11 +13,11 @@ from dataclasses import fields
 from functools import lru_cache
 from pathlib import Path
 
-from node.base.host.cgroups import ExtraLimits, Limits
-from node.base.host.devices.cdi import Device
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc.paths import OPEN_FILES_HARD, OPEN_FILES_SOFT, HostFacts, Line
 from node.containers.runtime.spec import ContainerSpec
+from node.host.cgroups import ExtraLimits, Limits
+from node.host.devices.cdi import Device
 from scheduler.model.spec.limits import UNLIMITED, Rlimit
 
 

@@ -13,15 +13,15 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
-from node.base.host.devices.cdi import Device
-from node.base.host.devices.shared_devices import access_of
-from node.base.host.public_programs import MODULES_DIRECTORY
 from node.containers.runtime import launcher
 from node.containers.runtime.lxc import host_user, name_service
 from node.containers.runtime.lxc.mounts import TEMPORARY
 from node.containers.runtime.lxc.paths import QUEUES, Line, LxcPaths
 from node.containers.runtime.lxc.rootfs_config import CGROUPS, TMPFS_OPTIONS, control_groups, mount_entry
 from node.containers.runtime.spec import ContainerSpec, Session
+from node.host.devices.cdi import Device
+from node.host.devices.shared_devices import access_of
+from node.host.public_programs import MODULES_DIRECTORY
 
 RUN = "/run"
 HOST_RUN = "/run/.host"

@@ -9,7 +9,7 @@ from collections.abc import Iterable
 from math import inf
 from pathlib import Path
 
-from node.base.host.errors import HostError
+from node.host.errors import HostError
 
 MASKED = (
     "/proc/kcore",

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from node.base.host.cgroups import PAYLOAD
-from node.base.host.cgroups.memory_pool import MemoryPool
-from node.base.host.inventory import Pressure, read_pressure
 from node.containers.runtime.lxc.parts import LxcParts
 from node.containers.runtime.lxc.paths import CONTAINER_GROUP
 from node.containers.runtime.meter import Meter
 from node.containers.runtime.protocol import TotalUsage, Usage
+from node.host.cgroups import PAYLOAD
+from node.host.cgroups.memory_pool import MemoryPool
+from node.host.inventory import Pressure, read_pressure
 
 
 class CgroupMeter(Meter):

@@ -14,8 +14,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from node.base.host.durable_file import read_text_or_empty
 from node.containers.runtime.spec import Session
+from node.host.durable_file import read_text_or_empty
 from node.images.stack import PASSWD_BYTES_MAX, locate
 
 SOCKET_DIRECTORIES = ("/run/nslcd", "/run/samba/winbindd", "/run/systemd/userdb")

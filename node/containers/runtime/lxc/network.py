@@ -9,9 +9,9 @@ from contextlib import suppress
 from ipaddress import IPv4Interface
 from pathlib import Path
 
-from node.base.host.durable_file import closing_fd
 from node.containers.runtime.lxc.paths import Line
 from node.containers.runtime.spec import OWN_ADDRESS, ContainerSpec
+from node.host.durable_file import closing_fd
 from node.network.interface import NetworkSpec, host_end
 
 DIRECTORY_MODE = 0o755

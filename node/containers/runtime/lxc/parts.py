@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from node.base.host.cgroups import Cgroups
 from node.containers.runtime.index import ContainerIndex
 from node.containers.runtime.lxc.cgroup_joiner import CgroupJoiner
 from node.containers.runtime.lxc.paths import HostFacts
 from node.containers.runtime.lxc.shared_files import SharedFiles
 from node.containers.runtime.lxc.warm_containers import WarmContainers
+from node.host.cgroups import Cgroups
 
 
 @dataclass(frozen=True)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.base.host.devices.cdi import HostFile
+from node.host.devices.cdi import HostFile
 
 Line = tuple[str, object]
 LXC_LOCKS = Path("/run/lxc/lock")

@@ -1,6 +1,6 @@
 """Generate the LXC keys for a container's root file system and mounts.
 
-The mount points are created beforehand (see node/base/host/mounts/mount_points.py), so LXC creates only those below
+The mount points are created beforehand (see node/host/mounts/mount_points.py), so LXC creates only those below
 /dev.
 """
 

@@ -20,13 +20,6 @@ from typing import get_args
 
 import trio
 
-from node.base.host import bundled_programs
-from node.base.host.cgroups import DEVICES, CgroupError, Cgroups
-from node.base.host.cgroups.memory_pool import MemoryPool
-from node.base.host.errors import HostError
-from node.base.host.mounts import mount_calls
-from node.base.host.mounts.idmap import MountError
-from node.base.host.process_tree import find_init_process, reap
 from node.containers.runtime import supervisor
 from node.containers.runtime.directives import POLL_INTERVAL_S
 from node.containers.runtime.directory import ContainerDirectory, all_directories
@@ -55,6 +48,13 @@ from node.containers.runtime.lxc.workers import LxcWorkers, guest_files
 from node.containers.runtime.protocol import Exit, RecoveredContainer
 from node.containers.runtime.runtime import Runtime, run_inline
 from node.containers.runtime.spec import ContainerSpec, Feature, name_taken_error
+from node.host import bundled_programs
+from node.host.cgroups import DEVICES, CgroupError, Cgroups
+from node.host.cgroups.memory_pool import MemoryPool
+from node.host.errors import HostError
+from node.host.mounts import mount_calls
+from node.host.mounts.idmap import MountError
+from node.host.process_tree import find_init_process, reap
 from node.network.bridges import NetworkError, has_interface, remove_interface
 from node.network.interface import host_end, host_ends
 from scheduler.placement.requirements import FREEZE

@@ -12,11 +12,11 @@ import threading
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from node.base.host.durable_file import closing_fd, write_durably
-from node.base.host.mounts.volumes import open_directory, open_file
-from node.base.host.selinux import INSTALL_MODULE, PolicyRefusal, host_policy, label_tree, set_label
 from node.containers.runtime.lxc.paths import QUEUES, Line
 from node.containers.runtime.spec import ContainerSpec, VolumeMount
+from node.host.durable_file import closing_fd, write_durably
+from node.host.mounts.volumes import open_directory, open_file
+from node.host.selinux import INSTALL_MODULE, PolicyRefusal, host_policy, label_tree, set_label
 
 _copying = threading.Lock()
 

@@ -10,19 +10,19 @@ import shutil
 from pathlib import Path
 
 from node.base import logs
-from node.base.host.cgroups import VISIBLE_CONTROLLERS_V1
-from node.base.host.durable_file import ensure_content
-from node.base.host.mounts.idmap import IdmappedMounts, MountError
-from node.base.host.mounts.image_layers import (
+from node.containers.runtime import launcher
+from node.containers.runtime.lxc import seccomp, supplementary_groups
+from node.containers.runtime.spec import USER_RANGE, ContainerSpec
+from node.host.cgroups import VISIBLE_CONTROLLERS_V1
+from node.host.durable_file import ensure_content
+from node.host.mounts.idmap import IdmappedMounts, MountError
+from node.host.mounts.image_layers import (
     USER_XATTR,
     ShiftedCopies,
     directory_changes_error,
     overlay_options,
     probe_overlay,
 )
-from node.containers.runtime import launcher
-from node.containers.runtime.lxc import seccomp, supplementary_groups
-from node.containers.runtime.spec import USER_RANGE, ContainerSpec
 
 SHARED_FILTER = "seccomp"
 """The file name of the default filter. It exists below a runtime's root from the first start until the purge."""

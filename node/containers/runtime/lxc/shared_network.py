@@ -21,8 +21,8 @@ import time
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 
-from node.base.host.mounts.idmap import write_maps
 from node.containers.runtime.spec import ContainerSpec
+from node.host.mounts.idmap import write_maps
 from node.network import rates
 from node.network.bridges import NetworkError, mac_address, remove_interface, run, run_ip
 from node.network.interface import NetworkSpec, host_end, host_ends

@@ -27,8 +27,6 @@ from pathlib import Path
 import trio
 
 from node.base.affinity import usable_cores
-from node.base.host.cgroups import Cgroups
-from node.base.host.cgroups.replay import creation_steps
 from node.containers.runtime import launcher
 from node.containers.runtime.directory_pool import LAYER
 from node.containers.runtime.errors import StartError
@@ -36,6 +34,8 @@ from node.containers.runtime.lxc import config, mounts, network
 from node.containers.runtime.lxc.limits import group_limits
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.workers import Directives, Template
+from node.host.cgroups import Cgroups
+from node.host.cgroups.replay import creation_steps
 
 ENTRIES_MAX = 128
 FILE_BYTES_MAX = 200_000

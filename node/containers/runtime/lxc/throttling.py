@@ -10,12 +10,12 @@ from collections.abc import Iterable
 from dataclasses import replace
 
 from node.base import logs
-from node.base.host.cgroups import CgroupError, Cgroups, Limits
-from node.base.host.cgroups.memory_pool import MemoryPool
-from node.base.host.swap import read_swap
 from node.containers.runtime.lxc.limits import group_limits
 from node.containers.runtime.lxc.warm_containers import WarmContainers
 from node.containers.runtime.spec import ContainerSpec
+from node.host.cgroups import CgroupError, Cgroups, Limits
+from node.host.cgroups.memory_pool import MemoryPool
+from node.host.swap import read_swap
 
 log = logs.get("runtime")
 

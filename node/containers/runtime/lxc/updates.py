@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from node.base.host.cgroups import CgroupError
 from node.containers.runtime.errors import UpdateError
 from node.containers.runtime.limits import find_rlimit_mismatch, set_rlimits, update_oom_scores
 from node.containers.runtime.lxc import config
@@ -12,6 +11,7 @@ from node.containers.runtime.lxc.parts import LxcParts
 from node.containers.runtime.lxc.paths import CONTAINER_GROUP
 from node.containers.runtime.spec import ContainerSpec, Feature
 from node.containers.runtime.updates import LimitUpdates
+from node.host.cgroups import CgroupError
 from scheduler.model.spec.limits import Rlimit
 
 RLIMIT_ROUNDS_MAX = 10

@@ -22,8 +22,6 @@ from typing import Any, Protocol
 import trio
 
 from node.base import logs
-from node.base.host.mounts.shared_directory import uses_temporary
-from node.base.host.process_tree import only_child
 from node.containers.runtime import launcher
 from node.containers.runtime.access import ProcessAccess
 from node.containers.runtime.errors import StartError
@@ -33,6 +31,8 @@ from node.containers.runtime.lxc.login_mounts import OWN_QUEUES, SESSIONS
 from node.containers.runtime.lxc.paths import PROGRAM, QUEUES
 from node.containers.runtime.protocol import RecoveredContainer
 from node.containers.runtime.spec import LOG_BYTES_MIN, ContainerSpec, Session
+from node.host.mounts.shared_directory import uses_temporary
+from node.host.process_tree import only_child
 
 log = logs.get("runtime")
 

@@ -10,8 +10,8 @@ import trio
 
 from node.base import logs
 from node.base.errors import Busy, CallerError
-from node.base.host.durable_file import write_durably
 from node.containers.runtime.runtime import Runtime
+from node.host.durable_file import write_durably
 
 SETTLE_S = 10.0
 """How long a pause waits for tasks that are starting or exiting."""

@@ -16,8 +16,8 @@ import msgspec
 import trio
 
 from node.base.errors import Conflict
-from node.base.host.durable_file import sync_directory
 from node.features.backup.volumes import fingerprints
+from node.host.durable_file import sync_directory
 from node.peers.method import Method, Response, msgpack
 from node.peers.rpc import Peers
 from node.volumes import staging

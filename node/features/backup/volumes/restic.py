@@ -16,11 +16,11 @@ import trio
 from cluster.volume_backups import Backup
 from node.base import logs
 from node.base.errors import Conflict, NodeError
-from node.base.host import bundled_programs
 from node.base.plain_text import printable
 from node.base.processes import run_process
 from node.features.backup.volumes.overlay import RepositoryOverlay
 from node.features.backup.volumes.repositories import RemoteRepository
+from node.host import bundled_programs
 from node.volumes import staging
 
 TOP = "volume"

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable
 import msgspec
 import trio
 
-from node.base.config.gateway import GatewaySection
+from node.config.gateway import GatewaySection
 from node.features.gateway.proxy.errors import BackendFailed, ClientGone, Refused
 from node.features.gateway.proxy.framing import LAST_CHUNK, Body, body_of, chunk
 from node.features.gateway.proxy.head import CHUNKED, UNTIL_CLOSE, Request, Response, read_response

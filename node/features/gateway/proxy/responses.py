@@ -9,8 +9,8 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
-from node.base.config.addresses import join_address
 from node.base.lazy_module import lazy_module
+from node.config.addresses import join_address
 from node.features.gateway.proxy.errors import Refused
 from node.features.gateway.proxy.head import Request
 from node.features.gateway.proxy.headers import connection_line

@@ -11,8 +11,8 @@ import resource
 import trio
 
 from node.base import logs
-from node.base.config.gateway import GatewaySection
 from node.base.http.connections import ServerConnections
+from node.config.gateway import GatewaySection
 from node.features.gateway.proxy.catalogue import Catalogue
 from node.features.gateway.proxy.connection import ClientConnection
 from node.features.gateway.proxy.connection_pool import BackendPool

@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 import trio
 
-from node.base.config.gateway import GatewaySection
 from node.base.errors import NodeError, PeerUnreachable, UnknownSite
+from node.config.gateway import GatewaySection
 from node.features.gateway.proxy.catalogue import Catalogue
 from node.features.gateway.proxy.errors import Refused, from_error, malformed
 from node.features.gateway.proxy.head import Request

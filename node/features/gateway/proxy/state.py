@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
-from node.base.config.gateway import GatewaySection
+from node.config.gateway import GatewaySection
 from node.features.gateway.proxy.connection_pool import BackendPool
 from node.features.gateway.proxy.limits import ConcurrencyLimits
 from node.features.gateway.proxy.metrics import GatewayMetrics

@@ -9,9 +9,9 @@ import ipaddress
 from collections.abc import Callable, Iterable
 
 from node.base.errors import BadToken, NotPermitted
-from node.base.security.tokens import PREFIX, Principal, Role
 from node.features.gateway.proxy.head import Fields
 from node.features.gateway.proxy.headers import TOKEN, Sender
+from node.security.tokens import PREFIX, Principal, Role
 
 Verify = Callable[[str], Principal]
 """A function that returns a token's user, or raises BadToken."""

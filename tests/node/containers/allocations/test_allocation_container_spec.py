@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from node.base.config.sections import RuntimeSection
+from node.config.sections import RuntimeSection
 from node.containers.allocations.container_spec import (
     NO_MEMORY,
     OVER_REQUEST,

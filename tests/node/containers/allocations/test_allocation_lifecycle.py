@@ -10,13 +10,13 @@ import msgspec
 import pytest
 import trio
 
-from node.base.config.sections import RuntimeSection as RuntimeSettings
-from node.base.host.devices import device_pool
+from node.config.sections import RuntimeSection as RuntimeSettings
 from node.containers.allocations.faults import is_node_fault
 from node.containers.allocations.runner import REMOVE_RETRY_S
 from node.containers.runtime.errors import ContainerError
 from node.containers.runtime.protocol import LogChunk
 from node.containers.runtime.spec import ContainerSpec
+from node.host.devices import device_pool
 from node.images.errors import ImageInUse, ImageUnreachable
 from node.images.exchange import ImageExchange
 from node.network import repair

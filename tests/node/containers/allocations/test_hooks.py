@@ -8,7 +8,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from node.base.config.hooks import HooksSection
+from node.config.hooks import HooksSection
 from node.containers.allocations.faults import is_node_fault
 from node.containers.allocations.hooks import NodeHooks, PrologFailed
 from scheduler.model.job import JobKind, JobSpec

@@ -16,14 +16,10 @@ from starlette.datastructures import Headers
 
 from cluster import KeyRing
 from node.api.framework.auth import ACCOUNT, LOCAL_UID, Authenticator
-from node.base.config.host import HostSection
-from node.base.config.sections import RuntimeSection
 from node.base.errors import InvalidConfig, NotPermitted
-from node.base.host import public_programs
-from node.base.host.accounts import AccountMismatch, Accounts
-from node.base.host.public_programs import PROGRAMS, is_public, write
 from node.base.notation.task_ranges import element_number
-from node.base.security.tokens import Role
+from node.config.host import HostSection
+from node.config.sections import RuntimeSection
 from node.containers.allocations.container_spec import OfferedResources, container_spec
 from node.containers.allocations.faults import is_node_fault
 from node.containers.allocations.resources.allowances import NotAllowed
@@ -31,7 +27,11 @@ from node.containers.allocations.resources.host_grants import HostGrants
 from node.containers.allocations.slurm_variables import slurm_variables
 from node.containers.runtime.launcher import SCRIPT
 from node.containers.runtime.spec import ContainerSpec
+from node.host import public_programs
+from node.host.accounts import AccountMismatch, Accounts
+from node.host.public_programs import PROGRAMS, is_public, write
 from node.images.stack import ImageStack
+from node.security.tokens import Role
 from scheduler.model.job import ArrayRange, JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import Gang
@@ -128,7 +128,7 @@ def test_found_account_is_available_without_a_lookup_until_it_expires(monkeypatc
     assert accounts.recently_found(0) is None
     root = accounts.find(0)
     assert accounts.recently_found(0) is root
-    monkeypatch.setattr("node.base.host.accounts.CACHE_TTL_S", 0.0)
+    monkeypatch.setattr("node.host.accounts.CACHE_TTL_S", 0.0)
     assert accounts.recently_found(0) is None
 
 

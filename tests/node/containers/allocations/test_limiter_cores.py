@@ -10,12 +10,12 @@ from typing import Any
 import pytest
 import trio
 
-from node.base.host.devices.cores import CorePool
-from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.allocations.resources.limit_policy import LimitPolicy, NotOffered
 from node.containers.allocations.resources.limiter import Limiter
 from node.containers.runtime.errors import UpdateError
 from node.containers.runtime.spec import ROOT_MOUNT, ContainerSpec, FileMounts, VolumeMount
+from node.host.devices.cores import CorePool
+from node.host.mounts.volumes import VolumeRoot
 from scheduler.model.spec.limits import Limits
 from tests.node.containers.runtime.fake_runtime import FakeHost, FakeRuntime
 

@@ -18,11 +18,11 @@ import psutil
 import pytest
 import trio
 
-from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.allocations.ranges import range_runner
 from node.containers.allocations.resources.allowances import Allowances
 from node.containers.allocations.runner import AllocationRunner
 from node.containers.runtime.lxc.runtime import LxcRuntime
+from node.host.mounts.volumes import VolumeRoot
 from node.images.store import ImageStore
 from node.network.bridges import ensure_bridge, remove_interface
 from node.network.container_network import ContainerNetwork
@@ -39,8 +39,8 @@ from scheduler.model.spec.networking import Networking, Publish
 from scheduler.model.task import Allocation, AllocationId, Result
 from scheduler.model.task_range import RangeId, RangeProgress, TaskRange
 from tests.conftest import shared_directory
-from tests.node.base.host.folders import import_folder
 from tests.node.conftest import SPEC, Disk, FakeNftables
+from tests.node.host.folders import import_folder
 from tests.waiting import until
 
 pytestmark = [pytest.mark.root, pytest.mark.lxc]

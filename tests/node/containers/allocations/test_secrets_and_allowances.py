@@ -15,18 +15,18 @@ import pytest
 
 from cluster import KeyRing
 from node.api.schema.job_schema import read_submission
-from node.base.config.sections import FilesSection as FilesSettings
-from node.base.config.sections import SecuritySection as SecuritySettings
 from node.base.errors import DiskFull, InvalidConfig, InvalidValue
-from node.base.host.mounts import mount_calls
-from node.base.host.mounts.secret_files import SecretFiles
-from node.base.host.mounts.volumes import read_roots
-from node.base.security.job_secrets import JobSecrets, SecretUnreadable
+from node.config.sections import FilesSection as FilesSettings
+from node.config.sections import SecuritySection as SecuritySettings
 from node.containers.allocations.faults import is_node_fault
 from node.containers.allocations.resources.allowances import Allowances, NotAllowed, read_allowances
 from node.containers.allocations.resources.grants import Grants
 from node.containers.runtime.errors import UnsupportedError
 from node.containers.runtime.spec import CAPABILITIES, ContainerSpec
+from node.host.mounts import mount_calls
+from node.host.mounts.secret_files import SecretFiles
+from node.host.mounts.volumes import read_roots
+from node.security.job_secrets import JobSecrets, SecretUnreadable
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.spec.files import SECRET_BYTES_MAX, Files, Scratch, Secret, Tmpfs, Volume

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from node.base.host.cgroups import CgroupError, Cgroups, DiskRate, Hierarchy, HugePageLimit, Layout, Limits, detect
-from node.base.host.cgroups.control_files import CGROUP_SETTINGS, ControlWrite, diff_writes, order_memory_writes
+from node.host.cgroups import CgroupError, Cgroups, DiskRate, Hierarchy, HugePageLimit, Layout, Limits, detect
+from node.host.cgroups.control_files import CGROUP_SETTINGS, ControlWrite, diff_writes, order_memory_writes
 
 V1 = """\
 tmpfs /sys/fs/cgroup tmpfs rw 0 0

@@ -9,9 +9,6 @@ from typing import Any
 
 import pytest
 
-from node.base.host.cgroups import DiskRate, ExtraLimits
-from node.base.host.devices.cdi import Device
-from node.base.host.mounts.volumes import VolumeRoot
 from node.containers.runtime.directory import ContainerDirectory
 from node.containers.runtime.errors import SpecError
 from node.containers.runtime.limits import AdditionalLimits
@@ -25,6 +22,9 @@ from node.containers.runtime.spec import (
     missing_features,
     without_unsupported,
 )
+from node.host.cgroups import DiskRate, ExtraLimits
+from node.host.devices.cdi import Device
+from node.host.mounts.volumes import VolumeRoot
 from node.network.interface import NetworkSpec
 from scheduler.model.spec.files import Scratch, Tmpfs
 from scheduler.model.spec.limits import Rlimit

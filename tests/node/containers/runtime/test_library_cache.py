@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from node.base.host.devices.cdi import HostFile
 from node.containers.runtime.lxc.library_cache import HEADER, MAGIC, add_libraries
+from node.host.devices.cdi import HostFile
 
 pytestmark = [pytest.mark.root, pytest.mark.skipif(shutil.which("cc") is None, reason="needs a C compiler")]
 

@@ -15,7 +15,7 @@ import psutil
 import pytest
 import trio
 
-from node.base.config.agent import AgentConfig
+from node.config.agent import AgentConfig
 from node.containers.runtime import shutdown, supervisor
 from node.containers.runtime.directory import ContainerDirectory
 from node.containers.runtime.log_times import TimeMark, add_timestamps, offset_of_last, offset_since, time_marks_between

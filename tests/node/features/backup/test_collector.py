@@ -6,8 +6,8 @@ import pytest
 import trio
 import trio.testing
 
-from node.base.config.agent import AgentConfig
 from node.base.errors import Conflict
+from node.config.agent import AgentConfig
 from node.features.backup.collector import PROBE_TIMEOUT_S, BackupCollector
 from node.ledger.factory import ConfiguredLocator
 from tests.node.shell import Wire

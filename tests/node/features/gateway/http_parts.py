@@ -15,8 +15,8 @@ import h11
 import msgspec
 import trio
 
-from node.base.config.gateway import GatewaySection
 from node.base.errors import NodeError
+from node.config.gateway import GatewaySection
 from node.features.gateway.proxy.catalogue import Catalogue
 from node.features.gateway.proxy.metrics import GatewayMetrics
 from node.features.gateway.proxy.server import serve

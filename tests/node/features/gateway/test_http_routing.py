@@ -15,10 +15,10 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from node.base.errors import Busy, ForgedToken, UnknownImage, UnknownSite
-from node.base.security.tokens import Principal, Role
 from node.features.gateway.proxy.load_balancer import WeightedRoundRobin
 from node.features.gateway.proxy.trusted_proxies import client_of, plain_address
 from node.features.gateway.sites.calls import error_from_response, error_response
+from node.security.tokens import Principal, Role
 from scheduler.model.site import SitePhase, SiteView
 from tests.node.features.gateway.http_parts import (
     HOST,

@@ -1,4 +1,4 @@
-/* Tracks the peak of a task's used memory, as node/base/host/cgroups/usage.py defines it.
+/* Tracks the peak of a task's used memory, as node/host/cgroups/usage.py defines it.
  *
  * The kernel's own peak misses no spike, but includes the page cache, which a task that streams a file fills up to its
  * limit. The supervisor therefore samples the cache, and subtracts it whenever the kernel's peak has risen. On kernels

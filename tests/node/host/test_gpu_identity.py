@@ -1,0 +1,163 @@
+"""A GPU keeps its holder, index, vendor and type while the host's CDI specs change."""
+
+from __future__ import annotations
+
+import json
+import os
+from pathlib import Path
+
+import pytest
+
+from node.containers.allocations.resources.device_grants import DeviceGrants
+from node.containers.runtime.spec import ContainerSpec
+from node.host.devices import gpu_facts
+from node.host.devices.cdi import read_kinds
+from node.host.devices.device_instances import DevicesUnavailable, Instances, amounts, read_instances
+from node.host.devices.device_pool import DevicePool
+from scheduler.model.resources import Resources
+
+SLICES = {
+    **dict.fromkeys(("0:0", "MIG-a"), "nvidia0 nvidia-cap1 nvidia-cap2"),
+    **dict.fromkeys(("0:1", "MIG-b"), "nvidia0 nvidia-cap3 nvidia-cap4"),
+    **dict.fromkeys(("1", "GPU-1"), "nvidia1"),
+}
+
+
+class Host:
+    """A host whose device files are links to /dev/null."""
+
+    def __init__(self, root: Path) -> None:
+        self.root = root
+        self.assignments = root / "assignments"
+        self._specs_written = 0
+
+    def device(self, name: str) -> str:
+        if not (self.root / name).exists():
+            (self.root / name).symlink_to(os.devnull)
+        return str(self.root / name)
+
+    def describe(self, devices: dict[str, str], *, file: str = "nvidia.json", common: str = "") -> Instances:
+        def edits(names: str) -> dict[str, object]:
+            return {"deviceNodes": [{"path": f"/dev/{name}", "hostPath": self.device(name)} for name in names.split()]}
+
+        listed = [{"name": name, "containerEdits": edits(files)} for name, files in devices.items()]
+        spec = {"kind": "nvidia.com/gpu", "devices": listed, "containerEdits": edits(common)}
+        (self.root / file).write_text(json.dumps(spec))
+        self._specs_written += 1
+        os.utime(self.root / file, (self._specs_written, self._specs_written))
+        return self.read()
+
+    def read(self, gpu: str = "nvidia.com/gpu") -> Instances:
+        return read_instances({"gpu": gpu}, read_kinds([self.root]), find=False)
+
+    def start_agent(self, instances: Instances) -> DeviceGrants:
+        return DeviceGrants(DevicePool(self.assignments, instances), frozenset({"devices"}))
+
+
+@pytest.fixture
+def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
+    monkeypatch.setattr(gpu_facts, "NVIDIA_GPUS", tmp_path / "driver")
+    monkeypatch.setattr(gpu_facts, "DRM_DEVICES", tmp_path / "drm")
+    return Host(tmp_path)
+
+
+def gpus(*minors: int, uuids: bool = True) -> dict[str, str]:
+    by_position = {str(position): f"nvidia{minor}" for position, minor in enumerate(minors)}
+    return by_position | {f"GPU-{minor}": f"nvidia{minor}" for minor in minors if uuids}
+
+
+async def start(grants: DeviceGrants, name: str, count: int = 1) -> ContainerSpec:
+    return await grants.add(ContainerSpec(name=name, argv=("true",)), Resources(1, 1, (("gpu", count),)))
+
+
+def files_of(spec: ContainerSpec) -> list[str]:
+    return [device.path.name for device in spec.limits.devices]
+
+
+@pytest.mark.parametrize("record", ["with UUIDs", "without UUIDs", "of release 0.6"])
+async def test_job_keeps_its_gpu_when_the_gpus_are_renumbered(host: Host, record: str) -> None:
+    uuids = record != "without UUIDs"
+    grants = host.start_agent(host.describe(gpus(0, 1, 2, uuids=uuids)))
+    await start(grants, "first")
+    running = await start(grants, "running")
+    await grants.release("first")
+    if record == "of release 0.6":
+        host.assignments.write_text('{"running": {"gpu": ["nvidia.com/gpu=1"]}}')
+    grants = host.start_agent(host.describe(gpus(1, 2, uuids=uuids)))
+    grants.adopt(running)
+    assert files_of(await start(grants, "new")) == ["nvidia2"]
+    assert files_of(await start(grants, "running")) == files_of(running) == ["nvidia1"]
+    assert grants.gpu_numbers("running") == "0"
+    assert json.loads(host.assignments.read_text())["new"] == {"gpu": ["nvidia.com/gpu=1"]}, "0.6 reads this form"
+
+
+@pytest.mark.parametrize("has_container", [True, False])
+async def test_gpu_that_is_absent_during_an_upgrade_stays_assigned(host: Host, has_container: bool) -> None:
+    running = await start(host.start_agent(host.describe(gpus(0, 1))), "running")
+    host.assignments.write_text('{"running": {"gpu": ["nvidia.com/gpu=0"]}}')
+    grants = host.start_agent({})
+    if has_container:
+        grants.adopt(running)
+    await grants.update(host.read())
+    assert files_of(await start(grants, "new")) == ["nvidia1"]
+
+
+async def test_host_index_does_not_change_when_another_gpu_is_withdrawn(host: Host) -> None:
+    host.describe(gpus(3, 2))
+    (host.root / "nvidia3").unlink()
+    grants = host.start_agent(host.read())
+    variables = dict((await start(grants, "job")).env)
+    assert variables == {"FOFOCA_GPU": "1", "FOFOCA_GPU_UUIDS": "GPU-2", "CUDA_VISIBLE_DEVICES": "0"}
+    assert grants.gpu_numbers("job") == "1"
+
+
+@pytest.mark.parametrize("file", ["a.json", "z.json"])
+async def test_newer_spec_decides_between_a_gpu_and_its_slices(host: Host, file: str) -> None:
+    whole = gpus(0, 1) | {"all": "nvidia0 nvidia1"}
+    host.describe(whole)
+    instances = host.describe(SLICES, file=file)
+    assert amounts({}, instances) == {"gpu": 3, "gpu/mig": 2}
+    grants = host.start_agent(instances)
+    variables = dict((await start(grants, "job", 3)).env)
+    assert (variables["CUDA_VISIBLE_DEVICES"], variables["FOFOCA_GPU"]) == ("MIG-a,MIG-b,GPU-1", "2,3,1")
+    await grants.update(host.describe(whole))
+    assert amounts({}, host.read()) == {"gpu": 2}
+    with pytest.raises(DevicesUnavailable):
+        await start(grants, "other")
+
+
+def test_gpu_listed_under_several_names_is_offered_once(host: Host) -> None:
+    host.describe(gpus(0))
+    assert amounts({}, host.read(f"nvidia.com/gpu=0 nvidia.com/gpu=GPU-0 {host.device('nvidia0')}")) == {"gpu": 1}
+
+
+async def test_gpu_needs_unified_memory_even_if_its_spec_omits_it(host: Host) -> None:
+    assert host.describe(gpus(0), common="nvidiactl") == {}
+    host.device("nvidia-uvm")
+    assert "nvidia-uvm" in files_of(await start(host.start_agent(host.read()), "job"))
+
+
+async def test_amd_gpus_listed_by_path_get_only_the_variable_of_rocm(host: Host) -> None:
+    entries = (f"{host.device(name)}+{host.device('kfd')}" for name in ("renderD128", "renderD129"))
+    spec = await start(host.start_agent(host.read(" ".join(entries))), "job", 2)
+    assert dict(spec.env) == {"FOFOCA_GPU": "0,1", "ROCR_VISIBLE_DEVICES": "0,1"}
+
+
+@pytest.mark.parametrize(
+    ("model", "expected"),
+    [
+        ("NVIDIA A100-SXM4-80GB", "a100"),
+        ("NVIDIA H100 80GB HBM3", "h100"),
+        ("Tesla T4", "t4"),
+        ("NVIDIA RTX A6000", "a6000"),
+        ("GeForce RTX 2080 Ti", "rtx2080ti"),
+        ("Unknown", ""),
+    ],
+)
+def test_driver_provides_uuid_index_and_default_type(host: Host, model: str, expected: str) -> None:
+    directory = host.root / "driver/0000:04:00.0"
+    directory.mkdir(parents=True)
+    (directory / "information").write_text(f"Model: \t\t {model}\nGPU UUID: \t GPU-e3f8\nDevice Minor: \t 5\n")
+    (gpu,) = host.read(host.device("nvidia5"))["gpu"]
+    assert (gpu.uuid, gpu.index, gpu.vendor, gpu.type) == ("GPU-e3f8", 0, "nvidia", expected)
+    assert amounts({}, host.read(f"big:{host.device('nvidia5')}")) == {"gpu": 1, "gpu/big": 1}
