@@ -21,6 +21,17 @@ SCRIPT_LIMIT_BYTES_MIN = 30 << 20
 _WHOLE_NODE_NAMES = {MemoryUnit.CORE: "cores", MemoryUnit.NODE: "cores-only"}
 
 
+def count_gpus(amount: Resources) -> int:
+    """Return the number of GPUs in an amount, which may list them in total, by type, or both."""
+    by_type = 0
+    for name, count in amount.extra:
+        if name == GPU:
+            return count  # Even if it is 0, because a task that accepts any type reduces only the free total.
+        if name.startswith(f"{GPU}/"):
+            by_type += count
+    return by_type
+
+
 def whole_node(spec: JobSpec) -> str:
     """Return which resources of its nodes an exclusive job gets. The API shows these names."""
     sizing = spec.sizing

@@ -1,6 +1,4 @@
-"""The built-in preferences of placement: nodes with headroom come first, and nodes with GPUs come last.
-
-While hosts may sleep, idle hosts are also avoided, and are used in a fixed order.
+"""The built-in preferences of placement. `StagedSearch._select_stages` lists them in order, like Nomad's stack.
 
 A search passes through stages, and the first stage in which the task fits decides. Each stage offers a part of the
 nodes' free capacity. The last one offers all of it, so no task waits because of these preferences.
@@ -14,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 
-from scheduler.model.allocated import GPU
+from scheduler.model.allocated import count_gpus
 from scheduler.model.job import Constraint
 from scheduler.model.resources import Resources
 from scheduler.placement.custom_engine import CustomEngine
@@ -24,17 +22,6 @@ from scheduler.placement.node import Node
 from scheduler.placement.score import Policy
 
 _UNAVAILABLE = Resources(cpu_milli=-1, memory_bytes=-1)
-
-
-def count_gpus(amount: Resources) -> int:
-    """Return the number of GPUs in an amount, which may list them in total, by type, or both."""
-    by_type = 0
-    for name, count in amount.extra:
-        if name == GPU:
-            return count  # Even if it is 0, because a task that accepts any type reduces only the free total.
-        if name.startswith(f"{GPU}/"):
-            by_type += count
-    return by_type
 
 
 def _within_headroom(node: Node) -> Resources:
@@ -104,15 +91,38 @@ class StagedSearch:
         self._beside_reserve = _Stage(_beside_gpu_reserve)
         self._main = self._new_engine(_within_headroom, rank=None)
         self._with_headroom = _Stage(_within_headroom, engine=self._main)
-        # A CPU shortage only slows tasks down, whereas a memory shortage stops them.
         self._short_of_cpu = _Stage(_within_memory_headroom, _least_cpu_load)
         self._short_of_memory = _Stage(lambda node: node.free, _most_memory_headroom)
         self._created: dict[_Stage, PlacementEngine] = {}
-        self._split = {stage: _split_by_use(stage) for stage in (self._without_gpus, self._with_headroom)}
-        self._split[self._beside_reserve] = _split_by_use(self._beside_reserve)
+        by_policy = (self._without_gpus, self._beside_reserve, self._with_headroom)
+        self._split = {stage: _split_by_use(stage) for stage in by_policy}
         self.is_consolidating = False
         self._select_stages()
         self.ranks_by_level = self._main.ranks_by_level
+
+    def _select_stages(self) -> None:
+        """List the stages in order of preference, omitting those that cannot change a result in this cluster."""
+        stages = []
+        # 1. Nodes without GPUs.
+        if 0 < len(self._gpu_nodes) < len(self._nodes):
+            stages.append(self._without_gpus)
+        # 2. The CPU and memory that a node does not reserve for its free GPUs.
+        if self._reserving_nodes:
+            stages.append(self._beside_reserve)
+        # 3. Any node with enough headroom. A task that requests GPUs begins here.
+        first_for_gpus = len(stages)
+        stages.append(self._with_headroom)
+        if self._limited_nodes:
+            # 4. The lowest CPU load among the nodes with memory headroom. A CPU shortage only slows tasks down.
+            stages.append(self._short_of_cpu)
+            # 5. The most memory headroom. This comes last, because a memory shortage stops tasks.
+            stages.append(self._short_of_memory)
+        self._cpu_job_stages = stages
+        self._gpu_job_stages = stages[first_for_gpus:]
+        # While hosts may sleep, each of stages 1 to 3 tries the hosts in use, and then the idle ones in a fixed order.
+        if self.is_consolidating:
+            self._cpu_job_stages = self._consolidated(self._cpu_job_stages)
+            self._gpu_job_stages = self._consolidated(self._gpu_job_stages)
 
     # --- Updates
 
@@ -226,25 +236,10 @@ class StagedSearch:
             return _UNAVAILABLE
         return _within_headroom(node)
 
-    def _select_stages(self) -> None:
-        """Omit the stages that cannot change a result in this cluster."""
-        stages = [self._with_headroom]
-        if self._limited_nodes:
-            stages += [self._short_of_cpu, self._short_of_memory]
-        self._gpu_job_stages = tuple(stages)
-        if self._reserving_nodes:
-            stages.insert(0, self._beside_reserve)
-        if 0 < len(self._gpu_nodes) < len(self._nodes):
-            stages.insert(0, self._without_gpus)
-        self._cpu_job_stages = tuple(stages)
-        if self.is_consolidating:
-            self._gpu_job_stages = self._consolidated(self._gpu_job_stages)
-            self._cpu_job_stages = self._consolidated(self._cpu_job_stages)
+    def _consolidated(self, stages: list[_Stage]) -> list[_Stage]:
+        return [part for stage in stages for part in self._split.get(stage, (stage,))]
 
-    def _consolidated(self, stages: tuple[_Stage, ...]) -> tuple[_Stage, ...]:
-        return tuple(part for stage in stages for part in self._split.get(stage, (stage,)))
-
-    def _stages(self, request: Resources) -> tuple[_Stage, ...]:
+    def _stages(self, request: Resources) -> list[_Stage]:
         if request.extra and count_gpus(request):
             return self._gpu_job_stages
         return self._cpu_job_stages

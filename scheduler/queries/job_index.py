@@ -12,10 +12,10 @@ from msgspec.structs import replace
 from scheduler.components import Components
 from scheduler.home.jobs import Job
 from scheduler.home.task_records import PackedRecords, attempt_nodes
+from scheduler.model.allocated import count_gpus
 from scheduler.model.job import State
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.spec.queueing import ALL_NODES
-from scheduler.placement.stages import count_gpus
 from scheduler.queries.job_search import ONE_JOB, JobCounts, JobFacets, JobSearch
 from scheduler.queries.listed_reasons import DIAGNOSED_SHAPES_MAX, NO_NODE_REASONS, ListedReasons, Shape
 from scheduler.queries.views import task_counts, waits_for

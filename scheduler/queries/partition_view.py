@@ -6,12 +6,12 @@ from collections.abc import Iterable
 
 import msgspec
 
+from scheduler.model.allocated import count_gpus
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition
 from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import first_unmet
-from scheduler.placement.stages import count_gpus
 from scheduler.queries.job_search import NO_JOBS, JobCounts
 from scheduler.settings.store import ClusterSettings
 

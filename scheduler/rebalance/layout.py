@@ -10,13 +10,13 @@ from collections import Counter, defaultdict
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from scheduler.model.allocated import count_gpus
 from scheduler.model.job import Constraint, Operator
 from scheduler.model.rebalance import Inventory, Resident
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.placement.affinity import RUNNING_TAGS, format_tags
 from scheduler.placement.choice import static_constraints
 from scheduler.placement.fit import first_unmet, fits, free_beside, has_headroom, meets
-from scheduler.placement.stages import count_gpus
 
 
 def affinity_rules(constraints: Iterable[Constraint]) -> list[Constraint]:

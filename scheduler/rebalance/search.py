@@ -12,9 +12,9 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
+from scheduler.model.allocated import count_gpus
 from scheduler.model.resources import WHOLE_NODE, Resources
 from scheduler.placement.fit import shortages
-from scheduler.placement.stages import count_gpus
 from scheduler.rebalance.layout import Host, Layout, Step, Task, conflicts, dependent_of, unmet_preferences
 
 EFFORT = 30_000

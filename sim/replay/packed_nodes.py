@@ -17,8 +17,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 
+from scheduler.model.allocated import count_gpus
 from scheduler.model.resources import Resources
-from scheduler.placement.stages import count_gpus
 from sim.replay.job_shapes import Host
 
 LEVEL_BITS = 64
