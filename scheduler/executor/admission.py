@@ -12,12 +12,14 @@ from __future__ import annotations
 from collections import OrderedDict
 from collections.abc import Callable
 
+import msgspec
+
 from scheduler.core.effects import Effects
 from scheduler.executor.gang_reservations import GangReservations
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.model.job import JobKind
-from scheduler.model.job_warning import JobWarning, WarningCode
-from scheduler.model.messages import ANSWERED_BEFORE, NODE_RESTARTED, OLDER_LEADER, Admit
+from scheduler.model.job_warning import WarningCode
+from scheduler.model.messages import ANSWERED_BEFORE, NODE_RESTARTED, OLDER_LEADER, Admit, Refused, Tasks
 from scheduler.model.reasons import for_job
 from scheduler.model.resources import Resources
 from scheduler.model.task import AllocationId
@@ -32,8 +34,17 @@ from scheduler.settings.imposed_constraints import named_exclusions
 FENCE_ENTRIES_MAX = 100_000
 """Number of finished or refused tasks that a node remembers, so that late duplicate requests start nothing."""
 
-Refusal = tuple[str, int, int]
-"""The reason for a refusal, followed by the required and free amounts if a resource is insufficient."""
+
+class Refusal(msgspec.Struct, frozen=True):
+    """The reason why an attempt may not start. `Refused` describes the fields."""
+
+    cause: str
+    need: int = 0
+    free: int = 0
+    code: str = ""
+
+    def message(self, job: int, tasks: Tasks) -> Refused:
+        return Refused(job, tasks, cause=self.cause, need=self.need, free=self.free, code=self.code)
 
 
 class Admission(NodePart):
@@ -55,7 +66,7 @@ class Admission(NodePart):
             return None
         self._gang_reservations.drop_older(home, id_)
         if id_.attempt <= self._fence.get((id_.job, id_.index), 0):
-            return ANSWERED_BEFORE, 0, 0
+            return Refusal(ANSWERED_BEFORE)
         return self.refusal_for(fx, home, request) or self._peak_refusal(request, id_)
 
     def _peak_refusal(self, request: Admit, id_: AllocationId) -> Refusal | None:
@@ -64,7 +75,7 @@ class Admission(NodePart):
             return None
         peak_bytes = dict(request.memory_peaks).get(id_.index, 0)
         if peak_bytes > max(0, self._capacity.headroom.memory_bytes) and self._capacity.releases():
-            return "the node has too little memory headroom for the evicted task", 0, 0
+            return Refusal("the node has too little memory headroom for the evicted task")
         return None
 
     def raise_fence(self, id_: AllocationId) -> None:
@@ -81,40 +92,40 @@ class Admission(NodePart):
     def refusal_for(self, fx: Effects, home: str, request: Admit) -> Refusal | None:
         """Return the reason why one more task of the job cannot start here, or None if it can."""
         if request.boot_epoch != self._boot_epoch:
-            return NODE_RESTARTED, request.boot_epoch, self._boot_epoch
+            return Refusal(NODE_RESTARTED, request.boot_epoch, self._boot_epoch)
         if request.epoch and request.epoch < self._reporter.epoch:
-            return OLDER_LEADER, request.epoch, self._reporter.epoch
+            return Refusal(OLDER_LEADER, request.epoch, self._reporter.epoch)
         if self._reporter.measured is None:
-            return "the node is starting", 0, 0
+            return Refusal("the node is starting")
         if not self._reporter.accepting:
-            return "the node is not accepting new tasks", 0, 0
+            return Refusal("the node is not accepting new tasks")
         if self._reporter.disabled_reason:
-            return self._reporter.disabled_reason, 0, 0
+            return Refusal(self._reporter.disabled_reason)
         affinity = affinity_constraints(request.spec, request.job)
         constraints = (*requirements(request.spec), *affinity)
         labels = self._labels(running_tags=bool(affinity))
         constraint = first_unmet(constraints, labels)
         if constraint is not None:
             cause = describe_unmet(constraint, labels)
-            return named_exclusions(request.spec).get(cause, cause), 0, 0
+            return Refusal(named_exclusions(request.spec).get(cause, cause))
         reservation_refusal = self._job_policy.refusal(request.spec, self._me, fx.now)
         if reservation_refusal is not None:
-            return JobWarning(reservation_refusal, WarningCode.RESERVED), 0, 0
+            return Refusal(reservation_refusal, code=WarningCode.RESERVED)
         if self.is_second_writer(request):
-            return "another instance of the service is still using its volume", 0, 0
+            return Refusal("another instance of the service is still using its volume")
         if volume := self._root_volume_in_use(request):
-            return f"another task is using the volume {volume} as its root file system", 0, 0
+            return Refusal(f"another task is using the volume {volume} as its root file system")
         return self._capacity_refusal(fx, home, request)
 
     def _capacity_refusal(self, fx: Effects, home: str, request: Admit) -> Refusal | None:
         if not self._reporter.running_tags.addresses.admits(request.job, request.spec):
-            return addresses.EXHAUSTED, 0, 0
+            return Refusal(addresses.EXHAUSTED)
         free = self._capacity.free
         deficit = shortage(request.spec.request, free)
         if deficit is not None:
-            return deficit.dimension, deficit.need, deficit.free
+            return Refusal(deficit.dimension, deficit.need, deficit.free)
         if request.expects_headroom and not self._has_headroom(request):
-            return "the node's load has risen since its last report", 0, 0
+            return Refusal("the node's load has risen since its last report")
         return self._blocked_by_hold(fx, home, request, free)
 
     def _has_headroom(self, request: Admit) -> bool:
@@ -155,4 +166,4 @@ class Admission(NodePart):
         )
         if hold is None:
             return None
-        return f"held {for_job(hold.job)}", 0, 0
+        return Refusal(f"held {for_job(hold.job)}")

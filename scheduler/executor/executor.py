@@ -61,7 +61,6 @@ from scheduler.model.events import (
     ResourcesMeasured,
     StopOrphans,
 )
-from scheduler.model.job_warning import warning_code
 from scheduler.model.messages import (
     Admit,
     Admitted,
@@ -70,7 +69,6 @@ from scheduler.model.messages import (
     EndedAck,
     Gone,
     Reconcile,
-    Refused,
     Reserved,
     StartCommand,
     Started,
@@ -259,10 +257,8 @@ class Executor(Component):
         if admitted:
             response_type = Reserved if request.reserve_s else Admitted
             fx.send(home, response_type(request.job, tuple(admitted)))
-        for (cause, need, free), tasks in refused.items():
-            code = warning_code(cause)
-            refusal_message = Refused(request.job, tuple(tasks), cause=str(cause), need=need, free=free, code=code)
-            fx.send(home, refusal_message)
+        for refusal, tasks in refused.items():
+            fx.send(home, refusal.message(request.job, tuple(tasks)))
         self._acknowledge_placement(fx, request)
 
     def on_stop(self, fx: Effects, home: str, request: Stop) -> None:
@@ -536,7 +532,7 @@ class Executor(Component):
         local = self._allocations.get(id_)
         if local is not None:
             if not matches_request(local.allocation, home, request):
-                return ("held for another job", 0, 0)
+                return Refusal("held for another job")
             if local.running:  # The home may have restarted, and its ledger does not record starts.
                 self._statuses.send_now(fx, home)
             return None

@@ -236,8 +236,7 @@ class NodeRanges(NodePart):
                 slots += 1
         if refusal is not None and not slots:
             fx.count(Count.REFUSAL)
-            cause, _, _ = refusal
-            self._close(bind.id, str(cause))
+            self._close(bind.id, refusal.cause)
             return
         self._holds.on_started(request.job, attempt=1)
         task_range = replace(task_range, slots=slots, failures_max=bind.failures_max)
@@ -253,7 +252,7 @@ class NodeRanges(NodePart):
         """
         local_indices = {id_.index for id_ in self._allocations if id_.job == task_range.id.job}
         if local_indices and not local_indices.isdisjoint(task_range.indices()):
-            return (ANSWERED_BEFORE, 0, 0)
+            return Refusal(ANSWERED_BEFORE)
         return None
 
     def _shorten(self, fx: Effects, id_: RangeId, local_range: _LocalRange, keep: int) -> None:
