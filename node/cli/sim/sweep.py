@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import product
 from pathlib import Path
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
@@ -36,12 +35,33 @@ if TYPE_CHECKING:
     from sim.planning.sweep import Parameters, Work
     from sim.text_files import Findings
 
+    Futures = dict[tuple[str, int, str], Scenario]
+    """The scenarios to replay, by policy, number of processors and overcommit ratio."""
     Sizes = Mapping[int, int | Cluster]
     """The pools or clusters to try, by their number of processors."""
 
 BATCH_METRICS = ("avg_bounded_slowdown", "mean_wait_s", "p95_wait_s", "utilisation", "fairness")
 POD_METRICS = ("refused", "allocated", "peak_allocated", "nodes_used")
 USAGE_METRICS = ("refused", "cpu_allocated", "memory_allocated", "oom_kills", "cpu_short", "cpu_used", "memory_used")
+
+
+class _Options(NamedTuple):
+    """The options of `sweep` that select the inputs and the grid, as the user typed them."""
+
+    trace: str | None
+    policies: str | None
+    processors: str | None
+    clairvoyant: str
+    cluster: str | None
+    settings: str | None
+    pods: str | None
+    nodes: str
+    overcommit: str
+    usage: str | None
+    mapping: str | None
+    resamples: int
+    strong: str
+    strict: bool
 
 
 class _Plan(NamedTuple):
@@ -110,9 +130,9 @@ def sweep(out: str, as_json: bool, processes: int, **values: Any) -> None:
     from sim.planning.sweep import grid, key, read_results
 
     check_writable("--out", out)
-    options = SimpleNamespace(**values)
+    options = _Options(**values)
     option_notes = _check_options(options)
-    plan = _pods(options) if options.trace is None else _batch(options.trace, options)
+    plan = _pods(values["pods"], options) if options.trace is None else _batch(options.trace, options)
     runs = grid({**plan.axes, "input": range(options.resamples + 1)})
     complete = _sweep(out, runs, plan.work, processes)
     stored = read_results(out)
@@ -130,7 +150,7 @@ def sweep(out: str, as_json: bool, processes: int, **values: Any) -> None:
         )
 
 
-def _check_options(options: SimpleNamespace) -> list[str]:
+def _check_options(options: _Options) -> list[str]:
     """Print and return a note for each option that is ignored or that the user may have misread."""
     from sim.text_files import Findings
 
@@ -168,7 +188,7 @@ def _scaled_clusters(cluster: Cluster, percentages: str, findings: Findings) -> 
     return clusters
 
 
-def _batch(trace: str, options: SimpleNamespace) -> _Plan:
+def _batch(trace: str, options: _Options) -> _Plan:
     from node.cli.sim.loader import included_files
     from sim.planning.trials import BatchInputs, batch_figures
     from sim.replay.jobs import AGENTS, check_policy
@@ -193,19 +213,10 @@ def _batch(trace: str, options: SimpleNamespace) -> _Plan:
         raise CommandError(f"{option} is not valid. The largest job requests {trials.largest}.")
     if any(scenario.policy == AGENTS for scenario in scenarios.values()):
         _note_rejected_jobs(recorded, sizes)
-    futures = {
-        (policy, size, ""): scenarios[policy].with_size(sizes[size]) for policy, size in product(policies, sizes)
-    }
-    for ratio in ratios:
-        assert description is not None
-        study = begin_study(description, {"overcommit": ratio})
-        config = study.future(source).config
-        clusters = _scaled_clusters(study.proposed.batch_nodes(), options.nodes, description.findings)
-        for policy, (share, cluster) in product(policies, clusters.items()):
-            future = scenarios[policy]._replace(cluster=cluster, config=config)
-            if future.ignores_contention:
-                description.findings.assume(future.overcommit_assumption)
-            futures[policy, description.batch_nodes().scaled(share).processors, ratio] = future
+    if description and ratios:
+        futures = _overcommitted(description, scenarios, options.nodes, ratios)
+    else:
+        futures = {(name, size, ""): scenarios[name].with_size(sizes[size]) for name, size in product(policies, sizes)}
     print_findings(*findings, rows="jobs")
     validation = validate_recorded_cluster(scenarios[policies[0]])
 
@@ -234,7 +245,25 @@ def _batch(trace: str, options: SimpleNamespace) -> _Plan:
     return _Plan(axes, work, metrics, findings_document(*findings)["assumed"], validation.document())
 
 
-def _read_batch_inputs(trace: str, options: SimpleNamespace) -> tuple[Scenario, Sizes, Description | None]:
+def _overcommitted(
+    description: Description, scenarios: Mapping[str, Scenario], percentages: str, ratios: Sequence[str]
+) -> Futures:
+    """Return each policy's scenario at each size and ratio. The ratios are part of the nodes' description."""
+    futures = {}
+    source = next(iter(scenarios.values())).source
+    for ratio in ratios:
+        study = begin_study(description, {"overcommit": ratio})
+        config = study.future(source).config
+        clusters = _scaled_clusters(study.proposed.batch_nodes(), percentages, description.findings)
+        for (policy, scenario), (share, cluster) in product(scenarios.items(), clusters.items()):
+            future = scenario._replace(cluster=cluster, config=config)
+            if future.ignores_contention:
+                description.findings.assume(future.overcommit_assumption)
+            futures[policy, description.batch_nodes().scaled(share).processors, ratio] = future
+    return futures
+
+
+def _read_batch_inputs(trace: str, options: _Options) -> tuple[Scenario, Sizes, Description | None]:
     """Return the recorded scenario, the sizes to try, and the cluster unless it is a pool of processors."""
     from node.cli.sim.loader import load_description
     from sim.planning.scenario import Scenario
@@ -271,7 +300,7 @@ def _note_rejected_jobs(recorded: Scenario, sizes: Sizes) -> None:
             source.bad.assume(f"the results for {cluster.node_count} nodes exclude {more} jobs that do not fit there")
 
 
-def _pods(options: SimpleNamespace) -> _Plan:
+def _pods(pods: str, options: _Options) -> _Plan:
     from node.cli.sim.loader import included_files, load_nodes
     from scheduler.policy_loading import policy_file
     from sim.planning.trials import NodeInputs
@@ -285,7 +314,7 @@ def _pods(options: SimpleNamespace) -> _Plan:
     policies = _split_list(options.policies or "best-fit")
     for policy in policies:
         check_policy(policy)
-    visits, findings = read_tasks(options.pods, options.mapping, options.strict)
+    visits, findings = read_tasks(pods, options.mapping, options.strict)
     trials = NodeInputs(visits)
     full_cluster, cluster_findings = load_nodes(options.cluster)
     clusters = _scaled_clusters(full_cluster, options.nodes, cluster_findings)
@@ -299,9 +328,9 @@ def _pods(options: SimpleNamespace) -> _Plan:
         return {**figures, "node_count": len(specs)}
 
     policy_files = [policy_file(policy, str(Path.cwd())) for policy in policies if ":" in policy]
-    files = options.pods, options.cluster, options.mapping, options.usage, *policy_files
+    files = pods, options.cluster, options.mapping, options.usage, *policy_files
     axes: dict[str, Sequence[Any]] = {
-        "pods": [Path(options.pods).name],
+        "pods": [Path(pods).name],
         "cluster": [Path(options.cluster).name],
         "usage": [options.usage],
         "contents": [fingerprint(*files, *included_files(options.cluster))],
@@ -365,10 +394,10 @@ def _print(metrics: Sequence[str], results: Sequence[tuple[Parameters, Mapping[s
         [*(str(run[name]) for name in axes), *(f"{figures.get(name, 0):.4f}" for name in metrics)]
         for run, figures in results
     ]
-    if any("node_count" in figures for _, figures in results):  # Results of earlier versions lack the count.
-        head.append("NODE_COUNT")
-        rows = [[*row, str(figures.get("node_count", "-"))] for row, (_, figures) in zip(rows, results, strict=True)]
-    if any(figures.get("jobs_unfinished") for _, figures in results):  # The waits omit these jobs.
-        head.append("JOBS_UNFINISHED")
-        rows = [[*row, str(figures.get("jobs_unfinished", 0))] for row, (_, figures) in zip(rows, results, strict=True)]
+    # Results of earlier versions lack the number of nodes. The waits omit unfinished jobs.
+    for name, default in {"node_count": "-", "jobs_unfinished": 0}.items():
+        if any(figures.get(name) for _, figures in results):
+            head.append(name.upper())
+            for row, (_, figures) in zip(rows, results, strict=True):
+                row.append(str(figures.get(name, default)))
     output.print_table(head, rows)
