@@ -156,9 +156,10 @@ class QueueClient(Component):
         outdated = isinstance(directive, PlaceGang) != (job.spec.gang is not None)  # The job was updated since.
         outdated |= job.queue_status.resize_version > 0  # The leader may have checked the quotas for another size.
         outdated |= _raised_memory_bytes(job) != job.queue_status.raised_memory_bytes
-        outdated |= not self._may_get_nodes(job, directive)
+        spec = self._spec_in(job, directive.partition)
+        outdated |= spec is None or not self._may_get_nodes(job, spec, directive)
         count = 0 if outdated else min(directive.count, job.placeable)
-        if count and not self._select_partition(fx, job, directive):
+        if count and spec is not None and not self._select_partition(fx, job, spec, directive):
             count = 0
         if count < directive.count:
             # The leader's state of the job is stale and no update is in flight, so report the job again.
@@ -169,21 +170,23 @@ class QueueClient(Component):
             self._view.release(claim_key(directive.epoch, directive.directive_id, node))
         return count
 
-    def _may_get_nodes(self, job: Job, directive: PlaceTasks | PlaceGang) -> bool:
+    def _spec_in(self, job: Job, partition: str) -> JobSpec | None:
+        """Return a job's spec in the partition that the leader has chosen, or None if it may no longer start there."""
+        if partition in ("", job.spec.queueing.partition):
+            return job.spec
+        return other_specs(self._job_policy, job).get(partition)
+
+    def _may_get_nodes(self, job: Job, spec: JobSpec, directive: PlaceTasks | PlaceGang) -> bool:
         """Return whether an exclusive job's limits allow these nodes. The leader can know nodes before this home."""
         if not job.spec.queueing.exclusive or self._settings.empty:
             return True
-        spec = other_specs(self._job_policy, job).get(directive.partition, job.spec)
         oversized = self._job_policy.exclusive_demand(job.record.owner, spec).oversized_nodes
         return all(self._view.allocatable(node).cpu_milli and node not in oversized for node in directive.nodes)
 
-    def _select_partition(self, fx: Effects, job: Job, directive: PlaceTasks | PlaceGang) -> bool:
-        """Adopt the partition that the leader has chosen. Return False if the job can no longer start there."""
-        if directive.partition in ("", job.spec.queueing.partition):
+    def _select_partition(self, fx: Effects, job: Job, spec: JobSpec, directive: PlaceTasks | PlaceGang) -> bool:
+        """Adopt the partition of `spec`. Return False if the directive's nodes are no longer in that partition."""
+        if spec is job.spec:
             return True
-        spec = other_specs(self._job_policy, job).get(directive.partition)
-        if spec is None:
-            return False
         if job.spec.array is None:
             move(fx, self._job_policy, job, spec)
             return True
