@@ -22,11 +22,11 @@ from fofoca.functions.machine.model import Need, Outcome, Source, Work
 from fofoca.functions.objects import Blob
 from fofoca.functions.payload import decode_results
 from fofoca.functions.task_events import show_live
-from fofoca.functions.transfers import RETRY_PAUSE_S, SessionOutput, WorkerFiles
+from fofoca.functions.transfers import RETRY_PAUSE_S, SessionOutput, WorkerFiles, node_of_attempt
 from fofoca.functions.worker import layout
 from fofoca.functions.worker.results import held_member
 from fofoca.functions.worker.warm import encode_message, read_chunks, read_message
-from fofoca.results import FINAL_STATES, Task
+from fofoca.results import Task
 from fofoca.routes import API
 from fofoca.transport.agents import AgentAddress, Agents, ApiResponse
 
@@ -310,11 +310,7 @@ class Session:
             if state in ("alive", "suspect", "left", "down"):
                 return RESTART_S
             return FAILED_HOME_S
-        task = Task.from_json(job["tasks"][0])
-        is_same_attempt = (task.node, task.attempt) == (self._node, self._attempt)
-        if is_same_attempt and task.state not in FINAL_STATES:
-            return RESTART_S
-        return 0.0
+        return RESTART_S if node_of_attempt(job, self._attempt) == self._node else 0.0
 
 
 def _identity(jobs: Jobs) -> str:

@@ -13,7 +13,7 @@ from typing import Any, NamedTuple
 
 from fofoca.api import Decoded, Request
 from fofoca.client import run_blocking
-from fofoca.documents import SourceBody
+from fofoca.documents import JobDocument, SourceBody
 from fofoca.errors import ClientError, NotFound
 from fofoca.failover import Failover
 from fofoca.functions.worker import layout
@@ -49,6 +49,12 @@ class SessionOutput:
         self.errors = (self.errors + response.body[size_bytes:])[-1000:]
         self.exit_code = response.headers.get("x-exit-code")
         return response.body[:size_bytes]
+
+
+def node_of_attempt(job: JobDocument, attempt: int) -> str:
+    """Return the node of an attempt of a worker's job, or "" if that attempt has finished or was replaced."""
+    task = Task.from_json(job["tasks"][0])
+    return task.node if task.attempt == attempt and task.state not in FINAL_STATES else ""
 
 
 class WorkerFiles(NamedTuple):
@@ -119,9 +125,8 @@ class WorkerFiles(NamedTuple):
             try:
                 return self._call(API.exec_job(self.job_id, {"argv": argv})).json()["session"]
             except NotFound:
-                task = Task.from_json(self._call(API.get_job(self.job_id)).json()["tasks"][0])
-                is_placed = task.node and task.attempt == self.attempt and task.state not in FINAL_STATES
-                if not is_placed or time.monotonic() >= deadline:
+                job = self._call(API.get_job(self.job_id)).json()
+                if not node_of_attempt(job, self.attempt) or time.monotonic() >= deadline:
                     raise
             time.sleep(RETRY_PAUSE_S)
 
