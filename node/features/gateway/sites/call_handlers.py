@@ -122,8 +122,7 @@ class SiteCallHandlers:
         site = self._scheduler.site_spec(key)
         spec = msgspec.structs.replace(site.spec, on_lost=OnLost.SINGLE)
         event = await self._resolve(msgspec.structs.replace(site, spec=spec))
-        await self._local_sites.wait_for_handover(key)
-        if self._scheduler.site_spec(key) == site:  # Otherwise a request has changed it meanwhile.
+        if await self._after_handover(key) == site:  # Otherwise a request has changed it meanwhile.
             await self._driver.request(msgspec.structs.replace(event, wake=False))
 
     async def _create(self, site: Site, *, wake: bool) -> str:
@@ -136,9 +135,13 @@ class SiteCallHandlers:
 
     async def _change(self, key: str, event: Event) -> None:
         """Pass a request about an existing site to the scheduler. Raises UnknownSite if the site has left this node."""
-        await self._local_sites.wait_for_handover(key)
-        self._scheduler.site_spec(key)
+        await self._after_handover(key)
         await self._driver.request(event)
+
+    async def _after_handover(self, key: str) -> Site:
+        """Wait until a site is not being handed over, and return it. Raises UnknownSite if it has left this node."""
+        await self._local_sites.wait_for_handover(key)
+        return self._scheduler.site_spec(key)
 
     async def _check_start(self, event: EnsureSite) -> None:
         """Check the limits that count over all home nodes, because the scheduler counts only this node's jobs."""
