@@ -27,7 +27,7 @@ def _objection(trial: ClusterComparison) -> str:
         return "more jobs fail"
     if trial.lost.is_material:
         return "jobs exceed their time limits"
-    core_s = sum(work.needs[job] * work.run_s[job] for job in trial.before.waits_s)
+    core_s = sum(map(work.core_s, trial.before.waits_s))
     return "evictions lose work" if after.lost_core_s - before.lost_core_s > HARM_MAX * core_s else ""
 
 

@@ -104,7 +104,7 @@ def grow(
     same_day_share = pattern_share(work)
     ranks: Counter[str] = Counter()
     jobs: list[tuple[float, int]] = []
-    for job in sorted(range(len(work)), key=lambda job: -work.needs[job] * work.run_s[job]):
+    for job in sorted(range(len(work)), key=lambda job: -work.core_s(job)):
         account = work.details[job].account if work.details else EVERY_ACCOUNT
         if account not in growth:
             account = EVERY_ACCOUNT

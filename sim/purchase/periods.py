@@ -77,7 +77,7 @@ def with_sample(periods: Periods, work: Workload, metrics: Sequence[WaitTarget],
     if 2 * count > periods.parts:
         return periods
     parts = split(work, periods.edges_s)
-    signals = [[sum(work.needs[job] * work.run_s[job] for job in jobs) for jobs in parts]]
+    signals = [[sum(map(work.core_s, jobs)) for jobs in parts]]
     if work.recorded_waits_s:
         for metric in metrics:
             waits_s = ({job: work.recorded_waits_s[job] or 0.0 for job in jobs} for jobs in parts)

@@ -146,6 +146,10 @@ class Workload:
             if column != "name" and (values := getattr(source, column)):
                 setattr(self, column, [values[index] for index in jobs])
 
+    def core_s(self, job: int) -> float:
+        """Return the core time that a job requests for its run."""
+        return self.needs[job] * self.run_s[job]
+
     def details_of(self, job: int) -> Details:
         """Return the details of the job at an index. Without details, users are named after their numbers."""
         if self.details:

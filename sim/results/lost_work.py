@@ -87,13 +87,12 @@ def lost_work(work: Workload, jobs: Sequence[int], before: Container[int], after
 
 def work_share(work: Workload, part: Iterable[int], whole: Iterable[int]) -> float:
     """Return the share of the requested core time that some jobs have among others."""
-    part_s, whole_s = (sum(work.needs[job] * work.run_s[job] for job in jobs) for jobs in (part, whole))
-    return part_s / (whole_s or 1.0)
+    return sum(map(work.core_s, part)) / (sum(map(work.core_s, whole)) or 1.0)
 
 
 def cpu_use(work: Workload) -> float | None:
     """Return the share of the requested core time that jobs used, or None if most of that time is unmeasured."""
-    core_s = [need * run_s for need, run_s in zip(work.needs, work.run_s, strict=True)]
+    core_s = [work.core_s(job) for job in range(len(work))]
     measured = [(amount, use.cpu) for amount, use in zip(core_s, work.usage, strict=False) if use.cpu is not None]
     measured_core_s = sum(amount for amount, _ in measured)
     if 2 * measured_core_s <= sum(core_s):
