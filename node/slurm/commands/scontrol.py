@@ -31,6 +31,7 @@ from node.slurm.options.job_selection import (
     split_job_list,
 )
 from node.slurm.options.option_parser import HelpRequested, OptionError, table_of
+from node.slurm.options.submission_messages import print_response_warnings
 from node.slurm.own_job import parse_current_job
 from node.slurm.site_settings import Site
 from node.slurm.syntax import parse_time
@@ -357,12 +358,6 @@ def _update_jobs(jobs: str, assignments: dict[str, str]) -> int:
     return max(codes)
 
 
-def _print_rule_changes(warnings: Sequence[str], codes: Sequence[str]) -> None:
-    for warning, code in zip(warnings, codes, strict=False):
-        if code in ("changed-by-rule", "rule-notice"):
-            print(f"scontrol: {warning}", file=sys.stderr)
-
-
 def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
     listed = agent.jobs(tasks="live", ids=parse_current_job(job)[0], reruns=1)
     if not listed:
@@ -396,7 +391,7 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
         detail = str(error)
         sentence = job_changes.invalid_value_message(error)
     else:
-        _print_rule_changes(updated.get("warnings", ()), updated.get("warning_codes", ()))
+        print_response_warnings("scontrol", updated, ("changed-by-rule", "rule-notice"))
         resized = listed[0]["state"] == "pending" and not job_changes.SIZE_FIELDS.isdisjoint(fields)
         if resized and (reason := agent.explain_job(listed[0]["id"]).get("unschedulable")):
             print(f"scontrol: warning: Job {job} cannot start: {reason}.", file=sys.stderr)

@@ -17,13 +17,13 @@ from node.slurm.options.submission_messages import (
     WOULD_WAIT,
     expected_start,
     lasting_cause,
+    print_response_warnings,
     rejection_for,
     unschedulable_rejection,
 )
 from node.slurm.site_settings import COMPATIBLE_OPTION, DEFAULT_MPI_OPTION, DEFAULT_PARTITION, Site
 from node.slurm.syntax import parse_memory
 
-BEYOND_LIMIT = "warning: {}. The job will stay pending until you reduce the request or an operator raises the limit."
 PRINTED_WARNINGS = (
     "nobody-told", "image-ignored", "qos-ignored", "beyond-limit", "whole-budget", "operators-only",
     "private-directory", "partition-ignored", "beyond-memory", "lab-script", "changed-by-rule", "rule-notice",
@@ -47,7 +47,7 @@ def supported_by_nodes(site: Site, options: Mapping[str, str]) -> dict[str, str]
     if options.keys().isdisjoint(NEED_NODE_SUPPORT):
         return dict(options)
     warnings = dict(node_warnings(options, site.list_nodes()))
-    print_warnings(os.path.basename(sys.argv[0]), warnings.values(), options)
+    print_response_warnings(os.path.basename(sys.argv[0]), warnings.values(), options)
     return {name: value for name, value in options.items() if name != "switches" or name not in warnings}
 
 
@@ -108,7 +108,7 @@ def with_compatibility(site: Site, options: Mapping[str, str]) -> dict[str, str]
     check_in_order(options)
     if site.slurm_compatible:
         return {**options, COMPATIBLE_OPTION: "", FLEXIBLE_OPTION: ""}
-    print_warnings(os.path.basename(sys.argv[0]), compatibility_warnings(options), options)
+    print_response_warnings(os.path.basename(sys.argv[0]), compatibility_warnings(options), options)
     return dict(options)
 
 
@@ -168,8 +168,5 @@ def dry_run(site: Site, body: Mapping[str, Any]) -> str:
 
 def _id_of(response: SubmittedDocument) -> int:
     """Return the job's ID, and print warnings about ignored settings and exceeded quotas."""
-    for warning, code in zip(response.get("warnings", ()), response.get("warning_codes", ()), strict=False):
-        if code in PRINTED_WARNINGS:
-            text = BEYOND_LIMIT.format(warning) if code == "beyond-limit" else warning
-            print(f"{os.path.basename(sys.argv[0])}: {text}", file=sys.stderr)
+    print_response_warnings(os.path.basename(sys.argv[0]), response, PRINTED_WARNINGS)
     return int(response["id"])

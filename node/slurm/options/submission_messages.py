@@ -7,8 +7,9 @@ specific reason.
 from __future__ import annotations
 
 import re
+import sys
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import zip_longest
 from typing import Any
 
@@ -21,6 +22,7 @@ from node.slurm.site_settings import DEFAULT_PARTITION
 from node.slurm.syntax import format_time
 from scheduler.model import released_reasons
 
+BEYOND_LIMIT = "warning: {}. The job will stay pending until you reduce the request or an operator raises the limit."
 BATCH_FAILED = "Batch job submission failed"
 """The prefix that `sbatch` prints before Slurm's message. `srun` and `salloc` use other prefixes."""
 IMPOSSIBLE = "Requested node configuration is not available"
@@ -250,3 +252,11 @@ def expected_start(body: Mapping[str, Any], forecast: ForecastDocument) -> str:
         cpus = max(1000 * cpus, len(nodes) * body["cpu_milli"], of_tasks, of_gpus) // 1000
     hosts = compress_hosts(nodes) or "(none)"
     return f"Job 0 to start at {start_time} using {cpus} processors on nodes {hosts} in partition {partition} "
+
+
+def print_response_warnings(program: str, response: Mapping[str, Any], codes: Container[str]) -> None:
+    """Print the warnings of a response that have one of these codes."""
+    for warning, code in zip(response.get("warnings", ()), response.get("warning_codes", ()), strict=False):
+        if code in codes:
+            text = BEYOND_LIMIT.format(warning) if code == "beyond-limit" else warning
+            print(f"{program}: {text}", file=sys.stderr)
