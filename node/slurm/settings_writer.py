@@ -48,7 +48,7 @@ def checked(kind: str, name: str, fields: dict[str, Any]) -> object:
     from node.api.schema.setting_fields import KINDS, setting
     from node.volumes.quotas import VolumeQuota
     from scheduler.model.errors import InvalidSpec
-    from scheduler.model.settings import check_setting
+    from scheduler.model.setting_checks import check_setting
 
     if kind not in KINDS:
         raise InvalidValue("kind", kind, f"Use one of {', '.join(KINDS)}.")

@@ -14,7 +14,8 @@ from node.store.kinds import Kind, OwnVersion, tombstone_lifetime_s
 from node.store.store import Store
 from node.store.tables import Table
 from scheduler.model.job import Constraint
-from scheduler.model.settings import Account, AnySetting, Partition, Setting, User, check_setting
+from scheduler.model.setting_checks import check_setting
+from scheduler.model.settings import Account, AnySetting, Partition, Setting, User
 from scheduler.model.spec.files import BYTES_MAX
 from scheduler.model.spec.part import require
 from scheduler.placement.fit import first_unmet

@@ -8,6 +8,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
 from scheduler.core.versioned_map import TOMBSTONE_TTL_S, VersionedMap, next_version
 from scheduler.model.errors import InvalidSpec
+from scheduler.model.setting_checks import check_setting
 from scheduler.model.settings import (
     DEFAULT_POLICY,
     DEFAULT_POWER,
@@ -22,7 +23,6 @@ from scheduler.model.settings import (
     Reservation,
     S,
     SettingEntry,
-    check_setting,
 )
 
 ENTRIES_MAX = 10_000

@@ -32,7 +32,8 @@ from scheduler.model.cluster_version import CURRENT, VersionTooLow
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
 from scheduler.model.service import ServiceEntry
-from scheduler.model.settings import FIELD_VERSIONS, KIND_VERSIONS, KINDS, SettingEntry, check_setting
+from scheduler.model.setting_checks import check_setting
+from scheduler.model.settings import FIELD_VERSIONS, KIND_VERSIONS, KINDS, SettingEntry
 from scheduler.model.used_options import used_options
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.simulation.workload import vocabulary

@@ -64,7 +64,8 @@ def to_settings(entries: object, path: str) -> Settings:
     from node.api.schema.setting_fields import setting
     from node.volumes import quotas
     from scheduler.model.errors import InvalidSpec
-    from scheduler.model.settings import KINDS, check_setting
+    from scheduler.model.setting_checks import check_setting
+    from scheduler.model.settings import KINDS
 
     if not isinstance(entries, list):
         raise CommandError(f"{path}: {EXPECTED}")

@@ -16,7 +16,8 @@ from node.cli.sim.loader import TABLES_IGNORED, load_description
 from node.cli.sim.progress import is_same_file
 from node.command_support.exit_codes import CommandError
 from scheduler.model.errors import InvalidSpec
-from scheduler.model.settings import Account, AnySetting, Association, Partition, check_setting
+from scheduler.model.setting_checks import check_setting
+from scheduler.model.settings import Account, AnySetting, Association, Partition
 from scheduler.placement.fit import first_unmet
 from scheduler.settings.job_policy import NODE
 from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX

@@ -91,7 +91,8 @@ from scheduler.model.job import JobKind, JobRecord, JobSpec, State
 from scheduler.model.ranges import Ranges
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
-from scheduler.model.settings import AnySetting, check_setting
+from scheduler.model.setting_checks import check_setting
+from scheduler.model.settings import AnySetting
 from scheduler.model.task import Allocation, AllocationId, TaskRecord
 from scheduler.model.validate import validate
 from scheduler.placement.diagnosis import ExhaustedDimension
