@@ -52,7 +52,7 @@ from scheduler.model.resources import Resources, format_amount
 from scheduler.model.site import is_site_job
 from scheduler.model.task import AllocationId, Result
 from scheduler.overcommit.relief import choose_victim, has_default_request, is_evictable
-from scheduler.settings.quotas import exceeded_quotas
+from scheduler.settings.job_limits import exceeded_quotas
 
 LOW_FREE = 0.1
 CRITICAL_FREE = 0.03

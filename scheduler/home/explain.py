@@ -54,7 +54,9 @@ from scheduler.placement.topology import rule_in, topology_constraints
 from scheduler.settings.fixed_layouts import with_unused_shape
 from scheduler.settings.imposed_constraints import named_exclusions
 from scheduler.settings.inherited import has_earlier_constraints
-from scheduler.settings.quotas import HELD, UNKNOWN_USAGE, describe_exceeded_quotas, describe_limit
+from scheduler.settings.job_limits import describe_exceeded_quotas
+from scheduler.settings.quota_texts import describe_limit
+from scheduler.settings.quotas import HELD, UNKNOWN_USAGE
 from scheduler.settings.store import ClusterSettings
 
 TASKS_SHOWN = 100

@@ -24,16 +24,15 @@ from scheduler.model.task import AllocationId
 from scheduler.model.task_range import occupancy_s
 from scheduler.settings.exclusive_jobs import ExclusiveJobs
 from scheduler.settings.inherited import with_terms
+from scheduler.settings.job_limits import job_limit_violations, limit_tag
 from scheduler.settings.licence_releases import LicenceReleases
+from scheduler.settings.quota_texts import describe_limit
 from scheduler.settings.quotas import (
     MINUTES,
     ONE_NODE,
     as_resources,
-    describe_limit,
     has_budgets,
     is_of_account,
-    job_limit_violations,
-    limit_tag,
     limits_submissions,
     quota_demands,
     quota_setting,

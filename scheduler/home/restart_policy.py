@@ -29,8 +29,8 @@ from scheduler.model.resize import resized
 from scheduler.model.task import AllocationId, Result, TaskRecord
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.requirements import requirements
+from scheduler.settings.job_limits import exceeded_quotas
 from scheduler.settings.job_policy import JobPolicy
-from scheduler.settings.quotas import exceeded_quotas
 
 STABLE_S = 60.0
 """The run time after which a service's restart backoff is reset."""

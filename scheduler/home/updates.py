@@ -39,7 +39,7 @@ from scheduler.model.spec.gang import GangAmount
 from scheduler.model.spec.queueing import Inherited
 from scheduler.model.task import AllocationId
 from scheduler.settings.inherited import with_terms, without_inherited
-from scheduler.settings.quotas import exceeded_quotas
+from scheduler.settings.job_limits import exceeded_quotas
 from scheduler.settings.shared import Component, Shared
 
 REPEAT_S = 1.0

@@ -67,16 +67,9 @@ from scheduler.queries.workload_queries import WorkloadQueries
 from scheduler.settings.associations import charged_account, has_qos
 from scheduler.settings.fixed_layouts import settle_layout, with_needed_nodes
 from scheduler.settings.inherited import without_inherited
+from scheduler.settings.job_limits import describe_exceeded_quotas, exceeded_quotas, partition_violations
 from scheduler.settings.job_policy import can_requeue
-from scheduler.settings.quotas import (
-    LAYOUT_NODES,
-    describe_exceeded_quotas,
-    exceeded_quotas,
-    partition_violations,
-    quota_demands,
-    total_on,
-    units_within,
-)
+from scheduler.settings.quotas import LAYOUT_NODES, quota_demands, total_on, units_within
 from scheduler.settings.store import ClusterSettings
 from scheduler.settings.user_bounds import check_new_work
 from scheduler.snapshot import NodeSnapshot, copy_jobs, copy_node

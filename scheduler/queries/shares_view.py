@@ -7,7 +7,8 @@ import msgspec
 from scheduler.model.settings import Account, Association, User
 from scheduler.queue.waitlist import Waitlist
 from scheduler.settings.associations import account_path
-from scheduler.settings.quotas import natural_amount, quota_limits
+from scheduler.settings.quota_texts import natural_amount
+from scheduler.settings.quotas import quota_limits
 from scheduler.settings.store import ClusterSettings
 
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.service import Service
 from scheduler.services.instance_spec import instance_spec
+from scheduler.settings.job_limits import describe_exceeded_quotas
 from scheduler.settings.job_policy import JobPolicy
-from scheduler.settings.quotas import describe_exceeded_quotas
 
 
 def exceeded_limit(policy: JobPolicy, service: Service, unix_s: float) -> str:

@@ -26,14 +26,8 @@ from scheduler.placement.flexible import LayoutSearch
 from scheduler.placement.gang_nodes import suitable_nodes
 from scheduler.placement.requirements import requirements
 from scheduler.placement.topology import TopologyRule, rule_in
-from scheduler.settings.quotas import (
-    Violation,
-    as_resources,
-    exceeded_quotas,
-    partition_violations,
-    quota_demands,
-    total_on,
-)
+from scheduler.settings.job_limits import Violation, exceeded_quotas, partition_violations
+from scheduler.settings.quotas import as_resources, quota_demands, total_on
 from scheduler.settings.store import ClusterSettings
 
 CACHED_MAX = 256

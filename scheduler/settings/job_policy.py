@@ -43,18 +43,17 @@ from scheduler.settings.associations import (
 from scheduler.settings.exclusive_jobs import AS_REQUESTED, ExclusiveDemand
 from scheduler.settings.gang_memory import with_bounded_shares
 from scheduler.settings.inherited import inherit, inherited_from, positions_of, without_inherited
-from scheduler.settings.memory_bounds import with_bounded_memory
-from scheduler.settings.quotas import (
+from scheduler.settings.job_limits import (
     Violation,
     check_partition_size,
     default_time_limit_s,
     exceeded_quotas,
     job_limit_violations,
-    job_shape,
-    partition_qos,
     shortened_limit_s,
     whole_budget,
 )
+from scheduler.settings.memory_bounds import with_bounded_memory
+from scheduler.settings.quotas import job_shape, partition_qos
 from scheduler.settings.store import ClusterSettings
 
 NODE = "node"

@@ -9,7 +9,7 @@ from scheduler.model.job import JobSpec
 from scheduler.model.resize import NO_LIMIT_BYTES, resized, script_limit_bytes
 from scheduler.model.settings import Partition
 from scheduler.model.spec.sizing import MemoryUnit
-from scheduler.settings.quotas import limits_memory
+from scheduler.settings.job_limits import limits_memory
 from scheduler.settings.store import ClusterSettings
 
 

@@ -20,17 +20,14 @@ The argument `total` is the amount of an exclusive job, which `exclusive_jobs.py
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from math import ceil
 from typing import NamedTuple
 
 from scheduler.model.allocated import component_requests
-from scheduler.model.errors import LimitExceeded
-from scheduler.model.formatting import format_duration, pluralize
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import Draws
-from scheduler.model.reasons import Limit
-from scheduler.model.resources import NOTHING, Resources, format_amount
+from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.settings import (
     BILLING,
     DEFAULT_QOS,
@@ -63,10 +60,7 @@ HELD = "held"
 AMOUNT_MAX = UNBOUNDED = 1 << 60
 UNTIMED_S = 60
 """The run time that a task without a time limit reserves from a budget."""
-SHORTENED_LIMIT_S_MIN = 3600.0
-SHORTENED_LIMIT_SHARE_MIN = 1 / 8
-"""A default time limit is not halved below both of these, because jobs would start only to be stopped."""
-_THOUSANDTHS = ("cpu", BILLING)
+THOUSANDTHS = ("cpu", BILLING)
 
 LAYOUT_NODES = "layout nodes"
 """The entry of a flexible gang's `total` that has its number of nodes. It is not a valid resource name."""
@@ -98,30 +92,6 @@ class JobShape(NamedTuple):
     def quota_scope(self) -> tuple[str, str, str, str]:
         """The names that determine which quotas apply to the job."""
         return self.owner, self.account, self.qos, self.partition
-
-
-class Violation(NamedTuple):
-    """A limit that a job exceeds on its own, so that waiting for other jobs would not help."""
-
-    quota: str
-    dimension: str
-    text: str
-
-    @property
-    def limit(self) -> Limit:
-        return self.quota, self.dimension
-
-    @property
-    def is_shortfall(self) -> bool:
-        return self.dimension.startswith("min-")
-
-    def __str__(self) -> str:
-        return f"{self.text} {limit_tag(self.quota, self.dimension)}"
-
-
-def limit_tag(quota: str, dimension: str) -> str:
-    """Return the suffix that identifies a limit in a message. The Slurm commands up to release 0.5 need it."""
-    return f"[{quota} {dimension}]"
 
 
 def job_shape(owner: str, spec: JobSpec, total: Resources | None = None) -> JobShape:
@@ -170,7 +140,7 @@ def quota_limits(settings: ClusterSettings, name: str) -> Limits:
         account_qos = settings.get(Qos, group.partition("@")[0]) or Qos()
         counts = {JOBS: account_qos.account_running_jobs_max, SUBMITTED: account_qos.account_submitted_jobs_max}
         job_limits = {dimension: count for dimension, count in counts.items() if count is not None}
-        return job_limits | _scaled(account_qos.account_resources_max)
+        return job_limits | scaled_amounts(account_qos.account_resources_max)
     limits: dict[str, int | None] = {}
     if kind == "association" or (kind == "qos" and owner):
         qos = settings.get(Qos, group) if kind == "qos" else None
@@ -178,7 +148,7 @@ def quota_limits(settings: ClusterSettings, name: str) -> Limits:
             path: list[Group] = [*association_path(settings, owner, group).values()]
         else:
             path = [qos] if qos else []
-        limits = {**_per_user_limits(path), **_scaled(qos.user_resources_max if qos is not None else {})}
+        limits = {**_per_user_limits(path), **scaled_amounts(qos.user_resources_max if qos is not None else {})}
     value = quota_setting(settings, name)
     if value is not None:
         limits = {JOBS: value.running_jobs_max, SUBMITTED: _submitted_jobs_max(settings, value), **limits}
@@ -186,7 +156,7 @@ def quota_limits(settings: ClusterSettings, name: str) -> Limits:
             limits[dimension + MINUTES] = _budget_amount(dimension, minutes)
         for dimension, minutes in value.run_minutes_max.items():
             limits[dimension + RUN + MINUTES] = _budget_amount(dimension, minutes)
-        limits |= _scaled(value.resources_max)
+        limits |= scaled_amounts(value.resources_max)
     if isinstance(value, User | Account):
         totals = {"cpu": value.cpu_milli_max, "memory": value.memory_bytes_max, TASKS: value.tasks_max}
         for dimension, total in totals.items():
@@ -202,8 +172,8 @@ def _per_user_limits(path: Sequence[Group]) -> dict[str, int | None]:
     return {USER_JOBS: next(running, None), USER_SUBMITTED: next(submitted, None)}
 
 
-def _scaled(amounts: Mapping[str, float]) -> dict[str, int]:
-    return {name: round(amount * 1000 if name in _THOUSANDTHS else amount) for name, amount in amounts.items()}
+def scaled_amounts(amounts: Mapping[str, float]) -> dict[str, int]:
+    return {name: round(amount * 1000 if name in THOUSANDTHS else amount) for name, amount in amounts.items()}
 
 
 def _budget_amount(resource: str, minutes: float) -> int:
@@ -213,7 +183,7 @@ def _budget_amount(resource: str, minutes: float) -> int:
 def budget_scale(resource: str) -> float:
     """Return the amount of a budget's dimension that one core, byte or unit uses per second."""
     resource = resource.removesuffix(RUN)
-    if resource in _THOUSANDTHS:
+    if resource in THOUSANDTHS:
         return 1000
     return 1 / (1 << 20) if resource == "memory" else 1
 
@@ -235,15 +205,6 @@ def quotas_of(settings: ClusterSettings, owner: str, account: str, qos: str, par
             without_budgets = {dimension: limits[dimension] for dimension in limits if not _is_budget(dimension)}
             quotas.setdefault(name, without_budgets)
     return {name: limits for name, limits in quotas.items() if limits}
-
-
-def limits_memory(settings: ClusterSettings, owner: str, spec: JobSpec) -> bool:
-    """Return whether a quota, a budget or a per-job limit applies to the job's memory."""
-    shape = job_shape(owner, spec)
-    quotas = quotas_of(settings, *shape.quota_scope).values()
-    if any(dimension.startswith("memory") for limits in quotas for dimension in limits):
-        return True
-    return any(dimension == "job-memory" for _, dimension, _ in _job_limits(settings, shape))
 
 
 def _qos_quotas(qos: str, owner: str, account: str) -> tuple[str, ...]:
@@ -320,11 +281,11 @@ def quota_demands(settings: ClusterSettings, owner: str, spec: JobSpec, total: R
     """Return (quota, amount) for each quota that must have capacity before one task, or a whole gang, may start."""
     if settings.empty and not spec.queueing.licences:
         return ()
-    return _demands(settings, job_shape(owner, spec, total))
+    return shape_demands(settings, job_shape(owner, spec, total))
 
 
 @derived
-def _demands(settings: ClusterSettings, shape: JobShape) -> Draws:
+def shape_demands(settings: ClusterSettings, shape: JobShape) -> Draws:
     quotas = _enforced_quotas(settings, *shape.quota_scope) | _licence_quotas(settings, shape)
     return _draws(quotas, shape, _running_amounts(settings, shape, shape.gang_size or 1), shape.gang_size or 1)
 
@@ -364,14 +325,14 @@ def _submitted_amounts(shape: JobShape, tasks: int) -> dict[str, int]:
     return {SUBMITTED: job_count, USER_SUBMITTED: job_count}
 
 
-def _resource_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> dict[str, int]:
+def resource_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> dict[str, int]:
     request, times = (shape.request, tasks) if shape.total is None else (shape.total, min(1, tasks))
     billing = billing_milli(settings, shape.partition, request)
     return {name: amount * times for name, amount in (*request.items(), (BILLING, billing))}
 
 
 def _running_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> dict[str, int]:
-    resources = _resource_amounts(settings, shape, tasks)
+    resources = resource_amounts(settings, shape, tasks)
     run_s = shape.time_limit_s or UNTIMED_S
     run_s *= usage_factor(settings, shape.qos)
     budgets = {}
@@ -422,221 +383,3 @@ def units_within(settings: ClusterSettings, used: Mapping[str, Resources], draws
                 limiting_quota = name
                 limiting_dimension = dimension
     return fewest_units, limiting_quota, limiting_dimension
-
-
-# --- Limits on a single job
-
-
-def job_limit_violations(
-    settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None
-) -> tuple[Violation, ...]:
-    """Return the per-job limits on time and size that a job exceeds."""
-    if not _limits_jobs(settings):
-        return ()
-    return _job_limit_violations(settings, job_shape(owner, spec, total))
-
-
-@derived
-def _limits_jobs(settings: ClusterSettings) -> bool:
-    values = (entry.value for entry in settings.entries())
-    fields = ("job_time_max_s", "job_resources_max", "job_resources_min")
-    return any(getattr(setting, field, None) for setting in values if isinstance(setting, Limited) for field in fields)
-
-
-def _qos_scopes(settings: ClusterSettings, shape: JobShape) -> dict[str, Qos | None]:
-    """Return the QOS of the partition and then that of the job. As in Slurm, the first one with a limit decides."""
-    names = filter(None, (partition_qos(settings, shape.partition), shape.qos or DEFAULT_QOS))
-    return {f"qos/{name}": settings.get(Qos, name) for name in names}
-
-
-def _job_limits(settings: ClusterSettings, shape: JobShape) -> Iterator[tuple[str, str, float]]:
-    """Yield (setting, dimension, maximum) for the user's own per-job limits, and for the nearest inherited ones."""
-    path = association_path(settings, shape.owner, charged_account(settings, shape.owner, shape.account))
-    inherited = {**_qos_scopes(settings, shape), **path}
-    for scopes in ({f"user/{shape.owner}": user_setting(settings, shape.owner)}, inherited):
-        nearest: dict[str, tuple[str, str, float]] = {}
-        for name, value in scopes.items():
-            if value is not None:
-                time = {"time": value.job_time_max_s} if value.job_time_max_s else {}
-                for dimension, maximum in (time | _scaled(value.job_resources_max)).items():
-                    nearest.setdefault(dimension, (name, f"job-{dimension}", maximum))
-        yield from nearest.values()
-
-
-@derived
-def _job_limit_violations(settings: ClusterSettings, shape: JobShape) -> tuple[Violation, ...]:
-    needs = _job_amounts(settings, shape)
-    violations = []
-    for name, dimension, maximum in _job_limits(settings, shape):
-        need = needs.get(dimension.removeprefix("job-"), 0)
-        if need > maximum:
-            text = _describe_excess(name, dimension, need, maximum) + " per job"
-            violations.append(Violation(name, dimension, text))
-    for name, qos in _qos_scopes(settings, shape).items():
-        if qos is not None:
-            violations.extend(_shortfalls(name, qos.job_resources_min, needs))
-    return tuple(violations)
-
-
-def _job_amounts(settings: ClusterSettings, shape: JobShape) -> dict[str, float]:
-    amounts = _resource_amounts(settings, shape, shape.gang_size or 1)
-    return {**amounts, NODES: shape.nodes, "time": shape.time_limit_s or 0}
-
-
-def _shortfalls(name: str, minima: Mapping[str, float], needs: Mapping[str, float]) -> Iterator[Violation]:
-    for dimension, minimum in _scaled(minima).items():
-        if needs.get(dimension, 0) < minimum:
-            text = f"{name.replace('/', ' ')} requires at least {_format_quota_amount(dimension, minimum)} per job"
-            yield Violation(name, f"min-{dimension}", text)
-
-
-def partition_violations(
-    settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None
-) -> Iterator[Violation]:
-    """Yield each bound of its partition that a job's size violates."""
-    partition = settings.get(Partition, spec.queueing.partition)
-    name = f"partition/{spec.queueing.partition}"
-    if partition is None or not (partition.job_resources_min or partition.job_resources_max):
-        return
-    needs = _job_amounts(settings, job_shape(owner, spec, total))
-    yield from _shortfalls(name, partition.job_resources_min, needs)
-    for dimension, maximum in _scaled(partition.job_resources_max).items():
-        if needs.get(dimension, 0) > maximum:
-            yield Violation(name, dimension, _describe_excess(name, dimension, needs[dimension], maximum) + " per job")
-
-
-def check_partition_size(settings: ClusterSettings, owner: str, spec: JobSpec) -> None:
-    """Raise LimitExceeded if a job is smaller or larger than its partition allows, on any number of its nodes."""
-    violation = next(partition_violations(settings, owner, spec), None)
-    if violation is None:
-        return
-    if spec.gang is not None and spec.gang.nodes_max and violation.is_shortfall:
-        for nodes in range(spec.gang.nodes, spec.gang.shape(spec.request).counts.most_nodes + 1):
-            if not any(partition_violations(settings, owner, spec, total_on(spec, nodes))):
-                return
-    raise LimitExceeded(f"Cannot accept the job: {violation.text}.")
-
-
-def default_time_limit_s(
-    settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None
-) -> float | None:
-    """Return the longest time limit that a job's per-job limits and budgets allow, or None if none applies."""
-    if not (_limits_jobs(settings) or has_budgets(settings)):
-        return None
-    shape = job_shape(owner, spec, total)._replace(time_limit_s=1.0)
-    maxima = [maximum for _, dimension, maximum in _job_limits(settings, shape) if dimension == JOB_TIME]
-    maxima += [max(1, run_s) for run_s, _ in _affordable_s(settings, shape, {})]
-    return min(*maxima, 1e9) if maxima else None
-
-
-def _affordable_s(
-    settings: ClusterSettings, shape: JobShape, spent: Mapping[str, Resources]
-) -> list[tuple[int, Limit]]:
-    """Return the run time that each of a job's budgets covers beside the `spent` part, with that budget."""
-    run_times = []
-    for name, amount in _demands(settings, shape._replace(time_limit_s=1.0)):
-        for dimension, need_per_s in amount.extra:
-            if dimension.endswith(MINUTES):
-                remaining = quota_limits(settings, name)[dimension] - spent.get(name, NOTHING).get(dimension)
-                run_times.append((remaining // need_per_s, (name, dimension)))
-    return run_times
-
-
-def whole_budget(settings: ClusterSettings, shape: JobShape) -> Limit | None:
-    """Return the budget that a job's time limit needs entirely, or None."""
-    if not has_budgets(settings):
-        return None
-    for run_s, budget in _affordable_s(settings, shape, spent={}):
-        if run_s == shape.time_limit_s:
-            return budget
-    return None
-
-
-def shortened_limit_s(settings: ClusterSettings, shape: JobShape, spent: Mapping[str, Resources]) -> float:
-    """Halve a job's time limit until the unspent part of its budgets covers it, unless too little is left.
-
-    The exact remainder would change with every charge, and would be outdated before the job could start.
-    """
-    assert shape.time_limit_s is not None
-    left_s, _ = min(_affordable_s(settings, shape, spent))
-    shortest_s = min(SHORTENED_LIMIT_S_MIN, SHORTENED_LIMIT_SHARE_MIN * shape.time_limit_s)
-    limit_s = shape.time_limit_s
-    while limit_s >= shortest_s:
-        if ceil(limit_s) <= left_s:
-            return float(ceil(limit_s))
-        limit_s /= 2
-    return shape.time_limit_s
-
-
-def exceeded_quotas(
-    settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None
-) -> Iterator[Violation]:
-    """Yield each limit that the job alone exceeds, so that it could never start."""
-    yield from job_limit_violations(settings, owner, spec, total)
-    for name, amount in quota_demands(settings, owner, spec, total):
-        for dimension, maximum in quota_limits(settings, name).items():
-            need = amount.get(dimension)
-            if need > maximum:
-                yield Violation(name, dimension, _describe_excess(name, dimension, need, maximum))
-
-
-def describe_exceeded_quotas(
-    settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None
-) -> Iterator[str]:
-    """Yield a message for each limit that the job alone exceeds."""
-    return (violation.text for violation in exceeded_quotas(settings, owner, spec, total))
-
-
-# --- Descriptions
-
-
-def _describe_excess(name: str, dimension: str, need: float, maximum: float) -> str:
-    if name.startswith("licence/"):
-        requested = f"{need} {name.partition('/')[2]} {pluralize('licence', need)}"
-        available = f"only {maximum}" if maximum else "none"
-        return f"the job requests {requested}, but the cluster has {available}"
-    requested = _format_quota_amount(dimension, need)
-    allowed = _format_number(dimension, maximum)
-    return f"the job requests {requested}, but the limit of {name.replace('/', ' ')} is {allowed}"
-
-
-def describe_limit(settings: ClusterSettings, name: str, dimension: str = "") -> str:
-    """Describe a quota's limit in one dimension or in all, such as "4 cores, 10 tasks"."""
-    limits = quota_limits(settings, name)
-    if name.startswith("licence/"):
-        return str(limits[TASKS])
-    return ", ".join(
-        _format_quota_amount(limit_name, limits[limit_name]) for limit_name in limits if dimension in ("", limit_name)
-    )
-
-
-def natural_amount(dimension: str, amount: float) -> float:
-    """Convert a dimension's amount to the unit of the settings: cores, bytes, counts, or those times minutes."""
-    if dimension.endswith(MINUTES):
-        return amount / 60 / budget_scale(dimension.removesuffix(MINUTES))
-    return amount / 1000 if dimension in _THOUSANDTHS else amount
-
-
-def _format_number(dimension: str, amount: float) -> str:
-    dimension = dimension.removeprefix("job-")
-    if dimension == "time":
-        return format_duration(amount)
-    if dimension in ("cpu", "memory"):
-        return format_amount(dimension, int(amount))
-    value = natural_amount(dimension, amount)
-    if dimension == "memory" + MINUTES:
-        return format_amount("memory", int(value))
-    return f"{round(value, 3):.15g}"
-
-
-def _format_quota_amount(dimension: str, amount: float) -> str:
-    number = _format_number(dimension, amount)
-    dimension = dimension.removeprefix("job-").removeprefix("user-")
-    nouns = {TASKS: "task", NODES: "node", JOBS: "running job", SUBMITTED: "unfinished job"}
-    if dimension in nouns:
-        return f"{number} {pluralize(nouns[dimension], amount)}"
-    if dimension.endswith(MINUTES):
-        return f"{number} {dimension}"
-    if dimension in ("cpu", "time"):
-        return number
-    return f"{number} of {dimension}"

@@ -15,8 +15,8 @@ from scheduler.model.job_warning import JobWarning, WarningCode
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Allowed, Policy
 from scheduler.settings.associations import charged_account
+from scheduler.settings.job_limits import default_time_limit_s
 from scheduler.settings.job_policy import NOT_A_MEMBER, JobPolicy
-from scheduler.settings.quotas import default_time_limit_s
 
 KILL_WAIT_S = 30.0
 """The grace period of a batch script, and the longest one with strict defaults."""

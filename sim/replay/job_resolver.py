@@ -21,8 +21,9 @@ from scheduler.model.settings import AnySetting, Partition, SettingEntry
 from scheduler.placement.requirements import requirements
 from scheduler.power.standby import ASSUMED_BOOT_S
 from scheduler.settings.associations import charged_account
+from scheduler.settings.job_limits import default_time_limit_s, describe_exceeded_quotas
 from scheduler.settings.job_policy import JobPolicy
-from scheduler.settings.quotas import default_time_limit_s, describe_exceeded_quotas, quota_demands, quota_usage
+from scheduler.settings.quotas import quota_demands, quota_usage
 from scheduler.settings.store import ClusterSettings
 from sim.errors import BadValue
 from sim.replay.job_shapes import Host, JobShapes

@@ -15,7 +15,8 @@ from scheduler.model.spec.limits import Limits
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.spec.sizing import MemoryUnit, Sizing
 from scheduler.settings import user_bounds
-from scheduler.settings.quotas import exceeded_quotas, quota_demands, units_within
+from scheduler.settings.job_limits import exceeded_quotas
+from scheduler.settings.quotas import quota_demands, units_within
 from scheduler.settings.store import derived
 from tests.scheduler.settings.sample_rules import GIB, JOB, rules_with
 
