@@ -17,8 +17,8 @@ from scheduler.model.job import State
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.queries.job_search import ONE_JOB, JobCounts, JobFacets, JobSearch
+from scheduler.queries.job_views import task_counts, waits_for
 from scheduler.queries.listed_reasons import DIAGNOSED_SHAPES_MAX, NO_NODE_REASONS, ListedReasons, Shape
-from scheduler.queries.views import task_counts, waits_for
 
 BATCH_JOBS = 2_000
 BUILD_COST = 10

@@ -18,8 +18,9 @@ from scheduler.home.archived import FinishedJob
 from scheduler.home.jobs import Job
 from scheduler.queries.job_index import JobIndex
 from scheduler.queries.job_list import SCAN_BATCH_SIZE, TASKS_LISTED_MAX, JobFilter, ShownTasks, select_in_batches
+from scheduler.queries.job_views import job_summary, job_view, listed_indices, with_running
 from scheduler.queries.listed_reasons import NO_NODE_REASONS, ListedReasons, NodeReasons, Shape, Shapes
-from scheduler.queries.views import JobSummary, job_summary, job_view, listed_indices, with_running
+from scheduler.queries.views import JobSummary
 from scheduler.settings.billing import billing_weights
 from scheduler.settings.imposed_constraints import imposed_constraints
 from scheduler.settings.store import ClusterSettings, derived

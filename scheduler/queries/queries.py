@@ -41,6 +41,7 @@ from scheduler.queries.held_jobs import held_jobs
 from scheduler.queries.job_list import EVERY_JOB, JobFilter, select
 from scheduler.queries.job_rows import JobRows
 from scheduler.queries.job_sizes import job_sizes, partition_names
+from scheduler.queries.job_views import chosen_tasks, job_view, task_states, with_running
 from scheduler.queries.ledger_queries import LedgerQueries
 from scheduler.queries.node_lanes import allocatable_where, attempted_jobs, planned_bars
 from scheduler.queries.partition_view import partition_views
@@ -56,12 +57,8 @@ from scheduler.queries.views import (
     NodeStatus,
     QueueLength,
     WaitingView,
-    chosen_tasks,
     held_task,
-    job_view,
     startable_wait_s,
-    task_states,
-    with_running,
 )
 from scheduler.queries.workload_queries import WorkloadQueries
 from scheduler.settings.associations import charged_account, has_qos

@@ -9,7 +9,7 @@ from scheduler.home.jobs import Job
 from scheduler.model.job import ArrayRange
 from scheduler.queries import job_rows
 from scheduler.queries.job_list import JobFilter, ShownTasks
-from scheduler.queries.views import job_summary
+from scheduler.queries.job_views import job_summary
 from sim.faults.host import Host
 from sim.faults.world import run_world
 from tests.scheduler.cluster import Cluster, replace_spec

@@ -14,7 +14,7 @@ from scheduler.model.settings import Partition, Policy, User
 from scheduler.model.spec.gang import Gang, GangAmount
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import Result, TaskRecord
-from scheduler.queries.views import job_view
+from scheduler.queries.job_views import job_view
 from tests.scheduler.cluster import SPEC, Cluster
 from tests.scheduler.queue.tiered_cluster import set_setting, tiered_cluster
 
