@@ -39,6 +39,7 @@ from scheduler.model.spec.files import Files
 from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.placement.fit import first_unmet
 from sim.checks.guarantees import Violation
+from sim.faults.drawn_plan import draw_plan, rule_settings
 from sim.faults.failover import Failovers
 from sim.faults.gossip import GossipMembers
 from sim.faults.host import Host
@@ -46,17 +47,7 @@ from sim.faults.injection import FaultInjector
 from sim.faults.layouts import fewest_containers
 from sim.faults.members import Members
 from sim.faults.partition_lists import CHANGE_INTERVAL_S, NARROW, partition_settings
-from sim.faults.plan import (
-    LICENCE,
-    LICENCES,
-    PARTITIONS,
-    PREEMPTED_MAX,
-    VOLUME,
-    ClientRequest,
-    Plan,
-    draw_plan,
-    rule_settings,
-)
+from sim.faults.plan import LICENCE, LICENCES, PARTITIONS, PREEMPTED_MAX, VOLUME, ClientRequest, Plan
 from sim.faults.rules import RuleCheckers
 from sim.kernel import Kernel
 from sim.network import Network

@@ -8,7 +8,8 @@ from scheduler.model.config import SchedulerConfig
 from scheduler.model.events import SubmitJob
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
-from sim.faults.plan import FaultKinds, Plan, draw_plan
+from sim.faults.drawn_plan import draw_plan
+from sim.faults.plan import FaultKinds, Plan
 from sim.faults.world import World
 from sim.network import Link
 

@@ -25,8 +25,9 @@ from scheduler.model.power import (
     requested,
 )
 from scheduler.model.settings import Power
+from sim.faults.drawn_plan import draw_plan
 from sim.faults.host import Host
-from sim.faults.plan import FaultKinds, Plan, draw_plan
+from sim.faults.plan import FaultKinds, Plan
 from sim.faults.world import World
 
 SETTING = Power(enabled=True, idle_s=3.0, boot_timeout_s=12.0, stop_timeout_s=4.0, retry_s=5.0)

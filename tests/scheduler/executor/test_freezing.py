@@ -23,7 +23,8 @@ from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import AllocationId
 from scheduler.placement.requirements import LIMITS
 from scheduler.queue.holds import HoldSender
-from sim.faults.plan import FaultKinds, draw_plan
+from sim.faults.drawn_plan import draw_plan
+from sim.faults.plan import FaultKinds
 from sim.faults.world import format_world, run_world
 from tests.scheduler.executor.freezing_cluster import MIB, WHOLE, FreezingCluster, set_setting, spec, states, task
 

@@ -29,7 +29,8 @@ from scheduler.model.task_range import (
     RANGES_FOR_ALL,
 )
 from scheduler.placement.image_locality import image_prefixes
-from sim.faults.plan import SHORT, FaultKinds, draw_plan
+from sim.faults.drawn_plan import draw_plan
+from sim.faults.plan import SHORT, FaultKinds
 from sim.faults.world import World, format_world, run_world
 from tests.scheduler.cluster import SPEC, Cluster, plan
 

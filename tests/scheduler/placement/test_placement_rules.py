@@ -36,7 +36,8 @@ from scheduler.placement.affinity import (
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Membership
 from scheduler.placement.score import POLICIES
-from sim.faults.plan import FaultKinds, Plan, draw_plan
+from sim.faults.drawn_plan import draw_plan
+from sim.faults.plan import FaultKinds, Plan
 from sim.faults.world import World
 from sim.network import Link
 

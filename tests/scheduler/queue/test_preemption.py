@@ -17,7 +17,8 @@ from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition, Preemption, PreemptMode
 from scheduler.model.spec.gang import Gang
 from scheduler.model.task import AllocationId, Result
-from sim.faults.plan import FaultKinds, draw_plan
+from sim.faults.drawn_plan import draw_plan
+from sim.faults.plan import FaultKinds
 from sim.faults.world import format_world, run_world
 from tests.scheduler.queue.leader_harness import Worker
 from tests.scheduler.queue.tiered_cluster import MIB, WHOLE, running, spec, task, tiered_cluster

@@ -28,7 +28,7 @@ from scheduler.queue.fair_share import ANCHOR_JOBS_MIN, RERANK_BATCH_SIZE, FairS
 from scheduler.queue.rank import Rank, rank
 from scheduler.queue.scopes import Scope
 from scheduler.settings.store import ClusterSettings
-from sim.faults.plan import draw_plan
+from sim.faults.drawn_plan import draw_plan
 from sim.faults.world import World
 from tests.scheduler.cluster import MIB, SPEC, Cluster
 from tests.scheduler.home.harness import Dispatcher

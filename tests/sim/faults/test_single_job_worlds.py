@@ -17,7 +17,8 @@ from scheduler.model.job import JobSpec, OnLost
 from scheduler.model.messages import LeaseGrant
 from scheduler.model.resources import Resources
 from scheduler.model.task import Allocation, AllocationId
-from sim.faults.plan import FaultKinds, Plan, draw_plan
+from sim.faults.drawn_plan import draw_plan
+from sim.faults.plan import FaultKinds, Plan
 from sim.faults.world import World, format_world, run_world
 from tests.scheduler.parts import make_shared
 

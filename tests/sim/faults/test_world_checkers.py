@@ -25,8 +25,9 @@ from scheduler.queue import leader
 from scheduler.schedules.controller import ScheduleController
 from scheduler.settings.job_policy import JobPolicy
 from sim.faults import disk
+from sim.faults.drawn_plan import draw_plan
 from sim.faults.ledgers import HostLedger
-from sim.faults.plan import FaultKinds, draw_plan
+from sim.faults.plan import FaultKinds
 from sim.faults.world import WorldResult, run_world
 
 pytestmark = pytest.mark.slow

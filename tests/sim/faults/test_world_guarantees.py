@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import pytest
 
-from sim.faults.plan import FaultKinds, Plan, draw_plan
+from sim.faults.drawn_plan import draw_plan
+from sim.faults.plan import FaultKinds, Plan
 from sim.faults.world import World, format_world, run_world
 
 pytestmark = pytest.mark.slow

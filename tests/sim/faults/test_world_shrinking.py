@@ -11,7 +11,8 @@ from click.testing import CliRunner
 from node.cli.sim.worlds import world
 from scheduler.executor import admission
 from scheduler.home import intake
-from sim.faults.plan import FaultKinds, draw_plan
+from sim.faults.drawn_plan import draw_plan
+from sim.faults.plan import FaultKinds
 from sim.faults.shrink import format_shrunk, shrink
 from sim.faults.world import WorldResult, run_world
 
