@@ -14,8 +14,6 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
-from msgspec.structs import replace
-
 from cluster.store.repair import Sync
 from scheduler import Scheduler
 from scheduler.core.commit_order import CommitOrder
@@ -25,34 +23,20 @@ from scheduler.model.actions import (
     Action,
     Change,
     ClaimRun,
-    FreezeContainer,
     Outcome,
     Publish,
-    RemoveContainer,
     RemoveRange,
-    RenewLease,
-    RunCommand,
     Send,
     ShareObjects,
     ShortenRange,
-    StartContainer,
     StartRange,
-    StopContainer,
-    ThawContainer,
-    UpdateContainer,
 )
-from scheduler.model.condition import AWAITING_GANG, NO_CONDITION, Condition
 from scheduler.model.encoding import UNCONVERTED
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import (
-    ContainerCondition,
     ContainerEnded,
     ContainerEvent,
     ContainerEvents,
-    ContainerFrozen,
-    ContainerStarted,
-    ContainerThawed,
-    ContainerUpdated,
     Event,
     MessagesReceived,
     ResourcesMeasured,
@@ -67,40 +51,16 @@ from sim.faults.disk import CommitLog
 from sim.faults.interfaces import WorldView
 from sim.faults.ledgers import HostLedger
 from sim.faults.plan import SHORT, SHORT_RUN_S, UNIX_ZERO_S
+from sim.faults.runtime import STEP_S, Container, Runtime
 from sim.faults.store import SimulatedStore
 from sim.faults.workers import Workers
 from sim.kernel import Handle
 
-STEP_S = 1e-6
 EVENT_BATCH_S = 0.02
 """Container events are delivered immediately after an idle period, and then batched at this interval, as in
 node/driver/driver.py.
 """
 MEASURED_EVERY_S = 2.0
-
-
-@dataclass(slots=True)
-class Container:
-    """A virtual container that is starting, running or exited. Its result survives agent restarts."""
-
-    allocation: Allocation
-    since_s: float
-    running: bool = False
-    started_unix_s: float = 0.0
-    frozen: bool = False
-    stopping: bool = False
-    """Whether the container has been signalled to stop."""
-    awaits_gang: bool = False
-    untracked: bool = False
-    """Whether the container has left a range and is not yet tracked by an agent."""
-    left_s: float = 0.0
-    """The remaining run time of a frozen container."""
-    due_s: float = 0.0
-    outcome: Result | None = None
-    """The result that the container will have if it runs to completion."""
-    result: Result | None = None
-    timer: Handle | None = None
-    lease: Handle | None = None
 
 
 @dataclass(slots=True)
@@ -132,18 +92,19 @@ class Host:
     images_unavailable: bool = False
     crash_steps: int | None = None
     commits: CommitLog = field(default_factory=CommitLog)
-    _generation: int = 0
+    generation: int = 0
+    """The number of the agent's crashes."""
     _order: CommitOrder = field(default_factory=CommitOrder)
     _queue: list[_Queued] = field(default_factory=list)
     _busy: bool = False
     _timer: Handle | None = None
     _pending_events: list[ContainerEvent] = field(default_factory=list)
     _is_batching: bool = False
-    _exited: set[AllocationId] = field(default_factory=set)
     _latest_s: float = 0.0
 
     def __post_init__(self) -> None:
         self.ledger = HostLedger(self)
+        self.runtime = Runtime(self)
         self.workers = Workers(self)
         self.store = self._new_store()
 
@@ -181,7 +142,7 @@ class Host:
         self.post(ResourcesMeasured(self.capacity, self.capacity, Resources(), self.labels, unix_s=unix_s))
 
     def _measure_periodically(self, generation: int) -> None:
-        if generation == self._generation:
+        if generation == self.generation:
             self._measure()
             self.world.kernel.after(MEASURED_EVERY_S, self._measure_periodically, generation)
 
@@ -219,7 +180,7 @@ class Host:
         self.world.network.attach(self.name, on_datagram=self._on_datagram)
         self._measure()
         if self.world.plan.features.wrong_clocks:
-            self.world.kernel.after(MEASURED_EVERY_S, self._measure_periodically, self._generation)
+            self.world.kernel.after(MEASURED_EVERY_S, self._measure_periodically, self.generation)
         self._recover()
         self.world.members.started(self)
         self._arm_timer()
@@ -232,13 +193,7 @@ class Host:
             waits_for_lease = record.allocation.single and record.allocation.id not in self.world.checks.started
             if record.allocation.id not in self.containers and not waits_for_lease:
                 self.post(ContainerEnded(record.allocation.id, Result(error="the container is gone")))
-        for id_, container in list(self.containers.items()):
-            if container.result is not None:
-                self.post(ContainerEnded(id_, container.result))
-            elif container.running:
-                self.post(ContainerStarted(id_, container.started_unix_s))
-            elif container.awaits_gang:
-                self._await_gang(id_)
+        self.runtime.report_all()
 
     def crash(self) -> None:
         """Kill the agent as SIGKILL would, discarding uncommitted changes and unexecuted actions."""
@@ -250,11 +205,11 @@ class Host:
         self.store = self._new_store()
         self.world.members.stopped(self)
         self.crash_steps = None
-        self._generation += 1
+        self.generation += 1
         self._queue.clear()
         self._order = CommitOrder()
         self._pending_events.clear()
-        self._exited.clear()
+        self.runtime.exited.clear()
         self._busy = self._is_batching = False
         self.world.network.detach(self.name)
 
@@ -268,13 +223,7 @@ class Host:
         self.world.note(self.name, "host dies")
         self.world.set_host(self.name, up=False)
         self.workers.lose_power()
-        for id_, container in list(self.containers.items()):
-            if container.result is None:
-                for timer in (container.timer, container.lease):
-                    if timer is not None:
-                        timer.cancel()
-                self.world.checks.container_ended(self.name, id_, None)
-                del self.containers[id_]
+        self.runtime.lose_power()
 
     def lose_disk(self) -> None:
         """Erase the ledger and the remains of exited containers."""
@@ -308,13 +257,13 @@ class Host:
 
     def _container_changed(self, event: ContainerEvent) -> None:
         if isinstance(event, ContainerEnded):
-            self._exited.add(event.id)
+            self.runtime.exited.add(event.id)
         self._pending_events.append(event)
         if not self._is_batching:
-            self._flush_container_events(self._generation)
+            self._flush_container_events(self.generation)
 
     def _flush_container_events(self, generation: int) -> None:
-        if generation == self._generation:
+        if generation == self.generation:
             events = tuple(self._pending_events)
             self._pending_events = []
             self._is_batching = bool(events)
@@ -346,10 +295,10 @@ class Host:
             self._timer.cancel()
         due = self.agent.next_timer() if self.agent is not None else None
         if due is not None:
-            self._timer = self.world.kernel.at(due - self.skew_s, self._on_timer, self._generation, due)
+            self._timer = self.world.kernel.at(due - self.skew_s, self._on_timer, self.generation, due)
 
     def _on_timer(self, generation: int, due: float) -> None:
-        if generation == self._generation and self.agent is not None:
+        if generation == self.generation and self.agent is not None:
             self._latest_s = max(self._latest_s, due)
             self.post(Timer())
 
@@ -358,12 +307,12 @@ class Host:
         if not self._busy:
             self._busy = True
             delay_s = 0.05 if self.slow else 0.0005
-            self.world.kernel.after(delay_s, self._commit, self._generation)
+            self.world.kernel.after(delay_s, self._commit, self.generation)
         if self.slow:
-            self.world.kernel.after(STEP_S, self._overtake_commit, self._generation)
+            self.world.kernel.after(STEP_S, self._overtake_commit, self.generation)
 
     def _overtake_commit(self, generation: int) -> None:
-        if generation != self._generation:
+        if generation != self.generation:
             return
         for queued in self._queue:
             if not queued.is_split:
@@ -375,7 +324,7 @@ class Host:
                     self._execute(action)
 
     def _commit(self, generation: int) -> None:
-        if generation != self._generation or self._crash_if_due():
+        if generation != self.generation or self._crash_if_due():
             return
         batch, self._queue = self._queue, []
         changes = [change for queued in batch for change in queued.outcome.changes]
@@ -395,11 +344,11 @@ class Host:
     def _run_steps(self, generation: int, steps: list[Callable[[], object]], position: int) -> None:
         """Execute the steps in order. A crash can occur between any two steps."""
         while position < len(steps):
-            if generation != self._generation or self._crash_if_due():
+            if generation != self.generation or self._crash_if_due():
                 return
             steps[position]()
             position += 1
-        if generation != self._generation:
+        if generation != self.generation:
             return
         self._busy = False
         if self._queue:
@@ -421,12 +370,13 @@ class Host:
             return
         event = MessagesReceived(str(source), payload)
         if self.slow:
-            self.world.kernel.after(0.3, self._deliver, self._generation, event)
+            self.world.kernel.after(0.3, self.deliver, self.generation, event)
         else:
             self.post(event)
 
-    def _deliver(self, generation: int, event: Event) -> None:
-        if generation == self._generation:
+    def deliver(self, generation: int, event: Event) -> None:
+        """Post an event, unless the agent has crashed since `generation`."""
+        if generation == self.generation:
             self.post(event)
 
     # --- Actions
@@ -442,7 +392,7 @@ class Host:
                 self.world.checks.sending(self.name, message, self.disk)
                 self.world.note_message(self.name, to, message)
                 if to == self.name:
-                    kernel.after(STEP_S, self._deliver, self._generation, MessagesReceived(self.name, message))
+                    kernel.after(STEP_S, self.deliver, self.generation, MessagesReceived(self.name, message))
                 else:
                     self._send(to, message)
             case ShareObjects():
@@ -459,95 +409,7 @@ class Host:
             case RemoveRange(id_):
                 self.workers.ranges.pop(id_)
             case _:
-                self._execute_container_action(action)
-
-    # --- Containers
-
-    def _execute_container_action(self, action: Action) -> None:
-        match action:
-            case StartContainer(allocation, lease_until_s):
-                if lease_until_s is None or lease_until_s > self.clock():
-                    self._start_container(allocation)
-                    self._lease(allocation.id, lease_until_s)
-            case RunCommand(id_):
-                self._run_command(id_)
-            case RenewLease(id_, until_s):
-                self._lease(id_, until_s)
-            case UpdateContainer(allocation, revision):
-                self._amend_container(allocation, revision)
-            case FreezeContainer():
-                self._request_freeze(action)
-            case ThawContainer(id_):
-                self._thaw_container(id_)
-            case StopContainer(id_, grace_s, reason):
-                self._stop_container(id_, grace_s, reason)
-            case RemoveContainer(id_):
-                self._exited.discard(id_)
-                container = self.containers.get(id_)
-                if container is not None:
-                    self.world.checks.removing(self.name, id_, container.result)
-                    del self.containers[id_]
-
-    def _start_container(self, allocation: Allocation) -> None:
-        existing = self.containers.get(allocation.id)
-        if existing is not None and existing.untracked:
-            existing.untracked = False
-            if existing.awaits_gang:
-                self._await_gang(allocation.id)
-            else:
-                self.post(ContainerStarted(allocation.id, existing.started_unix_s))
-            if existing.result is not None:
-                self.post(ContainerEnded(allocation.id, existing.result))
-        if existing is not None or allocation.id in self._exited:
-            return
-        self.world.note(self.name, f"container {allocation.id} starts")
-        self.world.checks.starting(self.name, allocation)
-        container = self.containers[allocation.id] = Container(allocation, self.world.kernel.now)
-        rng = self.world.kernel.random("container", str(allocation.id))
-        delay_s = rng.uniform(0.01, 0.2)
-        if self.images_unavailable:
-            result = Result(error="no reachable node has the image", unfit=True)
-            container.timer = self.world.kernel.after(delay_s, self._end_container, allocation.id, result)
-            return
-        if self.world.plan.features.failing_starts and rng.random() < 0.1:
-            result = Result(error="the image is unavailable")
-            container.timer = self.world.kernel.after(delay_s, self._end_container, allocation.id, result)
-        else:
-            when_set_up = self._await_gang if allocation.awaits_gang else self._run_container
-            container.timer = self.world.kernel.after(delay_s, when_set_up, allocation.id)
-
-    def _await_gang(self, id_: AllocationId) -> None:
-        self.containers[id_].awaits_gang = True
-        self.post(ContainerCondition(id_, Condition(activity=AWAITING_GANG)))
-
-    def _run_command(self, id_: AllocationId) -> None:
-        container = self.containers.get(id_)
-        if container is not None and container.awaits_gang and container.result is None:
-            container.awaits_gang = False
-            self.post(ContainerCondition(id_, NO_CONDITION))
-            self._run_container(id_)
-
-    def _lease(self, id_: AllocationId, until_s: float | None) -> None:
-        """Set a container's lease.
-
-        The supervisor stops the container when the lease expires, even if no agent is running.
-        """
-        container = self.containers.get(id_)
-        if container is None or container.result is not None or until_s is None:
-            return
-        if container.lease is not None:
-            container.lease.cancel()
-        grace_s = container.allocation.spec.stop_grace_s
-        at_s = max(self.world.kernel.now, until_s - self.skew_s) + grace_s
-        container.lease = self.world.kernel.at(at_s, self._end_container, id_, Result(error="the lease has expired"))
-
-    def _run_container(self, id_: AllocationId) -> None:
-        container = self.containers[id_]
-        container.running = True
-        container.started_unix_s = self.unix()
-        run_s, container.outcome = self.draw_run(container.allocation)
-        self._schedule_exit(container, run_s)
-        self.post(ContainerStarted(id_, container.started_unix_s))
+                self.runtime.execute(action)
 
     def draw_run(self, allocation: Allocation) -> tuple[float, Result]:
         """Draw the run time and the result of an attempt that starts now."""
@@ -560,110 +422,3 @@ class Host:
         if limit_s is not None and run_s > limit_s:
             return limit_s, Result(signal=15, timed_out=True, ended_unix_s=self.unix() + limit_s)
         return run_s, Result(exit_code=code, ended_unix_s=self.unix() + run_s)
-
-    def adopt_range_task(self, allocation: Allocation, left_s: float, outcome: Result) -> None:
-        """Turn a long-running task of a task range into a regular container that exits after `left_s`."""
-        self.world.note(self.name, f"container {allocation.id} leaves its range")
-        now = self.world.kernel.now
-        container = Container(
-            allocation, now, running=True, started_unix_s=self.unix(), untracked=True, outcome=outcome
-        )
-        self.containers[allocation.id] = container
-        self._schedule_exit(container, left_s)
-
-    def _schedule_exit(self, container: Container, left_s: float) -> None:
-        container.due_s = self.world.kernel.now + left_s
-        id_ = container.allocation.id
-        container.timer = self.world.kernel.after(left_s, self._end_container, id_, container.outcome)
-
-    def _request_freeze(self, action: FreezeContainer) -> None:
-        rng = self.world.kernel.random("freeze", str(action.id), self.world.count())
-        fails = self.world.plan.features.failing_starts and rng.random() < 0.2
-        self.world.kernel.after(rng.uniform(0.001, 0.1), self._freeze_container, self._generation, action, fails)
-
-    def _freeze_container(self, generation: int, action: FreezeContainer, fails: bool) -> None:
-        """Freeze a container, even if the requesting agent has crashed in the meantime.
-
-        A stopping container is not frozen.
-        """
-        container = self.containers.get(action.id)
-        reason = ""
-        if container is None or not container.running or container.stopping:
-            reason = "the container is not running"
-        elif not container.frozen and fails:
-            reason = "the container did not freeze"
-        elif not container.frozen:
-            self.world.note(self.name, f"container {action.id} is frozen for job {action.job}")
-            assert container.timer is not None
-            container.timer.cancel()
-            container.frozen = True
-            container.left_s = container.due_s - self.world.kernel.now
-            self.world.checks.frozen(self.name, container.allocation, action.job)
-        self._deliver(generation, ContainerFrozen(action.id, reason))
-
-    def _thaw_container(self, id_: AllocationId) -> None:
-        container = self.containers.get(id_)
-        if container is not None:
-            self._resume(container)
-        self.world.kernel.after(STEP_S, self._deliver, self._generation, ContainerThawed(id_))
-
-    def _resume(self, container: Container) -> None:
-        if container.frozen:
-            self.world.note(self.name, f"container {container.allocation.id} is thawed")
-            container.frozen = False
-            self._schedule_exit(container, container.left_s)
-            self.world.checks.thawed(self.name, container.allocation)
-
-    def _amend_container(self, allocation: Allocation, revision: int) -> None:
-        """Update a container's limits.
-
-        Reducing its memory to less than a quarter fails, as if that memory were in use.
-        """
-        container = self.containers.get(allocation.id)
-        reason = ""
-        if container is None or container.result is not None:
-            reason = "the container is not running"
-        elif 4 * allocation.spec.request.memory_bytes < container.allocation.spec.request.memory_bytes:
-            reason = "the memory is in use"
-        else:
-            if allocation.spec.time_limit_s != container.allocation.spec.time_limit_s and not container.stopping:
-                self._set_time_limit(container, allocation)
-            container.allocation = allocation
-            self.world.checks.amended(self.name, allocation)
-        event = ContainerUpdated(allocation.id, revision, reason)
-        self.world.kernel.after(STEP_S, self._deliver, self._generation, event)
-
-    def _set_time_limit(self, container: Container, allocation: Allocation) -> None:
-        assert container.timer is not None
-        container.timer.cancel()
-        run_s, outcome = self.draw_run(allocation)
-        left_s = max(0.0, container.started_unix_s + run_s - self.unix())
-        container.outcome = replace(outcome, ended_unix_s=self.unix() + left_s)
-        self._schedule_exit(container, left_s)
-
-    def _stop_container(self, id_: AllocationId, grace_s: float, reason: str) -> None:
-        self.world.note(self.name, f"container {id_} is being stopped: {reason}")
-        container = self.containers.get(id_)
-        if container is None:
-            result = Result(error="there is no such container")
-            self.world.kernel.after(STEP_S, self._deliver, self._generation, ContainerEnded(id_, result))
-        elif container.result is None:
-            container.stopping = True
-            if grace_s:
-                self._resume(container)
-            result = Result(signal=15, started_unix_s=container.started_unix_s, ended_unix_s=self.unix())
-            self.world.kernel.after(grace_s, self._end_container, id_, result)
-
-    def _end_container(self, id_: AllocationId, result: Result) -> None:
-        container = self.containers.get(id_)
-        if container is None or container.result is not None:
-            return
-        for timer in (container.timer, container.lease):
-            if timer is not None:
-                timer.cancel()
-        container.running = container.frozen = False
-        container.result = result
-        self.world.note(self.name, f"container {id_} exited: {result.error or result.exit_code or result.signal or 0}")
-        self.world.checks.container_ended(self.name, id_, result)
-        if not container.untracked:
-            self.post(ContainerEnded(id_, result))

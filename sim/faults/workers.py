@@ -15,6 +15,7 @@ from scheduler.model.events import Event, RangeProgressed
 from scheduler.model.task import Allocation, Result
 from scheduler.model.task_range import LONG_RUNNING_S, RangeId, RangeProgress, TaskRange
 from sim.faults.interfaces import WorldView
+from sim.faults.runtime import Runtime
 from sim.kernel import Handle
 
 POLL_S = 0.1
@@ -48,12 +49,12 @@ class WorkerHost(Protocol):
     boot_epoch: int
     agent: Scheduler | None
     images_unavailable: bool
+    runtime: Runtime
 
     @property
     def world(self) -> WorldView[Any]: ...
     def post(self, event: Event) -> None: ...
     def draw_run(self, allocation: Allocation) -> tuple[float, Result]: ...
-    def adopt_range_task(self, allocation: Allocation, left_s: float, outcome: Result) -> None: ...
 
 
 class Workers:
@@ -130,7 +131,7 @@ class Workers:
 
     def _promote_task(self, range_: _Range, index: int) -> None:
         _, due_s, result = range_.running.pop(index)
-        self._host.adopt_range_task(range_.work.allocation(index), due_s - self._kernel.now, result)
+        self._host.runtime.adopt_range_task(range_.work.allocation(index), due_s - self._kernel.now, result)
         range_.journal.append((index, LASTING))
         self._close_slot(range_)
 

@@ -65,7 +65,7 @@ class FreezingCluster(Cluster):
 
     def finish(self, job: int) -> None:
         container = self.host.containers[AllocationId(job, 0, 1)]
-        self.host._end_container(AllocationId(job, 0, 1), container.outcome)  # type: ignore[arg-type]
+        self.host.runtime.end(AllocationId(job, 0, 1), container.outcome)  # type: ignore[arg-type]
 
 
 def set_setting(cluster: Cluster, name: str, value: AnySetting) -> None:

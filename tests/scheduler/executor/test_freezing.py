@@ -298,7 +298,7 @@ def test_capacity_hold_of_same_tier_does_not_block_resume() -> None:
 def test_failed_freeze_is_not_retried_and_preemption_is_declined() -> None:
     cluster = FreezingCluster()
     low = cluster.submit_low_tier()
-    cluster.host._freeze_container = lambda life, action, fails: cluster.host._deliver(  # type: ignore[method-assign]
+    cluster.host.runtime._freeze = lambda life, action, fails: cluster.host.deliver(  # type: ignore[method-assign]
         life, ContainerFrozen(action.id, "it does not stop")
     )
     high = cluster.submit("n1", spec("high"))

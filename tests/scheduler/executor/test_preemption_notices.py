@@ -34,7 +34,7 @@ def test_steps_on_all_nodes_are_signalled_once_and_script_is_stopped_after_the_n
 def test_script_that_exits_during_the_notice_runs_again_only_if_it_failed(exit_code, state):
     cluster = GuestCluster()
     guest, owner = cluster.preempt(**SCRIPT)
-    cluster.host._end_container(AllocationId(guest, 0, 1), Result(exit_code=exit_code))
+    cluster.host.runtime.end(AllocationId(guest, 0, 1), Result(exit_code=exit_code))
     cluster.run(3)
     assert states(cluster, guest, owner) == [state, "running"]
     cluster.run(NOTICE_S)
@@ -47,7 +47,7 @@ def test_script_that_requeues_itself_during_the_notice_runs_again_despite_exit_c
     guest, owner = cluster.preempt(**SCRIPT, gang=Gang(nodes) if nodes > 1 else None)
     cluster.host.request(RequeueJob(guest), lambda _: None)
     cluster.run(1)
-    cluster.host._end_container(AllocationId(guest, 0, 1), Result(exit_code=0))
+    cluster.host.runtime.end(AllocationId(guest, 0, 1), Result(exit_code=0))
     cluster.run(5)
     assert states(cluster, guest, owner) == ["pending", "running"]
 

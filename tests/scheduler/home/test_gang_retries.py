@@ -20,7 +20,7 @@ def attempts_after(exits: list[tuple[int, int]], backoff_s: float = 0.0) -> list
     for rank, code in exits:
         tasks = cluster.agent("n1").job(job).tasks
         allocation = AllocationId(job, rank, tasks[rank].attempt)
-        cluster.world.hosts[tasks[rank].node]._end_container(allocation, Result(exit_code=code))
+        cluster.world.hosts[tasks[rank].node].runtime.end(allocation, Result(exit_code=code))
         cluster.run(30)
     tasks = cluster.agent("n1").job(job).tasks
     return [(tasks[rank].attempt, tasks[rank].state) for rank in range(2)]
@@ -44,7 +44,7 @@ def test_attempt_history_includes_node_whose_prolog_failed() -> None:
     job = cluster.submit("n1", replace(SPEC, gang=Gang(nodes=2), stop_grace_s=1.0))
     cluster.run(3)
     nodes = [task.node for task in cluster.agent("n1").job(job).tasks]
-    cluster.world.hosts[nodes[1]]._end_container(AllocationId(job, 1, 1), Result(error="prolog failed", unfit=True))
+    cluster.world.hosts[nodes[1]].runtime.end(AllocationId(job, 1, 1), Result(error="prolog failed", unfit=True))
     cluster.run(3)
     assert [attempt.node for task in cluster.agent("n1").job(job).tasks for attempt in task.previous] == nodes
 
@@ -56,7 +56,7 @@ def test_gang_restarts_ever_less_often_while_one_of_its_nodes_is_unfit() -> None
         cluster.run(2)
         if (task := cluster.agent("n1").job(job).tasks[1]).state is State.RUNNING:
             failure = Result(error="no such account", unfit=True)
-            cluster.world.hosts[task.node]._end_container(AllocationId(job, 1, task.attempt), failure)
+            cluster.world.hosts[task.node].runtime.end(AllocationId(job, 1, task.attempt), failure)
     assert 5 < task.attempt <= 11
 
 
@@ -65,9 +65,9 @@ def test_gang_restarts_only_after_its_other_members_have_exited(monkeypatch) -> 
     job = cluster.submit("n1", replace(SPEC, gang=Gang(nodes=2), retries=1, stop_grace_s=600.0))
     cluster.run(3)
     slow, failing = (cluster.world.hosts[task.node] for task in cluster.agent("n1").job(job).tasks)
-    end = slow._end_container
+    end = slow.runtime.end
     monkeypatch.setattr(slow, "_end_container", lambda *_: None)
-    failing._end_container(AllocationId(job, 1, 1), Result(exit_code=1))
+    failing.runtime.end(AllocationId(job, 1, 1), Result(exit_code=1))
     cluster.run(60)
     assert cluster.agent("n1").job_state(job) is State.PENDING
     end(AllocationId(job, 0, 1), Result(exit_code=143))

@@ -170,17 +170,17 @@ def test_slow_response_is_not_a_timeout():
 def test_all_array_tasks_avoid_faulty_node():
     cluster = Cluster(nodes=3, run_mean_s=1.0)
     host = cluster.world.hosts["n2"]
-    runs = host._run_container
+    runs = host.runtime.run
 
     def fail_as_unfit(id_):
-        host._end_container(id_, IMAGE_UNAVAILABLE)
+        host.runtime.end(id_, IMAGE_UNAVAILABLE)
 
-    host._run_container = fail_as_unfit
+    host.runtime.run = fail_as_unfit
     job = cluster.submit("n1", replace_spec(array=ArrayRange(0, 11), attempts_max=1))
     cluster.run(60)
     assert cluster.agent("n1").job_state(job) is State.SUCCEEDED
     assert {task.node for task in cluster.agent("n1").job(job).tasks} == {"n1", "n3"}
-    host._run_container = runs
+    host.runtime.run = runs
 
 
 def test_task_setup_error_is_not_reported_as_the_reason_for_a_drain():

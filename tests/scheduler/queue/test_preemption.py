@@ -58,7 +58,7 @@ def test_clean_exit_after_preemption_is_not_success(gang: Gang | None) -> None:
     cluster.run(2)
     high = cluster.submit("n1", spec("high", time_limit_s=20.0))
     cluster.run(3)
-    cluster.world.hosts["n1"]._end_container(AllocationId(low, 0, 1), Result(exit_code=0))
+    cluster.world.hosts["n1"].runtime.end(AllocationId(low, 0, 1), Result(exit_code=0))
     cluster.run(5)
     assert running(cluster, [low, high]) == [high]
     cluster.run(30)
@@ -232,7 +232,7 @@ def test_gang_restarts_after_a_member_failed_to_start_only_if_it_may_rerun(on_lo
     gang = cluster.submit("n1", spec(on_lost=on_lost, gang=Gang(nodes=2)))
     cluster.run(3)
     host = cluster.world.hosts[task(cluster, gang, 1).node]
-    host._end_container(AllocationId(gang, 1, 1), Result(error="no space left", unfit=True))
+    host.runtime.end(AllocationId(gang, 1, 1), Result(error="no space left", unfit=True))
     cluster.run(60)
     assert task(cluster, gang).attempt == attempts
 

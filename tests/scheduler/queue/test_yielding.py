@@ -42,7 +42,7 @@ class Pools(Cluster):
 
     def finish(self, *jobs):
         for job in jobs:
-            self.world.hosts[task(self, job).node]._end_container(AllocationId(job, 0, 1), Result(exit_code=0))
+            self.world.hosts[task(self, job).node].runtime.end(AllocationId(job, 0, 1), Result(exit_code=0))
         self.run(2)
 
 

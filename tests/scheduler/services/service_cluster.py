@@ -126,4 +126,4 @@ def exit_all(cluster: ServiceCluster, code: int) -> None:
     for host in cluster.world.hosts.values():
         for id_, container in list(host.containers.items()):
             if container.running and container.result is None:
-                host._end_container(id_, Result(exit_code=code))
+                host.runtime.end(id_, Result(exit_code=code))

@@ -21,7 +21,7 @@ def test_wait_is_bounded_and_only_for_the_ledger(fault: str, running_early: int)
     host.post(ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels, fault=fault))
     cluster.advance(2)
     (id_,) = host.containers
-    host._end_container(id_, Result(exit_code=1))
+    host.runtime.end(id_, Result(exit_code=1))
 
     cluster.advance(5)
     assert len(running(cluster)) == running_early

@@ -82,7 +82,7 @@ def crash_slowly(cluster: ServiceCluster, seconds: float) -> set[ServiceState]:
                 if container.result is None:
                     host.post(ContainerCondition(id_, Condition(health=HealthState.STARTING)))
                 if container.result is None and container.running and host.unix() > container.started_unix_s + 6.0:
-                    host._end_container(id_, Result(exit_code=127, error="the image has no command web"))
+                    host.runtime.end(id_, Result(exit_code=127, error="the image has no command web"))
         cluster.run(STEP_S)
         states |= {cluster.show(name).state for name in cluster.world.hosts}
     return states
@@ -445,7 +445,7 @@ def test_version_that_exits_and_loses_its_capacity_is_rolled_back():
         for host in cluster.world.hosts.values():
             for id_, container in list(host.containers.items()):
                 if container.running and dict(container.allocation.spec.env)["V"] == number:
-                    host._end_container(id_, Result(exit_code=0))
+                    host.runtime.end(id_, Result(exit_code=0))
         return cluster.show().service.failed == 2
 
     cluster.request(cluster.deploy_event(replace(version(1), request=big), 3))
