@@ -17,7 +17,6 @@ from scheduler.home.task_ranges import RangeRecord
 from scheduler.model.actions import Change, Put
 from scheduler.model.codec import decode
 from scheduler.model.condition import SUSPENDED
-from scheduler.model.errors import UnknownJob
 from scheduler.model.gossip import LeaderStatus, decode_gossip
 from scheduler.model.job import JobRecord, JobSpec, OnLost, State
 from scheduler.model.job_id import home_number
@@ -28,9 +27,7 @@ from scheduler.model.schedule import parse_run_key, run_key
 from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.model.task import Allocation, AllocationId, Result, TaskRecord
 from scheduler.model.task_range import FIRST_ATTEMPT
-from scheduler.queries.views import JobView
 from scheduler.queue.leader import NODE_NUMBER_RADIX
-from sim.checks.durability import difference_errors, durable_state, restored_state
 from sim.checks.guarantees import (
     Attempt,
     Violation,
@@ -46,12 +43,6 @@ from sim.faults.host import Host
 from sim.faults.interfaces import Disk, WorldView
 from sim.faults.layouts import layout_errors, stored_members
 from sim.faults.plan import PARTITIONS, PREEMPTED_MAX, VOLUME
-
-GANG_START_MAX_S = 5.0
-"""The time allowed for a gang to be partially started.
-
-If its home crashed, the first retransmissions complete or abort the gang.
-"""
 
 _task = msgspec.msgpack.Decoder(TaskRecord)
 _job = msgspec.msgpack.Decoder(JobRecord)
@@ -112,7 +103,7 @@ class Checkers:
         self._ran: dict[AllocationId, JobIdentity] = {}
         self.lost: set[int] = set()
         """Jobs that are no longer in their home's ledger."""
-        self._rolled_back: set[int] = set()
+        self.rolled_back: set[int] = set()
         """Jobs that were rolled back to an older state. Their later attempts are forgotten and may be repeated."""
         self.clashed: set[int] = set()
         """Node numbers that two nodes held at the same time."""
@@ -169,7 +160,7 @@ class Checkers:
             self.report_violation(
                 "acknowledged changes are durable", f"{node} deletes job {key}, which has not finished"
             )
-        if not self._has_short_history():
+        if not self._world.plan.features.short_history:
             self.report_violation(
                 "acknowledged changes are durable", f"{node} deletes job {key} although its history is not full"
             )
@@ -181,7 +172,7 @@ class Checkers:
         """
         job = int(change.key)
         self._homes.setdefault(job, node)
-        if job not in self._rolled_back:
+        if job not in self.rolled_back:
             self.lost.add(job)
         self._job_written(node, change, disk)
 
@@ -265,7 +256,7 @@ class Checkers:
             self.report_violation(
                 "only the latest attempt is recorded", f"the result of the outdated attempt {id_} is accepted"
             )
-        if actual_result is None and id_.job in self._rolled_back:
+        if actual_result is None and id_.job in self.rolled_back:
             return
         if actual_result is None:
             outcomes = []
@@ -293,19 +284,21 @@ class Checkers:
 
         The range's row may have been deleted in the same commit.
         """
-        if self._has_short_history():
+        if self._world.plan.features.short_history:
             return True
         first_position, _ = item.positions[0]
         return (item.id.job, item.request.spec.indices()[first_position]) in self._bound
 
     def _check_admit(self, node: str, item: Admit, disk: Disk) -> None:
-        if str(item.job) not in disk[JOBS] and not self._has_short_history():
+        if str(item.job) not in disk[JOBS] and not self._world.plan.features.short_history:
             self.report_violation(
                 "acknowledged changes are durable", f"{node} requests admission for job {item.job} before it is durable"
             )
         for index, attempt in item.tasks:
             raw = disk[TASKS].get(f"{item.job}.{index}")
-            is_durable = self._has_short_history() if raw is None else _task.decode(raw).attempt >= attempt
+            is_durable = (
+                self._world.plan.features.short_history if raw is None else _task.decode(raw).attempt >= attempt
+            )
             if not is_durable:
                 self.report_violation(
                     "only the latest attempt is recorded",
@@ -315,16 +308,13 @@ class Checkers:
     def _check_ended_ack(self, node: str, item: EndedAck, disk: Disk) -> None:
         for id_ in item.ids:
             raw = disk[TASKS].get(f"{id_.job}.{id_.index}")
-            if raw is None or id_.job in self._rolled_back:
+            if raw is None or id_.job in self.rolled_back:
                 continue
             record = _task.decode(raw)
             if record.attempt == id_.attempt and record.state is State.PENDING and record.node:
                 self.report_violation(
                     "acknowledged changes are durable", f"{node} acknowledges the result of {id_} before it is durable"
                 )
-
-    def _has_short_history(self) -> bool:
-        return self._world.plan.features.short_history
 
     def published(self, node: str, boot_epoch: int, key: str, value: bytes) -> None:
         """Check a value that a node publishes through gossip."""
@@ -352,7 +342,7 @@ class Checkers:
         homed_here = {job for job, home in self._homes.items() if home == host.name}
         surviving = {job for job in homed_here if str(job) in host.disk[JOBS]}
         self.lost |= homed_here - surviving
-        self._rolled_back |= surviving
+        self.rolled_back |= surviving
         for id_ in [id_ for id_ in self._results if id_.job in surviving]:
             del self._results[id_]
         for job, index in self._newest:
@@ -366,7 +356,7 @@ class Checkers:
     def starting(self, node: str, allocation: Allocation, *, in_range: bool = False) -> None:
         id_ = allocation.id
         self.in_ranges += in_range
-        if id_ in self.started and id_.job not in self._rolled_back:
+        if id_ in self.started and id_.job not in self.rolled_back:
             self.report_violation(
                 "only the latest attempt is recorded",
                 f"{id_} starts on {node}, but it started on {self.started[id_]} already",
@@ -469,7 +459,7 @@ class Checkers:
             return True
         disk = self._world.hosts[self._homes[dependency.job]].disk
         raw = disk[JOBS].get(str(dependency.job))
-        if raw is None or dependency.job in self._rolled_back or home_number(dependency.job) in self.clashed:
+        if raw is None or dependency.job in self.rolled_back or home_number(dependency.job) in self.clashed:
             return True
         job = _job.decode(raw)
         members = {
@@ -507,155 +497,3 @@ class Checkers:
             self.report_violation(
                 "acknowledged changes are durable", f"{node} removes {id_} before its result is durable"
             )
-
-    # --- Checks after all faults have healed and gossip has had time to converge
-
-    def after_healing(self, healed_s: float) -> None:
-        """Check that no container of an outdated attempt or a cancelled job is still running."""
-        for host in self._world.hosts.values():
-            for id_, container in host.containers.items():
-                predates_healing = container.since_s < healed_s
-                if container.result is None and predates_healing and self._is_outdated(container.allocation):
-                    self.report_violation(
-                        "only the latest attempt is recorded", f"{id_} still runs on {host.name}, though it is outdated"
-                    )
-
-        self._check_gangs()
-        self._check_frozen()
-
-    def _check_frozen(self) -> None:
-        """Check that each frozen container is tracked by its agent, because only that agent can thaw it."""
-        for host in self._world.hosts.values():
-            tracked_ids = host.agent.frozen() if host.agent is not None else {}
-            for id_, container in host.containers.items():
-                if container.frozen and id_ not in tracked_ids:
-                    self.report_violation(
-                        "every frozen container is tracked",
-                        f"{id_} is frozen on {host.name}, but the agent does not track it",
-                    )
-
-    def _check_gangs(self) -> None:
-        """Check that either all ranks of a gang have started or none has, except while the gang is starting."""
-        now = self._world.kernel.now
-        ranks: defaultdict[tuple[str, int, int], set[int]] = defaultdict(set)
-        starting_jobs: set[int] = set()
-        for host in self._world.hosts.values():
-            for id_, container in host.containers.items():
-                home = self._world.hosts[container.allocation.home]
-                if container.allocation.spec.gang is None or home.lost or self._is_outdated(container.allocation):
-                    continue
-                ranks[(home.name, id_.job, container.allocation.spec.element_of(id_.index))].add(id_.index)
-                if container.since_s > now - GANG_START_MAX_S:
-                    starting_jobs.add(id_.job)
-        for (name, job, first), started in ranks.items():
-            disk = self._world.hosts[name].disk
-            if job in starting_jobs or job in self._rolled_back or str(job) not in disk[JOBS]:
-                continue  # A rolled-back job can have unclaimed containers.
-            spec = _job.decode(disk[JOBS][str(job)]).spec
-            members = set(stored_members(disk[TASKS], job, spec, first) if spec.has_layouts else spec.indices())
-            rows = {rank: disk[TASKS].get(f"{job}.{rank}") for rank in members}
-            started |= {rank for rank, raw in rows.items() if raw is not None and _task.decode(raw).state.final}
-            if started != members:
-                self.report_violation(
-                    "gangs start atomically", f"only ranks {sorted(started)} of job {job} are running"
-                )
-
-    def _is_outdated(self, allocation: Allocation) -> bool:
-        id_ = allocation.id
-        home = self._world.hosts[allocation.home]
-        raw = home.disk[TASKS].get(f"{id_.job}.{id_.index}")
-        if raw is None or home.lost:
-            return False
-        record = _task.decode(raw)
-        return record.attempt != id_.attempt or record.state.final or not record.node
-
-    # --- Final checks
-
-    def at_end(self) -> None:
-        """Check that every acknowledged job exists and has finished or has a pending reason, and that nothing has
-        leaked.
-        """
-        hosts = self._world.hosts
-        for job, node in self.acknowledged.items():
-            if not hosts[node].lost and job not in self.lost:
-                self._check_job(job, node)
-        for host in hosts.values():
-            if not host.lost:
-                self._check_host(host)
-
-    def _check_host(self, host: Host) -> None:
-        """Check a host for leaks. Only results that belong to a lost home or ledger may remain."""
-        for id_, container in host.containers.items():
-            is_unclaimable = container.result is not None and id_.job in self.lost
-            if not is_unclaimable and not self._world.hosts[container.allocation.home].lost:
-                self.report_violation("no resources leak", f"container {id_} is left on {host.name}")
-        for key, row in host.disk[ALLOCATIONS].items():
-            held = _held.decode(row)
-            is_unclaimable = held.result is not None and held.allocation.id.job in self.lost
-            if not is_unclaimable and not self._world.hosts[held.allocation.home].lost:
-                self.report_violation("no resources leak", f"allocation {key} is left in the ledger of {host.name}")
-        for work in (task_range.work for task_range in host.workers.ranges.values()):
-            if work.id.job not in self.lost and not self._world.hosts[work.home].lost:
-                self.report_violation("no resources leak", f"range {work.id} is left on {host.name}")
-        for key in host.disk[META]:
-            if key.startswith(RANGE):
-                self.report_violation("no resources leak", f"{key} is left in the ledger of {host.name}")
-        self._check_agent(host.name)
-
-    def has_unfinished_jobs(self) -> bool:
-        """Return whether any acknowledged, runnable job is unfinished according to its home."""
-        views = (self._view(job, node) for job, node in self.acknowledged.items() if job not in self.lost)
-        return any(view is not None and self._can_progress(view) for view in views)
-
-    def _can_progress(self, view: JobView) -> bool:
-        return view.state is State.RUNNING or (not view.state.final and self._world.is_runnable(view.spec))
-
-    def _view(self, job_id: int, node: str) -> JobView | None:
-        """Return the job as its home reports it, or None if the home has deleted it or has no running agent."""
-        agent = self._world.hosts[node].agent
-        try:
-            return agent.job(job_id) if agent is not None else None
-        except UnknownJob:
-            return None
-
-    def _check_agent(self, name: str) -> None:
-        agent = self._world.hosts[name].agent
-        assert agent is not None
-        for error in difference_errors(durable_state(agent), restored_state(agent, self._world.hosts[name].disk)):
-            self.report_violation("acknowledged changes are durable", f"on {name}, {error}")
-        for node in agent.nodes():
-            committed = node.report.committed if node.report is not None else Resources()
-            excused = self._world.hosts[node.name].lost or self._has_orphans(node.name)
-            if any(amount for _, amount in committed.items()) and not excused:
-                self.report_violation("no resources leak", f"{name} still sees {committed} committed on {node.name}")
-        for claim in agent.claims():
-            self.report_violation("no resources leak", f"{name} still claims {claim}")
-
-    def _has_orphans(self, node: str) -> bool:
-        """Return whether the node runs containers of a lost home. Such containers may keep running."""
-        containers = self._world.hosts[node].containers.values()
-        return any(
-            container.result is None and self._world.hosts[container.allocation.home].lost for container in containers
-        )
-
-    def _check_job(self, job_id: int, node: str) -> None:
-        host = self._world.hosts[node]
-        job = self._view(job_id, node)
-        if job is None:
-            if not self._has_short_history() or str(job_id) in host.disk[JOBS]:
-                self.report_violation("acknowledged changes are durable", f"{node} has lost job {job_id}")
-            return
-        for task in job.tasks:
-            name = f"{job_id}.{task.index}.{task.attempt}"
-            if task.state.final:
-                continue
-            if job_id in self.cancelled:
-                self.report_violation(
-                    "acknowledged changes are durable", f"{name} is {task.state}, though its job is cancelled"
-                )
-            elif self._world.is_runnable(job.spec):
-                self.report_violation(
-                    "every runnable job finishes", f"{name} on {task.node!r} is {task.state}: {task.reason}"
-                )
-            elif not task.reason:
-                self.report_violation("every pending task has a reason", f"{name} is pending without a reason")

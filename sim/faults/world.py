@@ -41,6 +41,7 @@ from scheduler.placement.fit import first_unmet
 from sim.checks.guarantees import Violation
 from sim.faults.drawn_plan import draw_plan, rule_settings
 from sim.faults.failover import Failovers
+from sim.faults.final_checks import FinalChecks
 from sim.faults.gossip import GossipMembers
 from sim.faults.host import Host
 from sim.faults.injection import FaultInjector
@@ -90,6 +91,7 @@ class World:
         self.network = Network(self.kernel, plan.link)
         self.trace: list[str] | None = [] if traced else None
         self.checks = RuleCheckers(self)
+        self.final_checks = FinalChecks(self, self.checks)
         self._count = 0
         self._jobs: dict[int, tuple[int, str]] = {}
         self._specs: dict[int, JobSpec] = {}
@@ -197,9 +199,9 @@ class World:
         self._remove_schedule()
         self.kernel.after(CLIENT_RETRY_S, self._cancel_unacknowledged)
         self.run_until(self.kernel.now + (OUTDATED_GOSSIP_MAX_S if self.plan.gossip else OUTDATED_MAX_S))
-        self.checks.after_healing(self.plan.fault_phase_s)
+        self.final_checks.after_healing(self.plan.fault_phase_s)
         self._run_recovery()
-        self.checks.at_end()
+        self.final_checks.at_end()
 
     def begin(self) -> None:
         for host in self.hosts.values():
@@ -225,7 +227,7 @@ class World:
     def _run_recovery(self) -> None:
         """Run until all jobs have finished and the final messages have been delivered, up to a time limit."""
         end_s = self.plan.fault_phase_s + self.plan.recovery_max_s
-        while self.kernel.now < end_s and self.checks.has_unfinished_jobs():
+        while self.kernel.now < end_s and self.final_checks.has_unfinished_jobs():
             self.run_until(self.kernel.now + 5.0)
         self.run_until(self.kernel.now + SETTLE_S)
         while self.kernel.now < end_s and self._has_running_containers():

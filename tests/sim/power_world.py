@@ -168,7 +168,7 @@ class PowerWorld(World):
         """Require that all jobs finish while hosts sleep, and that disabling the setting wakes all hosts."""
         super()._run_recovery()
         self.run_until(self.kernel.now + 60.0)
-        if self.checks.has_unfinished_jobs():
+        if self.final_checks.has_unfinished_jobs():
             self.checks.report_violation("sleeping hosts delay no job forever", str(self.states()))
         if set(self.states().values()) - {PowerState.ASLEEP}:
             self.checks.report_violation("idle hosts fall asleep", str(self.states()))
