@@ -47,7 +47,7 @@ def supported_by_nodes(site: Site, options: Mapping[str, str]) -> dict[str, str]
     if options.keys().isdisjoint(NEED_NODE_SUPPORT):
         return dict(options)
     warnings = dict(node_warnings(options, site.list_nodes()))
-    print_response_warnings(os.path.basename(sys.argv[0]), warnings.values(), options)
+    print_warnings(os.path.basename(sys.argv[0]), warnings.values(), options)
     return {name: value for name, value in options.items() if name != "switches" or name not in warnings}
 
 
@@ -108,7 +108,7 @@ def with_compatibility(site: Site, options: Mapping[str, str]) -> dict[str, str]
     check_in_order(options)
     if site.slurm_compatible:
         return {**options, COMPATIBLE_OPTION: "", FLEXIBLE_OPTION: ""}
-    print_response_warnings(os.path.basename(sys.argv[0]), compatibility_warnings(options), options)
+    print_warnings(os.path.basename(sys.argv[0]), compatibility_warnings(options), options)
     return dict(options)
 
 
