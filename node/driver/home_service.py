@@ -25,6 +25,7 @@ from node.history.archive import JobArchive
 from node.history.segments import SegmentUnavailable
 from node.images.errors import ImageError
 from node.images.exchange import ImageExchange
+from node.images.reference import uses_latest_tag
 from node.images.tag_lookup import TagLookup
 from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
@@ -617,6 +618,8 @@ class HomeService:
 def _retained_image(spec: JobSpec, existing: JobSpec | None) -> str:
     """Return the digests of the pulled image that a service must continue to run, or ""."""
     if existing is None or existing.image != spec.image or spec.deploy.pull is not Pull.MISSING:
+        return ""
+    if spec.project and uses_latest_tag(spec.image):  # The Compose specification always pulls this tag.
         return ""
     is_from_registry = all("@" in digest for digest in existing.image_digest.split(";"))
     return existing.image_digest if is_from_registry else ""

@@ -122,6 +122,12 @@ def join_stack(parts: Iterable[str]) -> str:
     return STACK_SEPARATOR.join(parts)
 
 
+def uses_latest_tag(reference: str) -> bool:
+    """Return whether a valid reference has an image without a digest whose tag is `latest`, perhaps by default."""
+    names = [part for part in split_stack(reference) if "@" not in part and not is_digest(part)]
+    return any(parse_image_name(name).tag == DEFAULT_TAG for name in names)
+
+
 def check_reference(reference: str) -> None:
     """Raise ImageError unless `reference` is a name, a digest or a stack of these."""
     for part in split_stack(reference):

@@ -12,6 +12,7 @@ from node.base.errors import UnknownImage
 from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
 from node.images.registry.allowed import Registry
+from node.images.tag_lookup import TagLookup
 from node.security.job_secrets import JobSecrets
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
@@ -24,14 +25,25 @@ pytestmark = pytest.mark.skipif(PROGRAM is None, reason="needs docker-registry (
 
 
 @pytest.mark.long
-async def test_only_the_policy_always_follows_a_moved_tag(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(
+    ("project", "suffix", "following"),
+    [
+        ("shop", ":16", [Pull.ALWAYS]),
+        ("shop", ":latest", [Pull.ALWAYS, Pull.MISSING]),
+        ("shop", "", [Pull.ALWAYS, Pull.MISSING]),
+        ("", ":latest", [Pull.ALWAYS]),
+    ],
+)
+async def test_policy_decides_whether_a_moved_tag_is_followed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, project: str, suffix: str, following: list[Pull]
+) -> None:
     monkeypatch.setattr("node.images.registry.cluster_pulls.RESOLVED_TTL_S", 0.0)
     registry = DockerRegistry(tmp_path / "registry", free_port())
-    spec = JobSpec(name="db", argv=("db",), request=Resources(), image=f"{registry.host}/db:16")
+    spec = JobSpec(name="db", argv=("db",), request=Resources(), image=f"{registry.host}/db{suffix}", project=project)
 
     def push(version: bytes) -> None:
         layers = [tar(entry("version", version))]
-        registry.push("db", "16", configuration(layers), layers)
+        registry.push("db", suffix.removeprefix(":") or "latest", configuration(layers), layers)
 
     try:
         async with cluster(tmp_path, "n1") as nodes:
@@ -51,6 +63,15 @@ async def test_only_the_policy_always_follows_a_moved_tag(tmp_path: Path, monkey
             push(b"2")
 
             follows = [pull for pull in Pull if (await resolve(pull, first)).image_digest != first.image_digest]
-            assert follows == [Pull.ALWAYS]
+            assert follows == following
+
+            pinned = replace(spec, image=first.image_digest, deploy=first.deploy)
+            deployed = replace(pinned, image_digest=first.image_digest)
+            assert (await home.resolve_spec("ana", pinned, deployed)).image_digest == first.image_digest
+
+            registry.stop()
+            lookup = TagLookup(running=first.image_digest)
+            offline = await home.resolve_spec("ana", replace(first, image_digest=""), first, lookup=lookup)
+            assert (offline.image_digest, bool(lookup.unchecked)) == (first.image_digest, Pull.MISSING in following)
     finally:
         registry.stop()
