@@ -23,7 +23,8 @@ class NotifySection(
     use_proxy: bool = setting(
         False,
         "Whether webhooks follow the agent's `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`, as registry pulls do.",
-        trade_off="This node must resolve the receiver's name, because the proxy is given the checked address.",
+        trade_off="This node must still resolve the receiver's name, to check its addresses. The proxy resolves the "
+        "name again and can get another address, so configure it to refuse internal addresses too.",
     )
     sendmail: str | None = setting(
         None,

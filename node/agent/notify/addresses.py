@@ -1,7 +1,7 @@
 """Decide which addresses the agent may connect to on a user's behalf, to prevent server-side request forgery.
 
-Addresses at which the agent is trusted more than its users are blocked. The caller must resolve a hostname only once
-and connect to the address that was checked.
+Addresses at which the agent is trusted more than its users are blocked. The caller must connect to the address that was
+checked, unless a proxy connects for it.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Deliver a notification to a webhook as JSON. Only the status of the response is used.
 
-Redirects are not followed. The connection goes only to an address that `addresses.py` allows.
+Redirects are not followed. A receiver is called only if `addresses.py` allows all of its addresses.
 """
 
 from __future__ import annotations
@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import ssl
 from functools import cache
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 import trio
 
@@ -57,30 +57,27 @@ async def call(url: str, content: bytes, key: str, policy: AddressPolicy, *, use
 
 
 async def _post(request: httpx.Request, policy: AddressPolicy, use_proxy: bool) -> httpx.Response:
-    """Send a request to the first of its host's addresses that accepts a connection. The response's body is not read.
+    """Send a request through the proxy, or to the first address that accepts it. The response's body is not read.
 
-    The checked address replaces the name in the URL. Neither this host nor a proxy resolves the name again, which
-    prevents DNS rebinding.
+    Without a proxy, the checked address replaces the name in the URL, which prevents DNS rebinding. A proxy needs the
+    name, because it filters by name and derives the Host header from the URL (RFC 9112, section 3.2.2).
     """
     url = request.url
     host = url.raw_host.decode()
     addresses = await _allowed_addresses(host, url.port or 0, policy)
     proxy = outbound.proxy_for(url.scheme, url.host, url.port, os.environ) if use_proxy else ""
-
-    async def verify_host_in_tunnel(event: str, arguments: dict[str, Any]) -> None:
-        if event == "proxy.start_tls.started":  # httpcore ignores `sni_hostname` behind a proxy.
-            arguments["server_hostname"] = host
-
-    connect_timeout_s = max(outbound.CONNECT_TIMEOUT_S / len(addresses), ADDRESS_TIMEOUT_S_MIN)
-    request.extensions = {"trace": verify_host_in_tunnel} if proxy else {"sni_hostname": host}
-    request.extensions["timeout"] = {"connect": connect_timeout_s}
+    targets = [url] if proxy else [url.copy_with(host=address) for address in addresses]
+    connect_timeout_s = max(outbound.CONNECT_TIMEOUT_S / len(targets), ADDRESS_TIMEOUT_S_MIN)
+    request.extensions = {"timeout": {"connect": connect_timeout_s}}
+    if not proxy:  # httpcore would also expect this name in the certificate of an HTTPS proxy.
+        request.extensions["sni_hostname"] = host
     async with outbound.open_client(await _tls_context(), proxy) as client:
         while True:
-            request.url = url.copy_with(host=addresses.pop(0))
+            request.url = targets.pop(0)
             try:
                 response = await client.send(request, stream=True)
-            except (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError):
-                if not addresses:
+            except (httpx.ConnectError, httpx.ConnectTimeout):
+                if not targets:
                     raise
             else:
                 await response.aclose()

@@ -9,8 +9,11 @@ from __future__ import annotations
 import email
 import json
 import os
+import shutil
+import socket
 import ssl
-from collections.abc import AsyncIterator
+import subprocess
+from collections.abc import AsyncIterator, Iterator
 from email.policy import default
 from ipaddress import ip_network
 from pathlib import Path
@@ -40,7 +43,8 @@ from scheduler.model.spec.notify import Notify, Occasion
 from scheduler.model.task import Result
 from scheduler.queries.views import JobSummary, TaskView
 from tests.end_to_end.https_lab import self_signed
-from tests.waiting import fail_on_hang, until
+from tests.node.images.docker_registry import free_port
+from tests.waiting import eventually, fail_on_hang, until
 
 JOB = 1001
 NOW = 1_700_000_000.0
@@ -199,36 +203,79 @@ async def test_webhook_tries_the_next_address_unless_one_is_blocked(server: Serv
     assert server.hosts == [urlsplit(url).netloc]
 
 
-@pytest.mark.parametrize("use_proxy", [False, True])
-async def test_https_webhook_verifies_the_name_and_gives_a_proxy_only_the_checked_address(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery, use_proxy: bool
-):
-    pem = self_signed(tmp_path / "hooks.pem", "DNS:hooks.test", "P-256")
-    context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    context.load_cert_chain(pem)
-    monkeypatch.setattr(web, "_load_tls_context", lambda: ssl.create_default_context(cafile=pem))
+async def start_receiver(nursery: trio.Nursery, pem: Path | None) -> tuple[Server, int]:
+    """Start a webhook server, with TLS if it gets a certificate. Return the server and its port."""
     server = Server(0)
-    tunnels = []
+    if pem is None:
+        listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+        port = listeners[0].socket.getsockname()[1]
+    else:
+        context = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+        context.load_cert_chain(pem)
+        listeners = await trio.open_ssl_over_tcp_listeners(0, context, host="127.0.0.1", https_compatible=True)
+        port = listeners[0].transport_listener.socket.getsockname()[1]
+    nursery.start_soon(trio.serve_listeners, server.serve, listeners)
+    return server, port
 
-    async def serve(stream: trio.SocketStream) -> None:
-        if use_proxy:
-            tunnels.append((await stream.receive_some()).split()[:2])
-            await stream.send_all(b"HTTP/1.1 200 OK\r\n\r\n")
-        await server.serve(trio.SSLStream(stream, context, server_side=True, https_compatible=True))
 
-    listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    nursery.start_soon(trio.serve_listeners, serve, listeners)
-    port = listeners[0].socket.getsockname()[1]
+def use_proxy_at(monkeypatch: pytest.MonkeyPatch, port: int) -> None:
     for name in [variable for variable in os.environ if variable.lower().endswith("_proxy")]:
         monkeypatch.delenv(name)
-    monkeypatch.setenv("HTTPS_PROXY", f"127.0.0.1:{port}")
+    monkeypatch.setenv("ALL_PROXY", f"127.0.0.1:{port}")
+
+
+async def test_https_webhook_verifies_the_name_and_ignores_a_proxy_by_default(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery, server: Server
+):
+    pem = self_signed(tmp_path / "hooks.pem", "DNS:hooks.test", "P-256")
+    monkeypatch.setattr(web, "_load_tls_context", lambda: ssl.create_default_context(cafile=pem))
+    receiver, port = await start_receiver(nursery, pem)
+    use_proxy_at(monkeypatch, urlsplit(server.url).port)
     resolve_to(monkeypatch, "127.0.0.1")
-    url = f"https://hooks.test:{port}/"
+    await web.call(f"https://hooks.test:{port}/", b"{}", "x", AddressPolicy([ip_network("127.0.0.0/8")]))
+    assert receiver.hosts == [f"hooks.test:{port}"]
+
+
+@pytest.fixture
+def tinyproxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Run a proxy that allows only the name localhost, and set it in the environment."""
+    port = free_port()
+    (tmp_path / "names").write_text("^localhost$\n")
+    configuration = tmp_path / "tinyproxy.conf"
+    configuration.write_text(f'Port {port}\nListen 127.0.0.1\nFilter "{tmp_path}/names"\nFilterDefaultDeny Yes\n')
+    use_proxy_at(monkeypatch, port)
+
+    def is_listening() -> bool:
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", port)) == 0
+
+    with subprocess.Popen(["tinyproxy", "-d", "-c", configuration], stdout=subprocess.DEVNULL) as process:
+        try:
+            eventually("tinyproxy listens", is_listening)
+            yield
+        finally:
+            process.kill()
+
+
+@pytest.mark.long
+@pytest.mark.skipif(not shutil.which("tinyproxy"), reason="needs tinyproxy (tools/prepare-host test)")
+@pytest.mark.usefixtures("tinyproxy")
+@pytest.mark.parametrize("scheme", ["http", "https"])
+async def test_proxy_receives_the_name_of_a_receiver_whose_addresses_are_allowed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery, scheme: str
+):
+    pem = self_signed(tmp_path / "hooks.pem", "DNS:localhost", "P-256")
+    monkeypatch.setattr(web, "_load_tls_context", lambda: ssl.create_default_context(cafile=pem))
+    receiver, port = await start_receiver(nursery, pem if scheme == "https" else None)
+    loopback = AddressPolicy([ip_network("127.0.0.0/8"), ip_network("::1/128")])
+
     with pytest.raises(DeliveryError, match="an address of this host"):
-        await web.call(url, b"{}", "x", AddressPolicy(), use_proxy=use_proxy)
-    await web.call(url, b"{}", "x", AddressPolicy([ip_network("127.0.0.0/8")]), use_proxy=use_proxy)
-    assert server.hosts == [f"hooks.test:{port}"]
-    assert tunnels == [[b"CONNECT", f"127.0.0.1:{port}".encode()]] * use_proxy
+        await web.call(f"{scheme}://localhost:{port}/", b"{}", "x", AddressPolicy(), use_proxy=True)
+    with pytest.raises(DeliveryError, match="403"):
+        await web.call(f"{scheme}://127.0.0.1:{port}/", b"{}", "x", loopback, use_proxy=True)
+    await web.call(f"{scheme}://localhost:{port}/", b"{}", "x", loopback, use_proxy=True)
+
+    assert receiver.hosts == [f"localhost:{port}"], "the Host header selects a virtual host"
 
 
 async def test_webhook_is_not_retried_before_retry_after(
