@@ -8,6 +8,7 @@ dnspython is imported on first use. It would slow down the start of every agent,
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
@@ -29,6 +30,7 @@ PTR = 12
 SRV = 33
 ANY = 255
 NO_ERROR = 0
+FORMAT_ERROR = 1
 SERVER_FAILED = 2
 NO_NAME = 3
 NOT_IMPLEMENTED = 4
@@ -40,6 +42,8 @@ EDNS_BYTES_MAX = 1232
 OPT_RECORD_BYTES = 11
 BAD_VERSION = 16
 HEADER_BYTES = 12
+PARSED_RECORDS_MAX = 4
+"""The records of a query are ignored if it has more, because parsing thousands would block the agent."""
 RECORD_BYTES_MIN = 16
 """The size of an A record with a compressed name."""
 CACHED_ADDRESSES = 8192
@@ -53,6 +57,8 @@ class Question(msgspec.Struct, frozen=True):
     kind: int
     """The record type."""
     query: Message
+    has_misplaced_opt: bool = False
+    """Whether the query has a second OPT record, or one in the wrong place. RFC 6891 requires FORMERR for it."""
 
 
 class SrvTarget(msgspec.Struct, frozen=True):
@@ -72,7 +78,7 @@ def load_library() -> None:
 def parse(message: bytes) -> Question | None:
     """Parse a query. Return None unless it is well-formed and has one question of class IN."""
     from dns import exception, flags, rdataclass
-    from dns.message import from_wire
+    from dns.message import BadEDNS, from_wire
 
     question_count = message[4:6]
     if question_count != b"\0\1":  # Checked first, because parsing thousands of questions would block the agent.
@@ -81,14 +87,19 @@ def parse(message: bytes) -> Question | None:
         query = from_wire(message, question_only=True)
     except exception.DNSException:
         return None
-    if message[6:HEADER_BYTES] == b"\0\0\0\0\0\1":  # The only record is an additional one, usually for EDNS.
+    has_misplaced_opt = False
+    if 0 < sum(struct.unpack_from("!3H", message, 6)) <= PARSED_RECORDS_MAX:
         with suppress(exception.DNSException):  # Other records, such as signatures, are for the upstream server.
-            query = from_wire(message)
+            try:
+                query = from_wire(message)
+            except BadEDNS:
+                has_misplaced_opt = True
+                query.use_edns()  # An OPT record in the response shows that the server supports EDNS.
     (question,) = query.question
     if query.flags & flags.QR or question.rdclass != rdataclass.IN:
         return None
     name = b".".join(question.name.labels[:-1]).decode("ascii", "replace").lower()
-    return Question(name, question.rdtype, query)
+    return Question(name, question.rdtype, query, has_misplaced_opt)
 
 
 def reverse_address(question: Question) -> str:
@@ -199,6 +210,8 @@ def _render(
             response.add_rrset(renderer.ADDITIONAL, records, want_shuffle=False)
     if has_edns:
         response.max_size += OPT_RECORD_BYTES
-        response.add_edns(0, code >> 4 << 24, EDNS_BYTES_MAX)  # The record has the upper bits of the response code.
+        upper_code_bits = code >> 4 << 24
+        dnssec_ok = query.ednsflags & flags.DO  # RFC 3225 requires a copy of this bit.
+        response.add_edns(0, upper_code_bits | dnssec_ok, EDNS_BYTES_MAX)
     response.write_header()
     return bytes(response.get_wire())

@@ -168,6 +168,24 @@ def test_datagram_has_as_many_records_as_the_client_accepts(payload, count, rece
     assert response.edns == (0 if payload else -1)
 
 
+@pytest.mark.parametrize("want_dnssec", [False, True])
+def test_response_copies_only_the_do_bit_of_the_edns_flags(want_dnssec) -> None:
+    message = dns.message.make_query("job-7.fofoca", A, ednsflags=1, want_dnssec=want_dnssec)
+    response = dns.message.from_wire(build_response(parse(message.to_wire()), NO_ERROR, ["10.0.0.1"]))
+    assert response.ednsflags == dns.flags.DO * want_dnssec
+
+
+@pytest.mark.parametrize("name", ["job-7.fofoca", "forwarded.example"])
+@pytest.mark.parametrize("count", [2, 4])
+async def test_query_with_several_opt_records_is_a_format_error(name, count) -> None:
+    opt_record = struct.pack("!xHHIH", 41, 1232, 0, 0)
+    plain = query(name)
+    message = plain[:10] + struct.pack("!H", count) + plain[12:] + opt_record * count
+    resolver = Resolver(REQUESTERS.get, lambda _: ANN, list, NO_SERVICES)
+    response = dns.message.from_wire(await resolver.resolve(message, "10.0.0.1", 512))
+    assert (response.rcode(), response.answer, response.edns) == (dns.rcode.FORMERR, [], 0)
+
+
 def test_unknown_edns_version_is_reported() -> None:
     question = parse(dns.message.make_query("job-7.fofoca", A, use_edns=1).to_wire())
     response = dns.message.from_wire(build_response(question, NO_ERROR, ["10.0.0.1"]))
