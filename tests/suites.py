@@ -208,6 +208,7 @@ WITHOUT_HIGH_AVAILABILITY = (
 
 NODE_CHANGES = {
     "end_to_end/test_backup_faults.py": r"(mounts|firewall): ",
+    "end_to_end/test_connection_resets.py": r"firewall: table inet client",
     "end_to_end/test_full_disk.py": r"mounts: ",
     "end_to_end/test_host_environments.py": r"(firewall|links|addresses|routes|sysctls): |mounts: .*\(added\)",
     "end_to_end/test_host_left_alone.py": r"own|somaxconn",

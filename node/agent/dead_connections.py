@@ -1,7 +1,7 @@
 """Decide when the connections to another node's service instance are dead, and reset them.
 
 They are dead once that node reports that the instance is gone, for example after a reboot. An unreachable node reports
-nothing. Its instance then counts as gone once it receives no new connections and does not respond to a probe.
+nothing. Its instance then counts as gone once it does not respond to a probe.
 """
 
 from __future__ import annotations
@@ -19,6 +19,11 @@ from node.network.services.service_ports import Backend
 from scheduler.model.service import Instance
 
 PROBE_INTERVAL_S = 5.0
+LAST_RESORT_GRACE_S = 30.0
+"""The delay before an instance that is still routed is probed.
+
+Its clients have no other instance to reconnect to, so their connections should survive a short outage.
+"""
 
 log = logs.get("services")
 
@@ -30,19 +35,27 @@ class DeadConnections:
         self._known: set[Backend] = set()
         self._gone: set[Backend] = set()
         self._doubtful: set[Backend] = set()
-        self._unprobed: set[Backend] = set()
-        """The doubtful backends that may still have connections."""
+        self._last_resort: set[Backend] = set()
+        self._unprobed: dict[Backend, float] = {}
+        """The doubtful backends that may have connections, and the time at which each became doubtful."""
         self._wake = trio.Event()
 
-    def update(self, known: Iterable[Instance], doubtful: Iterable[Instance] = ()) -> None:
-        """Set the other nodes' instances. `doubtful` are those of unreachable nodes that receive no new connections."""
+    def update(
+        self, known: Iterable[Instance], doubtful: Iterable[Instance] = (), last_resort: Iterable[Instance] = ()
+    ) -> None:
+        """Set the other nodes' instances.
+
+        `doubtful` are those of unreachable nodes. `last_resort` are the doubtful ones that still get new connections.
+        """
         known_backends = tcp_resets.remote_backends(known, routed=self._routed)
         doubtful_backends = tcp_resets.remote_backends(doubtful, routed=self._routed)
         self._gone = (self._gone | self._known) - known_backends
         self._known = known_backends
         new_backends = doubtful_backends - self._doubtful
-        self._unprobed = (self._unprobed & doubtful_backends) | new_backends
+        self._unprobed = {backend: since for backend, since in self._unprobed.items() if backend in doubtful_backends}
+        self._unprobed |= dict.fromkeys(new_backends, trio.current_time())
         self._doubtful = doubtful_backends
+        self._last_resort = tcp_resets.remote_backends(last_resort, routed=self._routed)
         if self._gone or new_backends:
             self._wake.set()
 
@@ -55,14 +68,16 @@ class DeadConnections:
             gone, self._gone = self._gone, set()
             await self._reset(gone)
             async with trio.open_nursery() as nursery:
-                for backend in sorted(self._unprobed):
-                    nursery.start_soon(self._probe, backend)
+                for backend, since in sorted(self._unprobed.items()):
+                    if backend not in self._last_resort or trio.current_time() >= since + LAST_RESORT_GRACE_S:
+                        nursery.start_soon(self._probe, backend)
 
     async def _probe(self, backend: Backend) -> None:
         if not await self._has_connections(backend):
-            self._unprobed.discard(backend)
+            if backend not in self._last_resort:
+                self._unprobed.pop(backend, None)
         elif not await tcp_resets.responds(backend) and backend in self._unprobed:
-            self._unprobed.remove(backend)
+            del self._unprobed[backend]
             await self._reset({backend})
 
     async def _has_connections(self, backend: Backend) -> bool:

@@ -162,9 +162,9 @@ class NodeServices:
     ) -> None:
         remote = self._remote_instances(announcements)
         routed_ids = {instance.id for pairs in served.values() for _, instance in pairs}
-        unreachable = (instance for node, instance in remote if not self._machine.has_host(node))
-        doubtful = [instance for instance in unreachable if instance.id not in routed_ids]
-        dead.update((instance for _, instance in remote), doubtful)
+        doubtful = [instance for node, instance in remote if not self._machine.has_host(node)]
+        last_resort = [instance for instance in doubtful if instance.id in routed_ids]
+        dead.update((instance for _, instance in remote), doubtful, last_resort)
 
     async def _save_instances(self, directory: Path, announcements: list[tuple[str, NodeInstances]]) -> None:
         if announcements == self._saved_instances:

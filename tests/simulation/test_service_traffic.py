@@ -128,3 +128,26 @@ async def test_connections_are_reset_only_after_their_instance_is_gone(cluster, 
         await trio.sleep(10)
         ((address, _),) = reset
         assert address == cluster.hosts["n2"].address or address.startswith(cluster.hosts["n2"].container_prefix)
+
+
+@MODES
+@simulated
+async def test_connections_to_an_instance_without_a_replacement_survive_only_a_short_outage(cluster, mode):
+    await start(cluster, mode)
+    await deploy(cluster, "serve v1", constraints=["node=n2"])
+    reset = []
+    with (
+        patch.object(dead_connections, "translated_connections", return_value=[]) as connections,
+        patch.object(tcp_resets, "reset_connections", reset.extend),
+        patch.object(tcp_resets, "responds", return_value=False) as responds,
+    ):
+        cluster.hosts["n2"].power_cut()
+        await trio.sleep(dead_connections.LAST_RESORT_GRACE_S)
+        assert not connections.called
+        await trio.sleep(60)
+        assert not responds.called
+
+        connections.return_value = ["a connection"]
+        await trio.sleep(60)
+
+        assert len(reset) == 2, "n1 and n3 each reset their connections once"

@@ -4,6 +4,11 @@ A failed host closes no connections, so a client that only waits for data would 
 reset only with the right sequence number, which this node does not have. The node therefore deletes the connection's
 conntrack entry and sends a stray acknowledgement in the service's name. The client responds to that (RFC 9293, section
 3.10.7.4), and the kernel answers the response with a valid reset.
+
+A stateful firewall drops most stray acknowledgements, because they lie outside the connection's window. A SYN-ACK
+therefore follows. Linux's conntrack passes it without checking the window, and the client responds with a challenge ACK
+(RFC 5961, section 4.2). The plain acknowledgement is still needed. It creates a conntrack entry on this node, without
+which the response would be translated to an instance again.
 """
 
 from __future__ import annotations
@@ -22,8 +27,9 @@ from scheduler.model.service import Instance
 
 PROBE_TIMEOUT_S = 8.0
 """Long enough for three retransmissions, because a reset cannot be undone."""
-_ACK = 0x5010
-"""A header length of five words, and the ACK flag."""
+_FIVE_WORD_HEADER = 0x5000
+_SYN = 0x02
+_ACK = 0x10
 _HOP_LIMIT = 64
 
 
@@ -53,19 +59,20 @@ def reset_connections(backends: Collection[Backend]) -> None:
         delete_flow(flow)
         client, _ = flow.source
         with socket.socket(_family(client), socket.SOCK_RAW, socket.IPPROTO_RAW) as raw:
-            raw.sendto(_stray_acknowledgement(flow), (client, 0))
+            for flags in (_ACK, _SYN | _ACK):
+                raw.sendto(_stray_segment(flow, flags), (client, 0))
 
 
 def _family(address: str) -> int:
     return socket.AF_INET6 if ":" in address else socket.AF_INET
 
 
-def _stray_acknowledgement(flow: Flow) -> bytes:
+def _stray_segment(flow: Flow, flags: int) -> bytes:
     """Return an IP packet with an empty TCP segment from a connection's original destination to its client."""
     server, server_port = flow.destination
     client, client_port = flow.source
     addresses = ip_address(server).packed + ip_address(client).packed
-    start = struct.pack("!HHIIHH", server_port, client_port, 0, 0, _ACK, 0)
+    start = struct.pack("!HHIIHH", server_port, client_port, 0, 0, _FIVE_WORD_HEADER | flags, 0)
     segment_bytes = len(start) + 4
     checksum = _checksum(addresses + struct.pack("!HH", socket.IPPROTO_TCP, segment_bytes) + start)
     if ":" in client:

@@ -12,12 +12,14 @@ SCRIPT = """
 import socket, subprocess, sys
 from node.network.services.tcp_resets import reset_connections
 
-family, published, backend, other = sys.argv[1:]
+family, dropped_flags, published, backend, other = sys.argv[1:]
 for address in (published, backend, other):
     subprocess.run(f"ip link set lo up; ip address add {address} dev lo", shell=True, check=True)
 rules = "; ".join(f"tcp dport {port} dnat {family} to {to}" for port, to in ((81, backend), (82, other)))
 chain = f"chain a {{ type nat hook output priority -100; {rules}; }}"
-subprocess.run(["nft", f"table inet t {{ {chain}; }}"], check=True)
+drop = f"tcp sequence 0 tcp flags == {dropped_flags} drop"
+firewall = f"chain b {{ type filter hook input priority 0; {drop}; }}"
+subprocess.run(["nft", f"table inet t {{ {chain}; {firewall}; }}"], check=True)
 kind = socket.AF_INET6 if family == "ip6" else socket.AF_INET
 servers = [socket.create_server(address, family=kind) for address in ((backend, 81), (other, 82))]
 dead, alive = (socket.create_connection((published, port), 20) for port in (81, 82))
@@ -36,7 +38,9 @@ except ConnectionResetError:
 @pytest.mark.root
 @pytest.mark.skipif(shutil.which("nft") is None, reason="no nft")
 @pytest.mark.parametrize(("family", "prefix"), [("ip", "10.1.1."), ("ip6", "fd00::")])
-def test_idle_connection_to_a_dead_backend_is_reset(family: str, prefix: str) -> None:
-    command = ["unshare", "--net", sys.executable, "-c", SCRIPT, family, *(f"{prefix}{host}" for host in (1, 2, 3))]
+@pytest.mark.parametrize("dropped_flags", ["ack", "syn | ack"])
+def test_either_stray_segment_resets_an_idle_connection(family: str, prefix: str, dropped_flags: str) -> None:
+    addresses = [f"{prefix}{host}" for host in (1, 2, 3)]
+    command = ["unshare", "--net", sys.executable, "-c", SCRIPT, family, dropped_flags, *addresses]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode == 0, done.stderr
