@@ -19,7 +19,9 @@ def output_of(user: User, line: str) -> str:
 
 
 def test_user_guide_commands_print_documented_output(ana: User) -> None:
-    assert run_transcript("docs/guides/batch-jobs.md", partial(output_of, ana), ana.write) == 21
+    for name in ("analyze.py", "data.csv", "parameters.csv"):
+        ana.write(name, (ROOT / "examples/parameter-sweep" / name).read_text())
+    assert run_transcript("docs/guides/batch-jobs.md", partial(output_of, ana), ana.write) == 28
 
 
 def test_workflow_example_prints_its_report(ana: User, tmp_path: Path) -> None:
