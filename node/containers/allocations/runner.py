@@ -12,8 +12,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, nullcontext, suppress
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 
 import msgspec
@@ -22,30 +21,30 @@ import trio
 from fofoca.sync_manifest import MANIFEST
 from node.base import logs
 from node.base.errors import NodeError
+from node.containers.allocations.allocation_spec import allocation_spec
 from node.containers.allocations.checkpoints import Checkpointer
 from node.containers.allocations.container_spec import (
     NoCommand,
     allocation_of,
     base_limits,
-    container_spec,
     labels_of,
     result,
 )
 from node.containers.allocations.faults import EXPECTED_ERRORS, is_node_fault
 from node.containers.allocations.freezer import Freezer
+from node.containers.allocations.held_images import HeldImages
 from node.containers.allocations.hooks import NodeHooks
 from node.containers.allocations.host_ids import command_ids, user_base, volume_owner
 from node.containers.allocations.monitoring.conditions import Conditions
 from node.containers.allocations.monitoring.health import LOOPBACK, HealthChecker
 from node.containers.allocations.ranges.range_runner import RangeRunner
+from node.containers.allocations.removal import ContainerRemover
 from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.task_logs.last_lines import last_lines, with_last_lines
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.containers.runtime.errors import ContainerError, StartError, UnknownContainerError
 from node.containers.runtime.protocol import Exit, RecoveredContainer, SignalTarget
 from node.containers.runtime.spec import ContainerSpec, without_unsupported
-from node.images.errors import ImageUnreachable
-from node.images.reference import split_stack
 from node.images.stack import ImageStack
 from node.network import repair
 from scheduler.executor.task_health import effective_check, uses_image_check
@@ -59,9 +58,7 @@ from scheduler.model.task import NO_ENDPOINT, Allocation, AllocationId, Result
 log = logs.get("allocations")
 
 STARTS_AT_ONCE_MAX = 8
-REMOVE_RETRY_S = 30.0
 PAUSED_S = 1.0
-FETCH_REPORT_INTERVAL_S = 1.0
 NOT_FOUND = 127
 """A shell's exit code for a missing command.
 
@@ -109,24 +106,22 @@ class AllocationRunner:
         """The exited containers whose results are reported as soon as their resources have been released."""
         self._containers: Sequence[RecoveredContainer] | None = None
         self._recovered: dict[AllocationId, RecoveredContainer] = {}
-        self._images: dict[str, tuple[str, ...]] = {}
-        self._removing: set[str] = set()
-        self._exited_owners: dict[str, str] = {}
-        """The owner of each container that has exited and is not yet removed."""
         services.ranges.active_owners = self._active_owners
         self.credentials = services.credentials
         self.files = services.work.files
         self.logs = LogReader(services.runtime, services.output, self._running)
         self.conditions = Conditions(post, self._live.__contains__)
+        self._images = HeldImages(services, self.conditions, nursery)
+        self.remover = ContainerRemover(services, self._images, nursery)
         self._health = HealthChecker(services.runtime, self.conditions)
         self.freezer = Freezer(
             services.runtime, post, self._live.__contains__, self.conditions.set_frozen, nursery, self._apply_time_limit
         )
-        self.ranges = RangeRunner(services, self._spec, self._adopt, self._remove_soon, post, nursery)
+        self.ranges = RangeRunner(services, self._adopt, self.remover.remove_soon, post, nursery)
 
     def _active_owners(self) -> list[str]:
         live_owners = (live.allocation.owner for live in self._live.values())
-        return [*live_owners, *self._exited_owners.values(), *self.ranges.owners()]
+        return [*live_owners, *self.remover.exited_owners.values(), *self.ranges.owners()]
 
     def _adopt(self, spec: ContainerSpec) -> None:
         """Track a task that has left its range. The following `start` call finds it already running."""
@@ -162,15 +157,15 @@ class AllocationRunner:
                     self.credentials.adopt(container.spec, wanted[container.name])
             else:
                 log.info("removing a container that has no allocation", container=container.name)
-                self._remove_soon(container.name)
+                self.remover.remove_soon(container.name)
         if self._services.network is not None:
-            self._services.network.recover(wanted.keys() | self._removing)
+            self._services.network.recover(wanted.keys() | self.remover.removing)
         self._services.grants.keep_only(wanted)
         await self._services.work.keep_only(
             {name: allocation.spec.files.archives for name, allocation in wanted.items()}
         )
-        await self._services.limiter.keep_only(wanted.keys() | self._removing)
-        await self._services.devices.keep_only(wanted.keys() | self._removing)
+        await self._services.limiter.keep_only(wanted.keys() | self.remover.removing)
+        await self._services.devices.keep_only(wanted.keys() | self.remover.removing)
         for allocation in wanted.values():
             # After a power failure, the files of a task that had just exited may be incomplete.
             has_artifacts = allocation.spec.files.artifacts
@@ -183,7 +178,7 @@ class AllocationRunner:
 
     def _report_lost(self, allocation: Allocation) -> None:
         self._recovered.pop(allocation.id, None)
-        self._hold_images(allocation)
+        self._images.hold(allocation)
         self._services.grants.forget(str(allocation.id))
         self._report_exit(allocation.id, Result(error=HOST_RESTARTED))
 
@@ -291,7 +286,7 @@ class AllocationRunner:
     def remove(self, id: AllocationId) -> None:
         """Remove an exited container in the background. Its output is stored."""
         self._exited.discard(id)
-        self._remove_soon(str(id))
+        self.remover.remove_soon(str(id))
 
     def may_write(self, container: str) -> bool:
         """Return whether a task can change its volumes, which it can from their preparation until its exit."""
@@ -340,7 +335,7 @@ class AllocationRunner:
             await hooks.epilog(live.allocation, self._services.devices.gpu_numbers(str(id)), outcome)
         self._exited.add(id)
         self._releasing.add(id)
-        self._exited_owners[str(id)] = live.allocation.owner
+        self.remover.exited_owners[str(id)] = live.allocation.owner
         del self._live[id]
         self.logs.forget(id)
         self.conditions.forget(id)
@@ -394,7 +389,7 @@ class AllocationRunner:
             live.may_write = True
             live.may_have_run = True
             live.needs_epilog = True
-            self._hold_images(live.allocation)
+            self._images.hold(live.allocation)
             await self._take_over(live.allocation, recovered)
         if recovered is not None and recovered.exit is not None:
             return recovered.exit
@@ -493,8 +488,7 @@ class AllocationRunner:
         """
         id = live.allocation.id
         spec = live.allocation.spec
-        images = self._images.get(str(id)) if uses_image_check(spec) else None
-        image_check = self._services.images.stack(images).config.health if images else None
+        image_check = self._images.health_check(str(id)) if uses_image_check(spec) else None
         if image_check is not None:
             self.conditions.set(id, health=HealthState.STARTING, uses_image_check=True)
         check = effective_check(spec, image_check)
@@ -531,7 +525,7 @@ class AllocationRunner:
 
     async def _set_up(self, live: _LiveContainer) -> None:
         services = self._services
-        image = await self._image(live)
+        image = await self._images.fetch(live.allocation, live.fetching)
         files = live.allocation.spec.files
         if files.has_work_directory or files.contents:
             await self._fill_work_directory(live, image)
@@ -542,7 +536,7 @@ class AllocationRunner:
             if live.stop_grace_s is not None:
                 raise NodeError("stopped before it started")
             live.may_write = True
-            spec = await self._spec(live.allocation, image)
+            spec = await allocation_spec(services, live.allocation, image)
             owner_mark = await services.ranges.base(live.allocation.owner)
             spec = await services.devices.add(spec, job.request, all_gpus=has_all_gpus(job))
             spec = services.limiter.dedicate(spec, job)
@@ -581,29 +575,6 @@ class AllocationRunner:
         finally:
             self.conditions.set(live.allocation.id, activity="")
 
-    async def _spec(self, allocation: Allocation, image: ImageStack | None) -> ContainerSpec:
-        """Return an allocation's container spec, without devices and network."""
-        services = self._services
-        spec = container_spec(
-            allocation,
-            services.settings,
-            node=services.node,
-            offered=services.offered,
-            image=image,
-            user_base=await user_base(services, allocation),
-            cluster=services.cluster,
-        )
-        if owner_ids := await volume_owner(services, allocation):
-            spec = replace(spec, volume_owner=owner_ids, volume_user=spec.user)
-        spec = await services.host.add(spec, allocation)
-        spec = services.limiter.announce_cores(spec, allocation.spec)
-        spec = await services.grants.add(spec, allocation, services.runtime.name, services.runtime.features)
-        spec = services.work.add(spec, allocation.spec.files)
-        spec = self.credentials.add(spec, allocation)
-        spec = await services.limiter.add(spec, allocation.spec.limits)
-        spec = without_unsupported(spec, services.runtime.features)
-        return await services.host.isolate(spec, allocation, services.devices.assignable())
-
     async def _start(self, live: _LiveContainer, spec: ContainerSpec) -> None:
         runtime = self._services.runtime
         timeout_s = self._services.settings.start_timeout_s
@@ -636,94 +607,6 @@ class AllocationRunner:
             with trio.CancelScope(shield=True):
                 await self._starting.acquire()
         self.conditions.set(live.allocation.id, activity="")
-
-    async def _image(self, live: _LiveContainer) -> ImageStack | None:
-        """Fetch the job's images if necessary and hold them.
-
-        Return None if none is needed or the fetch was cancelled.
-        """
-        digests = live.allocation.spec.image_digest
-        if not digests or "rootfs" not in self._services.runtime.features:
-            return None
-        images = self._services.images
-        stack_digests = split_stack(digests)
-        progress_reports = nullcontext() if images.has(stack_digests) else self._reporting_fetches(live.allocation)
-        with live.fetching, progress_reports:
-            try:
-                held = await images.acquire(stack_digests, str(live.allocation.id))
-            except ImageUnreachable as error:
-                names = dict(zip(stack_digests, live.allocation.spec.image.split(";"), strict=False))
-                raise ImageUnreachable(names.get(error.image) or error.image) from None
-            self._images[str(live.allocation.id)] = held
-            return images.stack(held)
-        return None
-
-    @contextmanager
-    def _reporting_fetches(self, allocation: Allocation) -> Iterator[None]:
-        """Report the progress of image fetches in the task's condition during the block."""
-        scope = trio.CancelScope()
-        self._nursery.start_soon(self._report_fetches, allocation, scope)
-        try:
-            yield
-        finally:
-            scope.cancel()
-            self.conditions.set(allocation.id, activity="")
-
-    async def _report_fetches(self, allocation: Allocation, scope: trio.CancelScope) -> None:
-        spec = allocation.spec
-        images = self._services.images
-        digests_and_names = list(zip(spec.image_digest.split(";"), spec.image.split(";"), strict=False))
-        with scope:
-            while True:
-                await trio.sleep(FETCH_REPORT_INTERVAL_S)
-                with suppress(OSError):  # the files may be moved concurrently
-                    progress = (images.fetch_progress(digest, name or digest) for digest, name in digests_and_names)
-                    self.conditions.set(allocation.id, activity=next(filter(None, progress), ""))
-
-    def _hold_images(self, allocation: Allocation) -> None:
-        """Hold the images of a recovered container until the container is removed."""
-        if digests := allocation.spec.image_digest:
-            name = str(allocation.id)
-            self._images[name] = self._services.images.acquire_local(split_stack(digests), name)
-
-    def _remove_soon(self, name: str) -> None:
-        if name not in self._removing:
-            self._removing.add(name)
-            self._nursery.start_soon(self._remove, name)
-
-    async def _remove(self, name: str) -> None:
-        """Remove a container, retrying until it succeeds. Only then are its address and images released."""
-        await self._store_output(name)
-        removed = await self._try_remove(name)
-        while not removed:
-            await trio.sleep(REMOVE_RETRY_S)
-            removed = await self._try_remove(name)
-        await self._services.work.remove(name)
-        self._removing.discard(name)
-        self._exited_owners.pop(name, None)
-        if self._services.network is not None:
-            self._services.network.detach(name)
-        await self._services.limiter.ended(name)
-        await self._services.devices.release(name)
-        for digest in self._images.pop(name, ()):
-            self._services.images.store.release(digest, name)
-
-    async def _try_remove(self, name: str) -> bool:
-        try:
-            await self._services.runtime.remove(name)
-        except Exception as error:
-            log.exception("cannot remove a container, retrying", container=name, why=str(error))
-            return False
-        return True
-
-    async def _store_output(self, name: str) -> None:
-        try:
-            if self._services.output.has_output(self._services.runtime, name):
-                await trio.to_thread.run_sync(self._services.output.adopt, self._services.runtime, name)
-        except OSError as error:  # usually a full disk, so the removal must continue
-            log.error("cannot store a container's output", container=name, why=str(error))
-        except Exception:
-            log.exception("cannot store a container's output because of an internal error", container=name)
 
 
 def _has_artifacts(live: _LiveContainer, outcome: Result) -> bool:

@@ -10,13 +10,14 @@ own error when it is started individually.
 from __future__ import annotations
 
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from math import inf
 
 import trio
 
 from node.base import logs
+from node.containers.allocations.allocation_spec import allocation_spec
 from node.containers.allocations.faults import EXPECTED_ERRORS
 from node.containers.allocations.ranges.range_journal import RangeJournal
 from node.containers.allocations.ranges.range_tasks import common_spec, range_of, task_fields
@@ -29,9 +30,7 @@ from node.containers.runtime.spec import ContainerSpec, missing_features
 from node.containers.runtime.supervisor import POLL_INTERVAL_S, SpawnedSupervisor
 from node.containers.runtime.workers import WorkerEnvironment, Workers
 from node.images.reference import split_stack
-from node.images.stack import ImageStack
 from scheduler.model.events import RangeProgressed
-from scheduler.model.task import Allocation
 from scheduler.model.task_range import LONG_RUNNING_S, RANGE_S, RangeId, TaskRange
 
 log = logs.get("allocations")
@@ -95,21 +94,19 @@ class _Run:
 class RangeRunner:
     """Runs the ranges of one node.
 
-    `spec_of` returns the container spec for an allocation and its images. `on_long_running` is called when a task gets
-    its own container directory, before the scheduler is notified. `remove_soon` removes a container in the background.
+    `on_long_running` is called when a task gets its own container directory, before the scheduler is notified.
+    `remove_soon` removes a container in the background.
     """
 
     def __init__(
         self,
         services: RunnerServices,
-        spec_of: Callable[[Allocation, ImageStack | None], Awaitable[ContainerSpec]],
         on_long_running: Callable[[ContainerSpec], None],
         remove_soon: Callable[[str], None],
         post: Callable[[RangeProgressed], None],
         nursery: trio.Nursery,
     ) -> None:
         self._services = services
-        self._spec_of = spec_of
         self._on_long_running = on_long_running
         self._remove_soon = remove_soon
         self._post = post
@@ -219,7 +216,7 @@ class RangeRunner:
         if work.spec.image_digest and "rootfs" in runtime.features:
             run.images = await images.acquire(split_stack(work.spec.image_digest), str(work.id))
         first = work.allocation(run.journal.indices[0])
-        spec = await self._spec_of(first, images.stack(run.images) if run.images else None)
+        spec = await allocation_spec(self._services, first, images.stack(run.images) if run.images else None)
         self._services.grants.forget(spec.name)  # a task with secrets cannot share a container and is returned
         if exceeds_buffers(spec):
             raise NeedsIndividualStart("the environment and the arguments are too large for a worker")

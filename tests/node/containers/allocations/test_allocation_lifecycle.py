@@ -12,7 +12,7 @@ import trio
 
 from node.config.sections import RuntimeSection as RuntimeSettings
 from node.containers.allocations.faults import is_node_fault
-from node.containers.allocations.runner import REMOVE_RETRY_S
+from node.containers.allocations.removal import REMOVE_RETRY_S
 from node.containers.runtime.errors import ContainerError
 from node.containers.runtime.protocol import LogChunk
 from node.containers.runtime.spec import ContainerSpec

@@ -109,7 +109,7 @@ class Node(Disk):
     async def finish_single(self, id_: AllocationId) -> Result:
         await until(lambda: any(isinstance(event, ContainerEnded) and event.id == id_ for event in self.events))
         self.runner.remove(id_)
-        await until(lambda: not self.runner._removing)
+        await until(lambda: not self.runner.remover.removing)
         return self.ended(id_).result
 
     async def output(self, index: int, job: int = JOB, stream: Any = "stdout") -> str:
@@ -283,7 +283,7 @@ async def test_long_running_task_can_be_entered_and_stopped_after_its_range_is_g
     assert (await node.finish_range(work)).long_running == (3,)
     allocation = work.allocation(3)
     node.runner.start(allocation)
-    await until(lambda: node.started and (node.directory / "data/ready").exists() and not node.runner._removing)
+    await until(lambda: node.started and (node.directory / "data/ready").exists() and not node.runner.remover.removing)
     assert node.addresses == 1
     assert node.runtime.meter.usage()[str(allocation.id)].pids >= 1
     enter = node.runtime.access.attach_command(str(allocation.id)).command

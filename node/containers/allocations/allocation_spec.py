@@ -1,0 +1,37 @@
+"""Combine a job's spec with what this node grants to it. Single containers and ranges share this step."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from node.containers.allocations.container_spec import (
+    container_spec,
+)
+from node.containers.allocations.host_ids import user_base, volume_owner
+from node.containers.allocations.services import RunnerServices
+from node.containers.runtime.spec import ContainerSpec, without_unsupported
+from node.images.stack import ImageStack
+from scheduler.model.task import Allocation
+
+
+async def allocation_spec(services: RunnerServices, allocation: Allocation, image: ImageStack | None) -> ContainerSpec:
+    """Return an allocation's container spec, without devices and network."""
+    spec = container_spec(
+        allocation,
+        services.settings,
+        node=services.node,
+        offered=services.offered,
+        image=image,
+        user_base=await user_base(services, allocation),
+        cluster=services.cluster,
+    )
+    if owner_ids := await volume_owner(services, allocation):
+        spec = replace(spec, volume_owner=owner_ids, volume_user=spec.user)
+    spec = await services.host.add(spec, allocation)
+    spec = services.limiter.announce_cores(spec, allocation.spec)
+    spec = await services.grants.add(spec, allocation, services.runtime.name, services.runtime.features)
+    spec = services.work.add(spec, allocation.spec.files)
+    spec = services.credentials.add(spec, allocation)
+    spec = await services.limiter.add(spec, allocation.spec.limits)
+    spec = without_unsupported(spec, services.runtime.features)
+    return await services.host.isolate(spec, allocation, services.devices.assignable())
