@@ -117,7 +117,7 @@ class Components:
             position = leader.position(job_id)
             waiting = leader.waitlist.waiting
         if job.waiting:
-            reserved = policy.reserved_nodes(job.spec, min(now, policy.wall.now))
+            reserved = policy.reservations.reserved_nodes(job.spec, min(now, policy.wall.now))
         else:
             reserved = NO_RESERVED_NODES
         try:

@@ -108,7 +108,7 @@ class Admission(NodePart):
         if constraint is not None:
             cause = describe_unmet(constraint, labels)
             return Refusal(named_exclusions(request.spec).get(cause, cause))
-        reservation_refusal = self._job_policy.refusal(request.spec, self._me, fx.now)
+        reservation_refusal = self._job_policy.reservations.refusal(request.spec, self._me, fx.now)
         if reservation_refusal is not None:
             return Refusal(reservation_refusal, code=WarningCode.RESERVED)
         if self.is_second_writer(request):

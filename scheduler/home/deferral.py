@@ -14,7 +14,7 @@ ROUNDING_MARGIN_S = 0.001
 
 def deferred_until_unix_s(spec: JobSpec, policy: JobPolicy, view: ClusterView, now: float) -> float:
     """Return the first end of a reservation after which a job has enough nodes, or 0 if the job is not deferred."""
-    if spec.queueing.reservation or not policy.conflicting_reservations(spec, now):
+    if spec.queueing.reservation or not policy.reservations.conflicting(spec, now):
         return 0.0
     if _has_enough_nodes(spec, policy, view, now):
         return 0.0

@@ -47,7 +47,7 @@ def with_other_partitions(first: Explanation, job: Job, policy: JobPolicy, diagn
             position=-1,
             waiting=0,
             settings=policy.settings,
-            reserved=policy.reserved_nodes(spec, policy.wall.now),
+            reserved=policy.reservations.reserved_nodes(spec, policy.wall.now),
             names_leader=False,
         )
         texts.append(f"in partition {name}: {other.causes}")

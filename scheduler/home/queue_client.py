@@ -287,7 +287,7 @@ class QueueClient(Component):
         return {
             spec.queueing.partition: deferred_until_unix_s(spec, policy, self._view, now)
             for spec in (job.planning_spec, *other_specs(policy, job).values())
-            if policy.conflicting_reservations(spec, now)
+            if policy.reservations.conflicting(spec, now)
         }
 
     def _record_deferrals(self, job: Job, now: float) -> None:

@@ -33,7 +33,7 @@ class ReservedNodes(HomeComponent):
 
     def reconcile(self, fx: Effects) -> None:
         """Apply the active reservations. This runs on a timer and whenever the settings change."""
-        active, next_change_s = self._job_policy.reservations(fx.now)
+        active, next_change_s = self._job_policy.reservations.active(fx.now)
         if self._active != active.keys():
             self._active = frozenset(active)
             self._review_jobs(fx)
@@ -52,7 +52,7 @@ class ReservedNodes(HomeComponent):
             job = self._jobs[id_.job]
             if job.spec.kind is not JobKind.SERVICE or not job.is_current(id_, node) or job.tasks[id_.index].leaving:
                 continue
-            reason = self._job_policy.refusal(job.spec, node, fx.now)
+            reason = self._job_policy.reservations.refusal(job.spec, node, fx.now)
             if reason is not None and not self._requeues.move_service(fx, job, id_.index, f"{node} is {reason}"):
                 all_moved = False
         return all_moved

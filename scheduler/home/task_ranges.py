@@ -169,7 +169,7 @@ class HomeRanges(HomeComponent):
         """
         if not job.range_sizer.known or job.starting_spec is not job.spec:  # Another partition can have a quota.
             return False
-        _, next_boundary_s = self._job_policy.reservations(now)
+        _, next_boundary_s = self._job_policy.reservations.active(now)
         has_reservation = next_boundary_s < inf
         return not (self._queue_status.has_rival_for(job.id) or self._quotas.demands(job) or has_reservation)
 

@@ -104,7 +104,7 @@ def earliest_start(
             free_s, nodes = _earliest_capacity(spec, job_policy.constraints(spec, from_s), view, releases, preempts)
             if free_s < inf:
                 return max(from_s, free_s) - now, nodes
-        _, boundary_s = job_policy.reservations(from_s)
+        _, boundary_s = job_policy.reservations.active(from_s)
         from_s = boundary_s + BOUNDARY_MARGIN_S
         if from_s == inf:
             break

@@ -15,7 +15,8 @@ from scheduler.model.settings import Reservation
 from scheduler.placement.diagnosis import DiagnosisCache
 from scheduler.placement.requirements import requirements
 from scheduler.queries.views import JobSummary
-from scheduler.settings.job_policy import RESERVED_AS, JobPolicy
+from scheduler.settings.job_policy import JobPolicy
+from scheduler.settings.reservations import RESERVED_AS
 
 DIAGNOSED_SHAPES_MAX = 32
 """The number of different requests that one batch of a job list checks against all nodes."""
@@ -98,12 +99,12 @@ class ListedReasons:
 
     def _blocking_reservations(self, shape: Shape, job: Job) -> tuple[str, ...]:
         now = self._policy.wall.now
-        names = self._policy.conflicting_reservations(job.spec, now)
+        names = self._policy.reservations.conflicting(job.spec, now)
         if not names:
             return ()
         key = (names, shape)
         if key not in self._is_blocked:
-            reserved = self._policy.reserved_nodes(job.spec, now)
+            reserved = self._policy.reservations.reserved_nodes(job.spec, now)
             options = in_all_partitions(self._policy, job)
             is_unschedulable = all(unschedulable_reasons(option, self._diagnoses, reserved) for option in options)
             self._is_blocked[key] = is_unschedulable and not unschedulable_reasons(job, self._diagnoses)

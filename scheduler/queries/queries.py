@@ -428,7 +428,7 @@ class Queries(LedgerQueries, WorkloadQueries):
                 -1,
                 waiting,
                 settings=self._parts.settings.settings,
-                reserved=self._parts.job_policy.reserved_nodes(spec, now),
+                reserved=self._parts.job_policy.reservations.reserved_nodes(spec, now),
             ),
             never=exceeds_quota,
             partition=spec.queueing.partition,
@@ -526,7 +526,7 @@ class Queries(LedgerQueries, WorkloadQueries):
             warnings.append(JobWarning(text, WarningCode.QOS_IGNORED))
         warnings += self._memory_warnings(queued)
         plain = spec.gang is None and next(self._parts.settings.settings.of_kind(Partition), None) is None
-        reserved = self._parts.job_policy.reserved_nodes(spec, now)
+        reserved = self._parts.job_policy.reservations.reserved_nodes(spec, now)
         if plain and not reserved and self._parts.view.is_feasible(spec.request, requirements(spec)):
             return warnings  # Fast path for almost all jobs.
         unix_s = self._parts.clock.unix_s(now)

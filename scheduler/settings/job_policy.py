@@ -17,7 +17,7 @@ from scheduler.model.allocated import whole_node
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import InvalidSpec, LimitExceeded, OperationNotAllowed, OwnerOverloaded, OwnerSuspended
-from scheduler.model.formatting import format_duration, format_size
+from scheduler.model.formatting import format_size
 from scheduler.model.job import Constraint, JobKind, JobSpec, OnLost, Operator, PendingReason
 from scheduler.model.placeholders import is_interactive
 from scheduler.model.reasons import Limit
@@ -25,7 +25,6 @@ from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
 from scheduler.model.settings import DEFAULT_QOS, Account, Association, Licence, Partition, Qos, Reservation, User
 from scheduler.model.spec.part import require
 from scheduler.model.spec.queueing import ALL_NODES
-from scheduler.model.task_range import occupancy_s
 from scheduler.model.volume_jobs import pinned_volumes, volume_pin
 from scheduler.placement.requirements import requirements
 from scheduler.settings.associations import (
@@ -54,6 +53,7 @@ from scheduler.settings.job_limits import (
 )
 from scheduler.settings.memory_bounds import with_bounded_memory
 from scheduler.settings.quotas import job_shape, partition_qos
+from scheduler.settings.reservations import Reservations
 from scheduler.settings.store import ClusterSettings
 
 NODE = "node"
@@ -62,8 +62,6 @@ OWNER_SUSPENDED = "an operator has suspended its owner"
 NOT_A_MEMBER = "not-a-member"
 """The error code for an account, partition or reservation that exists and does not admit the user."""
 _NO_PARTITION = Partition()
-RESERVED_AS = "reserved as"
-"""The prefix of the refusal cause of a node that is reserved for other users. Earlier releases use the same text."""
 
 
 class JobPolicy:
@@ -73,6 +71,7 @@ class JobPolicy:
         self._config = config
         self.settings = settings
         self.wall = wall
+        self.reservations = Reservations(config, settings, wall)
         self.version = ActiveVersion()
         """The cluster version. A home node replaces it with its own view."""
         self.volumes: dict[str, str] = {}
@@ -524,76 +523,15 @@ class JobPolicy:
         """
         if self.settings.empty:
             return requirements(spec)
-        reserved = [name for _, value in self._reserved(spec, now) for name in value.nodes]
+        reserved = [name for _, value in self.reservations.overlapping(spec, now) for name in value.nodes]
         if not reserved:
             return requirements(spec)
         return (*requirements(spec), Constraint(NODE, Operator.NOT_IN, tuple(sorted(set(reserved)))))
-
-    def refusal(self, spec: JobSpec, node: str, now: float) -> str | None:
-        """Return a refusal cause if the job would run into another user's reservation of `node`, or else None."""
-        for name, reservation in self._reserved(spec, now):
-            if node in reservation.nodes:
-                return f"{RESERVED_AS} {describe_window(name, reservation)}"
-        return None
-
-    def reserved_nodes(self, spec: JobSpec, now: float) -> Mapping[str, str]:
-        """Map each node that is unavailable to the job because of a reservation to a description of that
-        reservation.
-        """
-        reserved: dict[str, str] = {}
-        for name, value in sorted(self._reserved(spec, now), key=lambda pair: pair[1].start_unix_s):
-            text = f"in reservation {describe_window(name, value)}"
-            left_s = value.start_unix_s - self.wall.unix_s(now)
-            if left_s > 0:
-                text += f"; {self._describe_overlap(spec, left_s)}"
-            reserved |= {node: text for node in value.nodes if node not in reserved}
-        return reserved
-
-    def _describe_overlap(self, spec: JobSpec, left_s: float) -> str:
-        """Explain why a job overlaps a reservation that starts in `left_s`, and which time limit would avoid that."""
-        reason = "the job's time limit overlaps the reservation"
-        if spec.time_limit_s is None:
-            reason = f"a job without a time limit is assumed to run for {format_duration(self._config.estimate_s)}"
-        limit_s = (left_s // 60 - 1) * 60  # Allow a minute for the user to resubmit.
-        if limit_s > 0:
-            return f"{reason}, but a time limit of {format_duration(limit_s)} would fit before the reservation"
-        return reason
-
-    def conflicting_reservations(self, spec: JobSpec, now: float) -> tuple[str, ...]:
-        """Return the names of the reservations that a job would overlap if it started now, except its own."""
-        if self.settings.empty:
-            return ()
-        return tuple(name for name, _ in self._reserved(spec, now))
-
-    def reservations(self, now: float) -> tuple[dict[str, Reservation], float]:
-        """Return the active reservations, and the next time at which a reservation starts or ends."""
-        unix_s = self.wall.unix_s(now)
-        unexpired = {name: value for name, value in self.settings.of_kind(Reservation) if unix_s < value.end_unix_s}
-        active = {name: value for name, value in unexpired.items() if value.start_unix_s <= unix_s}
-        boundaries = (value.end_unix_s if name in active else value.start_unix_s for name, value in unexpired.items())
-        return active, self.wall.to_monotonic(min(boundaries, default=inf))
-
-    def _reserved(self, spec: JobSpec, now: float) -> Iterator[tuple[str, Reservation]]:
-        """Yield the reservations that a job would overlap if it started now, except the one that it requests.
-
-        Future reservations do not affect services, because services are evicted in time.
-        """
-        unix_s = self.wall.unix_s(now)
-        run_s = 0.0 if spec.kind is JobKind.SERVICE else occupancy_s(spec, self._config)
-        for name, value in self.settings.of_kind(Reservation):
-            overlaps = value.start_unix_s <= unix_s or value.start_unix_s < unix_s + run_s
-            if name != spec.queueing.reservation and overlaps and unix_s < value.end_unix_s:
-                yield name, value
 
 
 def can_requeue(spec: JobSpec) -> bool:
     """Return whether a job may run again. The client of an interactive job would not attach to another attempt."""
     return spec.on_lost is not OnLost.FAIL and not is_interactive(spec)
-
-
-def describe_window(name: str, value: Reservation) -> str:
-    """Describe a reservation by its name and time window."""
-    return f"{name} from {format_time(value.start_unix_s)} to {format_time(value.end_unix_s)}"
 
 
 def check_volumes(spec: JobSpec) -> None:

@@ -296,7 +296,7 @@ class AgentsQueue(JobResolver):
         for number, id_, nodes in self._orders.take():
             job = index_of(id_)
             if self._has_reservations and any(
-                self.policy.refusal(self._jobs[job][0].spec, node, fx.now) for node in nodes
+                self.policy.reservations.refusal(self._jobs[job][0].spec, node, fx.now) for node in nodes
             ):
                 self._orders.expire(number)  # The job would now overlap a reservation.
                 self._enqueue(fx.now, job, order_seen=number)
@@ -395,7 +395,7 @@ class AgentsQueue(JobResolver):
 
     def _next_reservation_change_s(self, now_s: float) -> float:
         """Return the next time at which a reservation starts or ends."""
-        _, turn_s = self.policy.reservations(now_s) if self._has_reservations else ({}, inf)
+        _, turn_s = self.policy.reservations.active(now_s) if self._has_reservations else ({}, inf)
         return turn_s if turn_s > now_s else inf
 
     def _apply_outage_change(self, now_s: float) -> None:

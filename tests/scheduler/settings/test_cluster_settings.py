@@ -367,7 +367,8 @@ def test_node_that_enforces_reservation_early_is_reported_and_skipped() -> None:
     reserve(cluster, ("n1",), 30 * 86_400, HOUR_S)
     admission = cluster.agent("n1")._parts.executor.admission
     admission._job_policy = copy.copy(admission._job_policy)  # imitate an older release
-    admission._job_policy.refusal = lambda *_: "reserved as maint until 2027-01-31 10:00:00 UTC"
+    admission._job_policy.reservations = copy.copy(admission._job_policy.reservations)
+    admission._job_policy.reservations.refusal = lambda *_: "reserved as maint until 2027-01-31 10:00:00 UTC"
     jobs = [cluster.submit("n2", SERVICE) for _ in range(4)]
     cluster.run(10)
     assert [placements(cluster, job) for job in jobs] == [[("n2", State.RUNNING)]] * 4
