@@ -10,7 +10,7 @@ controller starts more. This module decides when to act, and `rollout.py` decide
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
@@ -19,42 +19,32 @@ from scheduler.core.records import SERVICES
 from scheduler.core.rollout import (
     RolloutGoal,
     RolloutInstance,
-    RolloutStep,
-    next_step,
 )
 from scheduler.core.versioned_map import VersionedMap
 from scheduler.executor.executor import Executor
-from scheduler.home.job_constraints import with_memory_need
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.model.actions import Publish, ServiceChanged
-from scheduler.model.errors import SchedulerError
-from scheduler.model.events import SubmitJob
 from scheduler.model.evictions import evictions
-from scheduler.model.job import Constraint, JobSpec, Operator, State
+from scheduler.model.job import State
 from scheduler.model.messages import Admit, StopInstance
 from scheduler.model.notice import NoticeKind
 from scheduler.model.service import REPLICAS_MAX, Instance, Service, service_key
-from scheduler.model.task import Allocation, TaskRecord
-from scheduler.placement.image_locality import image_prefixes
-from scheduler.placement.requirements import IMAGES, PREFETCH, requirements
+from scheduler.model.task import Allocation
 from scheduler.services.definitions import SERVICE_KIND, Definitions
 from scheduler.services.events import emit_service_event
 from scheduler.services.global_mode import RECOUNT_INTERVAL_S, is_global, is_temporarily_unavailable
 from scheduler.services.instance_spec import (
-    fits_in_place_of,
     instance_spec,
-    is_unplaced,
-    must_wait_for,
     share_files,
-    spread_over,
 )
 from scheduler.services.instances import InstanceTable
 from scheduler.services.limits import exceeded_limit
 from scheduler.services.monitoring import UpdateMonitor, is_paused
 from scheduler.services.moves import InstanceMoves
 from scheduler.services.observation import ServiceObserver
+from scheduler.services.prefetch import step_after_fetch
 from scheduler.services.progress import (
     ServiceProgress,
     conflicting_versions,
@@ -64,16 +54,13 @@ from scheduler.services.progress import (
     stops_first,
 )
 from scheduler.services.restart_spread import choose_restart_nodes, needs_restart_node, update_ledger_wait
-from scheduler.settings.job_policy import OWNER_SUSPENDED, PRIORITY_MAX
+from scheduler.services.starts import InstanceStarter
+from scheduler.settings.job_policy import OWNER_SUSPENDED
 from scheduler.settings.shared import Component, Shared
 from scheduler.sites.site_state import HomeJobs
 
 RECONCILE_INTERVAL_S = 0.5
 """Interval between reconciliations of a service that has not reached its desired state."""
-START_BACKOFF_S = 5.0
-"""Delay before the next start after an instance could not be submitted or failed permanently."""
-PREFETCH_S_MAX = 300.0
-"""How long an old instance keeps running because its node does not have the new version's image yet."""
 ROUNDS_MAX = 4
 NO_SERVICES = VersionedMap(0).digest
 SOME_SERVICES = b"some"
@@ -99,6 +86,7 @@ class ServiceController(Component):
         self.table = InstanceTable(shared)
         self.observer = ServiceObserver(shared, self.table, jobs)
         self.moves = InstanceMoves(shared, jobs, self.definitions, self._adopt, self._stop)
+        self._starter = InstanceStarter(shared, jobs)
         self._monitor = UpdateMonitor(shared, self.definitions)
         self._progress: dict[str, ServiceProgress] = {}
         self._dirty: dict[str, bool] = {}
@@ -355,7 +343,7 @@ class ServiceController(Component):
         self._timers.set(("service", service.key), fx.now + RECOUNT_INTERVAL_S)
         if self.table.may_be_incomplete(fx.now):
             return False
-        spec = self._as_placed(service.owner, instance_spec(service, service.version))
+        spec = self._starter.as_placed(service.owner, instance_spec(service, service.version))
         required = self._job_policy.constraints(spec, fx.now)
         awake = (node.name for node in self._view.nodes() if node.usable)
         eligible = {name for name in awake if self._view.is_feasible_on(name, spec.request, required)}
@@ -374,11 +362,6 @@ class ServiceController(Component):
             self._stop(fx, service, misplaced, "its node is no longer eligible for the global service")
         self.definitions.write(fx, service.key, replace(service, replicas=replicas), status_only=True)
         return True
-
-    def _as_placed(self, owner: str, spec: JobSpec) -> JobSpec:
-        """Return the spec with the constraints that its partition and its volumes add to an instance."""
-        constraints = (*spec.constraints, *self._job_policy.partition_constraints(spec))
-        return self._job_policy.pin_to_volumes(owner, replace(spec, constraints=constraints))
 
     def _stop_all(self, fx: Effects, service: Service) -> None:
         """Stop every instance of a suspended user's service. The definition does not change."""
@@ -465,7 +448,7 @@ class ServiceController(Component):
             stuck_s=fx.now - progress.reached_s if service.proven else 0.0,
             exceeded_limit=exceeded_limit(self._job_policy, service, self._wall.unix_s(fx.now)) if has_old else "",
         )
-        step = self._step_after_fetch(service, goal, instances, fx.now - progress.reached_s)
+        step = step_after_fetch(self._view, service, goal, instances, fx.now - progress.reached_s)
         if not (step.start and fx.now < progress.pause_until_s):  # During the pause, the reason for it stays visible.
             progress.activity = step.activity
         if step.abort_reason:
@@ -478,7 +461,7 @@ class ServiceController(Component):
         if step.start and self.table.may_be_incomplete(fx.now):
             progress.activity = "waiting for nodes that may return with their instances"
         elif step.start and fx.now >= progress.pause_until_s:
-            self._start(fx, service, progress, step.start, instances)
+            self._starter.start(fx, service, progress, step.start, instances)
         if step.done and service.version != service.proven:
             progress.failures.clear()
             self.definitions.write(fx, key, service.with_proven_version(service.version), status_only=True)
@@ -486,48 +469,6 @@ class ServiceController(Component):
             emit_service_event(fx, service, NoticeKind.SERVICE_HEALTHY, healthy_text)
         if not step.done or has_old:
             self._timers.set(("service", key), fx.now + RECONCILE_INTERVAL_S)
-
-    def _step_after_fetch(
-        self, service: Service, goal: RolloutGoal, instances: list[RolloutInstance], waited_s: float
-    ) -> RolloutStep:
-        """Return the next step, but do not stop an instance early while its node is fetching the new image."""
-        step = next_step(goal, instances)
-        spec = service.spec_of(service.version)
-        if not step.stop or spec is None or waited_s >= PREFETCH_S_MAX:
-            return step
-        new_images = image_prefixes(spec.image_digest)
-        outdated_versions = set()
-        for instance in instances:
-            old_spec = service.spec_of(instance.version)
-            if old_spec and old_spec.image_digest != spec.image_digest:
-                outdated_versions.add(instance.version)
-        fetching = {
-            instance.job: instance.node
-            for instance in instances
-            if instance.version in outdated_versions and self._is_fetching(instance.node, new_images)
-        }
-        if not fetching:
-            return step
-        marked = [
-            dataclasses.replace(instance, frees_capacity=False) if instance.job in fetching else instance
-            for instance in instances
-        ]
-        step = next_step(goal, marked)
-        if step.start or step.stop:
-            return step
-        activity = (
-            f"fetching the image of version {goal.version} on {min(fetching.values())} before the old instance stops"
-        )
-        return dataclasses.replace(step, activity=activity)
-
-    def _is_fetching(self, name: str, images: Sequence[bytes]) -> bool:
-        """Return whether a node lacks one of the images, and runs a release that fetches them in advance."""
-        node = self._view.get(name)
-        return (
-            node is not None
-            and PREFETCH in node.labels.get(IMAGES, "").split(",")
-            and not node.images.issuperset(images)
-        )
 
     def _mark_unusable_nodes(
         self, fx: Effects, service: Service, instances: list[RolloutInstance], *, in_place: bool
@@ -541,7 +482,7 @@ class ServiceController(Component):
         spec = service.spec_of(service.version)
         if spec is None or all(instance.version == service.version for instance in instances):
             return instances
-        spec = self._as_placed(service.owner, spec)
+        spec = self._starter.as_placed(service.owner, spec)
         required = self._job_policy.constraints(spec, fx.now)
         anywhere = in_place and self._view.is_feasible(spec.request, required)
         needs_other_host = not any(self._view.is_feasible_on(old.node, spec.request, required) for old in instances)
@@ -555,67 +496,6 @@ class ServiceController(Component):
             else:
                 marked.append(dataclasses.replace(instance, frees_capacity=False))
         return marked
-
-    def _start(
-        self, fx: Effects, service: Service, progress: ServiceProgress, count: int, existing: list[RolloutInstance]
-    ) -> None:
-        spec = service.spec_of(service.version)
-        assert spec is not None
-        current_instances = [
-            instance for instance in existing if instance.version == service.version and not instance.leaving
-        ]
-        nodes = [instance.node for instance in current_instances if instance.node]
-        earlier_versions = {service.proven, *(instance.version for instance in existing)}
-        fits_in_place = any(
-            fits_in_place_of(spec, service.spec_of(earlier_version)) for earlier_version in earlier_versions
-        )
-        jobs = (self._jobs.get(instance.job) for instance in current_instances)
-        unplaced = next((job for job in jobs if job is not None and is_unplaced(job)), None)
-        for number in range(len(current_instances), len(current_instances) + count):
-            is_replacement = number < progress.placed_peak
-            if unplaced is not None and must_wait_for(
-                unplaced, spec, self._view, fx.now, is_replacement=is_replacement
-            ):
-                return
-            constraints = spread_over(self._as_placed(service.owner, spec), self._view, nodes)
-            if spec.files.has_writable_volume:
-                constraints += self._volume_affinity(progress.vacated_nodes, service, constraints)
-            elif spec.deploy.private_paths:
-                constraints += self._volume_affinity([], service, constraints)
-            apart = conflicting_versions(service, existing)
-            is_concurrent = is_replacement and max(count, service.at_once) > 1
-            job_spec = instance_spec(service, service.version, constraints, apart, is_concurrent=is_concurrent)
-            unix_s = self._wall.unix_s(fx.now)
-            if fits_in_place and is_replacement:  # No other job may take the capacity that was freed for it.
-                job_spec = replace(job_spec, priority=PRIORITY_MAX)
-            try:
-                submission = SubmitJob(service.owner, job_spec, unix_s, is_replacement=is_replacement)
-                job_id = self._jobs.submit(fx, submission)
-            except SchedulerError as error:
-                progress.activity = f"cannot start an instance: {error}"
-                progress.pause_until_s = fx.now + START_BACKOFF_S
-                return
-            progress.jobs[job_id] = None
-            job = self._jobs.get(job_id)
-            nodes.append(job.task(0).node if job is not None else "")
-            if unplaced is None and job is not None and is_unplaced(job):
-                unplaced = job
-
-    def _volume_affinity(
-        self, vacated_nodes: list[str], service: Service, constraints: list[Constraint]
-    ) -> list[Constraint]:
-        """Return a soft constraint that keeps an instance with a writable volume on one node, preferably its
-        predecessor's.
-        """
-        spec = instance_spec(service, service.version, constraints)
-        required = with_memory_need(spec, [TaskRecord()], requirements(spec))
-        if vacated_nodes:
-            nodes = [vacated_nodes.pop(0)]
-        else:
-            nodes = [*self._view.place(spec.request, required, count=1, seed=0)]
-        if not nodes:
-            return []
-        return [Constraint("node", Operator.IN, tuple(nodes), soft=True)]
 
     def _stop(self, fx: Effects, service: Service, chosen: list[RolloutInstance], reason: str = "") -> None:
         progress = self.progress(service.key)
