@@ -56,7 +56,7 @@ async def plan_together(
         if stored:
             node = next(iter(stored.values()))
         else:
-            node = await volumes.first_with_quota(owner, _candidates(machine, owner, group, services))
+            node = await volumes.placement.first_with_quota(owner, _candidates(machine, owner, group, services))
         if node:
             planned |= dict.fromkeys(new_volumes, node)
     return planned

@@ -36,12 +36,12 @@ from node.base.errors import (
 )
 from node.host.mounts.directory_quota import create_with_quota, rename_in_place
 from node.host.mounts.volumes import VolumeError
-from node.peers.method import NOTHING, TEXT, Method, flag, msgpack
+from node.peers.method import TEXT, Method, flag, msgpack
 from node.peers.rpc import Peers
 from node.store.kinds import version_of
 from node.volumes import directories, staging, subdirectories
-from node.volumes.destinations import awaited_demand, candidates, candidates_for_job, is_reachable_host, votes
 from node.volumes.names import user_volume_nodes
+from node.volumes.placement import CHECK_QUOTA_METHOD, TIMEOUT_S, VolumePlacement
 from node.volumes.quotas import PER_OWNER_DIVISOR, VolumeQuota, VolumeQuotas, quota_refusal
 from node.volumes.registry import UserVolume, VolumeRegistry
 from node.volumes.root_limits import RootLimits, is_limited
@@ -57,13 +57,9 @@ from scheduler.settings.job_policy import NODE
 from scheduler.volume_claims import VolumeClaim
 
 CLAIM_METHOD = Method("volumes.claim", msgpack(list[UserVolume]), msgpack(list[UserVolume]))
-CHECK_QUOTA_METHOD = Method("volumes.room", TEXT, NOTHING)
 MISSING_METHOD = Method("volumes.missing", msgpack(list[UserVolume]), msgpack(list[UserVolume]))
 ABSENT_METHOD = Method("volumes.absent", TEXT, flag(b"1"))
 """Takes an owner and a path, separated by a NUL."""
-VOTES_METHOD = Method("volumes.votes", msgpack(tuple[str, str]), msgpack(dict[str, int]))
-"""Takes the owner and the name of a volume, and returns the result of `destinations.votes`."""
-TIMEOUT_S = 2.0
 MEASURE_S = 60.0
 
 log = logs.get("volumes")
@@ -90,6 +86,7 @@ class UserVolumes:
     ) -> None:
         self.registry = registry
         self.quotas = quotas
+        self.placement = VolumePlacement(registry, peers)
         self.has_disk = has_disk
         self._machine: Scheduler | None = None
         self._notify = notify
@@ -112,7 +109,6 @@ class UserVolumes:
         registry.table.watch(self._on_changed)
         peers.register(MISSING_METHOD, self._on_missing)
         peers.register(ABSENT_METHOD, self._on_absent)
-        peers.register(VOTES_METHOD, self._on_votes)
         peers.register(CLAIM_METHOD, self._on_claim)
         peers.register(CHECK_QUOTA_METHOD, self._on_check_quota)
 
@@ -144,7 +140,7 @@ class UserVolumes:
         if not new_volumes:
             return {}
         self.registry.check_limits(owner, len(planned) + len(new_volumes))
-        node = assigned_nodes[0] if assigned_nodes else await self._choose(machine, owner, spec)
+        node = assigned_nodes[0] if assigned_nodes else await self.placement.choose(machine, owner, spec)
         return dict.fromkeys(new_volumes, node) if node else {}
 
     async def create(self, owner: str, planned: Mapping[str, str]) -> None:
@@ -304,76 +300,6 @@ class UserVolumes:
         elif not self.registry.table.entries():
             raise Conflict("cannot check whether the volume exists: the other nodes do not respond; try again")
 
-    async def _choose(self, machine: Scheduler, owner: str, spec: JobSpec) -> str:
-        """Return a node that has quota for a new volume and could run the job, preferably at once.
-
-        Return "" if no node could run the job. The volume is then created wherever the job eventually starts.
-        """
-        now = trio.current_time()
-        awaited = awaited_demand(machine, self.registry.node_of, now)
-        return await self.first_with_quota(owner, candidates_for_job(machine, owner, spec, now, awaited))
-
-    async def first_with_quota(self, owner: str, nodes: Iterable[str]) -> str:
-        """Return the first node with quota for a new volume, or "" if `nodes` is empty. Raises Conflict otherwise."""
-        reason = ""
-        for node in dict.fromkeys(nodes):
-            try:
-                await self._peers.call(node, CHECK_QUOTA_METHOD, owner, TIMEOUT_S)
-            except PeerError as error:
-                reason = str(error)
-            else:
-                return node
-        if reason:
-            raise Conflict(f"No node has quota left for a new volume of user {owner}: {reason}")
-        return ""
-
-    async def destination(self, owner: str, name: str, requested: str) -> str:
-        """Return the node to which a volume is imported or moved. Raises Conflict if no node can store it."""
-        assert self._machine is not None, "`follow` is called before requests are served"
-        stored = {volume.name: volume.node for volume in self.registry.of(owner)}
-        providers = user_volume_nodes(self._machine)
-        reason = "no schedulable node has a volume quota and meets the constraints of the services that mount it"
-        now = trio.current_time()
-        awaited = awaited_demand(self._machine, self.registry.node_of, now)
-        if requested:
-            nodes = [requested]
-        else:
-            nodes = candidates(self._machine, owner, name, stored=stored, providers=providers, now=now, awaited=awaited)
-        if len(nodes) > 1:
-            counts = await self._collect_votes(self._machine, owner, name)
-            nodes.sort(key=lambda node: -counts[node])
-        for node in nodes:
-            try:
-                await self._peers.call(node, CHECK_QUOTA_METHOD, owner, TIMEOUT_S)
-            except PeerError as error:
-                reason = str(error)
-            else:
-                return node
-        raise Conflict(
-            f"Cannot place the volume {name}: {reason.rstrip('.')}. Choose another node, or try again later."
-        )
-
-    async def _collect_votes(self, machine: Scheduler, owner: str, name: str) -> Counter[str]:
-        """Return how many of the cluster's jobs, schedules and sites could use a volume on each node."""
-        votes = await self._peers.call_each(machine.alive_nodes(), VOTES_METHOD, (owner, name), TIMEOUT_S)
-        counts = Counter[str]()
-        for response in votes.values.values():
-            counts.update(response)
-        return counts
-
-    async def _on_votes(self, sender: str, request: tuple[str, str]) -> dict[str, int]:
-        owner, name = request
-        if self._machine is None:
-            return {}
-        return votes(self._machine, owner, name, {volume.name: volume.node for volume in self.registry.of(owner)})
-
-    def hosts(self) -> list[str]:
-        """Return the reachable hosts that can store volumes."""
-        if self._machine is None:
-            return []
-        reachable = {node.name for node in self._machine.nodes() if is_reachable_host(node)}
-        return [node for node in user_volume_nodes(self._machine) if node in reachable]
-
     async def register_here(self, owner: str, name: str) -> str:
         """Assign a volume to this node unless it exists, and return its node."""
         return self.registry.node_of(owner, name) or await self._claim(owner, name, self._peers.name)
@@ -426,6 +352,7 @@ class UserVolumes:
     def follow(self, machine: Scheduler, moved: Callable[[VolumesMoved], None]) -> None:
         """Report the locations of all volumes to the scheduler, now and on every change."""
         self._machine = machine
+        self.placement.machine = machine
         self._moved = moved
         moved(_locations(self.registry.table.entries()))
 

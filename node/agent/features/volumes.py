@@ -60,7 +60,7 @@ def _backups(directory: Path, base: BaseParts, parts: SchedulerParts, restic: ty
         registry=volumes.registry,
         credentials=base.credentials,
         peers=base.peers,
-        hosts=volumes.hosts,
+        hosts=volumes.placement.hosts,
         is_gone=is_gone,
         is_cordoned=is_cordoned,
         restic_type=restic,
@@ -93,14 +93,14 @@ async def _restore_automatically(base: BaseParts, backups: VolumeBackups, send: 
         # An agent that was stopped, as for an upgrade, has left. Its tasks still run and write to their volumes.
         stopped_hosts = [name for name, state in base.gossip.states().items() if state == "left"]
         now_s = trio.current_time()
-        reachable = [*base.volumes.hosts(), *stopped_hosts, *base.hosts.power.off]
+        reachable = [*base.volumes.placement.hosts(), *stopped_hosts, *base.hosts.power.off]
         earlier_due_s = due_s
         due_s = {}
         for key, policy in catalogue.policies.items():
             node = base.volumes.registry.node_of(*key.split("/", 1))
             if policy.auto_restore_s and node and node not in reachable:
                 due_s[key, node] = earlier_due_s.get((key, node), now_s + policy.auto_restore_s)
-        if min(base.volumes.hosts(), default="") != base.peers.name or not base.store.has_quorum_writes:
+        if min(base.volumes.placement.hosts(), default="") != base.peers.name or not base.store.has_quorum_writes:
             continue
         restoring = {
             (operation.owner, operation.subject) for operation in base.operations.all() if not operation.is_finished

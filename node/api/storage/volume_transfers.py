@@ -64,7 +64,7 @@ async def start(
         if context.forwarded:
             node = services.node
         else:
-            node = await services.volumes.destination(owner, name, body.node)
+            node = await services.volumes.placement.destination(owner, name, body.node)
     else:
         node = require_volume(context, owner, name).node
         services.hosts.require_awake(node)
@@ -94,10 +94,10 @@ async def _restore_destination(
     if context.forwarded:
         return context.services.node
     if body.to and body.node:
-        return await volumes.destination(owner, body.to, body.node)
+        return await volumes.placement.destination(owner, body.to, body.node)
     node = volumes.registry.node_of(owner, name)
-    if node not in volumes.hosts():
-        return await volumes.destination(owner, name, body.node)
+    if node not in volumes.placement.hosts():
+        return await volumes.placement.destination(owner, name, body.node)
     if body.node not in ("", node):
         raise Conflict(f"Cannot restore {name} on {body.node}: it is on {node}. Omit --node, or move the volume first.")
     return node
@@ -155,7 +155,7 @@ async def _start(
     if body.kind == "move":
         if body.node == local_node:
             raise Conflict(f"The volume {name} is already on {local_node}.")
-        return transfers.move(entry, await volumes.destination(owner, name, body.node))
+        return transfers.move(entry, await volumes.placement.destination(owner, name, body.node))
     node = volumes.registry.node_of(owner, body.to)
     if node and (not body.replace or body.to == name):
         raise Conflict(f"Cannot copy the volume {name}: the volume {body.to} already exists. Choose another name.")
