@@ -15,12 +15,10 @@ from node.network.container_network import ContainerNetwork
 from node.network.services.saved_fences import announced_targets
 from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
-from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.messages import NodeInstances
 
 ROUTES: Method[str, list[NodeInstances]] = Method("network.routes", msgpack(str), msgpack(list[NodeInstances]))
 """Returns the announcements of a node by which the receiver routes, or would route after a reboot."""
-ROUTES_SINCE = 9
 CALL_TIMEOUT_S = 5.0
 INTERVAL_S = 1.0
 """One host is checked in this time, in addition to those that a fence keeps from a running container."""
@@ -31,15 +29,12 @@ log = logs.get("network")
 
 
 class RouteChecks:
-    def __init__(
-        self, network: ContainerNetwork, services: NodeServices, peers: Peers, hosts: Hosts, version: ActiveVersion
-    ) -> None:
+    def __init__(self, network: ContainerNetwork, services: NodeServices, peers: Peers, hosts: Hosts) -> None:
         self._network = network
         self._fences = network.fences
         self._services = services
         self._peers = peers
         self._hosts = hosts
-        self._version = version
         self._checked_s: dict[str, float] = {}
         self._running: set[str] = set()
         self._calls = trio.Semaphore(CONCURRENT_CALLS_MAX)
@@ -56,8 +51,6 @@ class RouteChecks:
 
     async def run(self) -> None:
         """Check the other hosts while any fence exists. Runs until cancelled."""
-        while not self._version.allows(ROUTES_SINCE):  # noqa: ASYNC110
-            await trio.sleep(INTERVAL_S)
         self._fences.state.can_confirm = True
         async with trio.open_nursery() as nursery:
             while True:

@@ -418,7 +418,7 @@ class HomeService:
     def _with_user_volumes(self, spec: JobSpec) -> JobSpec:
         if self._volumes is None or not spec.files.volumes:
             return spec
-        return implied.with_root_volume(resolve_names(self.machine, spec), self.machine.version)
+        return implied.with_root_volume(resolve_names(self.machine, spec))
 
     def volume_name_warnings(self, owner: str, spec: JobSpec) -> list[str]:
         if self._volumes is None or not spec.files.volumes:

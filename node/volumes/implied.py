@@ -9,7 +9,6 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from node.base.errors import InvalidValue
-from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobSpec
 from scheduler.model.risk import Risk, RiskCode
@@ -19,7 +18,7 @@ from scheduler.model.spec.user import HOST_IMAGE
 from scheduler.services.projects import untagged
 
 
-def with_root_volume(spec: JobSpec, version: ActiveVersion) -> JobSpec:
+def with_root_volume(spec: JobSpec) -> JobSpec:
     """Return the spec unchanged. Raises InvalidValue if it has a volume at `/` that the job cannot have."""
     roots = [volume for volume in spec.files.volumes if volume.target == ROOT_TARGET]
     if not roots:
@@ -35,8 +34,6 @@ def with_root_volume(spec: JobSpec, version: ActiveVersion) -> JobSpec:
     for problem, applies in problems.items():
         if applies:
             raise InvalidValue("files.volumes", root.folder or root.name, f"A volume that is mounted at / {problem}.")
-    if spec.files.root_bytes:
-        version.require(9, "--root-size with a volume at /")
     return spec
 
 

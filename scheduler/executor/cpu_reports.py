@@ -24,7 +24,7 @@ class CpuReports(NodePart):
         """The tasks that were running at the last report. Newer tasks may be short, and are not reported yet."""
 
     def on_sample(self, fx: Effects, tasks: Sequence[TaskUse]) -> None:
-        if not tasks or fx.now < self._due_s or not self._cluster_version.allows(9):
+        if not tasks or fx.now < self._due_s:
             return
         self._due_s = fx.now + INTERVAL_S
         previous_ms, self._reported_ms = self._reported_ms, {}

@@ -18,7 +18,7 @@ from scheduler.executor.part import NodePart, NodeShared
 from scheduler.model.events import MemoryMeasured, ResourcesMeasured
 from scheduler.model.messages import BATCH_MAX, SiteSample, SitesMeasured
 from scheduler.model.report import SiteLoad
-from scheduler.model.site import PEAKS_SINCE, is_site_job
+from scheduler.model.site import is_site_job
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.overcommit.memory_peak import HEADROOM
 from scheduler.placement.fit import fits
@@ -184,7 +184,7 @@ class SiteWatch(NodePart):
             if site := self.sites.get(id_):
                 site.kills += count
                 due[id_] = site
-        if fx.now - self._searched_s >= SEARCH_S and self._cluster_version.allows(PEAKS_SINCE):
+        if fx.now - self._searched_s >= SEARCH_S:
             self._searched_s = fx.now
             self._choose_moves(fx.now, self._deficit_bytes(event.free_bytes))
             due |= {site.allocation.id: site for site in self._awake() if site.is_moving(fx.now)}
@@ -256,8 +256,6 @@ class SiteWatch(NodePart):
                 is_endangered = True
 
     def _report(self, fx: Effects, sites: Iterable[WatchedSite]) -> None:
-        if not self._cluster_version.allows(PEAKS_SINCE):
-            return
         by_home = defaultdict(list)
         for site in sites:
             site.reported_bytes = site.peak_bytes

@@ -18,8 +18,6 @@ from scheduler.model.resources import Resources
 REQUESTED_HOSTS_MAX = 20
 """The number of undeclared host names that a site remembers from requests. The most recent ones are retained."""
 SITE_VARIABLE = "FOFOCA_SITE"
-PEAKS_SINCE = 9
-"""The cluster version from which nodes report the peaks of sites, and sites are placed and moved by them."""
 HOST_VARIABLE = "FOFOCA_SITE_HOST"
 PORT_VARIABLE = "FOFOCA_SITE_PORT"
 APPLICATION_VARIABLE = "FOFOCA_SITE_APPLICATION"

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
-from scheduler.model.site import PEAKS_SINCE, Site, SiteHistory
+from scheduler.model.site import Site, SiteHistory
 from scheduler.model.spec.site import SiteMemory
 from scheduler.overcommit.memory_peak import HEADROOM, KNOWN_STEPS, PEAK_DECAY
 from scheduler.settings.shared import Component, Shared
@@ -120,8 +120,6 @@ class SiteNeeds(Component):
         limit = replace(spec.limit, memory_bytes=spec.limit.memory_bytes or declared.memory_bytes)
         weight = spec.limits.cpu_weight or max(1, declared.cpu_milli // 10)  # One core has the weight 100.
         spec = replace(spec, request=request, limit=limit, limits=replace(spec.limits, cpu_weight=weight))
-        if not self._cluster_version.allows(PEAKS_SINCE):
-            return spec
         # A site is known once it has been through a whole daily cycle.
         known_s = self._wall.unix_s(now) - state.history.since_unix_s if own_usage and state.history.peak_bytes else 0.0
         uncertainty = min(1.0, max(UNCERTAINTY_MIN, 1 - known_s / DAY_S))

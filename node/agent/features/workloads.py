@@ -20,7 +20,7 @@ from node.operations.rebalancer import Rebalancer
 def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts, needed_hosts: Callable[[], frozenset[str]]) -> None:
     wiring.nursery.start_soon(parts.services.run)
     if base.network is not None:
-        wiring.nursery.start_soon(RouteChecks(base.network, parts.services, base.peers, parts.hosts, base.version).run)
+        wiring.nursery.start_soon(RouteChecks(base.network, parts.services, base.peers, parts.hosts).run)
     wiring.api.add(SiteDirectory, parts.sites.directory)
     wiring.api.add(Catalogue, parts.sites.catalogue)
     wiring.api.add(IngressDirectory, parts.ingress)

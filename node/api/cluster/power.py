@@ -26,7 +26,6 @@ from scheduler.model.risk import Risk, RiskCode
 
 HOSTS_MAX = 10_000
 SERVICES_NAMED_MAX = 20
-VERSION = 9
 
 
 class PowerRequestBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -141,7 +140,6 @@ def _check_services(context: RequestContext, stranded: list[str]) -> None:
 
 def _checked_names(services: Services, body: PowerRequestBody, facts: PowerFacts) -> list[str]:
     """Return the hosts of a request. Raises an error if one is unknown, or if this cluster cannot switch hosts."""
-    services.jobs.machine.version.require(VERSION, "sleeping hosts")
     if not services.hosts.records.power.is_available:
         raise Conflict("Cannot switch hosts without high availability. Run `fofoca cluster enable-ha`.")
     if not facts.has_programs:

@@ -199,8 +199,6 @@ async def execute(context: RequestContext, body: ExecBody) -> SessionDocument:
         port=body.port,
     )
     check(exec_request)
-    if body.port:
-        context.services.jobs.machine.version.require(9, "port forwarding")
     requested_id = job_id(context.path("id"))
     services = context.services
     caller = context.principal

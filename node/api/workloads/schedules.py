@@ -144,7 +144,6 @@ async def put(context: RequestContext, body: ScheduleBody) -> ScheduleDocument:
 
 def _with_image_of_service(context: RequestContext, spec: JobSpec, key: str) -> JobSpec:
     """Return a job with the image and project of a service, so that it is admitted like its runs."""
-    context.services.jobs.machine.version.require(9, "--from-service")
     if spec.image:
         raise InvalidValue("image", spec.image, "Omit it, because the runs use the image of the service.")
     service = context.services.services.show(key).service

@@ -232,7 +232,7 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
                 change = Change(requested, old)
             view, warnings = await admit(context, Work.SERVICE, change, commit, owner=owner, submitter=body.submitter)
         fields = {"warnings": msgspec.UNSET} | warning_fields([*view.warnings, *warnings])
-        if is_plan and lookup.resolved and services.machine.version.allows(9):
+        if is_plan and lookup.resolved:
             fields["pins"] = join_stack(list(dict.fromkeys(lookup.resolved)))
         return msgspec.structs.replace(document(context, view), would_fail=view.would_fail or msgspec.UNSET, **fields)
 

@@ -12,7 +12,6 @@ from node.base.errors import InvalidValue
 from node.volumes import implied
 from node.volumes.destinations import related
 from node.volumes.instance_volumes import UNUSED_S, InstanceVolumes
-from scheduler.model.cluster_version import ActiveVersion, VersionTooLow
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.job import Constraint, Operator
 from scheduler.model.service import Service, ServiceVersion
@@ -36,19 +35,12 @@ def test_image_volume_is_added_only_where_nothing_is_mounted() -> None:
 
 def test_root_volume_carries_its_requirement_and_must_be_a_whole_volume() -> None:
     root = Volume(name="own", folder="box", target="/")
-    spec = implied.with_root_volume(replace(using(), files=Files(volumes=(root,))), ActiveVersion())
-    assert (spec.files.root_volume, implied.with_root_volume(spec, ActiveVersion())) == ("box", spec)
+    spec = implied.with_root_volume(replace(using(), files=Files(volumes=(root,))))
+    assert (spec.files.root_volume, implied.with_root_volume(spec)) == ("box", spec)
     assert Constraint("files", Operator.HAS, ("root-volume",)) in requirements(spec)
     for bad in (replace(root, folder="box/d"), replace(root, name="homes"), replace(root, read_only=True)):
         with pytest.raises(InvalidValue, match="mounted at /"):
-            implied.with_root_volume(replace(using(), files=Files(volumes=(bad,))), ActiveVersion())
-
-
-def test_size_limit_of_root_volume_needs_version_9() -> None:
-    spec = replace(using(), files=Files(volumes=(Volume(name="own", folder="box", target="/"),), root_bytes=1 << 30))
-    assert implied.with_root_volume(spec, ActiveVersion(9)) == spec
-    with pytest.raises(VersionTooLow, match="--root-size"):
-        implied.with_root_volume(spec, ActiveVersion(8))
+            implied.with_root_volume(replace(using(), files=Files(volumes=(bad,))))
 
 
 def test_second_writer_needs_consent_once() -> None:
