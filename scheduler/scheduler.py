@@ -27,6 +27,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import SCHEDULES, SERVICES, SETTINGS, Rows, get_meta_number
 from scheduler.home.archived import FinishedJob, JobsArchived, JobsRecalled
 from scheduler.home.bulk_changes import ChangeJobs, on_change_jobs
+from scheduler.member_events import MemberEvents, review_controllers
 from scheduler.model import codec, events, messages
 from scheduler.model.actions import Outcome, StoredObject
 from scheduler.model.cluster_version import CURRENT
@@ -48,10 +49,8 @@ from scheduler.model.power import PlanPower, PowerRecordsChanged
 from scheduler.model.rebalance import SITE_PREFIX, HoldRoom, MoveInstance, MoveStatus
 from scheduler.model.report import Report
 from scheduler.model.service import service_key
-from scheduler.model.timeline import Timeline
 from scheduler.overcommit.history import GOSSIP_KEY as USE_KEY
 from scheduler.placement import image_locality
-from scheduler.placement.node import Membership
 from scheduler.queries.queries import Queries
 from scheduler.reencryption import ReencryptSecrets, on_reencrypt_secrets
 from scheduler.settings.objects import Proposal
@@ -69,7 +68,6 @@ class Scheduler(Queries):
         self.counts = dict.fromkeys(Count, 0)
         self._events = self._event_handlers()
         self._messages = self._message_handlers()
-        self._parts.timers.handle(expected_homes=self._forget_expected)
 
     @classmethod
     def of_archived_job(cls, config: SchedulerConfig, finished: FinishedJob, now: float, unix_s: float) -> Scheduler:
@@ -193,6 +191,7 @@ class Scheduler(Queries):
         home = self._parts.home
         executor = self._parts.executor
         services = self._parts.service_requests
+        members = MemberEvents(self.node, self._parts, self._stored_usage)
         return {
             events.Timer: lambda _fx, _: None,
             events.MessagesReceived: self._on_messages,
@@ -207,7 +206,7 @@ class Scheduler(Queries):
             events.UpdateJob: home.on_update_job,
             events.WithdrawJobs: home.on_withdraw_jobs,
             events.HomeHeldUntil: lambda _, event: home.leases.hold_home_until(event.until_s),
-            events.BeginTimeline: self._begin_timeline,
+            events.BeginTimeline: members.on_begin_timeline,
             events.ContainerEvents: self._on_container_events,
             events.ContainerStarted: executor.on_started,
             events.ContainerCondition: executor.on_condition,
@@ -231,12 +230,12 @@ class Scheduler(Queries):
             events.VolumesMoved: home.volume_moves.on_moved,
             events.SuspensionsChanged: self._suspensions_changed,
             events.ClusterVersionChanged: lambda _, event: self._parts.version.rise_to(event.version),
-            events.MemberUp: self._on_member_event,
-            events.MemberDown: self._on_member_event,
-            events.MemberFailed: self._on_member_event,
-            events.MemberLeft: self._on_member_event,
-            events.MemberForgotten: lambda fx, event: self._forget(fx, event.node),
-            events.HostsChanged: self._on_hosts_changed,
+            events.MemberUp: members.on_change,
+            events.MemberDown: members.on_change,
+            events.MemberFailed: members.on_change,
+            events.MemberLeft: members.on_change,
+            events.MemberForgotten: lambda fx, event: members.forget(fx, event.node),
+            events.HostsChanged: members.on_hosts_changed,
             events.RemovedHomeStatuses: home.on_removed_home_statuses,
             JobsArchived: home.on_jobs_archived,
             JobsRecalled: home.on_jobs_recalled,
@@ -319,66 +318,6 @@ class Scheduler(Queries):
             parts.schedules.on_suspensions(fx, changed)
             parts.home.on_suspensions(fx)
 
-    def _on_member_event(
-        self, fx: Effects, event: events.MemberUp | events.MemberDown | events.MemberFailed | events.MemberLeft
-    ) -> None:
-        if event.node == self.node:
-            return
-        if isinstance(event, events.MemberUp):
-            self._parts.view.set_membership(event.node, Membership.ALIVE, event.number)
-            self._update_timelines(fx, event.node, event.timelines, event.boot_epoch)
-            self._parts.leader.on_home_up(fx, event.node)
-            self._parts.home.on_up(fx, event.node)
-            self._parts.executor.on_up(fx, event.node)
-            self._parts.services.on_up(event.node, event.boot_epoch)
-        else:
-            self._on_member_unreachable(fx, event)
-        self._parts.home.on_home_changed(fx, event.node)
-        self._parts.schedules.on_membership(fx, event.node)
-        self._parts.leader.on_members(fx)
-        self._stored_usage.on_members()
-        self._review_controllers(fx, event.node)
-        if not isinstance(event, events.MemberUp):
-            self._parts.sites.on_gateway_unreachable(event.node)
-
-    def _review_controllers(self, fx: Effects, node: str) -> None:
-        """Check the controllers of sites, services and schedules after a change of a node's availability."""
-        parts = self._parts
-        parts.sites.handover.on_members(fx)
-        parts.services.on_member(fx, node)
-        parts.schedules.definitions.on_member(fx, node)
-        if node in parts.view.removed and parts.view.alive(node):  # Its service instances need new homes.
-            for service in parts.services.definitions.all():
-                parts.services.on_timer(fx, service.key)
-
-    def _on_hosts_changed(self, fx: Effects, event: events.HostsChanged) -> None:
-        view = self._parts.view
-        home = self._parts.home
-        view.removed -= {*event.active, *event.expired}
-        view.removed |= event.removed.keys()
-        still_handing_over = (view.handing_over & view.removed) - event.removed.keys()
-        view.handing_over = still_handing_over | event.with_work
-        if self._parts.executor.orphans.on_hosts_changed():
-            self._parts.executor.reporter.refresh()
-        for node, number in event.active.items():
-            home.known_homes.on_recorded(fx, node, number, is_expected=True)
-        for node, number in (*event.expired.items(), *event.removed.items()):
-            home.known_homes.on_recorded(fx, node, number, is_expected=False)
-            if view.get(node) is None:
-                continue
-            if view.membership(node) is Membership.UNHEARD:
-                self._forget(fx, node)
-            elif node in event.removed and view.alive(node):
-                self._review_controllers(fx, node)
-            elif node in event.removed:
-                self._release_removed(fx, node)
-
-    def _release_removed(self, fx: Effects, node: str) -> None:
-        """Stop waiting for a removed host. It stays in the view until gossip drops it, so that users can see it."""
-        self._parts.home.on_forgotten(fx, node)
-        self._parts.leader.on_forgotten(node)
-        self._stored_usage.on_members()
-
     def _on_drain(self, fx: Effects, event: events.Drain) -> None:
         self._parts.executor.drain_state.on_drain(fx, event)
         self._parts.home.batch_grace.end_if_set_down(fx, self.node, event.reason)
@@ -386,57 +325,6 @@ class Scheduler(Queries):
     def _on_cordon_stored(self, fx: Effects, event: events.CordonStored) -> None:
         self._parts.view.set_cordoned(event.node, is_cordoned=event.is_cordoned)
         self._parts.home.batch_grace.end_if_set_down(fx, event.node, event.reason)
-
-    def _begin_timeline(self, fx: Effects, event: events.BeginTimeline) -> None:
-        self._parts.home.on_begin_timeline(fx, event)
-        boot_epoch = self._parts.executor.reporter.boot_epoch
-        self._update_timelines(fx, self.node, self._parts.home.job_ids.timelines, boot_epoch)
-        if event.first > 1:
-            self._parts.schedules.on_older_ledger(fx)
-
-    def _update_timelines(self, fx: Effects, home: str, timelines: tuple[Timeline, ...], boot_epoch: int) -> None:
-        old_ids = {timeline.id for timeline in self._parts.view.timelines(home)}
-        if self._parts.view.set_timelines(home, timelines, boot_epoch):
-            self._parts.executor.on_timelines(fx, home)
-            if old_ids and old_ids.isdisjoint(timeline.id for timeline in timelines):
-                self._parts.leader.on_forgotten(home)
-            self._stored_usage.on_members()
-
-    def _on_member_unreachable(
-        self, fx: Effects, event: events.MemberDown | events.MemberFailed | events.MemberLeft
-    ) -> None:
-        match event:
-            case events.MemberDown():
-                self._parts.view.set_membership(event.node, Membership.DOWN)
-                self._parts.home.on_down(fx, event.node)
-            case events.MemberFailed():
-                self._parts.view.set_membership(event.node, Membership.FAILED)
-                self._parts.home.on_node_unreachable(fx, event.node, self._parts.config.lost_grace_s)
-            case events.MemberLeft():
-                failed = self._parts.view.membership(event.node) is Membership.FAILED
-                self._parts.view.set_membership(event.node, Membership.LEFT)
-                if not failed:  # Removing a failed host does not restart the grace period.
-                    self._parts.home.on_node_unreachable(fx, event.node, self._parts.config.left_grace_s)
-        self._parts.leader.on_home_unreachable(fx, event.node)
-        self._parts.executor.on_home_unreachable(fx, event.node)
-        self._parts.executor.reporter.clock_check.forget(event.node)
-        if event.node in self._parts.view.removed:
-            self._release_removed(fx, event.node)
-
-    def _forget(self, fx: Effects, node: str) -> None:
-        """Discard the state of a node that gossip has dropped permanently, once no local job has a task on it."""
-        if node != self.node and not self._parts.view.alive(node) and not self._parts.view.may_be_off(node):
-            self._parts.home.on_forgotten(fx, node)
-            self._parts.leader.on_forgotten(node)
-            self._parts.executor.on_forgotten(node)
-            self._parts.services.on_forgotten(node)
-            self._parts.view.forget(node)
-            self._parts.releases.forget(node)
-            self._stored_usage.on_members()
-
-    def _forget_expected(self, fx: Effects) -> None:
-        for node in self._parts.home.known_homes.unseen_nodes():
-            self._forget(fx, node)
 
     def _on_gossip(self, fx: Effects, event: events.GossipReceived) -> None:
         if event.key == image_locality.GOSSIP_KEY:
@@ -482,7 +370,7 @@ class Scheduler(Queries):
         fx.report_only = could_lead == self._parts.view.may_lead(report.node)
         if not fx.report_only:
             self._parts.home.on_home_changed(fx, report.node)
-            self._review_controllers(fx, report.node)
+            review_controllers(self._parts, fx, report.node)
         cordon_reason, _, _ = report.closed_for
         self._parts.home.batch_grace.end_if_set_down(fx, report.node, cordon_reason)
         self._parts.executor.reporter.clock_check.on_report(fx.now, report)
