@@ -90,7 +90,7 @@ class Components:
             home.on_cancel_job,
             home.jobs.get,
             self.explain,
-            home.describe_unavailable,
+            home.node_losses.describe_unavailable,
             home.on_update_job,
         )
         self.sites: SiteController = SiteController(shared, jobs, self.home.intake.validate_submission)
@@ -127,7 +127,7 @@ class Components:
                 position,
                 waiting=waiting,
                 now=now,
-                describe_unavailable=self.home.describe_unavailable,
+                describe_unavailable=self.home.node_losses.describe_unavailable,
                 settings=policy.settings,
                 reserved=reserved,
             )

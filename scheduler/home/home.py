@@ -41,11 +41,12 @@ from scheduler.home.intake import Intake
 from scheduler.home.job_ids import JobIds
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
-from scheduler.home.known_homes import UNAVAILABLE_REASONS, KnownHomes
+from scheduler.home.known_homes import KnownHomes
 from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.meters import Meters
 from scheduler.home.missing_attempts import MissingAttempts
+from scheduler.home.node_losses import NodeLosses
 from scheduler.home.node_responses import NodeResponses
 from scheduler.home.notices import cancellation_text, notify_job
 from scheduler.home.partition_choice import move
@@ -145,6 +146,7 @@ class Home(Component):
             actions, self.gangs, self.leases, self._unfit_nodes, self._broken_nodes, self.eligibility
         )
         self.ranges = HomeRanges(actions, self._restarts, self.quotas)
+        self.node_losses = NodeLosses(actions, self._restarts, self.ranges)
         self._fast_path = FastPath(actions, self.queue_client, self.quotas, self.gangs, self.ranges, self._broken_nodes)
         self.handovers: Handovers = Handovers(actions, self._fast_path)
         self.requeues = Requeues(actions, self.handovers, replace_job)
@@ -176,12 +178,11 @@ class Home(Component):
         self._register_timers()
 
     def _register_timers(self) -> None:
-        self._timers.handle(node_grace=self.on_node_grace_expired, response_timeout=self.node_responses.on_timeout)
+        self._timers.handle(response_timeout=self.node_responses.on_timeout)
         self._timers.handle(recalled=lambda _fx: self._jobs.discard_recalled())
-        self._timers.handle(batch_grace=self._on_batch_grace_expired)
         self._timers.handle(retry=self.on_retry_timer, eligibility=self.on_eligibility_timer)
         self._timers.handle(unfit_nodes=self.on_unfit_nodes_timer, singletons=self.on_singletons_timer)
-        self._timers.handle(charges=self.send_charges, lease_expiry=self.on_lease_expired, stopped=self._on_stopped)
+        self._timers.handle(charges=self.send_charges, stopped=self._on_stopped)
 
     # --- Interface for the other components
 
@@ -522,7 +523,7 @@ class Home(Component):
         self.known_homes.on_forgotten(fx, node)
         self._timers.cancel(("node_grace", node))
         self.batch_grace.cancel(node)
-        self.on_node_grace_expired(fx, node)
+        self.node_losses.on_grace_expired(fx, node)
         self.attempts.on_forgotten(node)
 
     def on_home_changed(self, fx: Effects, node: str) -> None:
@@ -530,80 +531,12 @@ class Home(Component):
         for job_id in self.eligibility.job_watches.waiting_for(self._view.number_of(node)):
             self.eligibility.review(fx, self._jobs[job_id])
 
-    def on_node_grace_expired(self, fx: Effects, node: str) -> None:
-        """Treat the attempts on a node as lost, because the node stayed unreachable for the whole grace period.
-
-        Each task is retried or marked as lost according to its job's `on_lost` policy.
-        """
-        if not self._view.alive(node):
-            self._lose_attempts(fx, node)
-
-    def _on_batch_grace_expired(self, fx: Effects, node: str) -> None:
-        if self.batch_grace.is_unreachable(node):
-            self._lose_attempts(fx, node)
-
-    def _lose_attempts(self, fx: Effects, node: str) -> None:
-        if self.batch_grace.due_s(node) is None:
-            self.attempts.on_lost(node)
-            self.ranges.on_lost(fx, node)
-        for id_ in self.attempts.on_node(node):
-            job = self._jobs[id_.job]
-            if not self.batch_grace.protects(job, node):
-                self._restarts.attempt_lost(fx, job, id_.index, f"node {node} failed")
-
     def on_unfit_nodes_timer(self, fx: Effects, job_id: int) -> None:
         """Allow nodes that failed to run a job's tasks again, once their backoff has expired."""
         job = self._jobs.get(job_id)
         if job is not None and not job.finished:
             self._unfit_nodes.on_timer(fx, job)
             self._changed[job_id] = None
-
-    def describe_unavailable(self, job: Job, node: str, now: float) -> str:
-        """Describe why a node is unavailable and what will happen to a job's tasks on it.
-
-        Return "" if it is available.
-        """
-        status = UNAVAILABLE_REASONS.get(self._view.membership(node))
-        expiry_s = self._lease_expiry_s(job, node) if job.spec.on_lost is OnLost.SINGLE else None
-        if expiry_s is not None:
-            wait = f" in {max(0.0, expiry_s - now):.0f} s" if now < inf else ""
-            if job.record.held:
-                release = f"run `fofoca job release {job.id}` to let it restart"
-                return f"{status or 'has lost the task'}; the job is held, so {release} after its lease expires{wait}"
-            return (
-                f"{status or 'has lost the task'}; the next attempt starts when the previous attempt's lease expires"
-                f"{wait} (--on-lost single)"
-            )
-        due_s = self._timers.due_s(("node_grace", node))
-        if self.batch_grace.protects(job, node):
-            status = status or "is unreachable"
-            due_s = self.batch_grace.due_s(node)
-        if status is None:
-            return ""
-        if due_s is None:
-            return status
-        if job.spec.on_lost is OnLost.FAIL:
-            consequence = "will be marked as lost"
-        else:
-            consequence = "will be rescheduled"
-        wait = f" in {max(0.0, due_s - now):.0f} s" if now < inf else ""
-        return f"{status}; its tasks {consequence}{wait}"
-
-    def _lease_expiry_s(self, job: Job, node: str) -> float | None:
-        """Return the time when the last revoked lease of a job's attempts on `node` expires, or None."""
-        records = ((index, job.tasks[index]) for index in job.live)
-        ids = (AllocationId(job.id, index, record.attempt) for index, record in records if record.node == node)
-        expiries_s = (self._timers.due_s(("lease_expiry", id_)) for id_ in ids)
-        return max(filter(None, expiries_s), default=None)
-
-    def on_lease_expired(self, fx: Effects, id_: AllocationId) -> None:
-        """Retry a task from a failed node, or mark it as lost, now that its lease has expired.
-
-        The expiry guarantees that the old attempt is no longer running.
-        """
-        job = self._jobs.get(id_.job)
-        if job is not None and id_.index in job.live and job.tasks[id_.index].attempt == id_.attempt:
-            self._restarts.attempt_lost(fx, job, id_.index, job.tasks[id_.index].reason)
 
     def on_retry_timer(self, fx: Effects, task: tuple[int, int]) -> None:
         job_id, index = task

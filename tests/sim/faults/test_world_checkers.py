@@ -12,9 +12,10 @@ from scheduler.core.records import ALLOCATIONS, JOBS, TASKS
 from scheduler.executor import admission, executor, freezing
 from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.orphans import Orphans
-from scheduler.home import attempts, home, intake, jobs, queue_client, task_actions
+from scheduler.home import attempts, intake, jobs, queue_client, task_actions
 from scheduler.home.job_ids import JobIds
 from scheduler.home.lifecycle import LIVE, Transition, phase_of
+from scheduler.home.node_losses import NodeLosses
 from scheduler.home.node_responses import NodeResponses
 from scheduler.home.restart_policy import RestartPolicy
 from scheduler.model.messages import EndedAck
@@ -114,7 +115,7 @@ def test_detects_message_that_is_never_retransmitted(monkeypatch: pytest.MonkeyP
 
 
 def test_detects_failed_node_whose_tasks_are_never_rescheduled(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(home.Home, "on_node_grace_expired", noop)
+    monkeypatch.setattr(NodeLosses, "on_grace_expired", noop)
     assert is_violated("every runnable job finishes", FaultKinds(host_losses=True, arrays=True))
 
 
