@@ -151,3 +151,14 @@ async def test_connections_to_an_instance_without_a_replacement_survive_only_a_s
         await trio.sleep(60)
 
         assert len(reset) == 2, "n1 and n3 each reset their connections once"
+
+
+@simulated
+async def test_replaced_instance_without_connections_is_checked_only_once(cluster):
+    await start(cluster, "routed")
+    await deploy(cluster, "serve v1", replicas=2)
+    with patch.object(dead_connections, "translated_connections", return_value=[]) as connections:
+        cluster.hosts["n2"].power_cut()
+        await trio.sleep(60)
+
+    assert connections.call_count == 2, "n1 and n3 each list their connections once"
