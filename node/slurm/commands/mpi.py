@@ -19,6 +19,10 @@ HYDRA = ("mpiexec.hydra", "-genvnone", "-n")
 LAUNCHERS = {"pmix": OPENMPI, "pmix_v3": OPENMPI, "pmix_v4": OPENMPI, "pmi2": HYDRA, "pmi1": HYDRA}
 NO_MPI_TYPES = ("none", "openmpi", "")
 PREFERENCE_VARIABLE = "SRUN_USE_MPIRUN"
+LAUNCHER_SETTINGS = ("OMPI_MCA_rmaps_", "OMPI_MCA_orte_", "OMPI_MCA_mca_base_env_list", "PRTE_MCA_rmaps_")
+"""The prefixes of the variables that only a launcher reads. srun_mpi_detection.c has the same list."""
+OVERSUBSCRIBE_VARIABLE = "OMPI_MCA_rmaps_base_oversubscribe"
+"""This setting needs no launcher, because it only lifts a restriction of the launcher."""
 LAUNCHER_VARIABLE = "FOFOCA_MPI_LAUNCHER"
 """The variable that stops srun.c from counting the daemons as a step."""
 STARTS_DAEMONS_VARIABLE = "FOFOCA_STARTS_DAEMONS"
@@ -52,7 +56,9 @@ def is_launcher_unexpected(parsed: ParsedOptions, job_variables: Mapping[str, st
 
 
 def _has_chosen_launcher(job_variables: Mapping[str, str]) -> bool:
-    return bool(os.environ.get(PREFERENCE_VARIABLE) or job_variables.get(PREFERENCE_VARIABLE))
+    names = {name for variables in (os.environ, job_variables) for name, value in variables.items() if value}
+    names.discard(OVERSUBSCRIBE_VARIABLE)
+    return PREFERENCE_VARIABLE in names or any(name.startswith(LAUNCHER_SETTINGS) for name in names)
 
 
 def wrap_in_launcher(

@@ -164,7 +164,7 @@ static int choose_mpi(char **words) {
     if (*type ? !strcmp(type, "none") : linked == NO_MPI) {
         return 1;
     }
-    if (linked == DYNAMIC_MPI || *env_text("SRUN_USE_MPIRUN", "") || (!linked && may_wrap_dynamic_mpi(words))) {
+    if (linked == DYNAMIC_MPI || may_prefer_launcher() || (!linked && may_wrap_dynamic_mpi(words))) {
         return 0;
     }
     if ((*type && strcmp(type, "pmix") && strcmp(type, "pmi2")) || !can_serve_pmi()) {

@@ -103,3 +103,17 @@ int may_wrap_dynamic_mpi(char **words) {
     }
     return 0;
 }
+
+/* mpi.py has the same prefixes, and makes the final decision. */
+int may_prefer_launcher(void) {
+    const char *prefixes[] = {"SRUN_USE_MPIRUN=", "OMPI_MCA_rmaps_", "OMPI_MCA_orte_", "OMPI_MCA_mca_base_env_list",
+                              "PRTE_MCA_rmaps_"};
+    for (char **variable = environ; *variable; variable++) {
+        for (size_t each = 0; each < sizeof prefixes / sizeof *prefixes; each++) {
+            if (!strncmp(*variable, prefixes[each], strlen(prefixes[each]))) {
+                return 1;
+            }
+        }
+    }
+    return 0;
+}

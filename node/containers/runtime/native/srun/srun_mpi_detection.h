@@ -12,4 +12,7 @@ enum mpi_use links_mpi(const char *name);
 /* Return whether one of a command's first words is a program with DYNAMIC_MPI, or a script. */
 int may_wrap_dynamic_mpi(char **words);
 
+/* Return whether a variable requests the library's launcher, or is a setting that only the launcher reads. */
+int may_prefer_launcher(void);
+
 #endif
