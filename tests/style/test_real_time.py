@@ -10,8 +10,8 @@ import pytest
 
 TESTS = Path(__file__).parents[1]
 EXCEPTIONS = Path(__file__).with_name("real_time_exceptions.txt")
-NOT_CHECKED = ("waiting.py", "simulation/", "end_to_end/endurance/", "end_to_end/slurm/clients/")
-"""The polling functions, virtual time, and programs that generate load."""
+NOT_CHECKED = ("waiting.py", "simulation/", "end_to_end/endurance/", "end_to_end/slurm/clients/", "upgrade/programs/")
+"""The polling functions, virtual time, programs that generate load, and users' programs."""
 VIRTUAL_CLOCK = re.compile(r"autojump|mock_clock|MockClock|tests\.simulation")
 
 
