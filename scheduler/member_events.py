@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Any
+
 from scheduler.components import Components
 from scheduler.core.effects import Effects
 from scheduler.model import events
@@ -16,6 +19,17 @@ class MemberEvents:
         self._parts = parts
         self._stored_usage = stored_usage
         parts.timers.handle(expected_homes=self._forget_expected)
+
+    def handlers(self) -> dict[type[events.Event], Callable[[Effects, Any], Any]]:
+        return {
+            events.MemberUp: self.on_change,
+            events.MemberDown: self.on_change,
+            events.MemberFailed: self.on_change,
+            events.MemberLeft: self.on_change,
+            events.MemberForgotten: lambda fx, event: self.forget(fx, event.node),
+            events.HostsChanged: self.on_hosts_changed,
+            events.BeginTimeline: self.on_begin_timeline,
+        }
 
     def on_change(
         self, fx: Effects, event: events.MemberUp | events.MemberDown | events.MemberFailed | events.MemberLeft

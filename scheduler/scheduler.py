@@ -191,7 +191,6 @@ class Scheduler(Queries):
         home = self._parts.home
         executor = self._parts.executor
         services = self._parts.service_requests
-        members = MemberEvents(self.node, self._parts, self._stored_usage)
         return {
             events.Timer: lambda _fx, _: None,
             events.MessagesReceived: self._on_messages,
@@ -206,7 +205,6 @@ class Scheduler(Queries):
             events.UpdateJob: home.on_update_job,
             events.WithdrawJobs: home.on_withdraw_jobs,
             events.HomeHeldUntil: lambda _, event: home.leases.hold_home_until(event.until_s),
-            events.BeginTimeline: members.on_begin_timeline,
             events.ContainerEvents: self._on_container_events,
             events.ContainerStarted: executor.on_started,
             events.ContainerCondition: executor.on_condition,
@@ -230,12 +228,7 @@ class Scheduler(Queries):
             events.VolumesMoved: home.volume_moves.on_moved,
             events.SuspensionsChanged: self._suspensions_changed,
             events.ClusterVersionChanged: lambda _, event: self._parts.version.rise_to(event.version),
-            events.MemberUp: members.on_change,
-            events.MemberDown: members.on_change,
-            events.MemberFailed: members.on_change,
-            events.MemberLeft: members.on_change,
-            events.MemberForgotten: lambda fx, event: members.forget(fx, event.node),
-            events.HostsChanged: members.on_hosts_changed,
+            **MemberEvents(self.node, self._parts, self._stored_usage).handlers(),
             events.RemovedHomeStatuses: home.on_removed_home_statuses,
             JobsArchived: home.on_jobs_archived,
             JobsRecalled: home.on_jobs_recalled,

@@ -106,10 +106,9 @@ UPDATE_PAUSE_S = 1.0
 class Home(Component):
     def __init__(self, shared: Shared, replace_job: Callable[[Effects, int], bool]) -> None:
         super().__init__(shared)
-        self.jobs = self._jobs = JobTable()
+        self.jobs = self._jobs = jobs = JobTable()
         self._changed: dict[int, None] = {}
         self._retention = JobRetention(shared, self._jobs)
-        jobs = self._jobs
         self.job_ids = JobIds(shared.number)
         self.exclusive = exclusive = ExclusiveJobs(shared.view, shared.settings)
         shared.job_policy.exclusive_demand = exclusive.demand
