@@ -132,7 +132,11 @@ def sweep(out: str, as_json: bool, processes: int, **values: Any) -> None:
     check_writable("--out", out)
     options = _Options(**values)
     option_notes = _check_options(options)
-    plan = _pods(values["pods"], options) if options.trace is None else _batch(options.trace, options)
+    if options.trace is not None:
+        plan = _batch(options.trace, options)
+    else:
+        assert options.pods is not None
+        plan = _pods(options.pods, options)
     runs = grid({**plan.axes, "input": range(options.resamples + 1)})
     complete = _sweep(out, runs, plan.work, processes)
     stored = read_results(out)

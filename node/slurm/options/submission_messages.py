@@ -13,7 +13,7 @@ from collections.abc import Container, Iterable, Mapping, Sequence
 from itertools import zip_longest
 from typing import Any
 
-from fofoca.documents import ForecastDocument, NodeDocument
+from fofoca.documents import ForecastDocument, NodeDocument, SubmittedDocument, TasksChangedDocument
 from node.base.errors import ApiProblem, InvalidValue, NodeError
 from node.base.notation.host_lists import compress_hosts
 from node.slurm.limit_reasons import refusal_reason
@@ -254,7 +254,9 @@ def expected_start(body: Mapping[str, Any], forecast: ForecastDocument) -> str:
     return f"Job 0 to start at {start_time} using {cpus} processors on nodes {hosts} in partition {partition} "
 
 
-def print_response_warnings(program: str, response: Mapping[str, Any], codes: Container[str]) -> None:
+def print_response_warnings(
+    program: str, response: SubmittedDocument | TasksChangedDocument, codes: Container[str]
+) -> None:
     """Print the warnings of a response that have one of these codes."""
     for warning, code in zip(response.get("warnings", ()), response.get("warning_codes", ()), strict=False):
         if code in codes:
