@@ -8,6 +8,8 @@ from collections import Counter
 from pathlib import Path
 
 from node.base.errors import ApiProblem
+from scheduler.model.cluster_version import CURRENT
+from scheduler.model.settings import FIELD_VERSIONS, KINDS
 from tests.end_to_end import gateway_client
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.upgrade import released
@@ -21,6 +23,11 @@ SETTINGS = {
     "user/ana": {"account": "physics", "tasks_max": 100},
     "licence/matlab": {"count": 1},
 }
+MONITORED = (
+    "monitored", *SMALL, "--env", "WORD=inherited", "--monitor", "1s", "--failure-action", "pause", "--pull", "never",
+    "--", "sleep", "100000",
+)  # fmt: skip
+"""The arguments that deploy a service with the options of release 0.9."""
 HISTORY_JOBS_MAX = 10
 LARGE_ENVIRONMENT = {f"VARIABLE_{number}": "x" * 200 for number in range(100)}
 SITE = "b:u:shimoo:1"
@@ -43,6 +50,12 @@ secrets: {open: {file: ./word}, shared: {file: ./word}, stored: {external: true}
 INSPECT_DB = "cd /run/secrets; stat -c '%a %g' open shared; cat stored; grep -c database /etc/hosts"
 
 
+def _without_new_fields(setting: dict[str, object]) -> dict[str, object]:
+    """Remove the fields that only upgraded nodes report."""
+    kind = KINDS[str(setting["kind"])]
+    return {field: value for field, value in setting.items() if FIELD_VERSIONS.get((kind, field)) != CURRENT}
+
+
 class Objects:
     """The objects of the user `ana`. `before` is what every node must keep reporting."""
 
@@ -54,7 +67,8 @@ class Objects:
         self.old_cli = CommandLine(lab.fofoca.lab, {**lab.old_fofoca.environment, "FOFOCA_TOKEN": lab.ana})
         self.new_cli = CommandLine(lab.fofoca.lab, {"FOFOCA_TOKEN": lab.ana})
         self._refused_tokens: list[str] = []
-        self._held_jobs: list[int] = []
+        self._held_jobs: dict[int, str] = {}
+        """The held jobs, each with the output that its first task must have."""
         self._has_backup = self._age >= 5 and shutil.which("restic") is not None
         self.before: dict[str, object] = {}
 
@@ -69,6 +83,8 @@ class Objects:
             self._create_fifth,
             self._create_sixth,
             self._create_seventh,
+            self._create_eighth,
+            self._create_ninth,
         )
         for create in steps[: self._age]:
             create()
@@ -122,8 +138,23 @@ class Objects:
             environment = LARGE_ENVIRONMENT | {"NUMBER": str(number)}
             command = ["sh", "-c", "echo $NUMBER $VARIABLE_99"]
             job = lab.submit("n1", argv=command, env=environment, queueing=queueing, time_limit_s=60)
-            self._held_jobs.append(job)
+            self._held_jobs[job] = f"{number} {LARGE_ENVIRONMENT['VARIABLE_99']}\n"
         fofoca.ok("cluster", "rebalance", "--pack")
+
+    def _create_eighth(self) -> None:
+        self._lab.old_fofoca.ok("settings", "set", "policy/default", "rerun_new_ids=true")
+
+    def _create_ninth(self) -> None:
+        self._lab.old_fofoca.ok("settings", "set", "policy/default", "reserve_usage=true")
+        self._lab.old_fofoca.ok("settings", "set", "power/default", "idle=1h", "spare=nodes=1", "excluded_nodes=n1")
+        fofoca = self.old_cli
+        fofoca.ok("service", "deploy", *MONITORED)
+        schedule = ("from-service", "--every", "0 0 3 1 *", "--from-service", "monitored")
+        fofoca.ok("schedule", "create", *schedule, "--", "sh", "-c", "echo $WORD")
+        rows = self._directory / "rows.csv"
+        rows.write_text("word\nfirst row\n")
+        sweep = fofoca.submit(*SMALL, "--hold", "--each-row", rows, "--retry-memory", "32M", "--", "echo", "{word}")
+        self._held_jobs[sweep] = "first row\n"
 
     def _archive_jobs(self, node: str) -> None:
         lab = self._lab
@@ -184,7 +215,8 @@ class Objects:
         def rows(client, kind, *fields):
             return sorted([document[field] for field in fields] for document in client.get(f"/v1/{kind}").json())
 
-        seen = {"settings": admin.get("/v1/settings").json(), "images": rows(admin, "images", "name", "tag", "digest")}
+        settings = [_without_new_fields(setting) for setting in admin.get("/v1/settings").json()]
+        seen = {"settings": settings, "images": rows(admin, "images", "name", "tag", "digest")}
         if self._age >= 1:
             seen["services"] = rows(ana, "services", "name", "version", "replicas", *["address"] * (self._age >= 2))
             seen["instances"] = {name: self._instances(node, name) for name, *_ in seen["services"]}
@@ -248,8 +280,13 @@ class Objects:
             fofoca.ok("volume", "restore", "data", "--as", "copy")
             assert fofoca.ok("run", *SMALL, "--volume", "copy:/data:ro", "--", "cat", "/data/file").out == "stored\n"
             fofoca.ok("volume", "rm", "copy", "--force")
-        for number, job in enumerate(self._held_jobs):
+        for job, output in self._held_jobs.items():
             fofoca.ok("job", "release", job)
             fofoca.ok("wait", job)
-            assert fofoca.ok("logs", job).out == f"{number} {LARGE_ENVIRONMENT['VARIABLE_99']}\n"
+            assert fofoca.ok("logs", job).out == output
+        if self._age >= 8:
+            fofoca.ok("service", "deploy", *MONITORED)
+            job = int(fofoca.ok("schedule", "run", "from-service").out)
+            fofoca.ok("wait", job)
+            assert fofoca.ok("logs", job).out == "inherited\n"
         self.check()
