@@ -46,7 +46,7 @@ def in_order(settings: Named) -> list[tuple[str, str]]:
 def checked(kind: str, name: str, fields: dict[str, Any]) -> object:
     """Parse a setting, and run the checks that need no cluster. Raises InvalidValue with the setting's name."""
     from node.api.schema.setting_fields import KINDS, setting
-    from node.volumes.quotas import VolumeQuota
+    from node.volumes.quota_setting import VolumeQuota
     from scheduler.model.errors import InvalidSpec
     from scheduler.model.setting_checks import check_setting
 

@@ -13,44 +13,16 @@ from node.base.errors import Busy
 from node.store.kinds import Kind, OwnVersion, tombstone_lifetime_s
 from node.store.store import Store
 from node.store.tables import Table
-from scheduler.model.job import Constraint
+from node.volumes.quota_setting import KIND, VolumeQuota
 from scheduler.model.setting_checks import check_setting
-from scheduler.model.settings import Account, AnySetting, Partition, Setting, User
+from scheduler.model.settings import AnySetting, Partition
 from scheduler.model.spec.files import BYTES_MAX
 from scheduler.model.spec.part import require
 from scheduler.placement.fit import first_unmet
 
-KIND = "volumes"
 QUOTAS_MAX = 1_000
 PER_OWNER_DIVISOR = 2
 """One user's volumes may take at most half of a quota."""
-
-
-class VolumeQuota(Setting, frozen=True, tag=KIND):
-    """The total size allowed for user volumes on each node that meets the constraints.
-
-    It applies to the listed users and accounts, or to all users if none is listed.
-    """
-
-    size_bytes_max: int
-    constraints: tuple[Constraint, ...] = ()
-    users: tuple[str, ...] = ()
-    accounts: tuple[str, ...] = ()
-
-    def applies_to(self, owner: str, settings: Mapping[str, AnySetting]) -> bool:
-        """Return whether the quota applies to a user, directly or through an account.
-
-        `settings` are the scheduler's settings.
-        """
-        if owner in self.users or not (self.users or self.accounts):
-            return True
-        user = settings.get(f"user/{owner}")
-        accounts = (settings.get(f"account/{name}") for name in self.accounts)
-        by_default = isinstance(user, User) and user.account in self.accounts
-        associated = any(f"association/{name}:{owner}" in settings for name in self.accounts)
-        if by_default or associated:
-            return True
-        return any(isinstance(account, Account) and owner in account.users for account in accounts)
 
 
 class QuotaEntry(msgspec.Struct, frozen=True, array_like=True):

@@ -42,7 +42,8 @@ from node.store.kinds import version_of
 from node.volumes import directories, staging, subdirectories
 from node.volumes.names import user_volume_nodes
 from node.volumes.placement import CHECK_QUOTA_METHOD, TIMEOUT_S, VolumePlacement
-from node.volumes.quotas import PER_OWNER_DIVISOR, VolumeQuota, VolumeQuotas, quota_refusal
+from node.volumes.quota_setting import VolumeQuota
+from node.volumes.quotas import PER_OWNER_DIVISOR, VolumeQuotas, quota_refusal
 from node.volumes.registry import UserVolume, VolumeRegistry
 from node.volumes.root_limits import RootLimits, is_limited
 from scheduler.model.events import VolumesMoved

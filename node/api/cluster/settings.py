@@ -16,17 +16,15 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.schema.documents import SettingNameDocument
 from node.api.schema.job_schema import decode
-from node.api.schema.setting_fields import KINDS, setting
+from node.api.schema.setting_fields import KINDS, document, fields_of, setting
 from node.base.errors import Conflict, InvalidValue, NotFound, PeerUnreachable
 from node.store.store import Store
-from node.volumes import quotas
-from node.volumes.quotas import VolumeQuota
+from node.volumes import quota_setting
 from scheduler.model import settings
 from scheduler.model.formatting import abbreviate_list, did_you_mean
-from scheduler.model.job import format_constraint
 from scheduler.model.notice import NoticeKind
 from scheduler.model.risk import Risk, RiskCode
-from scheduler.model.settings import Account, Partition, Power, Setting
+from scheduler.model.settings import Account, Power, Setting
 
 NAMES_MAX = 10
 _decode = msgspec.json.Decoder(dict[str, Any]).decode
@@ -204,7 +202,7 @@ def _warn_about_unknown_names(context: RequestContext, power: Power) -> None:
 
 
 def _new_value(name: str, change: SettingChangeBody, current_settings: Mapping[str, Setting]) -> Setting | None:
-    old_fields = _fields(current_settings[name]) if name in current_settings else {}
+    old_fields = fields_of(current_settings[name]) if name in current_settings else {}
     old_document = document(name, current_settings[name]) if name in current_settings else {}
     for field, expected in change.expected.items():
         # The round trip gives the stored value the JSON types that `expected` has.
@@ -228,7 +226,7 @@ async def _commit(context: RequestContext, decisions: Mapping[str, Callable[[], 
     quota_changes = {}
     for name, decide in decisions.items():
         kind, _, short_name = name.partition("/")
-        if kind == quotas.KIND:
+        if kind == quota_setting.KIND:
             quota_changes[name] = context.services.volumes.quotas.quota_change(short_name, decide)
         else:
             scheduler_decisions[name] = decide
@@ -250,20 +248,3 @@ async def _commit(context: RequestContext, decisions: Mapping[str, Callable[[], 
 
 def _all(context: RequestContext) -> dict[str, Setting]:
     return {**dict(context.services.jobs.machine.settings()), **context.services.volumes.quotas.settings()}
-
-
-def document(name: str, value: Setting) -> dict[str, Any]:
-    """Convert a setting to its API document, with constraints formatted as strings."""
-    kind, _, short_name = name.partition("/")
-    fields = _fields(value)
-    if isinstance(value, settings.Policy):
-        fields["nesting"] = value.nesting or settings.Allowed.OPERATORS  # Released clients expect a string.
-    return {"kind": kind, "name": short_name, **fields}
-
-
-def _fields(value: Setting) -> dict[str, Any]:
-    is_set = settings.later_fields(value)  # Responses omit these fields at their defaults.
-    fields = {field: getattr(value, field) for field in value.__struct_fields__ if is_set.get(field, True)}
-    if isinstance(value, Partition | VolumeQuota):
-        fields["constraints"] = [format_constraint(constraint) for constraint in value.constraints]
-    return fields

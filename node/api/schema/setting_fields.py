@@ -1,4 +1,4 @@
-"""Convert the fields of a request to a cluster setting."""
+"""Convert between cluster settings and the fields of their API documents."""
 
 from __future__ import annotations
 
@@ -9,12 +9,13 @@ import msgspec
 
 from node.api.schema.syntax import parse_constraints
 from node.base.errors import InvalidValue
-from node.volumes import quotas
-from node.volumes.quotas import VolumeQuota
+from node.volumes import quota_setting
+from node.volumes.quota_setting import VolumeQuota
 from scheduler.model import settings
-from scheduler.model.settings import AnySetting, Setting
+from scheduler.model.job import format_constraint
+from scheduler.model.settings import AnySetting, Partition, Setting
 
-KINDS: dict[str, type[Setting]] = {**settings.KINDS, quotas.KIND: VolumeQuota}
+KINDS: dict[str, type[Setting]] = {**settings.KINDS, quota_setting.KIND: VolumeQuota}
 NODE_LIST_LENGTH_MAX = 65_536
 """The length limit for a partition's constraint, which for a Slurm partition lists all its nodes."""
 
@@ -35,3 +36,20 @@ def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota:
         field = path.rstrip("`") or text.partition("field `")[2].rstrip("`") or kind
         raise InvalidValue(field, body.get(field), text.rstrip(".") + ".") from None
     return value
+
+
+def document(name: str, value: Setting) -> dict[str, Any]:
+    """Convert a setting to its API document, with constraints formatted as strings."""
+    kind, _, short_name = name.partition("/")
+    fields = fields_of(value)
+    if isinstance(value, settings.Policy):
+        fields["nesting"] = value.nesting or settings.Allowed.OPERATORS  # Released clients expect a string.
+    return {"kind": kind, "name": short_name, **fields}
+
+
+def fields_of(value: Setting) -> dict[str, Any]:
+    is_set = settings.later_fields(value)  # Responses omit these fields at their defaults.
+    fields = {field: getattr(value, field) for field in value.__struct_fields__ if is_set.get(field, True)}
+    if isinstance(value, Partition | VolumeQuota):
+        fields["constraints"] = [format_constraint(constraint) for constraint in value.constraints]
+    return fields

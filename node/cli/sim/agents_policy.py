@@ -62,7 +62,7 @@ def read_settings(path: str | None) -> Settings:
 def to_settings(entries: object, path: str) -> Settings:
     """Convert entries in the format of `GET /v1/settings` to the scheduler's setting objects."""
     from node.api.schema.setting_fields import setting
-    from node.volumes import quotas
+    from node.volumes import quota_setting
     from scheduler.model.errors import InvalidSpec
     from scheduler.model.setting_checks import check_setting
     from scheduler.model.settings import KINDS
@@ -74,7 +74,7 @@ def to_settings(entries: object, path: str) -> Settings:
         fields: dict[str, Any] = dict(entry) if isinstance(entry, dict) else {}
         kind = str(fields.pop("kind", ""))
         name = str(fields.pop("name", ""))
-        if kind == quotas.KIND:  # Jobs in traces have no volumes.
+        if kind == quota_setting.KIND:  # Jobs in traces have no volumes.
             continue
         if kind not in KINDS:
             raise CommandError(f"{path}: entry {number}: kind: {kind!r} is not valid. Use one of {', '.join(KINDS)}.")
@@ -82,7 +82,7 @@ def to_settings(entries: object, path: str) -> Settings:
             raise CommandError(f"{path}: entry {number}: The {kind} setting has no name. Add a `name` field.")
         try:
             value = setting(kind, fields)
-            assert not isinstance(value, quotas.VolumeQuota)
+            assert not isinstance(value, quota_setting.VolumeQuota)
             check_setting(f"{kind}/{name}", value)
         except (InvalidValue, InvalidSpec) as error:
             raise CommandError(f"{path}: {kind}/{name}: {error}") from None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from node.api.cluster.settings import document
+from node.api.schema.setting_fields import document
 from node.cli.commands.settings import parse_fields
 from node.cli.sim.agents_policy import to_settings
 from node.cli.sim.compare_builtin import without_builtin_scheduler
