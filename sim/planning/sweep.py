@@ -10,24 +10,31 @@ import gc
 import json
 import multiprocessing
 import os
+import pickle
 import signal
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import product
+from multiprocessing.pool import IMapIterator, Pool
 from pathlib import Path
+from types import ModuleType
 from typing import IO, Any, TypeVar
 
 from scheduler.text_encoding import BadText, parse_json
 from sim.errors import BadTrace, BadValue
 
 RUNS_MAX = 100_000
+SPAWNED_MAX = 60
+"""Windows can wait for only about this many processes at once."""
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
 Parameters = dict[str, Any]
 Work = Callable[[Parameters], Mapping[str, Any]]
 
-_work: Work | None = None
-"""The function of the current sweep. Forked workers inherit it, so it need not be picklable."""
+_work: Work | bytes | None = None
+"""In a worker, the function of its sweep, or its pickle."""
 
 
 def grid(axes: Mapping[str, Sequence[Any]]) -> list[Parameters]:
@@ -100,16 +107,37 @@ def sweep(runs: Iterable[Parameters], work: Work, processes: int = 0) -> Iterato
 
     Closing the iterator terminates the worker processes.
     """
-    global _work
     todo = list(runs)
-    count = min(processes or len(os.sched_getaffinity(0)), len(todo)) or 1
+    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    count = min(processes or cores or 1, len(todo)) or 1
     if count == 1 or multiprocessing.current_process().daemon:  # A worker cannot start workers of its own.
         yield from ((run, work(run)) for run in todo)
         return
-    _work = work
-    context = multiprocessing.get_context("fork")
-    with context.Pool(count, initializer=_init_worker) as pool:
-        yield from pool.imap_unordered(_run, todo)
+    with _start_workers(work, count) as pool:
+        results = pool.imap_unordered(_run, todo)
+        for _ in todo:
+            yield _next_result(results)
+
+
+def _start_workers(work: Work, count: int) -> Pool:
+    """Fork the workers, which then share the traces. Windows cannot fork, so it sends each worker a copy."""
+    if "fork" in multiprocessing.get_all_start_methods():
+        return multiprocessing.get_context("fork").Pool(count, _init_worker, (work,))
+    import cloudpickle
+
+    pickled = cloudpickle.dumps(work)
+    main = sys.modules["__main__"]
+    sys.modules["__main__"] = ModuleType("__main__")  # Otherwise each worker would run the user's program again.
+    try:
+        return multiprocessing.get_context("spawn").Pool(min(count, SPAWNED_MAX), _init_worker, (pickled,))
+    finally:
+        sys.modules["__main__"] = main
+
+
+def _next_result(results: IMapIterator[Result]) -> Result:
+    while True:
+        with suppress(multiprocessing.TimeoutError):  # On Windows, Ctrl-C takes effect only between two waits.
+            return results.next(timeout=1)
 
 
 def parallel_map(work: Callable[[Item], Result], items: Sequence[Item], processes: int = 0) -> list[Result]:
@@ -119,17 +147,22 @@ def parallel_map(work: Callable[[Item], Result], items: Sequence[Item], processe
     return [record["result"] for _, record in sorted(done, key=lambda pair: pair[0]["index"])]
 
 
-def _init_worker() -> None:
+def _init_worker(work: Work | bytes) -> None:
     """Ignore SIGINT, which the parent handles, and restore the default SIGTERM handler so that the pool can terminate
     its workers.
     """
+    global _work
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    _work = work
     gc.freeze()  # Collecting the parent's objects would take time and copy their pages.
 
 
 def _run(run: Parameters) -> tuple[Parameters, Mapping[str, Any]]:
-    assert _work is not None
+    global _work
+    if isinstance(_work, bytes):  # If the initializer failed, the pool would start new workers forever.
+        _work = pickle.loads(_work)  # noqa: S301 (from the parent)
+    assert callable(_work)
     return run, _work(run)
 
 

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import mmap
+import os
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -176,17 +178,34 @@ def _scenarios(source: BatchTrace, study: Study, engine: str) -> list[Scenario]:
     return scenarios
 
 
+class _Counters:
+    """Integers that worker processes share. Forked ones inherit the mapping, and those on Windows open it by name."""
+
+    def __init__(self, count: int, name: str) -> None:
+        self._name = name
+        if sys.platform == "win32":
+            shared = mmap.mmap(-1, 8 * count, tagname=name)
+        else:
+            shared = mmap.mmap(-1, 8 * count)
+        self.values = memoryview(shared).cast("q")
+
+    def __reduce__(self) -> tuple[type[_Counters], tuple[int, str]]:
+        return _Counters, (len(self.values), self._name)
+
+    def store(self, index: int, value: int) -> None:
+        self.values[index] = value
+
+
 @contextmanager
 def _progress(replays: int, jobs: int) -> Iterator[Callable[[int, int], None]]:
     """Yield a function with which worker processes report their submitted jobs, and display the total."""
-    shared = mmap.mmap(-1, 8 * replays)  # Forked workers share an anonymous mapping, which needs no file.
-    submitted = memoryview(shared).cast("q")
+    submitted = _Counters(replays, f"fofoca-{os.getpid()}")
     finished = threading.Event()
     began = time.monotonic()
 
     def display(show: Callable[[str], None]) -> None:
         while not finished.wait(REFRESH_S):
-            share = sum(submitted) / (replays * jobs)
+            share = sum(submitted.values) / (replays * jobs)
             if share:
                 left_s = (time.monotonic() - began) * (1 - share) / share
                 show(f"{replays} replays {bar(share, 20)} {share:.0%}, about {duration(left_s)} left")
@@ -195,7 +214,7 @@ def _progress(replays: int, jobs: int) -> Iterator[Callable[[int, int], None]]:
         thread = threading.Thread(target=display, args=(show,))
         thread.start()
         try:
-            yield submitted.__setitem__
+            yield submitted.store
         finally:
             finished.set()
             thread.join()

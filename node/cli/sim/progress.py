@@ -71,7 +71,7 @@ def open_result(path: str, label: str = "") -> Iterator[Any]:
         target = target.with_name(f"{target.stem}-{label}{target.suffix}")
         _check_not_in_use(str(target))
     try:
-        with target.open("w", encoding="utf-8") as out:
+        with target.open("w", encoding="utf-8", newline="\n") as out:
             yield out
     except OSError as error:
         raise CommandError(f"Cannot write {target}: {error.strerror}.") from None

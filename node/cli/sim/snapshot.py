@@ -39,7 +39,7 @@ def snapshot(output: str | None) -> None:
         if output is None:
             print(text, end="")
         else:
-            Path(output).write_text(text, encoding="utf-8")
+            Path(output).write_text(text, encoding="utf-8", newline="\n")
     except OSError as error:
         raise CommandError(f"--output: Cannot write {output}: {error.strerror}.") from None
     if skipped:

@@ -378,7 +378,7 @@ def _sweep(out: str, runs: list[Parameters], work: Work, processes: int) -> bool
         print(f"Reusing {len(runs) - len(todo)} of {len(runs)} results from {out}.", file=sys.stderr)
     advance = progress_counter(len(runs), len(runs) - len(todo))
     try:
-        with open(out, "a", encoding="utf-8") as file:
+        with open(out, "a", encoding="utf-8", newline="\n") as file:
             for run, figures in sweep(todo, work, processes):
                 write_result(file, run, figures)
                 advance()
