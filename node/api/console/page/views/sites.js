@@ -31,7 +31,7 @@ export function sites(context) {
       },
       restart: {
         label: 'Restart', when: (site) => site.phase === 'awake',
-        run: (site) => send(site, '/restart', { question: `Restart ${site.key}?`, detail: 'Its container is replaced without downtime.', yes: 'Restart' }),
+        run: (site) => send(site, '/restart', { question: `Restart ${site.key}?`, detail: 'Its container is replaced.', yes: 'Restart' }),
       },
       remove: {
         label: 'Remove', critical: true,
