@@ -149,7 +149,7 @@ def _add_documentation(tree: Tree) -> None:
     completion = run(*python, tree.root / "usr/bin/fofoca", "completion", "bash")
     write(tree.root / "usr/share/bash-completion/completions/fofoca", completion)
     pages = tree.root / DOCUMENTATION
-    for name in ("README.md", "CONTRIBUTING.md", "LICENSE"):
+    for name in ("README.md", "CONTRIBUTING.md", "SECURITY.md", "LICENSE"):
         copy(CHECKOUT / name, pages / name)
     for name in ("docs", "examples"):
         shutil.copytree(CHECKOUT / name, pages / name, ignore=shutil.ignore_patterns("__pycache__"))
