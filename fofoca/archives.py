@@ -12,19 +12,22 @@ import hashlib
 import io
 import os
 import stat
+import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from pathlib import Path, PurePath
+from pathlib import Path, PurePath, PurePosixPath
 from typing import IO, TYPE_CHECKING, NamedTuple
 
 from fofoca.errors import ClientError
+from fofoca.local_system import file_status, linux_path, set_mode
 from fofoca.sync_manifest import MANIFEST, REPORT, link_target, permissions
 
 if TYPE_CHECKING:
     # The tar modules are imported on first use, because every agent loads this module and few handle archives.
+    from fofoca.result_names import ResultNames
     from fofoca.tar.members import ArchiveMember
 
 CHUNK_BYTES = 1 << 20
@@ -238,9 +241,9 @@ def _entries(
         seen.add(name)
         if len(seen) > ENTRIES_MAX:
             raise ArchiveError(f"An archive can have at most {ENTRIES_MAX:,} files. Combine them with tar first.")
-        status = path.lstat()
+        status = file_status(path)
         if stat.S_IFMT(status.st_mode) in (stat.S_IFDIR, stat.S_IFREG, stat.S_IFLNK):
-            yield name, Entry(path, status, os.readlink(path) if stat.S_ISLNK(status.st_mode) else "")
+            yield name, Entry(path, status, linux_path(os.readlink(path)) if stat.S_ISLNK(status.st_mode) else "")
         elif not skip_special:
             raise ArchiveError(f"{path} is not a regular file, a directory or a symbolic link.")
         if recursive and stat.S_ISDIR(status.st_mode):
@@ -412,6 +415,7 @@ def extract(
     below: str = "",
     skip: str | None = None,
     owner: tuple[int, int] | None = None,
+    local_names: ResultNames | None = None,
 ) -> list[str]:
     """Extract an archive into the subdirectory `below` of `directory`. Return the files' paths in `directory`.
 
@@ -419,7 +423,7 @@ def extract(
 
     Nothing is written outside `directory`, because no symbolic link inside it is followed. An existing file is replaced
     only when its new content is complete. `owner` is the (uid, gid) for everything that is created. The member
-    `skip` is omitted.
+    `skip` is omitted. A client passes `local_names`, without which the names must be valid on this system.
 
     Raises ArchiveError if the archive is unsafe or does not match `digest`, and OSError if a file cannot be written.
     """
@@ -434,6 +438,8 @@ def extract(
             if name == skip:
                 continue
             parts = (*_safe_parts(below), *_safe_parts(name))
+            if local_names is not None:
+                parts = _safe_parts(local_names.local("/".join(parts), is_link=member.kind is EntryKind.SYMLINK))
             if member.kind is EntryKind.DIRECTORY:
                 directories.append((_make_directories(root, parts, owner), member.mode, _exact_time(member)))
                 continue
@@ -456,13 +462,13 @@ def _exact_time(member: ArchiveMember) -> int | None:
 
 def _set_exact(path: Path, mode: int, modified_ns: int) -> None:
     if not path.is_symlink():
-        path.chmod(mode & 0o777)
+        set_mode(path, mode & 0o777)
         os.utime(path, ns=(modified_ns, modified_ns))
 
 
 def _safe_parts(name: str) -> tuple[str, ...]:
-    path = PurePath(name)
-    if path.anchor or "\0" in name or any(part == ".." or PurePath(part).anchor for part in path.parts):
+    path = PurePosixPath(name)
+    if path.anchor or "\0" in name or ".." in path.parts:
         raise ArchiveError(f"Cannot extract {name!r}, because the path leads outside the target directory.")
     return path.parts
 
@@ -473,7 +479,7 @@ def _make_directories(path: Path, parts: Sequence[str], owner: tuple[int, int] |
         if not os.path.lexists(path):
             path.mkdir()
             _set_owner(path, owner, 0o755)
-        elif not stat.S_ISDIR(path.lstat().st_mode):
+        elif not stat.S_ISDIR(file_status(path).st_mode):
             raise ArchiveError(f"Cannot extract into {path}, because it is a file or a symbolic link.")
     return path
 
@@ -491,7 +497,7 @@ def _write_entry(path: Path, member: ArchiveMember, owner: tuple[int, int] | Non
 
 
 def _set_owner(path: Path, owner: tuple[int, int] | None, mode: int) -> None:
-    if owner is not None:
+    if sys.platform != "win32" and owner is not None:
         if not path.is_symlink():
             path.chmod(mode)  # The umask of an agent must not affect a task.
         os.chown(path, *owner, follow_symlinks=False)

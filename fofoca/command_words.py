@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import glob
 import os
+import posixpath
 import re
 import shlex
 from collections.abc import Sequence
 from itertools import pairwise
+from pathlib import Path
+
+from fofoca import local_system
 
 _SHELLS = ("sh", "ash", "bash")
 _INTERPRETER = re.compile(r"python[\d.]*|sh|ash|bash|Rscript|perl|ruby|julia|node")
@@ -17,6 +21,19 @@ _BEFORE_PROGRAM = re.compile(r"if|then|elif|else|while|until|do|exec|env|time|ti
 _WRITERS = (">", ">>", "tee", "touch", "mkdir")
 _AWK_OUTPUT = re.compile(r'print.*> *"[^/]')
 _BUILTINS = ("alias", "bg", "cd", "command", "fg", "getopts", "hash", "jobs", "read", "type", "ulimit", "umask", "wait")
+
+
+def as_argument(word: str) -> str:
+    r"""Convert a local Windows path in a word such as `--out=results\a.csv`, so that it works in a copy.
+
+    A word counts as a path if its first directory exists, which protects patterns such as `\d+`.
+    """
+    option, path = re.findall(r"(-[\w-]+=|)(.*)", word, re.DOTALL)[0] if local_system.IS_WINDOWS else ("", "")
+    if local_system.has_drive(path):
+        is_inside = Path(path).is_relative_to(Path.cwd())
+        return option + local_system.linux_path(os.path.join(".", os.path.relpath(path)) if is_inside else path)
+    first, backslash, _ = path.partition("\\")
+    return option + local_system.linux_path(path) if backslash and os.path.isdir(first) else word
 
 
 def programs(command: Sequence[str]) -> list[str]:
@@ -29,7 +46,7 @@ def programs(command: Sequence[str]) -> list[str]:
             if word not in _BUILTINS:
                 found.append(word)
             if os.path.basename(word) in _SHELLS:
-                found += [os.path.join(".", script) for script in words[position + 1 : position + 2]]
+                found += [posixpath.join(".", script) for script in words[position + 1 : position + 2]]
             break
     return found
 
@@ -40,9 +57,9 @@ def named_paths(command: Sequence[str], directory: str | os.PathLike[str], *, ou
     `outside` adds the paths that start with `../`.
     """
     words = (word for words in _simple_commands(command) for word in words)
-    paths = dict.fromkeys(os.path.normpath(word.rpartition("=")[2]) for word in words)
-    relative = (path for path in paths if not os.path.isabs(path) and path not in (".", ".."))
-    selected = (path for path in relative if outside or not path.startswith("../"))
+    paths = dict.fromkeys(posixpath.normpath(word.rpartition("=")[2]) for word in words)
+    relative = (path for path in paths if not local_system.linux_path(path).startswith("/"))
+    selected = (path for path in relative if path not in (".", "..") and (outside or not path.startswith("../")))
     return [path for path in selected if os.path.exists(os.path.join(directory, path))]
 
 
@@ -78,8 +95,8 @@ def program_file(command: Sequence[str]) -> str:
     """Return the path without which a command cannot start: its program, or its interpreter's script. It can be ""."""
     words = next((words for words in _simple_commands(command) if words and words != [command[0]]), list(command))
     if words and _INTERPRETER.fullmatch(os.path.basename(words[0])):
-        return next((os.path.normpath(word) for word in words[1:] if word != "-u"), "")
-    return os.path.normpath(words[0]) if words and "/" in words[0] else ""
+        return next((posixpath.normpath(word) for word in words[1:] if word != "-u"), "")
+    return posixpath.normpath(words[0]) if words and "/" in words[0] else ""
 
 
 def _is_shell_command(command: Sequence[str]) -> bool:

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 
 from fofoca.errors import ClientError
 from fofoca.local_lab import LabAccess
+from fofoca.local_system import user_id
 from fofoca.logins import Login, config_path, read_logins
 from fofoca.transport.agents import AgentAddress, Agents, parse_address, url_of
 
@@ -82,7 +83,7 @@ def select_agents(
         login = read_logins().named(selection.cluster)
         return agents(login._replace(urls=selection.urls or login.urls))
     owner, _, users_socket = os.environ.get(LAB_USERS, "").partition(":")
-    if users_socket and not selection.urls and owner != str(os.geteuid()):
+    if users_socket and not selection.urls and owner != str(user_id()):
         return Agents([parse_address(users_socket)], None)
     urls = selection.urls or _urls_from_environment()
     if urls:

@@ -6,6 +6,7 @@ import os
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from contextlib import ExitStack
+from functools import partial
 from itertools import chain
 from pathlib import Path
 from typing import IO
@@ -112,15 +113,10 @@ def download(
     """
     import tempfile
 
+    from fofoca.result_names import ResultNames
     from fofoca.sync_results import merge_results
 
-    job, digests, checkpoints, is_stopping = _artifacts(agents, job_id)
-    deadline = time.monotonic() + STOP_WAIT_S
-    while is_stopping and time.monotonic() < deadline:
-        time.sleep(STOP_POLL_S)
-        job, digests, checkpoints, is_stopping = _artifacts(agents, job_id)
-    if is_stopping:
-        warn(f"cancelled tasks have not stored their results yet. Run `fofoca job download {job_id}` later")
+    job, digests, checkpoints = _stored_artifacts(agents, job_id, warn)
     if not (digests or checkpoints):
         raise NoArtifacts(_describe_no_artifacts(job))
     has_many_tasks = bool(job["asked"].get("array") or job["asked"].get("nodes"))
@@ -130,6 +126,8 @@ def download(
         warn(f"only {aside} has the last complete checkpoint of a task that has not succeeded")
     paths = list[Path]()
     staged = dict[str, Path]()
+    local_names = ResultNames(directory)
+    write = partial(extract, local_names=local_names)
     try:
         with ExitStack() as cleanup:
             for index in digests | checkpoints:
@@ -137,27 +135,44 @@ def download(
                 name = f"{job['id']}.{label}" if label else str(job["id"])
                 if index in checkpoints:
                     checkpoint = fetch(agents, checkpoints[index], job["owner"], progress, name)
-                    names = extract(checkpoint, Path(directory, aside), checkpoints[index], below=label)
-                    paths += [Path(directory, aside, path) for path in names]
+                    names = write(checkpoint, directory, checkpoints[index], below=f"{aside}/{label}")
+                    paths += [Path(directory, path) for path in names]
                 if not (digest := digests.get(index)):
                     continue
                 is_synced, chunks = _starts_with_manifest(fetch(agents, digest, job["owner"], progress, name))
                 if not is_synced:
-                    names = extract(chunks, directory, digest, below=label, skip=CALL_JOURNAL)
+                    names = write(chunks, directory, digest, below=label, skip=CALL_JOURNAL)
                     paths += [Path(directory, path) for path in names]
                     continue
                 if not staged:
                     os.makedirs(directory, exist_ok=True)
                     staging = cleanup.enter_context(tempfile.TemporaryDirectory(prefix=".fofoca-", dir=directory))
                 staged[label] = Path(staging, str(index))
-                extract(chunks, staged[label], digest, skip=CALL_JOURNAL)
+                write(chunks, staged[label], digest, skip=CALL_JOURNAL)
             if staged:
                 paths += merge_results(staged, Path(directory), job["id"], warn, job["asked"].get("sync_manifest", ""))
     except OSError as error:
         raise ArchiveError(
             f"Cannot write {error.filename2 or error.filename or directory}: {error.strerror}."
         ) from None
+    finally:
+        for text in local_names.warnings():
+            warn(f"job {job['id']}: {text}")
     return paths
+
+
+def _stored_artifacts(
+    agents: Agents, job_id: int | str, warn: Warn
+) -> tuple[JobDocument, dict[int, str], dict[int, str]]:
+    """Like `_artifacts`, but wait for the results of cancelled tasks."""
+    job, digests, checkpoints, is_stopping = _artifacts(agents, job_id)
+    deadline = time.monotonic() + STOP_WAIT_S
+    while is_stopping and time.monotonic() < deadline:
+        time.sleep(STOP_POLL_S)
+        job, digests, checkpoints, is_stopping = _artifacts(agents, job_id)
+    if is_stopping:
+        warn(f"cancelled tasks have not stored their results yet. Run `fofoca job download {job_id}` later")
+    return job, digests, checkpoints
 
 
 def _starts_with_manifest(chunks: Iterator[bytes]) -> tuple[bool, Iterator[bytes]]:

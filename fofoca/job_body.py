@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
 from itertools import groupby
+from pathlib import PurePath
 from typing import Any
 
 from fofoca import content_syntax, job_syntax, limit_syntax, value_syntax
@@ -57,7 +58,7 @@ def _raw_fields(fields: object) -> Mapping[str, Any]:
 
 def _words(command: Sequence[str | os.PathLike[str]]) -> list[str]:
     try:
-        return [os.fsdecode(word) for word in command]
+        return [word.as_posix() if isinstance(word, PurePath) else os.fsdecode(word) for word in command]
     except TypeError:
         expected = "Use a string, or a list of strings and paths. To run a Python function, use fofoca.Executor."
         raise InvalidArgument("command", command, expected) from None

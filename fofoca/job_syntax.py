@@ -6,6 +6,7 @@ import re
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from fofoca import local_system
 from fofoca.errors import InvalidArgument
 
 JobParser = Callable[[str, str], tuple[int, Sequence[tuple[int, int]]]]
@@ -155,11 +156,27 @@ def with_gpus(gpus: str, extra: Sequence[str]) -> tuple[str, ...]:
 
 
 def apply_implied_options(body: dict[str, Any]) -> None:
-    """Remove a notification without events from a job's body, and give a reused container no network by default."""
+    """Remove a notification without events from a job's body, and give a reused container no network by default.
+
+    Paths from Windows become Linux paths.
+    """
     if body.get("notify", {}).get("on") == []:
         del body["notify"]
     if body.get("reuse"):
         body.setdefault("network", "none")
+    if local_system.IS_WINDOWS:
+        _convert_paths(body)
+
+
+def _convert_paths(body: dict[str, Any]) -> None:
+    from fofoca.command_words import as_argument
+
+    for words in (body.get("argv", []), body.get("arguments", []), *body.get("rows", {}).get("values", ())):
+        words[:] = map(as_argument, words)
+    if artifacts := body.get("files", {}).get("artifacts"):
+        body["files"]["artifacts"] = list(map(local_system.linux_path, artifacts))
+    for field in body.get("script", {}).keys() & {"stdin", "stdout", "stderr"}:
+        body["script"][field] = local_system.linux_path(body["script"][field])
 
 
 def resolve_shorthands(body: dict[str, Any]) -> dict[str, Any]:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fofoca.errors import InvalidArgument
+from fofoca.local_system import IS_LINUX, user_id
 
 LAB_NAME = re.compile(r"[a-z][a-z0-9]{0,11}", re.ASCII)
 LAB_NAME_EXPECTED = "Use up to 12 lowercase letters and digits, starting with a letter."
@@ -42,19 +43,19 @@ def user_directory(resource_name: str) -> Path:
         # The path of a Unix socket is limited in length, and a home directory's path may be too long.
         import tempfile  # imported lazily, because every command loads this module
 
-        return Path(tempfile.gettempdir()) / f"{resource_name}-{os.geteuid()}"
+        return Path(tempfile.gettempdir()) / f"{resource_name}-{user_id()}"
     return directory
 
 
 def read_lab() -> LabAccess | None:
     """Return the lab that FOFOCA_LAB selects, or None if it has no readable record."""
-    if not hasattr(os, "geteuid"):  # Windows
+    if not IS_LINUX:
         return None
     name = os.environ.get("FOFOCA_LAB", "")
     if name and LAB_NAME.fullmatch(name) is None:
         raise InvalidArgument("FOFOCA_LAB", name, LAB_NAME_EXPECTED)
     resource_name = f"fofoca-lab-{name}" if name else "fofoca-lab"
-    directory = Path("/run") / resource_name if os.geteuid() == 0 else user_directory(resource_name)
+    directory = Path("/run") / resource_name if user_id() == 0 else user_directory(resource_name)
     try:
         record = json.loads((directory / "lab.json").read_bytes())
         nodes = []

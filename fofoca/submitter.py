@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 from fofoca.discovery import IN_LAB
 from fofoca.errors import ApiProblem, ClientError
-from fofoca.local_process import current_umask, is_in_private_directory
+from fofoca.local_system import IS_WINDOWS, current_umask, is_in_private_directory
 from fofoca.transport.agents import AgentAddress, Agents
 
 if TYPE_CHECKING:  # Most submissions transfer no files, and need not import that code.
     from fofoca.files import Progress, Warn
 
+LINE_BYTES_MAX = 4096
 JOB_VARIABLE_PREFIXES = ("SLURM_", "FOFOCA_")
 """Prefixes of variables that describe the submitting job. They are not inherited."""
 
@@ -114,6 +115,24 @@ def _lacks_program(job: Mapping[str, Any], directory: str | os.PathLike[str], wa
     return False
 
 
+def _check_line_endings(command: Sequence[str], directory: str | os.PathLike[str], warn: Warn) -> None:
+    """Report a local script with Windows line endings. A shell would make them part of words, such as file names."""
+    from fofoca.command_words import named_paths, programs
+
+    scripts = [program for program in programs(command) if "/" in program] if command else []
+    for script in named_paths(scripts, directory):
+        path = os.path.join(directory, script)
+        if not (os.path.isfile(path) and os.access(path, os.R_OK)):  # The upload reports this.
+            continue
+        with open(path, "rb") as file:
+            line = file.readline(LINE_BYTES_MAX)
+        if line.endswith(b"\r\n") and b"\0" not in line:
+            text = f"{script} has Windows line endings (CRLF), which break scripts on Linux. Save it with LF endings"
+            if IS_WINDOWS:
+                raise ClientError(f"{text}.")
+            warn(text)
+
+
 def with_uploads(
     agents: Agents,
     body: Mapping[str, Any],
@@ -127,6 +146,9 @@ def with_uploads(
     from fofoca.files import upload
 
     jobs = jobs_of(body)
+    for job in jobs:
+        if sync or job.get("files", {}).get("uploads"):
+            _check_line_endings(job.get("argv", ()), directory, warn)
     is_automatic = not sync and _lacks_program(body, directory, warn)
     if sync or is_automatic:
         from fofoca.sync import with_directory

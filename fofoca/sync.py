@@ -21,6 +21,7 @@ from fofoca.archives import ArchiveError, Entry, pack_bytes, pack_entries, pack_
 from fofoca.command_words import named_paths
 from fofoca.errors import ApiProblem, ClientError
 from fofoca.files import Progress, Warn, fetch, upload_archive
+from fofoca.local_system import file_status
 from fofoca.sync_cache import SentArchive, SyncCache, version_of
 from fofoca.sync_differences import command_of, missing_results, unreachable_paths, unsaved_results
 from fofoca.sync_manifest import (
@@ -260,7 +261,7 @@ def _upload_entries(path: str, root: Path) -> Iterator[tuple[str, Entry]]:
     source = (root / path).resolve(strict=True)
     top = upload_name(path, root)
     if top:
-        yield top, Entry(source, source.stat())
+        yield top, Entry(source, file_status(source))
     if source.is_dir():
         for name, status in walk(source):
             yield f"{top}/{name}".removeprefix("/"), Entry(source / name, status)
@@ -329,7 +330,7 @@ def _outdate_results(selection: Selection, known: SyncCache) -> list[str]:
         path, status, link = entries[name]
         if not link and status.st_ctime_ns >= min(added) and content_of(fingerprint(path)) == known.results[name]:
             os.utime(path, (OUTDATED_UNIX_S, OUTDATED_UNIX_S))
-            entries[name] = Entry(path, path.lstat())
+            entries[name] = Entry(path, file_status(path))
             outdated.append(name)
     return outdated
 

@@ -13,6 +13,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+from fofoca.local_system import IS_WINDOWS
+
 TICK_NS = 30_000_000
 COARSE_TICK_NS = 2_000_000_000
 """The longest times for which a file system with and without fractions of seconds assigns the same timestamp."""
@@ -89,7 +91,8 @@ class SyncCache:
     def hash_of(self, key: str, statuses: Sequence[os.stat_result], compute: Callable[[], str]) -> str:
         """Return the stored hash of some files, or `compute()` if they may have changed."""
         version = version_of(statuses, self._opened_ns)
-        stored = self._hashes.get(key, [])
+        # Windows has no time of the last change, and a program can replace the content but keep the other times.
+        stored = [] if IS_WINDOWS else self._hashes.get(key, [])
         value = stored[-1] if version and stored[:1] == [version] else compute()
         self._used_hashes[key] = [version, value]
         return value

@@ -10,7 +10,7 @@ from typing import Any
 
 from fofoca import gitignore
 from fofoca.command_words import absolute_paths, programs
-from fofoca.local_process import is_in_private_directory
+from fofoca.local_system import is_in_private_directory
 from fofoca.sync_cache import JOBS_MAX, SyncCache
 from fofoca.sync_selection import RULES_FILE, abbreviate
 from fofoca.transport.agents import Agents

@@ -8,9 +8,12 @@ from __future__ import annotations
 
 import json
 import os
+import posixpath
 import stat
 from collections.abc import Iterator, Sequence
-from pathlib import Path, PurePath
+from pathlib import Path, PurePosixPath
+
+from fofoca.local_system import IS_WINDOWS, file_status, linux_path
 
 MANIFEST = ".fofoca-sync"
 MANIFEST_BYTES_MAX = 64 << 20
@@ -55,7 +58,7 @@ def walk(directory: Path, skipped: dict[str, list[str]] | None = None) -> Iterat
     while pending:
         parent = pending.pop()
         for name in sorted(os.listdir(directory / parent)):
-            status = os.lstat(f"{directory}/{parent}{name}")
+            status = file_status(f"{directory}/{parent}{name}")
             if name not in NEVER_RETURNED and is_transferable(name, status):
                 yield parent + name, status
                 if stat.S_ISDIR(status.st_mode):
@@ -73,9 +76,10 @@ def parents_of(name: str) -> Iterator[str]:
 
 def link_target(path: Path, name: str, root: str | Path) -> str:
     """Return the target of the link `name`. An absolute target below `root` becomes relative, to work in a copy."""
-    target = os.readlink(path)
-    if root and PurePath(target).is_relative_to(root):
-        return os.path.relpath(target, PurePath(root, name).parent)
+    target = linux_path(os.readlink(path))
+    top = linux_path(str(root))
+    if root and PurePosixPath(target).is_relative_to(top):
+        return posixpath.relpath(target, PurePosixPath(top, name).parent)
     return target
 
 
@@ -108,7 +112,7 @@ def fingerprint(path: Path, status: os.stat_result | None = None, known_checksum
     """
     if status is None and not os.path.lexists(path):
         return ""
-    status = status or path.lstat()
+    status = status or file_status(path)
     if stat.S_ISLNK(status.st_mode):
         return f"l:{os.readlink(path)}"
     if not stat.S_ISREG(status.st_mode):
@@ -118,10 +122,13 @@ def fingerprint(path: Path, status: os.stat_result | None = None, known_checksum
 
 
 def content_of(value: str) -> str:
-    """Return a fingerprint without its mode and time."""
-    if value.startswith(DIRECTORY):
-        return DIRECTORY
-    return ":".join(value.split(":")[:4]) if value.startswith("f:") else value
+    """Return a fingerprint without its mode and time. Windows cannot store whether a result is executable."""
+    if not value.startswith("f:"):
+        return DIRECTORY if value.startswith(DIRECTORY) else value
+    fields = value.split(":")[:4]
+    if IS_WINDOWS:
+        fields[2:3] = "0"
+    return ":".join(fields)
 
 
 def read_manifest(directory: Path, name: str = MANIFEST) -> dict[str, str]:
@@ -154,7 +161,7 @@ def history(report: dict[str, list[str]], name: str, content: str) -> list[str]:
 
 
 def content_in(version: str) -> str:
-    return version.partition(" ")[2]
+    return content_of(version.partition(" ")[2])
 
 
 def encode_report(report: dict[str, list[str]]) -> bytes:

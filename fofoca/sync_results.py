@@ -14,7 +14,7 @@ from functools import cache
 from pathlib import Path
 
 from fofoca.archives import ArchiveError
-from fofoca.local_process import current_umask, open_files
+from fofoca.local_system import current_umask, is_link, is_locked, open_files, set_mode, user_id
 from fofoca.sync_cache import SyncCache
 from fofoca.sync_manifest import (
     CONTESTED,
@@ -121,7 +121,7 @@ class _Merge:
             else:
                 directories[name] = (path, status, path.stat() if existing else None)
                 path.mkdir(exist_ok=True)
-                if self._is_exact and not path.stat().st_mode & stat.S_IWUSR and path.stat().st_uid == os.getuid():
+                if self._is_exact and not path.stat().st_mode & stat.S_IWUSR and path.stat().st_uid == user_id():
                     path.chmod(path.stat().st_mode | stat.S_IWUSR)  # `_set_attributes` restores the mode.
             paths += self._set_aside(name, files, "differ between tasks")
         if self._is_exact:
@@ -160,7 +160,7 @@ class _Merge:
         journals = [f"{path}{suffix}" for suffix in SQLITE_SUFFIXES if path and os.path.lexists(f"{path}{suffix}")]
         if path is None or (name == database and not journals) or not _is_database(path):
             return False
-        if any(os.path.realpath(journal) in self._open_files() for journal in journals):
+        if any(is_locked(journal) or os.path.realpath(journal) in self._open_files() for journal in journals):
             return True  # A connection is in a transaction, or has cached the log's index.
         if name == database and f"{path}-wal" not in journals:
             return False
@@ -204,6 +204,8 @@ class _Merge:
         if existing not in replaceable and not is_earlier_result:
             kind = "files that have changed here" if original else "ignored or new files, which the job did not receive"
             return self._set_aside(name, written, f"would replace {kind}")
+        if existing != content_of(value) and is_locked(path):
+            return self._set_aside(name, written, "would replace files that are read-only or open in another program")
         status = source.lstat()
         lineage = self._lineage(name) if existing == content_of(value) else []
         has_rival = bool(lineage) and latest[label] not in lineage and existing not in bases and not is_earlier_result
@@ -242,13 +244,13 @@ class _Merge:
         return self._content(path, name) if path else ""
 
     def _content(self, path: Path, name: str) -> str:
-        return f"l:{link_target(path, name, self._root)}" if path.is_symlink() else content_of(fingerprint(path))
+        return f"l:{link_target(path, name, self._root)}" if is_link(path) else content_of(fingerprint(path))
 
     def _local_path(self, name: str) -> Path | None:
         """Return the path of a result, or None if a parent is no directory. Only included links are followed."""
         for parent in parents_of(name):
             path = followed(self._rules, self._root, self._root / parent)
-            if path.is_symlink() or not path.is_dir():
+            if is_link(path) or not path.is_dir():
                 return None
         return followed(self._rules, self._root, self._root / name)
 
@@ -271,7 +273,7 @@ class _Merge:
             modified_ns = self._began_ns
         try:
             if stat.S_IMODE(path.stat().st_mode) != mode:
-                path.chmod(mode | (path.stat().st_mode & stat.S_ISGID if is_directory else 0))
+                set_mode(path, mode | (path.stat().st_mode & stat.S_ISGID if is_directory else 0))
             os.utime(path, ns=(modified_ns, modified_ns))
         except OSError as error:
             self._messages[f"cannot set the mode and time of these results ({error.strerror})"].append(name)
@@ -298,7 +300,7 @@ class _Merge:
     def _spare_path(self, top: str, name: str) -> Path:
         """Create the parents of a path in a directory that Git and later jobs ignore, and return the path."""
         for parent in reversed(list(parents_of(f"{top}/{name}"))):
-            if (self._directory / parent).is_symlink():
+            if is_link(self._directory / parent):
                 raise ArchiveError(f"Cannot write to {self._directory / parent}: it is a link. Use another directory.")
             (self._directory / parent).mkdir(exist_ok=True)
         if not os.path.lexists(self._directory / top / ".gitignore") and name != ".gitignore":

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 from fofoca import gitignore
 from fofoca.archives import ArchiveError, Entry
+from fofoca.local_system import file_status, is_link
 from fofoca.sync_manifest import NEVER_RETURNED, is_transferable, link_target, parents_of
 
 RULES_FILE = ".fofocaignore"
@@ -50,7 +51,7 @@ def project_rules(root: Path) -> list[gitignore.Rule]:
 
 def followed(rules: Sequence[gitignore.Rule], root: Path, path: Path) -> Path:
     """Return the target of a link that a rule includes and that leads outside of `root`. Otherwise return `path`."""
-    if not (rules and path.is_symlink() and path.exists()):
+    if not (rules and is_link(path) and path.exists()):
         return path
     target = path.resolve()
     rule = gitignore.last_match(rules, path, is_directory=target.is_dir())
@@ -121,7 +122,7 @@ class Selection:
             del self.entries[name]
 
     def _entry(self, name: str, path: Path) -> Entry:
-        status = path.lstat()
+        status = file_status(path)
         return Entry(path, status, link_target(path, name, self._root) if stat.S_ISLNK(status.st_mode) else "")
 
     def _scope(

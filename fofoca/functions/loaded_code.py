@@ -82,10 +82,12 @@ def fingerprint(module: ModuleType) -> list[object]:
 
 @cache
 def _process_start_unix_s() -> float:
+    if sys.platform != "linux":  # Every file is then compared.
+        return 0.0
     try:
         fields_after_name = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
         ticks = int(fields_after_name[19])  # `starttime` in proc(5)
-    except OSError:  # Outside Linux, every file is compared.
+    except OSError:
         return 0.0
     return time.time() - time.clock_gettime(time.CLOCK_BOOTTIME) + ticks / os.sysconf("SC_CLK_TCK")
 

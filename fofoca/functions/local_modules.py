@@ -19,12 +19,13 @@ from pathlib import Path
 from fofoca.functions.loaded_code import Source, fingerprint, loaded_source
 from fofoca.functions.upload_changes import CHECK_TIME_FRACTION_MAX
 from fofoca.functions.worker import layout
+from fofoca.local_system import linux_path
 from fofoca.operations import warn_caller
 
 ENTRIES_MAX = 20_000
 BYTES_MAX = 32 << 20
 """The limits on the directory entries and the source code of one package."""
-_INSTALLED = re.compile(r"/(site-packages|dist-packages|\.fofoca/packages|\.fofoca/lib)/")
+_INSTALLED = re.compile(r"[/\\](site-packages|dist-packages|\.fofoca/packages|\.fofoca/lib)[/\\]")
 _IMPORT = re.compile(rb"(?m)^[ \t]*(?:from[ \t]+(\w+)[\w.]*[ \t]+import\b|import[ \t]+([\w., \t]+))")
 
 
@@ -241,7 +242,8 @@ class LocalModules:
         packages = [package for _, package in sorted(self._packages.items()) if package.files]
         self.sources = {target: file.source.text for package in packages for target, file in package.files.items()}
         files = {f"{layout.MODULES}/{target}": text for target, text in self.sources.items()}
-        origins = {package.name: package.locations[0].as_posix() for package in packages if package.name != "fofoca"}
+        own_packages = (package for package in packages if package.name != "fofoca")
+        origins = {package.name: linux_path(str(package.locations[0])) for package in own_packages}
         if files:
             files[layout.ORIGINS] = pickle.dumps(origins)
         return Code(files)

@@ -5,21 +5,25 @@ from __future__ import annotations
 import dis
 import io
 import operator
+import os
 import pickle
 import random
 import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import lru_cache
+from pathlib import Path, WindowsPath
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
 from typing import IO, Any, Generic, TypeVar
 from weakref import WeakSet
 
 import cloudpickle
 
+from fofoca.command_words import as_argument
 from fofoca.functions.dask_shuffles import ShuffleDirectory
 from fofoca.functions.lost_state import assigned_variables, global_generators, warn_if_writable_map
 from fofoca.functions.objects import Blob
+from fofoca.local_system import IS_WINDOWS
 
 Value_co = TypeVar("Value_co", covariant=True)
 
@@ -81,6 +85,8 @@ class _ResultUnpickler(pickle.Unpickler):
     """cloudpickle would replace a class's contents with the task's copy, whose methods have outdated globals."""
 
     def find_class(self, module: str, name: str) -> Any:
+        if module.startswith("pathlib") and name == "PosixPath":  # Windows cannot create one.
+            return Path
         target = super().find_class(module, name)
         if module.startswith("cloudpickle") and name == "_class_setstate":
             return lambda kind, state: kind if kind in _sent_classes else target(kind, state)
@@ -126,6 +132,18 @@ class _CacheDecorator:
 def reduce_cached(function: Any) -> Any:
     """Reduce a function with `functools.cache` to its undecorated form and the decorator."""
     return operator.call, (_CacheDecorator(**function.cache_parameters()), function.__wrapped__)
+
+
+def _reduce_for_linux(value: Any) -> Any:
+    """Return a reduction for a path, or for a part of `os` that pickle would name after its Windows module."""
+    if type(value) is WindowsPath:
+        return Path, (as_argument(str(value)) if value.drive else value.as_posix(),)
+    if value is os.path:
+        return getattr, (os, "path")
+    if isinstance(value, FunctionType | BuiltinMethodType) and value.__module__ in ("nt", "ntpath"):
+        modules = (module for module in (os, os.path) if getattr(module, value.__name__, None) is value)
+        return next(((getattr, (module, value.__name__)) for module in modules), None)
+    return None
 
 
 CACHED: Any = type(lru_cache(int))
@@ -195,6 +213,8 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return reduce_cached(value)
         if isinstance(value, CodeType):
             return self._reduce_code(value)
+        if IS_WINDOWS and (for_linux := _reduce_for_linux(value)):
+            return for_linux
         if type(value).__module__ == "partd.file" and self._references is not None:
             return type(value), (ShuffleDirectory(value.path),)
         reduced = super().reducer_override(value)

@@ -10,6 +10,7 @@ import errno
 import os
 import shutil
 import stat
+import sys
 from collections.abc import Callable, Iterator
 
 from fofoca.tar.members import ArchiveMember, EntryKind, TarError, format_name
@@ -29,7 +30,7 @@ def decode_path(path: bytes) -> str:
     """Convert a member's name or target for use with the file system. Raises TarError if it contains a NUL byte."""
     if b"\0" in path:
         raise TarError(f"The path {format_name(path)} contains a NUL byte.")
-    return os.fsdecode(path)
+    return path.decode(sys.getfilesystemencoding(), "surrogateescape")
 
 
 @contextlib.contextmanager
@@ -47,12 +48,14 @@ def create(member: ArchiveMember, path: str, link_source: str = "", mode: int = 
     """Create a member other than a directory at the unused `path`. A hard link refers to the path `link_source`."""
     if member.kind is EntryKind.HARD_LINK:
         os.link(link_source, path, follow_symlinks=False)
+    elif member.kind is EntryKind.FILE:
+        _create_file(member, path, mode)
+    elif sys.platform == "win32":  # Links need a privilege there, so a file has the target.
+        _create_file(ArchiveMember(member.name, EntryKind.FILE, content=iter([member.target])), path, mode)
     elif member.kind is EntryKind.SYMLINK:
         os.symlink(decode_path(member.target), path)
     elif member.kind is EntryKind.FIFO:
         os.mkfifo(path, mode)
-    elif member.kind is EntryKind.FILE:
-        _create_file(member, path, mode)
     elif all(0 <= number < 1 << 20 for number in member.device):
         os.mknod(path, _NODE_TYPES[member.kind] | mode, os.makedev(*member.device))
     else:
@@ -91,7 +94,7 @@ def path_inside(directory: str, name: bytes, *, follow: bool = True) -> str:
     path = os.path.join(directory, decode_path(name.lstrip(b"/")))
     parent, last = os.path.split(path)
     resolved = os.path.realpath(path if follow or last in ("", ".", "..") else parent)
-    if os.path.commonpath((top, resolved)) != top:
+    if not os.path.join(resolved, "").startswith(os.path.join(top, "")):
         raise PathEscapeError(f"{format_name(name)} would be extracted outside the destination.")
     return path
 

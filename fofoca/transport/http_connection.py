@@ -4,7 +4,7 @@ The standard library's client takes longer to import than most commands run. Thi
 responses and finds the end of a body. The caller supplies the connected socket.
 
 It has its own header parser, because the patterns in node/base/http/heads.py take a millisecond to compile and the
-response comes from an agent. It uses only `recv` and `sendall` for I/O, so plain `_socket` sockets work too.
+response comes from an agent. It also works with plain `_socket` sockets.
 """
 
 from __future__ import annotations
@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING
+
+from fofoca.local_system import receive
 
 if TYPE_CHECKING:
     from _socket import socket
@@ -48,7 +50,7 @@ class Connection:
             headers["Content-Length"] = str(len(body))
         header_lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
         head = f"{method} {target} HTTP/1.1\r\n{header_lines}\r\n".encode("ascii")
-        with suppress(BrokenPipeError, ConnectionResetError):
+        with suppress(BrokenPipeError, ConnectionResetError, ConnectionAbortedError):
             if isinstance(body, bytes):
                 self._socket.sendall(head + body)
                 return
@@ -79,7 +81,7 @@ class _SocketReader:
     def read_line(self) -> bytes:
         """Return the next line without its line ending."""
         while b"\n" not in self._buffer and len(self._buffer) < HEAD_BYTES_MAX:
-            data = self._socket.recv(READ_BYTES)
+            data = receive(self._socket, READ_BYTES)
             if not data:
                 break
             self._buffer += data
@@ -88,7 +90,7 @@ class _SocketReader:
 
     def read_some(self, bytes_max: int) -> bytes:
         """Return up to `bytes_max` bytes, or b"" at the end of the stream."""
-        data = self._buffer or self._socket.recv(min(bytes_max, READ_BYTES))
+        data = self._buffer or receive(self._socket, min(bytes_max, READ_BYTES))
         self._buffer = data[bytes_max:]
         return data[:bytes_max]
 

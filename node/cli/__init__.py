@@ -15,8 +15,8 @@ import os
 import sys
 from typing import NoReturn
 
+from fofoca.local_system import IS_LINUX
 from node.command_support import repeated_commands
-from node.host.running_release import retain_modules
 
 SHORT_COMMANDS = (
     "cancel", "create", "explain", "history", "hold", "jobs", "ls", "ps", "queue", "release", "rm", "show", "status",
@@ -61,7 +61,10 @@ def run_command() -> NoReturn:
 def _import_and_run(args: list[str]) -> NoReturn:
     if not _is_short(args):
         repeated_commands.require_own_process()
-    retain_modules()
+    if IS_LINUX:
+        from node.host.running_release import retain_modules
+
+        retain_modules()
     atexit.register(gc.freeze)  # The collections at exit would take a tenth of a short command's time.
     from node.cli.quick import find_quick_command
 

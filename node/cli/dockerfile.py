@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import posixpath
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
@@ -142,7 +143,7 @@ def path_pattern(text: str, origin: str) -> re.Pattern[str]:
     The pattern also matches everything below a match. Its first group is the match itself.
     """
     wildcards = {"**/": "(?:.*/)?", "**": ".*", "*": "[^/]*", "?": "[^/]"}
-    parts = _WILDCARD.findall(os.path.normpath(text).lstrip("/"))
+    parts = _WILDCARD.findall(posixpath.normpath(text).lstrip("/"))
     body = ""
     for part in parts:
         if part in wildcards:

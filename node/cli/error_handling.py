@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import NoReturn
 
+from fofoca.local_system import is_closed_pipe, prepare_streams
 from fofoca.transport.json_body import escape_invalid_bytes, is_utf8
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError, NodeError, is_outcome_unknown
 from node.base.plain_text import printable, redact_tokens
@@ -24,6 +25,7 @@ UNREACHABLE = "urn:fofoca:problem:node-unreachable"
 def run(args: list[str], command: Command, reword: Callable[[Exception], str] = str) -> NoReturn:
     """Run a command and exit. `reword` returns the message of an expected error."""
     open_closed_streams()
+    prepare_streams()
     configure_stdout_encoding()
     try:
         with EscapedOutput():
@@ -31,7 +33,7 @@ def run(args: list[str], command: Command, reword: Callable[[Exception], str] = 
         sys.stdout.flush()
     except OSError as error:
         discard_output(1)
-        if isinstance(error, BrokenPipeError):  # the reader closed the pipe
+        if is_closed_pipe(error):
             sys.exit(exit_codes.PIPE_CLOSED)
         code = report_error(f"Cannot write the output: {error.strerror}.", exit_codes.INCOMPLETE)
     if code == exit_codes.INTERRUPTED and any(map(os.isatty, range(3))):
@@ -61,7 +63,7 @@ def _run_reporting_errors(args: list[str], command: Command, reword: Callable[[E
             return _report_bug(error)
         return report_error(f"The argument {escape_invalid_bytes(word)!r} is not valid UTF-8.", exit_codes.BAD_INPUT)
     except OSError as error:
-        if is_failed_write(error):
+        if is_failed_write(error) or is_closed_pipe(error):
             raise
         return _report_bug(error)
     except Exception as error:  # noqa: BLE001 - top level: report bugs as one line, too

@@ -14,7 +14,7 @@ import click
 from fofoca import submitter
 from fofoca.documents import ForecastDocument, SubmittedDocument
 from fofoca.job_syntax import apply_implied_options
-from fofoca.local_process import current_umask
+from fofoca.local_system import current_umask, linux_path
 from fofoca.quantities import has_no_unit
 from fofoca.sync_manifest import MANIFEST
 from node.base.errors import ApiProblem, InvalidValue
@@ -314,7 +314,7 @@ def _adjust_dependent_fields(options: Mapping[str, Any], body: dict[str, Any]) -
 
         check_options(options, body["rows"]["columns"], " ".join(body.get("argv", ())))
     if "script" in body:
-        body["script"] = {"directory": os.getcwd(), "umask": current_umask(), **body["script"]}
+        body["script"] = {"directory": linux_path(os.getcwd()), "umask": current_umask(), **body["script"]}
 
 
 def reject_empty_values(context: click.Context, options: dict[str, Any]) -> None:

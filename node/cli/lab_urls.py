@@ -5,8 +5,9 @@ from __future__ import annotations
 import time
 
 from fofoca.documents import ServiceDocument
+from fofoca.local_system import require_linux
 from node.command_support import connect
-from node.lab import layout, state
+from node.lab import layout
 
 RELAY_TIMEOUT_S = 3.0
 POLL_S = 0.1
@@ -64,6 +65,9 @@ def _node_port(published: str) -> str:
 
 
 def _wait_for_relay(ports: list[str]) -> dict[str, str]:
+    require_linux("A lab")
+    from node.lab import state
+
     deadline_s = time.monotonic() + RELAY_TIMEOUT_S
     while True:
         addresses = state.relayed_ports()

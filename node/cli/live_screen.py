@@ -3,15 +3,12 @@
 from __future__ import annotations
 
 import io
-import os
-import select
 import sys
-import termios
 import time
-import tty
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, redirect_stdout
+from collections.abc import Callable
+from contextlib import nullcontext, redirect_stdout
 
+from fofoca.local_system import read_keys, single_keys
 from node.base.plain_text import without_controls
 from node.base.terminal.streams import unfiltered
 
@@ -26,7 +23,8 @@ def show_until_quit(print_once: Callable[[int, int], None]) -> None:
     from rich.text import Text
 
     console = Console(file=unfiltered(sys.stdout))
-    with _keyboard() as keyboard, Live(console=console, screen=True, auto_refresh=False) as live:
+    keyboard = single_keys(sys.stdin.fileno(), with_ctrl_c=False) if sys.stdin.isatty() else nullcontext()
+    with keyboard, Live(console=console, screen=True, auto_refresh=False) as live:
         while True:
             text = io.StringIO()
             columns, lines = console.size
@@ -35,32 +33,14 @@ def show_until_quit(print_once: Callable[[int, int], None]) -> None:
                 print_once(columns, body_lines)
             shown = [*without_controls(text.getvalue()).splitlines()[:body_lines], FOOTER]
             live.update(Text("\n".join(shown)), refresh=True)
-            if _wait_for_quit(keyboard):
+            if _wait_for_quit():
                 return
 
 
-@contextmanager
-def _keyboard() -> Iterator[int | None]:
-    """Yield a descriptor that delivers single key presses, or None if stdin is not a terminal."""
-    if not sys.stdin.isatty():
-        yield None
-        return
-    descriptor = sys.stdin.fileno()
-    settings = termios.tcgetattr(descriptor)
-    tty.setcbreak(descriptor, termios.TCSANOW)
-    try:
-        yield descriptor
-    finally:
-        termios.tcsetattr(descriptor, termios.TCSADRAIN, settings)
-
-
-def _wait_for_quit(keyboard: int | None) -> bool:
+def _wait_for_quit() -> bool:
     """Wait until the next refresh or key press. Return True if the user pressed q or the terminal was closed."""
-    if keyboard is None:
+    if not sys.stdin.isatty():
         time.sleep(REFRESH_INTERVAL_S)
         return False
-    readable, _, _ = select.select([keyboard], [], [], REFRESH_INTERVAL_S)
-    if not readable:
-        return False
-    keys = os.read(keyboard, 1024)
-    return not keys or b"q" in keys.lower()
+    keys = read_keys(sys.stdin.fileno(), REFRESH_INTERVAL_S)
+    return keys is not None and (not keys or b"q" in keys.lower())

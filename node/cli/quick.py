@@ -11,6 +11,7 @@ import os.path
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from fofoca.local_system import require_linux
 from node.command_support.exit_codes import DONE
 
 if TYPE_CHECKING:
@@ -45,6 +46,7 @@ def _jobs(args: list[str]) -> int:
 
 
 def _agent(args: list[str]) -> int:
+    require_linux("`fofoca agent`")
     from pathlib import Path
 
     from node.cli.run_agent import run_agent

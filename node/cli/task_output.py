@@ -8,21 +8,23 @@ makes progress.
 from __future__ import annotations
 
 import json
-import os
-import select
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from math import inf
 
 from fofoca.documents import LogGapDocument
+from fofoca.local_system import write_some
 from fofoca.ranks import task_label
 from fofoca.transport.agents import Agents, ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.command_support.waiting import RETRY_S, UNAVAILABLE, is_retryable
 
 CHUNK_BYTES = 1 << 20
+WRITE_BYTES = 4096
+"""Small writes reveal the progress of a slow reader."""
 FOLLOW_WAIT_S = 10.0
 POLL_INTERVAL_S = 0.2
 PREFIX_LINE_BYTES_MAX = 64 * 1024
@@ -246,18 +248,22 @@ class Stream:
 def write_with_keepalive(descriptor: int, data: bytes, keepalive: Callable[[], None], *, always: bool) -> None:
     """Write all of `data`, however slow the reader is, and call `keepalive` every few seconds.
 
-    If `always` is true, `keepalive` is called even while the reader makes no progress. A write never blocks, because a
-    writable pipe accepts PIPE_BUF bytes at once.
+    If `always` is true, `keepalive` is called even while the reader makes no progress.
     """
     remaining = memoryview(data)
-    poller = select.poll()
-    last_keepalive_at = time.monotonic()
-    poller.register(descriptor, select.POLLOUT)
-    while remaining:
-        writable = bool(poller.poll(KEEPALIVE_INTERVAL_S * 1000))
-        if writable:
-            written = os.write(descriptor, remaining[: select.PIPE_BUF])
+    is_done = threading.Event()
+
+    def keep_alive() -> None:
+        earlier_bytes = len(data)
+        while not is_done.wait(KEEPALIVE_INTERVAL_S):
+            if always or len(remaining) < earlier_bytes:
+                earlier_bytes = len(remaining)
+                keepalive()
+
+    threading.Thread(target=keep_alive, daemon=True).start()
+    try:
+        while remaining:
+            written = write_some(descriptor, remaining[:WRITE_BYTES])
             remaining = remaining[written:]
-        if (writable or always) and time.monotonic() - last_keepalive_at >= KEEPALIVE_INTERVAL_S:
-            keepalive()
-            last_keepalive_at = time.monotonic()
+    finally:
+        is_done.set()

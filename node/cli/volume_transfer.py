@@ -12,6 +12,7 @@ from http import HTTPStatus
 
 from fofoca.api import Decoded, Request
 from fofoca.documents import TransferBody, TransferDocument
+from fofoca.local_system import known_signals
 from fofoca.routes import API
 from fofoca.transport.agents import Agents, ApiResponse
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
@@ -33,7 +34,7 @@ PROGRESS_S = 10.0
 @contextmanager
 def interrupt_on_termination() -> Iterator[None]:
     """Handle SIGTERM and SIGHUP like Ctrl-C, so that cleanup runs. A signal that `nohup` ignores stays ignored."""
-    numbers = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) != signal.SIG_IGN]
+    numbers = [number for number in known_signals("TERM", "HUP") if signal.getsignal(number) != signal.SIG_IGN]
     previous = {number: signal.signal(number, signal.default_int_handler) for number in numbers}
     try:
         yield

@@ -3,19 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
-import os
 import shutil
 import signal
 import sys
-import termios
-import tty as terminals
 from collections.abc import Iterator
 from types import FrameType
 
+from fofoca.local_system import known_signals, read_some, single_keys
 from node.command_support.exec_session import CHUNK_BYTES, ExecSession
 
-FORWARDED_SIGNALS = {signal.SIGINT: "INT", signal.SIGTERM: "TERM", signal.SIGHUP: "HUP", signal.SIGQUIT: "QUIT"}
+FORWARDED_SIGNALS = known_signals("INT", "TERM", "HUP", "QUIT")
 
 
 def attach(session: ExecSession, *, interactive: bool, tty: bool, raises_interrupt: bool = False) -> int:
@@ -23,8 +20,10 @@ def attach(session: ExecSession, *, interactive: bool, tty: bool, raises_interru
 
     With `raises_interrupt`, a command that has died of this process's Ctrl-C raises KeyboardInterrupt instead.
     """
+    is_raw = tty and interactive and sys.stdin.isatty()
+    keyboard = single_keys(sys.stdin.fileno(), with_ctrl_c=True) if is_raw else contextlib.nullcontext()
     try:
-        with _forward_signals(session, tty) as forwarded, _raw_terminal(tty and interactive and sys.stdin.isatty()):
+        with _forward_signals(session, tty) as forwarded, keyboard:
             code = _run(session, interactive)
     finally:
         session.close()
@@ -35,9 +34,12 @@ def attach(session: ExecSession, *, interactive: bool, tty: bool, raises_interru
 
 def _run(session: ExecSession, interactive: bool) -> int:
     if interactive:
-        with contextlib.suppress(OSError):  # enlarge the pipe buffer if the kernel allows it
-            fcntl.fcntl(0, fcntl.F_SETPIPE_SZ, CHUNK_BYTES)
-        session.feed(lambda size: os.read(sys.stdin.fileno(), size))
+        if sys.platform == "linux":
+            import fcntl
+
+            with contextlib.suppress(OSError):  # enlarge the pipe buffer if the kernel allows it
+                fcntl.fcntl(0, fcntl.F_SETPIPE_SZ, CHUNK_BYTES)
+        session.feed(lambda size: read_some(sys.stdin.fileno(), size))
     else:
         session.end_input()
     code = 0
@@ -52,25 +54,6 @@ def _run(session: ExecSession, interactive: bool) -> int:
 
 
 @contextlib.contextmanager
-def _raw_terminal(enabled: bool) -> Iterator[None]:
-    """Put the terminal in raw mode, so that every key, including Ctrl-C, reaches the command.
-
-    The terminal is restored on every exit that the process can handle.
-    """
-    if not enabled:
-        yield
-        return
-    descriptor = sys.stdin.fileno()
-    saved_attributes = termios.tcgetattr(descriptor)
-    terminals.setraw(descriptor, termios.TCSANOW)  # The default would discard what was typed ahead.
-    try:
-        yield
-    finally:
-        with contextlib.suppress(termios.error):  # The terminal may have been closed.
-            termios.tcsetattr(descriptor, termios.TCSADRAIN, saved_attributes)
-
-
-@contextlib.contextmanager
 def _forward_signals(session: ExecSession, tty: bool) -> Iterator[set[int]]:
     """Forward signals to the command, and collect them. A second signal of the same kind interrupts this process."""
     seen: set[int] = set()
@@ -79,7 +62,7 @@ def _forward_signals(session: ExecSession, tty: bool) -> Iterator[set[int]]:
         if number in seen:
             raise KeyboardInterrupt
         seen.add(number)
-        session.control(signal=FORWARDED_SIGNALS[signal.Signals(number)])
+        session.control(signal=FORWARDED_SIGNALS[number])
 
     def resize(_number: int, _frame: FrameType | None) -> None:
         size = shutil.get_terminal_size()
@@ -87,7 +70,7 @@ def _forward_signals(session: ExecSession, tty: bool) -> Iterator[set[int]]:
 
     previous_handlers = {number: signal.signal(number, forward) for number in FORWARDED_SIGNALS}
     if tty:
-        previous_handlers[signal.SIGWINCH] = signal.signal(signal.SIGWINCH, resize)
+        previous_handlers |= {number: signal.signal(number, resize) for number in known_signals("WINCH")}
     try:
         yield seen
     finally:

@@ -24,6 +24,7 @@ from fofoca.discovery import CONTEXT, Preferences, Selection, read_preferences, 
 from fofoca.discovery import IN_LAB as IN_LAB
 from fofoca.discovery import LAB_USERS as LAB_USERS
 from fofoca.local_lab import LabAccess, LabAddress
+from fofoca.local_system import IS_LINUX
 from fofoca.transport.agents import Agents
 from node.command_support.risk_prompt import TERMINAL
 
@@ -105,13 +106,13 @@ def login_override() -> str:
 
 
 def _lab() -> LabAccess | None:
-    from node.lab import state
+    if IS_LINUX:
+        from node.lab import state
 
-    lab = state.load()
-    if lab is None:
-        return None
-    nodes = (LabAddress(node.api_url, node.outer_api_url, node.api_socket, state.is_on(node)) for node in lab.nodes)
-    return LabAccess(lab.token, lab.runtime, tuple(nodes))
+        if lab := state.load():
+            nodes = (LabAddress(n.api_url, n.outer_api_url, n.api_socket, state.is_on(n)) for n in lab.nodes)
+            return LabAccess(lab.token, lab.runtime, tuple(nodes))
+    return None
 
 
 def preferences() -> Preferences:

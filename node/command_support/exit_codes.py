@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Sequence
 from typing import NoReturn
 
@@ -38,7 +39,8 @@ def die_by_signal(interruption: KeyboardInterrupt) -> NoReturn:
 
     number = interruption.number if isinstance(interruption, Signalled) else signal.SIGINT
     signal.signal(number, signal.SIG_DFL)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
+    if sys.platform != "win32":
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
     signal.raise_signal(number)
     os._exit(128 + number)  # The kernel does not deliver the signal to the first process of a container.
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import stat
+import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -48,7 +49,7 @@ def start_server_if_requested() -> None:
 
 def count_command() -> None:
     """Record that a short command has finished, and start the server if it was one of a series."""
-    if not _ticket:
+    if sys.platform != "linux" or not _ticket:
         return
     # The command has finished, and a busy table, an exhausted limit or an upgrade must not change its result.
     with suppress(OSError, ValueError, ImportError, MemoryError):
@@ -66,6 +67,8 @@ def count_command() -> None:
 
 
 def _update_slot(table: int, offset: int, key: str, tried_server: str, *, is_forced: bool) -> None:
+    if sys.platform != "linux":
+        return
     now_s = time.monotonic()
     server = NO_SERVER
     count = 1

@@ -11,6 +11,7 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
+from fofoca.local_system import is_in_foreground
 from node.base.errors import Conflict
 from node.base.plain_text import printable
 
@@ -52,10 +53,7 @@ class TerminalPrompt:
         """Return whether the command makes changes, and runs in the foreground of a terminal."""
         if self.changes_nothing or not (os.isatty(self.answers_fd) and sys.stderr.isatty()):
             return False
-        try:
-            return os.tcgetpgrp(self.answers_fd) == os.getpgrp()  # Reading would suspend a background job.
-        except OSError:  # It is not the controlling terminal, so there is no job control.
-            return True
+        return is_in_foreground(self.answers_fd)
 
     def confirm(self, dangers: Sequence[str]) -> None:
         """Ask whether to continue. Raises Conflict unless the answer is yes."""

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from fofoca.local_process import PRIVATE_DIRECTORIES
+from fofoca.local_system import PRIVATE_DIRECTORIES
 from node.base.errors import NodeError
 from node.host.slurm_commands import SLURM_COMMANDS
 

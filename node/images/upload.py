@@ -8,6 +8,7 @@ from __future__ import annotations
 import bz2
 import lzma
 import os
+import stat
 import sys
 import tarfile
 import threading
@@ -18,6 +19,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO
 
+from fofoca.local_system import IS_WINDOWS, file_status, user_id
 from fofoca.tar.header import checksum_matches
 from node.base.errors import InvalidValue
 from node.images.archive.decompress import ZSTD
@@ -117,10 +119,12 @@ def _normalize_entry(root: Path, entry: tarfile.TarInfo) -> tarfile.TarInfo | No
     """Skip devices, and assign the importing user's files to root in the image."""
     if entry.type in _SKIPPED_TYPES:
         return None
-    if os.geteuid() != 0 and entry.uid == os.geteuid():
+    if user_id() != 0 and entry.uid == user_id():
         entry.uid = entry.gid = 0
     entry.uname = entry.gname = ""
-    if entry.isreg():
+    if IS_WINDOWS:
+        entry.mode = stat.S_IMODE(file_status(root / entry.name).st_mode)
+    if sys.platform == "linux" and entry.isreg():
         with suppress(OSError):  # most files have none
             capability = os.getxattr(root / entry.name, _CAPABILITY, follow_symlinks=False)
             entry.pax_headers = {f"SCHILY.xattr.{_CAPABILITY}": capability.decode("utf-8", "surrogateescape")}

@@ -10,6 +10,7 @@ import re
 from pathlib import Path
 
 from fofoca.local_lab import LAB_NAME, LAB_NAME_EXPECTED, user_directory
+from fofoca.local_system import user_id
 from node.base.errors import InvalidValue
 
 LARGE_NODE_CPU_MILLI = 16_000
@@ -28,7 +29,7 @@ NETNS_DIRECTORY = Path("/run/netns")
 
 def is_root() -> bool:
     """Return whether the lab uses root's directories and names. `privileges.probe` decides what it may do."""
-    return os.geteuid() == 0
+    return user_id() == 0
 
 
 def lab_name() -> str:

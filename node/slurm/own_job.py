@@ -10,6 +10,7 @@ import os
 import re
 from collections.abc import Mapping
 
+from fofoca.local_system import require_linux
 from node.base.errors import InvalidValue
 from node.base.notation.task_ranges import ORIGINAL_JOB, parse_job
 from scheduler.model.ranges import Ranges
@@ -43,6 +44,7 @@ def parse_current_job(text: str) -> tuple[int, Ranges]:
 
 def _component_members(job_id: int, offset: int) -> Ranges:
     """Request the indices of a component's tasks. Return () for a job whose components are not listed separately."""
+    require_linux("A component's ID", or_macos=True)
     from node.slurm.agent_client import AgentClient
     from node.slurm.component_rows import components_of
 

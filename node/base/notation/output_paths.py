@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator, Mapping
 
-from fofoca.local_process import PRIVATE_DIRECTORIES
+from fofoca.local_system import PRIVATE_DIRECTORIES
 
 
 def private_directory_warnings(directory: str, files: Mapping[str, str]) -> Iterator[str]:

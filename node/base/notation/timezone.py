@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import os
+import re
+import sys
 from pathlib import Path
 
-ZONEINFO_DIRECTORY = "/zoneinfo/"
+ZONEINFO_FILE = re.compile(r"/zoneinfo(?:\.default)?/(.+)")  # macOS has the suffix.
 
 
 def local_timezone() -> str:
@@ -13,4 +15,9 @@ def local_timezone() -> str:
     name = os.environ.get("TZ", "").removeprefix(":")
     if name and Path("/usr/share/zoneinfo", name).is_file():
         return name
-    return os.path.realpath("/etc/localtime").partition(ZONEINFO_DIRECTORY)[2] or "UTC"
+    if sys.platform == "win32":
+        import tzlocal
+
+        return str(tzlocal.get_localzone_name() or "UTC")
+    match = ZONEINFO_FILE.search(os.path.realpath("/etc/localtime"))
+    return match[1] if match else "UTC"

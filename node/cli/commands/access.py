@@ -11,6 +11,7 @@ import click
 
 from fofoca.documents import KeysDocument, RevokedTokenDocument, TokenDocument
 from fofoca.errors import ClientError
+from fofoca.local_system import require_linux
 from fofoca.transport.agents import Agents, ApiResponse
 from node.base.errors import ApiProblem, NodeError
 from node.base.notation.quantities import parse_duration
@@ -48,6 +49,7 @@ def keys() -> None:
 @click.argument("path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path))
 def keys_create(path: Path) -> None:
     """Create a key file that only its owner can read. Copy it to every node and keep it secret."""
+    require_linux("`fofoca key create`", or_macos=True)
     from node.security.keys import create_key
 
     try:
@@ -69,16 +71,21 @@ def keys_add(path: Path | None, new: bool) -> None:
     The key is the first key in FILE, or a generated key with --new. Nodes then accept messages that are encrypted with
     it.
     """
+    if new == (path is not None):
+        raise CommandError("Specify either FILE or --new.")
+    key = "new" if path is None else _first_key(path)
+    response = _change_keys({"add": key})
+    print(response["id"])
+    _check_applied_everywhere(response)
+
+
+def _first_key(path: Path) -> str:
+    require_linux("Reading a key file", or_macos=True)
     import base64
 
     from node.security.keys import read_keys
 
-    if new == (path is not None):
-        raise CommandError("Specify either FILE or --new.")
-    key = "new" if path is None else base64.b64encode(read_keys(path).primary).decode()
-    response = _change_keys({"add": key})
-    print(response["id"])
-    _check_applied_everywhere(response)
+    return base64.b64encode(read_keys(path).primary).decode()
 
 
 @keys.command("use", short_help="Make a key the primary key.")
@@ -210,6 +217,7 @@ def token_create(name: str | None, user: str | None, role: str, lifetime: str, p
     The token's ID, which you can use to revoke it, is printed on stderr. The command also registers the ID with the
     cluster, so that `fofoca token ls` shows it.
     """
+    require_linux("`fofoca token create`", or_macos=True)
     from node.security.keys import read_keys
     from node.security.tokens import Tokens, id_of
 

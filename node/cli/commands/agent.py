@@ -6,6 +6,7 @@ from pathlib import Path
 
 import click
 
+from fofoca.local_system import require_linux
 from node.cli.local_config import DEFAULT_CONFIG_PATH
 from node.cli.run_agent import run_agent
 
@@ -23,6 +24,7 @@ from node.cli.run_agent import run_agent
 )  # fmt: skip
 def agent(path: Path, check: bool, first_start: Path | None) -> None:
     """Run the agent on this host until it receives SIGTERM. Containers keep running when the agent stops."""
+    require_linux("`fofoca agent`")
     if not check:
         run_agent(path, first_start)
         return

@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from fofoca.documents import ApplicationDocument
+from fofoca.local_system import require_linux
 from node.base.plain_text import printable
 from node.cli import output
 from node.command_support import connect
@@ -62,6 +63,7 @@ def _print_application(application: ApplicationDocument) -> None:
 @click.argument("file", type=click.Path(dir_okay=False))
 def check(file: str) -> None:
     """Validate a catalogue file before you install it on a node. This command does not connect to a node."""
+    require_linux("`fofoca app check`", or_macos=True)
     from node.features.gateway.proxy.catalogue import DEMO, read_catalogue
     from node.features.gateway.proxy.site_builder import find_faults
 

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from fofoca.local_system import require_linux
 from fofoca.routes import API
 from node.base.errors import InvalidValue
 from node.cli import output
@@ -43,6 +44,7 @@ def backup(path: Path, as_json: bool) -> None:
     A highly available (HA) cluster stores its ledgers in etcd and refuses this command. To back up a whole cluster,
     with or without HA, use `fofoca cluster backup`.
     """
+    require_linux("`fofoca node backup`")
     from node.ledger.replacement import read_download
 
     if _is_missing(path.parent):
@@ -76,6 +78,7 @@ def restore(path: Path, config: Path | None) -> None:
     A highly available (HA) cluster stores its ledgers in etcd and refuses this command. To restore a whole cluster,
     with or without HA, use `fofoca cluster restore`.
     """
+    require_linux("`fofoca node restore`")
     from node.agent.data_directory import DataDirectory
     from node.ledger import replacement
 
@@ -112,6 +115,7 @@ def repair(accept_loss: bool, config: Path | None) -> None:
     Without the option, nothing is changed, and the exit code is 1 if there is damage. A backup may contain more data.
     See `fofoca node restore`.
     """
+    require_linux("`fofoca node repair`")
     from node.agent.data_directory import DataDirectory
     from node.ledger import replacement
 

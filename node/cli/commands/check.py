@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from fofoca.local_system import require_linux
 from node.base.errors import InvalidConfig
 from node.base.plain_text import printable
 from node.cli import output
@@ -47,6 +48,7 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
     An error prevents containers from running. A warning will cause problems eventually. A note is informational. The
     exit code is 1 if there is an error.
     """
+    require_linux("`fofoca node check`")
     from node.agent.host_trials import run_trials
     from node.config.agent import AgentConfig
     from node.host.devices.device_check import check_devices
@@ -91,6 +93,7 @@ def shutdown(config: Path | None, for_good: bool, force: bool, leave_volumes: bo
     If this host stores user volumes or system containers, which exist nowhere else, --for-good asks for confirmation
     on a terminal and prints a warning in a script.
     """
+    require_linux("`fofoca node shutdown`")
     if (force or leave_volumes) and not for_good:
         option = "--force" if force else "--leave-volumes"
         raise click.UsageError(f"{option} requires --for-good.", click.get_current_context())

@@ -10,6 +10,7 @@ import click
 
 from fofoca.api import Request
 from fofoca.documents import InvitationDocument, InvitationStatusDocument
+from fofoca.local_system import require_linux
 from fofoca.transport.agents import Agents, parse_address
 from node.base.client.high_availability import set_high_availability
 from node.base.errors import AgentUnreachable
@@ -108,6 +109,7 @@ def create(
     The command checks the host, generates a key, writes the configuration and starts the agent with systemd. It then
     prints the command to run on the other hosts. Repeating it leaves the host and the cluster unchanged.
     """
+    require_linux("`fofoca cluster create`")
     from node.peers.joining import host_setup
 
     config = host_setup.existing_config(path)
@@ -264,6 +266,7 @@ def join(
     The command checks the host, obtains the cluster key and an unused container network, writes the configuration and
     starts the agent with systemd. Repeating it changes nothing, even if the token has expired.
     """
+    require_linux("`fofoca cluster join`")
     from node.peers.joining import host_setup
     from node.peers.joining.invitation import Invitation
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from fofoca.local_system import require_linux
 from fofoca.routes import API
 from node.cli import output
 from node.cli.commands import host_start
@@ -62,6 +63,7 @@ def backup(
     uploads, artifacts or task logs. This command works with and without high availability, and requires the admin
     role. With high availability, a majority of the etcd members must be reachable, even with --partial.
     """
+    require_linux("`fofoca cluster backup`", or_macos=True)
     from node.cli.commands.file_backup import save_files
     from node.features.backup import archive
     from node.features.backup.missing import needed_archives
@@ -124,6 +126,7 @@ def restore(
 
     Jobs submitted after the backup are lost, and tasks that finished after the backup run again.
     """
+    require_linux("`fofoca cluster restore`", or_macos=True)
     from node.config import agent
     from node.features.backup.restore import require_readable, require_restorable
     from node.features.backup.summary import summarize
@@ -143,6 +146,7 @@ def restore(
             require_restorable(contents, part, summary.parts)
             _report(file, contents, summary, f"{file} is intact.", as_json, saved)
             return
+        require_linux("`fofoca cluster restore` without --check")
         config = agent.load(path) if keep_config else host_setup.existing_config(path)
         if keep_config and contents.keys and config.key_file is None:
             raise CommandError(f"Cannot restore the cluster key: {path} does not set cluster.key_file. Set it first.")

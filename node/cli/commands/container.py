@@ -12,6 +12,7 @@ from typing import Any
 import click
 
 from fofoca.documents import ContainerAction, ContainerDocument
+from fofoca.local_system import require_linux
 from fofoca.routes import API
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.plain_text import printable
@@ -99,6 +100,7 @@ def create(
         return
     if keep_files or given["image"]:
         raise click.UsageError("--lxc-config supplies the container's files. Omit --image and --keep-files.", context)
+    require_linux("--lxc-config")
     from node.cli.lxc_import.importer import LxcImport  # slow to import
 
     source = LxcImport(name, lxc_config, rootfs, command, given)

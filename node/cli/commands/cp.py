@@ -15,6 +15,8 @@ from typing import Any, cast
 import click
 
 from fofoca.documents import ExecBody
+from fofoca.local_system import IS_WINDOWS, file_status, has_drive
+from fofoca.result_names import ResultNames
 from fofoca.tar.extraction import PathEscapeError, copy_into, decode_path, path_inside, rename_top
 from fofoca.tar.members import ArchiveMember, EntryKind, TarError, format_name
 from fofoca.tar.reader import TarReader
@@ -25,6 +27,7 @@ from node.cli.arguments import find_task
 from node.command_support import connect
 from node.command_support.exec_session import ExecSession
 from node.command_support.exit_codes import TASK_FAILED, CommandError
+from node.command_support.risk_prompt import print_warning
 from scheduler.model.formatting import abbreviate_list
 
 BLOCK_BYTES = 64 * 1024
@@ -70,7 +73,7 @@ def cp(source: str, target: str) -> None:
 
 def _parse_task_path(agents: Agents, text: str) -> tuple[int, int, str] | None:
     name, colon, path = text.partition(":")
-    if not colon or not path.startswith("/"):
+    if not colon or not path.startswith("/") or has_drive(text):
         return None
     return (*find_task(agents, name), path)
 
@@ -119,20 +122,20 @@ class TarWriter(threading.Thread):
         with os.fdopen(self._writer, "wb") as pipe:
             try:
                 with tarfile.open(fileobj=pipe, mode="w|", bufsize=BLOCK_BYTES) as tar:
-                    tar.add(self._source, arcname=self._archive_name, filter=_reset_owner)
+                    tar.add(self._source, arcname=self._archive_name, filter=self._reset_owner)
             except (OSError, tarfile.TarError) as error:
                 self.failed = error
 
+    def _reset_owner(self, entry: tarfile.TarInfo) -> tarfile.TarInfo:
+        """Make the entry owned by root inside the task, regardless of its local owner.
 
-def _reset_owner(entry: tarfile.TarInfo) -> tarfile.TarInfo:
-    """Make the entry owned by root inside the task, regardless of its local owner.
-
-    The set-ID bits and the write access of other users are removed, because they were meant for the local owner.
-    """
-    entry.mode &= 0o755
-    entry.uid = entry.gid = 0
-    entry.uname = entry.gname = ""
-    return entry
+        The set-ID bits and the write access of other users are removed, because they were meant for the local owner.
+        """
+        path = self._source + entry.name.removeprefix(self._archive_name)
+        entry.mode = file_status(path).st_mode & 0o755
+        entry.uid = entry.gid = 0
+        entry.uname = entry.gname = ""
+        return entry
 
 
 def _get(session: ExecSession, target: str) -> None:
@@ -148,6 +151,8 @@ def _get(session: ExecSession, target: str) -> None:
     extractor.join()
     if extractor.failed is not None:
         raise CommandError(f"{target}: {extractor.failed}", TASK_FAILED)
+    for warning in extractor.warnings:
+        print_warning(warning)
     if extractor.skipped_links:
         links = abbreviate_list(extractor.skipped_links, 1)
         click.echo(f"fofoca: Skipped links that point outside the copied directory: {printable(links)}", err=True)
@@ -169,6 +174,7 @@ class TarExtractor(threading.Thread):
         self.skipped_links: list[str] = []
         """Symbolic links that point outside the copy. On this host they would dangle or refer to a different file."""
         self.skipped_pipes: list[str] = []
+        self.warnings: list[str] = []
         self.start()
 
     def run(self) -> None:
@@ -188,10 +194,15 @@ class TarExtractor(threading.Thread):
         else:
             directory, name = str(target.parent), target.name
         links: list[ArchiveMember] = []
+        names = ResultNames(directory, chosen=name)
         for member in TarReader(pipe).members():
             if name:
                 rename_top(member, name)
-            if member.kind is EntryKind.SYMLINK:
+            is_link = member.kind is EntryKind.SYMLINK
+            member.name = os.fsencode(names.local(decode_path(member.name), is_link=is_link))
+            if member.kind is EntryKind.HARD_LINK:
+                member.target = os.fsencode(names.local(decode_path(member.target)))
+            if is_link and not IS_WINDOWS:
                 links.append(_checked_link(member))
             elif member.kind is EntryKind.FIFO:
                 self.skipped_pipes.append(decode_path(member.name))
@@ -199,6 +210,7 @@ class TarExtractor(threading.Thread):
                 raise TarError(f"{format_name(member.name)} is a device, which cannot be copied.")
             else:
                 copy_into(directory, member, _set_attributes)
+        self.warnings = names.warnings()
         for step in (_link, _unlink_if_escaping):  # a later link can make an earlier one escape
             for link in links:
                 try:

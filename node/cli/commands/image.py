@@ -12,6 +12,7 @@ from typing import Any
 import click
 
 from fofoca.documents import BuildRequestBody, ImageCopyDocument, ImageDocument, PruneDocument
+from fofoca.local_system import require_linux
 from fofoca.routes import API
 from fofoca.transport.agents import Agents, iter_lines
 from node.base.notation.quantities import parse_duration
@@ -80,6 +81,7 @@ def make_busybox() -> ImageDocument:
 
 def import_busybox(agents: Agents) -> ImageDocument:
     """Import the host's static busybox as an image. Raises HostError if the host has none."""
+    require_linux("`fofoca image busybox`")
     from tempfile import TemporaryDirectory
 
     from node.images import upload

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from fofoca.local_system import require_linux
 from node.base.errors import InvalidConfig
 from node.base.notation.quantities import parse_cpu, parse_size
 from node.base.terminal.streams import unfiltered
@@ -20,7 +21,6 @@ from node.cli.names import NODE
 from node.cli.progress import progress_line
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
-from node.host.public_programs import PROGRAMS_DIRECTORY, is_public
 
 if TYPE_CHECKING:
     from node.lab.state import Lab, LabNode
@@ -52,6 +52,7 @@ def lab() -> None:
 
     If you run it as root, each node has its own namespaces. Otherwise the nodes are plain processes on loopback ports.
     """
+    require_linux("`fofoca lab`")
 
 
 @lab.command(short_help="Start a lab, which other commands then use.")
@@ -240,6 +241,8 @@ def execute(name: str, command: tuple[str, ...]) -> None:
         with suppress(InvalidConfig):
             environment["FOFOCA_TOKEN"] = administrator.new_token()
     environment["FOFOCA_DOOR"] = node.gateway_url
+    from node.host.public_programs import PROGRAMS_DIRECTORY, is_public
+
     # The command must be able to find this `fofoca` on its PATH, regardless of how it was invoked.
     interpreter_directory = str(Path(sys.executable).parent)
     public_directory = str(users_socket.parent / PROGRAMS_DIRECTORY)

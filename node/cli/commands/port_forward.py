@@ -15,6 +15,7 @@ from functools import partial
 
 import click
 
+from fofoca.local_system import IS_WINDOWS
 from fofoca.ranks import task_label
 from fofoca.transport.agents import Agents
 from node.base.errors import ClientError
@@ -28,6 +29,7 @@ from node.command_support.exit_codes import TASK_FAILED, CommandError
 CONNECTIONS_MAX = 56
 """A node allows a user 64 sessions, some of which must remain for `fofoca exec`."""
 PORT_MAX = 65_535
+NO_LINGER = struct.pack("hh" if IS_WINDOWS else "ii", 1, 0)
 POLL_INTERVAL_S = 1.0
 IDLE_TIMEOUT_S = 300
 """How long a local program may pause its reading before the node closes the connection."""
@@ -138,7 +140,7 @@ class Forwarder:
         except (ClientError, CommandError) as error:
             print(f"fofoca: Cannot forward to port {port} of task {self.name}: {error}", file=sys.stderr)
             with suppress(OSError):  # A reset keeps the local program from taking partial data for all of it.
-                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, NO_LINGER)
                 connection.shutdown(socket.SHUT_RD)
         except OSError:
             pass  # The local program has closed the connection, as browsers often do.

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, cast
 import click
 
 from fofoca.documents import ClusterDocument
+from fofoca.local_system import require_linux
 from node.base.client.high_availability import set_high_availability
 from node.base.errors import ApiProblem, ClientError, Conflict
 from node.cli import output
@@ -85,6 +86,7 @@ def _recovery_question(agents: Agents) -> str:
 
 
 def _recover_here(path: Path, yes: bool) -> ClusterDocument:
+    require_linux("`fofoca cluster recover --config`")
     import trio
 
     from node.config import agent

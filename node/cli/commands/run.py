@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
-import stat
 import sys
 import threading
 import time
@@ -17,6 +16,7 @@ from typing import Any, NoReturn
 import click
 
 from fofoca.documents import JobDocument, SubmittedDocument, TaskDocument
+from fofoca.local_system import has_unread_data, is_closed_pipe, signal_main_thread
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.plain_text import printable
@@ -108,16 +108,8 @@ def run(
 def _warn_about_input() -> bool:
     """Warn and return True if standard input has data. It stays unread, because a calling loop may need it."""
     try:
-        descriptor = sys.stdin.fileno()
-        status = os.fstat(descriptor)
-        if stat.S_ISFIFO(status.st_mode):
-            import fcntl
-            import termios
-
-            has_data = any(fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4)))
-        else:
-            has_data = stat.S_ISREG(status.st_mode) and os.lseek(descriptor, 0, os.SEEK_CUR) < status.st_size
-    except (AttributeError, ImportError, OSError, ValueError):  # Standard input is closed, or cannot be inspected.
+        has_data = has_unread_data(sys.stdin.fileno())
+    except (OSError, ValueError):  # Standard input is closed, or cannot be inspected.
         return False
     if has_data:
         print_warning("the job does not receive your standard input. To forward it, add -i")
@@ -292,11 +284,12 @@ class _OutputThread(threading.Thread):
     def run(self) -> None:
         try:
             self._copy()
-        except BrokenPipeError:
-            # Exit as a local command would. The main thread handles this signal like Ctrl-C.
-            self.pipe_closed = True
-            signal.pthread_kill(threading.main_thread().ident or 0, signal.SIGTERM)
         except OSError as error:
+            if is_closed_pipe(error):
+                # Exit as a local command would. The main thread handles this signal like Ctrl-C.
+                self.pipe_closed = True
+                signal_main_thread(signal.SIGTERM)
+                return
             hint = f"Run `fofoca logs {self._job_id}` to see the output stored on the node."
             print(f"fofoca: Cannot write {self._name}: {error.strerror}. {hint}", file=sys.stderr)
             self.incomplete = True

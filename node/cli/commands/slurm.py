@@ -8,11 +8,11 @@ from pathlib import Path
 
 import click
 
+from fofoca.local_system import require_linux
 from node.base.plain_text import printable
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.command_support.repeated_commands import MODE_VARIABLE
-from node.host import public_programs
 from node.host.slurm_commands import SLURM_COMMANDS
 
 PROGRAM = "fofoca-slurm"
@@ -32,6 +32,9 @@ def install(directory: Path) -> None:
     The commands are links to one small program. Add DIR to your PATH. Existing commands that Fofoca did not install are
     reported and left unchanged.
     """
+    require_linux("`fofoca slurm install`", or_macos=True)
+    from node.host import public_programs
+
     try:
         directory.mkdir(parents=True, exist_ok=True)
         launchers = {PROGRAM: _install_launcher(directory.absolute())}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import posixpath
 import re
 import stat
 import zlib
@@ -12,6 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fofoca.content_syntax import STORED
+from fofoca.local_system import has_drive, linux_path
 from node.cli.compose.keys import check_declaration
 from node.cli.compose.values import ComposeFieldError, ComposeFile, Table, interpolate, list_of, parse_bool, table_of
 from scheduler.model.instance_volumes import LIFETIME
@@ -141,7 +143,7 @@ def _named_volume(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
                 "hyphens."
             )
         yield "named-volume", f"{key}={name}{':external' if external else ''}"
-    subpath = os.path.normpath(str(mount.settings.get("subpath") or "."))
+    subpath = posixpath.normpath(str(mount.settings.get("subpath") or "."))
     if subpath.split("/")[0] in ("", "..") or ":" in subpath or (slash and subpath != "."):
         raise ComposeFieldError(
             f"{mount.target}: volume.subpath: {subpath!r} is not valid. Use a path inside the volume."
@@ -170,7 +172,7 @@ def _bind(mount: Mount, file: ComposeFile) -> Iterator[tuple[str, str]]:
             file.ignored.append(f"write access to {target}")
         yield "config", f"{target}=@{local_path}"
         return
-    in_project = not source.startswith(("/", "~"))
+    in_project = not linux_path(source).startswith(("/", "~"))
     if in_project and _is_content(mount, file):
         yield "content", f"{target}={local_path}"
         return
@@ -223,7 +225,7 @@ def _copy(mount: Mount, file: ComposeFile) -> tuple[str, str]:
     writable = [(name, other) for name, other in mounts if other.kind == "bind" and not other.read_only]
     writers = [(name, other) for name, other in writable if _local_path(other, file) == local_path]
     if not writers:
-        digest = zlib.crc32(os.fsencode(os.path.normpath(mount.source))) & 0xFFFFFF
+        digest = zlib.crc32(os.fsencode(posixpath.normpath(linux_path(mount.source)))) & 0xFFFFFF
         return "read-only-folder", f"{_volume_name(mount.source)[:22]}-ro-{digest:06x}".lstrip("-")
     service, writer = writers[0] if mount.read_only else (file.service, mount)
     if local_path.is_file():
@@ -264,7 +266,9 @@ def _volume_name(path: str) -> str:
 def _mount(entry: Any) -> Mount:
     """Parse the short or the long syntax. Raises ComposeFieldError."""
     if not isinstance(entry, dict):
-        source, _, rest = str(entry).partition(":")
+        drive = str(entry)[:2] if has_drive(str(entry)) and ":/" in str(entry)[2:] else ""
+        source, _, rest = str(entry).removeprefix(drive).partition(":")
+        source = drive + source
         target, _, options = rest.partition(":")
         if not target:
             return Mount("volume", source="", target=_strip_trailing_slash(source), options=[], settings={})
@@ -285,7 +289,7 @@ def _mount(entry: Any) -> Mount:
 
 
 def _kind(source: str) -> str:
-    return "bind" if source.startswith((".", "/", "~")) else "volume"
+    return "bind" if linux_path(source).startswith((".", "/", "~")) else "volume"
 
 
 def _strip_trailing_slash(target: str) -> str:

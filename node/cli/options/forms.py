@@ -7,6 +7,7 @@ an option sets several fields, its reader returns a dictionary keyed by the last
 from __future__ import annotations
 
 import os
+import posixpath
 import re
 import shlex
 import time
@@ -15,6 +16,7 @@ from typing import Any
 
 from fofoca import content_syntax, limit_syntax, value_syntax
 from fofoca.errors import InvalidArgument
+from fofoca.local_system import linux_path
 from node.base.errors import InvalidValue
 from node.base.notation.job_syntax import (
     parse_counts,
@@ -75,7 +77,7 @@ READERS: Mapping[str, Reader] = {
     "moment": lambda text, name: parse_timestamp(text, name, time.time()),
     "dependencies": lambda text, _: parse_dependencies(text),
     "occasions": lambda text, _: parse_mail_types(text),
-    "folder": lambda text, _: os.path.abspath(text),
+    "folder": lambda text, _: linux_path(os.path.abspath(text)) if text[:1] != "/" else posixpath.normpath(text),
     "error-file": _error_file,
     "open-mode": lambda text, _: text == "append",
     "words": _words,

@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import os
+import sys
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import click
 
-from fofoca.local_process import current_umask
+from fofoca.command_words import as_argument
+from fofoca.local_system import current_umask, exportable, linux_path
 from node.base.notation.output_paths import missing_directory_warnings, private_directory_warnings
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
-from node.host.login_environment import login_environment
 from node.slurm.commands.submission import with_compatibility, with_default_memory
 from node.slurm.options.directives import check_script, script_components
 from node.slurm.options.flexible import FLEXIBLE_OPTION
@@ -73,16 +74,21 @@ def script_body(
         options = _with_partition_memory(site, options, partition)
     submission = Submission(
         text=text,
-        file=str(path.absolute()),
+        file=linux_path(str(path.absolute())),
         name=path.name,
-        arguments=arguments,
-        directory=os.getcwd(),
+        arguments=tuple(map(as_argument, arguments)),
+        directory=linux_path(os.getcwd()),
         umask=current_umask(),
-        environment=dict(os.environ),
-        login=login_environment,
+        environment=exportable(os.environ),
+        login=dict,
         limits=current_limits(),
-        niceness=os.getpriority(os.PRIO_PROCESS, 0),
+        niceness=0,
     )
+    if sys.platform == "linux":  # The login shell of another system would be wrong in the job.
+        from node.host.login_environment import login_environment
+
+        niceness = os.getpriority(os.PRIO_PROCESS, 0)
+        submission = submission._replace(login=login_environment, niceness=niceness)
     first_component = expand_host_files(options)
     other_components = [expand_host_files(component.values) for component in later_components]
     return job_body(first_component, submission, other_components)

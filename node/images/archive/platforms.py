@@ -6,7 +6,7 @@ compatible variant is preferred. An ARM host cannot run variants above its own v
 
 from __future__ import annotations
 
-import os
+from platform import machine as machine_name
 
 import msgspec
 
@@ -41,14 +41,14 @@ class Platform(msgspec.Struct, frozen=True):
 
 
 def host_platform() -> Platform:
-    machine = os.uname().machine
+    machine = machine_name()
     return Platform(ARCHITECTURES.get(machine, machine), "linux")
 
 
 def rank(platform: Platform) -> int | None:
     """Return how well a platform matches this host: 0 for the best match, None if it is incompatible."""
     host = host_platform()
-    machine = os.uname().machine
+    machine = machine_name()
     architecture = platform.architecture.lower()
     go_architecture = ARCHITECTURES.get(architecture, architecture)
     if platform.os.lower() not in ("", host.os) or go_architecture not in ("", host.architecture):

@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from typing import Any, NamedTuple
 
-from fofoca.local_process import current_umask
+from fofoca.local_system import current_umask
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError, NodeError
 from node.command_support.exec_session import ExecSession

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from fofoca.documents import TaskDocument
-from fofoca.local_process import current_umask
+from fofoca.local_system import current_umask
 from node.base.errors import NodeError
 from node.base.notation.output_paths import missing_directory_warnings
 from node.base.terminal.streams import discard_output

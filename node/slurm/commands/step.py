@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import ExitStack
 from functools import partial
 
-from fofoca.local_process import current_umask
+from fofoca.local_system import current_umask
 from fofoca.transport.agents import Agents
 from node.slurm.commands.job_containers import STEPS_FILE, JobContainers
 from node.slurm.commands.mpi import (

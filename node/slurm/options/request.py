@@ -5,15 +5,14 @@
 
 from __future__ import annotations
 
-import os
-import pwd
+import posixpath
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from fofoca.documents import GangDocument
-from fofoca.local_process import PRIVATE_DIRECTORIES, is_in_private_directory
+from fofoca.local_system import PRIVATE_DIRECTORIES, is_in_private_directory, user_name
 from fofoca.transport.json_body import escape_invalid_bytes
 from node.base.errors import InvalidValue
 from node.base.notation import job_components
@@ -244,7 +243,7 @@ def _script(options: Mapping[str, str], submission: Submission) -> dict[str, Any
         "file": submission.file,
         "text": submission.text,
         "arguments": list(submission.arguments),
-        "directory": os.path.normpath(os.path.join(submission.directory, options.get("chdir", ""))),
+        "directory": posixpath.normpath(posixpath.join(submission.directory, options.get("chdir", ""))),
         "umask": submission.umask,
         "stdin": _file(options, "input"),
         "stdout": _file(options, "output"),
@@ -257,7 +256,7 @@ def _script(options: Mapping[str, str], submission: Submission) -> dict[str, Any
 def _file(options: Mapping[str, str], name: str) -> str:
     """Return the file name pattern of a standard stream. As in Slurm, `none` means no file."""
     pattern = options.get(name, "")
-    return os.devnull if pattern.lower() == "none" else pattern
+    return "/dev/null" if pattern.lower() == "none" else pattern
 
 
 def _warning(text: str) -> dict[str, Any]:
@@ -278,7 +277,7 @@ def _stops_at_oom_kill(options: Mapping[str, str]) -> bool:
 def _notify(options: Mapping[str, str]) -> dict[str, Any] | None:
     """Return the notification settings. As in Slurm, nothing is sent without --mail-type."""
     if events := mail_events(options.get("mail-type", "NONE")):
-        return {"mail": options.get("mail-user") or pwd.getpwuid(os.getuid()).pw_name, "on": events}
+        return {"mail": options.get("mail-user") or user_name(), "on": events}
     return None
 
 

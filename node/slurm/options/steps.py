@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
-from fofoca.local_process import current_umask
+from fofoca.local_system import current_umask
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import expand_hosts, format_repeated_counts, hosts_in_order, parse_repeated_counts
 from node.base.notation.task_ranges import format_ranges, parse_job

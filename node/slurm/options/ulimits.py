@@ -5,7 +5,7 @@ ulimits.c applies them. The hard limits on the node always cap the values.
 
 from __future__ import annotations
 
-import resource
+import sys
 from collections.abc import Mapping
 
 from node.base.errors import InvalidValue
@@ -13,7 +13,10 @@ from node.base.errors import InvalidValue
 VARIABLE = "FOFOCA_ULIMITS"
 LOGIN_VARIABLE = "FOFOCA_LOGIN_ULIMITS"
 """The further limits that a job inherits if its node uses the login profile."""
-NAMES = ("AS", "CORE", "CPU", "DATA", "FSIZE", "MEMLOCK", "NOFILE", "NPROC", "RSS", "STACK")
+NAMES = {
+    "AS": 9, "CORE": 4, "CPU": 0, "DATA": 2, "FSIZE": 1, "MEMLOCK": 8, "NOFILE": 7, "NPROC": 6, "RSS": 5, "STACK": 3,
+}  # fmt: skip
+"""Linux's number of each limit."""
 _LOGIN_DEFAULTS = {"CORE": (0,), "MEMLOCK": (64 << 10, 8 << 20), "NOFILE": (1024,), "STACK": (8 << 20,)}
 """The limits that a job inherits without --propagate, unless they have one of these default values.
 
@@ -23,7 +26,11 @@ Only jobs with the login profile inherit the other limits too, as Slurm's jobs d
 
 def current_limits() -> dict[str, int]:
     """Return this process's soft limits. -1 means unlimited."""
-    return {name: resource.getrlimit(getattr(resource, f"RLIMIT_{name}"))[0] for name in NAMES}
+    if sys.platform != "linux":  # Its limits would be wrong in the job.
+        return {}
+    import resource
+
+    return {name: resource.getrlimit(number)[0] for name, number in NAMES.items()}
 
 
 def parse_names(text: str, option: str) -> list[str]:
@@ -41,7 +48,7 @@ def encode_limits(limits: Mapping[str, int], propagate: str | None) -> str:
     else:
         names = parse_names(propagate or "ALL", "propagate")
     selected = (name for name in limits if name in names)
-    return ",".join(f"{getattr(resource, f'RLIMIT_{name}')}:{limits[name]}" for name in selected)
+    return ",".join(f"{NAMES[name]}:{limits[name]}" for name in selected)
 
 
 def variables(limits: Mapping[str, int], propagate: str | None) -> dict[str, str]:
