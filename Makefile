@@ -21,7 +21,7 @@ check: setup ## Run ruff, mypy and the checks of the C code
 	@$(BIN)/python -m node.containers.runtime.programs --check
 
 test-ci: ## Run make test, the simulations and one real path for each feature
-	@.ci/make-each setup test docs packages-for-tests $(CI_PARTS)
+	@.ci/make-each setup test check-systems docs packages-for-tests $(CI_PARTS)
 
 test-release: ## Run all other tests, which takes hours (needs root)
 	@.ci/make-each $(RELEASE_PARTS)

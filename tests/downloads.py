@@ -93,10 +93,19 @@ DOKUWIKI = debian_image("dokuwiki.tar", "bookworm", "php-cli,dokuwiki")
 SEAWEEDFS = conda_program("weed", "seaweedfs=4.18")
 RECENT_CADDY = conda_program("caddy", "caddy=2.11.2")
 PYTORCH = conda_image("pytorch.tar", "python=3.11 pytorch-cpu")
+PYTHON = conda_image("python.tar", "python=3.11 uv")
+WINDOWS_PYTHON = Download(
+    "windows-python",
+    "micromamba",
+    ("env", "CONDA_OVERRIDE_WIN=10", "micromamba", "create", "--yes", "--root-prefix=./cache", "--prefix=./python",
+     "--platform=win-64", "--channel=conda-forge", "--always-copy", "python=3.11"),
+    "python",
+)  # fmt: skip
+ALL = (BUILDER, POSTGRES, REDIS, SEAWEEDFS, RECENT_CADDY, PYTORCH, PYTHON, WINDOWS_PYTHON)
 
 if __name__ == "__main__":
     try:
         with ThreadPoolExecutor() as threads:
-            list(threads.map(Download.build, (BUILDER, POSTGRES, REDIS, SEAWEEDFS, RECENT_CADDY, PYTORCH)))
+            list(threads.map(Download.build, ALL))
     except subprocess.CalledProcessError as error:
         sys.exit(f"{error.stdout[-4000:]}{error.stderr[-4000:]}{error}")

@@ -89,6 +89,7 @@ REAL_PATHS = (
     "end_to_end/test_exec_and_copy.py",
     "end_to_end/test_files_and_workflows.py",
     "end_to_end/test_job_reuse.py",
+    "end_to_end/test_other_systems.py::test_commands_manage_a_job[macos",
     "end_to_end/test_python_results.py",
     "end_to_end/test_shared_files_lab.py",
     "end_to_end/test_task_ranges.py",
@@ -147,6 +148,7 @@ PARTS = {
         "node/features/gateway/test_caddy.py",
     ),
     "browsers": ("end_to_end/test_console_", "end_to_end/test_report_in_browser.py"),
+    "windows": ("end_to_end/test_other_systems.py",),
     "alerts": ("end_to_end/test_alerts.py",),
     "packages": (
         "end_to_end/test_bundled_package.py",

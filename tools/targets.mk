@@ -18,7 +18,7 @@ unexport PYTHONDONTWRITEBYTECODE
 
 # tests/suites.py assigns the tests to parts.
 CI_PARTS := test-simulations test-real-paths
-LAB_PARTS := test-end-to-end test-browsers test-alerts test-packages test-older-releases test-benchmarks
+LAB_PARTS := test-end-to-end test-browsers test-alerts test-packages test-older-releases test-benchmarks test-windows
 HOST_PARTS := test-one-host test-two-hosts test-three-hosts test-nfs-homes test-ansible test-selinux test-checkout
 RELEASE_PARTS := $(LAB_PARTS) test-models test-overload test-planted-faults test-fresh-seeds test-released $(HOST_PARTS)
 RELEASE_PARTS += test-command-server
@@ -27,7 +27,7 @@ PRIVILEGED_TESTS += $(addprefix tests/node/,agent base config containers feature
 RUN_PART = $(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --part=$(@:test-%=%)
 
 .PHONY: simulate requirements package-pins packaging-tools deb check-debian-upgrade
-.PHONY: confined-demo confined-test test-fast quick-tests $(CI_PARTS) $(RELEASE_PARTS)
+.PHONY: check-systems wine confined-demo confined-test test-fast quick-tests $(CI_PARTS) $(RELEASE_PARTS)
 .PHONY: test-long long-tests long-tests-in-real-time long-simulations extended-tests
 .PHONY: packages-for-demo packages-for-tests host-for-tests host-images test-hosts test-hosts-short
 .PHONY: test-references test-system-container test-compose-project test-executor
@@ -45,6 +45,11 @@ $(STAMP): requirements/development.txt pyproject.toml tools/make-venv $(C_SOURCE
 quick-tests: setup
 	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not long"
 
+check-systems: setup ## Run mypy for macOS and Windows on the client and the simulator
+	@files=$$($(BIN)/python -m tests.style.client_code) && for system in darwin win32; do \
+		$(BIN)/mypy --platform $$system --cache-dir .mypy_cache/$$system --follow-imports silent \
+			--no-warn-unreachable --no-warn-unused-ignores $$files || exit; done
+
 test-fast: check ## Run make test without its lab
 	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not long" --ignore=tests/end_to_end
 
@@ -61,6 +66,11 @@ test-real-paths: packages-for-tests
 	@$(RUN_PART)
 
 test-packages: packaging-tools
+
+test-windows: wine
+
+wine: setup
+	@tools/prepare-host windows
 
 packaging-tools: setup
 	@tools/prepare-host packages

@@ -11,6 +11,7 @@ import pytest
 
 from scheduler import Scheduler
 from scheduler.model.config import SchedulerConfig
+from tests.style import client_code
 from tests.style.syntax import all_nodes, imports, parsed
 
 ROOT = Path(__file__).parents[2]
@@ -59,6 +60,12 @@ PURE = ("scheduler", "cluster")
 IMPURE_NAMES = """asyncio fcntl http httpx logging multiprocessing os pathlib psutil secrets select selectors signal
 socket ssl subprocess sys tempfile threading time trio urllib"""
 IMPURE = frozenset(IMPURE_NAMES.split())
+UNIX_MODULES = {"fcntl", "grp", "posix", "pty", "pwd", "resource", "syslog", "termios", "tty"}
+NEEDS_LINUX = (
+    *(f"node/{name}/" for name in ("host", "peers", "network", "ledger", "containers", "driver", "features", "lab")),
+    *("node/base/processes.py", "node/base/affinity.py", "node/command_support/server/", "node/slurm/agent_client.py"),
+)
+PORTABLE = {"node/host/errors.py", "node/host/slurm_commands.py", "node/lab/layout.py"}
 ONLY_USERS = {
     "httpx": {
         "node/features/ingress/renewal_info.py",
@@ -206,6 +213,20 @@ def test_cli_startup_imports_nothing_heavy() -> None:
             )
             violations += [f"{path.relative_to(ROOT)} imports {name}" for name in names if name.split(".")[0] in heavy]
     assert not violations
+
+
+@pytest.mark.slow
+def test_client_reaches_nothing_that_needs_linux() -> None:
+    """Code that needs Linux follows `require_linux` or a test of the system. `make check-systems` checks the calls."""
+    violations = []
+    for path, chain in client_code.client_modules().items():
+        name = client_code.relative(path)
+        if name.startswith(NEEDS_LINUX) and name not in PORTABLE and path.name != "__init__.py":
+            violations.append(" -> ".join(map(client_code.relative, chain)))
+        imported = {module.split(".")[0] for module in client_code.imported_names(path)}
+        if name != "fofoca/local_system.py":
+            violations += [f"{name} imports {module}" for module in imported & UNIX_MODULES]
+    assert not violations, "\n".join(violations[:20])
 
 
 def import_graph(package: str) -> dict[str, set[str]]:
