@@ -1110,6 +1110,7 @@ class PowerDocument(TypedDict):
     pack: bool
     start_rate: int
     keep_sessions: bool
+    keep_leader: bool
 
 class PowerRequestBody(TypedDict):
     nodes: Sequence[str]

@@ -340,6 +340,8 @@ class Power(Setting, frozen=True, tag="power"):
     """The maximum number of hosts that are switched on within one minute, for any reason. 0 is no limit."""
     keep_sessions: bool = False
     """Whether a host stays awake while regular users have processes on it outside of containers."""
+    keep_leader: bool = True
+    """Whether the queue leader's host stays awake. Otherwise, the next host becomes the leader when it sleeps."""
 
 
 AnySetting = (
@@ -422,6 +424,7 @@ FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
     (Partition, "mpi"): 10,
     (Power, "start_rate"): 10,
     (Power, "keep_sessions"): 10,
+    (Power, "keep_leader"): 10,
 }
 """The cluster version that introduced each field that the previous release rejects, by kind of setting and field."""
 

@@ -71,7 +71,9 @@ class PowerRole(Component):
         spare = SpareCapacity(self._settings.power.spare, self._view.nodes(), no_jobs)
         reasons = dict(self._controller.reserved_hosts(now))
         for node in sorted(self._view.nodes(), key=lambda node: -node.keep_rank):
-            if self.standby.is_excluded(node):
+            if self.standby.is_kept_as_leader(node):
+                reasons[node.name] = "it is the queue leader"
+            elif self.standby.is_excluded(node):
                 reasons[node.name] = EXCLUDED_REASON
             elif node.usable and not node.is_empty:
                 reasons[node.name] = "it has tasks"

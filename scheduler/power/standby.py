@@ -63,13 +63,16 @@ class Standby(Component):
     def is_excluded(self, node: Node) -> bool:
         """Return whether the setting excludes a host from automatic sleep."""
         setting = self._settings.power
-        if node.name in setting.excluded_nodes:
+        if node.name in setting.excluded_nodes or self.is_kept_as_leader(node):
             return True
         for name in setting.excluded_partitions:
             partition = self._settings.get(Partition, name)
             if partition is not None and first_unmet(partition.constraints, node.labels) is None:
                 return True
         return False
+
+    def is_kept_as_leader(self, node: Node) -> bool:
+        return self._settings.power.keep_leader and node.name == self._view.leader
 
     def costs(self, needed: Collection[str]) -> dict[str, int]:
         """Return the cost of keeping each host awake, which grows with its GPUs. Hosts that never sleep have none."""

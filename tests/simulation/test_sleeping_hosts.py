@@ -445,12 +445,23 @@ def test_nothing_but_a_wake_switches_a_cordoned_host_on(shell):
 def test_etcd_and_the_queue_leader_gather_on_the_cheapest_hosts_that_stay_awake(shell):
     plain = HostSpec(config=CONFIG)
     shell.start_cluster([HostSpec(config=CONFIG | {"resources": {"extra": {"gpu": "4"}}}), *[plain] * 4], ha=True)
+    shell.ok("settings", "set", "power/default", "keep_leader=false")
     shell.ok("settings", "set", "power/default", "enabled=true", "idle=60s", "stop_timeout=10s", "excluded_nodes=n5")
     shell.advance(240)
     awake = [name for name, host in shell.cluster.hosts.items() if host.is_powered]
     assert awake == members(shell.at("n5")) == ["n2", "n3", "n5"]
     shell.at("n5").ok("wait", shell.at("n5").submit("--image", IMAGE, "--constraint", "node=n1", "--", "exit", "0"))
     eventually("n1 sleeps again", lambda: is_off(shell, "n1"))
+
+
+@with_shell
+def test_idle_queue_leader_stays_awake_by_default(shell):
+    start(shell)
+    shell.ok("cluster", "protect", "n2", "n3", "n4")
+    shell.ok("settings", "set", "power/default", "enabled=true", "idle=20s")
+    shell.advance(120)
+    assert [name for name in shell.cluster.hosts if is_off(shell, name)] == ["n5"]
+    assert power(shell)["n1"]["blocker"] == "it is the queue leader"
 
 
 @with_shell
