@@ -59,3 +59,38 @@ async def test_upload_that_is_repeated_after_its_removal_survives_restarts(clust
 
     (listed,) = (await cluster.request("n1", "GET", "/v1/files")).json()
     assert listed["nodes"] == ["n1", "n2"]
+
+
+@simulated
+async def test_upload_stays_removed_if_its_host_returns_during_the_removal(cluster: Cluster) -> None:
+    async def return_before_n2_responds() -> None:
+        await trio.sleep(0.1)
+        cluster.hosts["n3"].start()
+        await trio.sleep(0.5)
+        cluster.hosts["n2"].heal()
+
+    await cluster.start([HostSpec()] * 3)
+    assert (await cluster.request("n3", "PUT", PATH, content=CONTENT)).is_success
+    cluster.hosts["n3"].power_cut()
+    await trio.sleep(20)
+    cluster.hosts["n2"].freeze()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(return_before_n2_responds)
+        assert (await cluster.request("n1", "DELETE", PATH, params={"force": "yes"})).is_success
+    await trio.sleep(10)
+
+    assert (await cluster.request("n1", "GET", "/v1/files")).json() == []
+
+
+@simulated
+async def test_upload_stays_removed_if_a_removed_host_returns(cluster: Cluster) -> None:
+    await cluster.start([HostSpec()] * 3)
+    assert (await cluster.request("n3", "PUT", PATH, content=CONTENT)).is_success
+    cluster.hosts["n3"].power_cut()
+    await trio.sleep(20)
+    assert (await cluster.request("n1", "DELETE", "/v1/nodes/n3")).is_success
+    assert (await cluster.request("n1", "DELETE", PATH)).is_success
+
+    await restart(cluster, "n3")
+
+    assert (await cluster.request("n3", "GET", "/v1/files")).json() == []

@@ -126,15 +126,16 @@ async def remove_file(context: RequestContext) -> FileDocument:
     if digest not in removed:
         advice = f" Try again when these hosts are running: {abbreviate_list(absent, 5)}." if absent else ""
         raise NotFound(f"No reachable node has the files {digest[:19]}.{advice}")
-    if absent and context.services.files.removals is not None:
+    may_have_copies = absent or context.services.hosts.records.removed()  # A removed host can return too.
+    if may_have_copies and context.services.files.removals is not None:
         await context.services.files.removals.record(context.owner_named(), digest)
     return _document(digest, removed[digest])
 
 
 async def _survey(context: RequestContext, digests: Sequence[str] | None, action: str = "") -> Copies:
     """Query all hosts for the selected owner's archives, and name those that may have further copies."""
+    hosts = context.services.hosts.others()  # A host that returns during the survey has still missed it.
     copies, silent = await context.services.files.survey(context.owner_named(), digests, action)
-    hosts = context.services.hosts.others()
     context.report_absent([*silent, *hosts.unreachable], hosts.sleeping)
     return copies
 
