@@ -194,7 +194,6 @@ class Assembly:
         resources = self._config.resources
         devices = DeviceWatch(resources.extra, find=resources.cpu_milli is None)
         runtime = await self.containers.runtime(policy, devices.instances)
-        network = await open_configured(self._config, runtime, self._directory.root)
         inventory = self.containers.inventory(runtime, devices.instances)
         gossip = GossipService(self.gossip_settings())
         peers = Peers(self._name, body_cipher(self._name, gossip.key_ring), encoder=Encoder(self.version))
@@ -206,6 +205,8 @@ class Assembly:
         await trio.to_thread.run_sync(import_earlier_files, store, self._directory.root)
         gossip.subscribe(store.exchange.on_member, store.exchange.on_state)
         hosts = HostList(store, gossip, members.ever_seen)
+        has_slept = self._name in hosts.power.off
+        network = await open_configured(self._config, runtime, self._directory.root, has_slept=has_slept)
         peers.describe_absence = lambda name: hosts.power.describe_absence(name) if hosts.is_dormant(name) else ""
         if not self._failover_host:
             member_events = MemberEvents(self._name, events.local.emit, hosts.power.off)

@@ -11,13 +11,14 @@ import trio
 
 from node.agent import dns
 from node.agent.services import read_saved_instances
+from node.base import logs
 from node.base.errors import InvalidConfig
 from node.config.addresses import split_address
 from node.config.agent import AgentConfig
 from node.config.node_address import with_own_pool
 from node.config.sections import BRIDGE
 from node.containers.runtime.runtime import Runtime
-from node.network import docker, routes
+from node.network import docker, known_cluster, routes
 from node.network.bridges import INTERFACES, NetworkError, is_agent_bridge, remove_interface
 from node.network.container_network import ContainerNetwork, open_network
 from node.network.dns.standby import take_sockets
@@ -41,15 +42,32 @@ FINAL_EXCHANGE_TIMEOUT_S = 1.0
 RETURN_CALLS_S = 0.2
 """The time in which peers can lift their own fences after the final exchange."""
 
+log = logs.get("network")
 
-async def open_configured(config: AgentConfig, runtime: Runtime, root: Path) -> ContainerNetwork | None:
+
+async def open_configured(
+    config: AgentConfig, runtime: Runtime, root: Path, *, has_slept: bool
+) -> ContainerNetwork | None:
     """Create the bridges and firewall rules, or return None if the runtime has no network support.
 
     Raises NetworkError on failure.
     """
     if "network" not in runtime.features:
         return None
-    return await trio.to_thread.run_sync(open_network, settings_of(config), root / "network")
+    directory = root / "network"
+    if has_slept:
+        await trio.to_thread.run_sync(_discard_service_routes, directory)
+    return await trio.to_thread.run_sync(open_network, settings_of(config), directory)
+
+
+def _discard_service_routes(directory: Path) -> None:
+    """Empty the saved routes. Other nodes lift their fences without a sleeping host, and then reuse the targets."""
+    try:
+        known_cluster.write_services(directory, {}, {})
+        known_cluster.write_instances(directory, [])
+        known_cluster.sync_routes(directory)
+    except OSError as error:
+        log.warning("cannot discard the service routes from before this host's sleep", why=str(error))
 
 
 def remove(config: AgentConfig, root: Path) -> None:

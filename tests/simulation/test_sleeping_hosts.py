@@ -473,3 +473,32 @@ def test_session_keeps_a_host_awake_if_the_setting_allows_it(shell):
     assert power(shell)["n4"]["blocker"] == "a user has a session or a process on it"
     shell.ok("settings", "set", "power/default", "keep_sessions=false")
     eventually("n4 sleeps", lambda: power(shell)["n4"]["state"] == "asleep")
+
+
+@pytest.mark.parametrize("mode", ["nat", "routed"])
+@with_shell
+def test_saved_route_of_a_woken_host_leads_to_no_other_container(shell, mode):
+    def deploy(user, name, port):
+        words = ("--image", IMAGE, "--cpu", "100m", "--constraint", "node=n1", "--publish", f"{port}:80")
+        shell.with_token(user).ok("service", "deploy", name, *words, "--", "serve")
+        shell.advance(5)
+
+    network = {"network": {"mode": mode, "picked_ports": "20000-20001"}}
+    shell.start_cluster([HostSpec(config=CONFIG | network)] * 4, ha=True)
+    shell.ok("settings", "set", "power/default", "stop_timeout=5s")
+    ports = shell.cluster.reachability.ports
+    deploy("ana", "shop", 8080)
+    assert ("n4", 8080) in ports.working
+    shell.ok("node", "sleep", "n4", "--wait")
+    shell.with_token("ana").ok("service", "rm", "shop")
+    shell.advance(20)
+    shell.cluster.hosts["n1"].power_cut()
+    shell.start_hosts("n1")
+    shell.advance(10)
+    deploy("bob", "blog", 8090)
+
+    shell.cluster.hosts["n1"].crash()  # The woken host gets no current announcement.
+    shell.cluster.hosts["n4"].start()
+    shell.advance(30)
+
+    assert ports.misrouted == []
