@@ -274,3 +274,12 @@ def test_call_that_runs_out_of_memory_fails_only_as_the_first_of_its_job() -> No
     harness.jobs[-1].finish()
     assert [job.numbers for job in harness.jobs[PROBES:]] == [[2, 3, 4, 5], [3, 4, 5], [4, 5]]
     assert [bool(future.exception(0)) for future in futures] == [False, True, False, False]
+
+
+def test_call_that_a_job_returns_is_unaffected_by_the_end_of_that_job() -> None:
+    harness, futures = with_shared_job(3)
+    job = harness.jobs[-1]
+    with event():
+        harness.queue.settle(job.shipment, [], 1, is_final=False)
+        harness.queue.failed(job.shipment, RuntimeError("the node has failed"))
+    assert [future.done() for future in futures] == [True, False, False]

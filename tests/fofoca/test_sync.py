@@ -88,6 +88,21 @@ def test_project_rules_override_git_and_add_earlier_results(tmp_path):
     assert warning.startswith("the copy omits env/, data/b.")
 
 
+@pytest.mark.parametrize(("rule", "is_sent"), [("!*", False), ("!fofoca-7/", True)])
+def test_results_that_were_set_aside_are_sent_only_if_a_rule_names_them(tmp_path, rule, is_sent):
+    root = write(tmp_path, {".fofocaignore": rule, "fofoca-7/.gitignore": "*", "fofoca-7/out": ""})
+    assert ("fofoca-7/out" in selected(root)) == is_sent
+
+
+def test_only_a_link_is_removed_to_make_room_for_an_upload(tmp_path):
+    root = write(tmp_path, {"data/file": ""})
+    (root / "link").symlink_to("data")
+    selection = select(root)
+    for name in ("data", "link", "absent"):
+        selection.remove_link(name)
+    assert selection.entries.keys() == {"data", "data/file"}
+
+
 def test_largest_earlier_results_are_omitted_instead_of_blocking_the_job(tmp_path):
     root = write(tmp_path, {"code": "", "small": "x", "huge": ""})
     os.truncate(root / "huge", BYTES_MAX + 1)

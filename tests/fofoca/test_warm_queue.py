@@ -7,7 +7,7 @@ import pytest
 
 from fofoca.errors import JobFailed
 from fofoca.functions.machine.graph import DEPTH_MAX, Graph
-from fofoca.functions.machine.model import Call, Content, Outcome, Preserve, Source, Warn, Work
+from fofoca.functions.machine.model import Call, Content, Deliver, Outcome, Preserve, Source, Warn, Work
 from fofoca.functions.machine.warm_queue import ATTEMPTS_MAX, WarmQueue
 
 
@@ -83,3 +83,21 @@ def test_call_after_a_yield_warns_about_the_lost_state():
         queue.left(worker)
     (warning,) = (action.text for action in graph.actions if isinstance(action, Warn))
     assert "It yielded" in warning
+
+
+def test_shutdown_cancels_the_waiting_calls_except_those_that_idle_workers_are_about_to_take():
+    queue = WarmQueue(Graph(), None, 60.0)
+    calls = [add(queue, workers_max=2) for _ in range(4)]
+    for worker in queue.workers:
+        worker.is_placed = True
+    assert queue.next_step(next(iter(queue.workers)), 0.0) is calls[0]
+    queue.cancel_waiting(calls)
+    assert [call.value.is_cancelled for call in calls] == [False, False, True, True]
+
+
+def test_last_outcome_of_a_batch_is_delivered():
+    graph = Graph()
+    graph.add(batch := Call(Work("f"), batch=object(), end=2))
+    graph.report(batch, [Outcome(["a"]), Outcome(["b"])])
+    pieces = [action.piece for action in graph.actions if isinstance(action, Deliver)]
+    assert [piece and piece.outcome.values for piece in pieces] == [["a"], ["b"], None]

@@ -66,6 +66,25 @@ def test_failed_host_obeys_a_cordon_when_it_returns_and_only_once(shell, ha):
 
 
 @with_shell
+def test_uncordon_of_a_running_host_outranks_a_stored_cordon_that_it_has_not_received(shell):
+    shell.start_cluster([HostSpec()] * 3)
+    hosts = shell.cluster.hosts
+    hosts["n3"].crash()
+    shell.advance(20)
+    shell.ok("node", "cordon", "n3", "--reason", "psu")
+    for name in ("n1", "n2"):
+        hosts[name].crash()
+    shell.advance(5)
+    hosts["n3"].start()
+    shell.advance(30)
+    assert shell.call(shell.cluster.request, "n3", "POST", "/v1/nodes/n3/uncordon").is_success
+
+    shell.start_hosts("n1", "n2")
+    shell.advance(30)
+    assert cordon_of(shell, "n3") == (True, False, "")
+
+
+@with_shell
 def test_setting_a_failed_host_down_requeues_its_jobs_without_high_availability(shell):
     shell.start_cluster([HostSpec()] * 3)
     shell.ok("settings", "set", "policy/default", "batch_lost_grace=1h")

@@ -10,6 +10,7 @@ import trio
 
 from cluster import KeyRing
 from node.base.errors import AgentUnreachable, Busy, NotFound, PeerRefused, PeerUnreachable
+from node.peers.method import Method, msgpack
 from node.peers.rpc import (
     BODY_BYTES_MAX,
     CALLS_PER_METHOD_MAX,
@@ -19,6 +20,8 @@ from node.peers.rpc import (
     PlainBodies,
     body_cipher,
 )
+from scheduler.model.cluster_version import PREVIOUS, ActiveVersion
+from scheduler.model.encoding import Encoder
 from tests.node.peers.raw import raw
 
 KEY = bytes(range(32))
@@ -280,3 +283,23 @@ def test_address_book_is_bounded():
     with pytest.raises(Busy):
         first.set_member("one-more", None, "x:1")
     first.set_member("n2", 7, "x:1")
+
+
+class Strict(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
+    added: tuple[int, ...] = (1,)
+
+
+async def test_requests_and_responses_have_the_previous_form_during_an_upgrade():
+    async def respond(_sender: str, request: dict) -> Strict:
+        await trio.lowlevel.checkpoint()
+        requests.append(request)
+        return with_copied_default
+
+    with_copied_default = Strict(tuple(range(1, 2)))
+    assert msgspec.to_builtins(with_copied_default) != {}
+    requests = []
+    first, second, _ = pair()
+    first._encoder = second._encoder = Encoder(ActiveVersion(PREVIOUS))
+    method = Method("strict", msgpack(dict), msgpack(dict))
+    second.register(method, respond)
+    assert (await first.call("n2", method, with_copied_default, 1.0), requests) == ({}, [{}])

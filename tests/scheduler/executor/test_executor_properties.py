@@ -16,6 +16,8 @@ from scheduler.model.errors import BadMessage, InvalidSpec
 from scheduler.model.events import (
     ContainerEnded,
     ContainerStarted,
+    MemberDown,
+    MemberUp,
     MessagesReceived,
     ResourcesMeasured,
     SetAccepting,
@@ -254,6 +256,16 @@ def test_repeated_admission_of_running_task_is_followed_by_its_status(is_running
     node.handle(Timer())
     statuses = [item.running for item in node.sent_items(node.actions, "n1") if isinstance(item, AllocationStatus)]
     assert statuses == [(True,)] * is_running
+
+
+def test_status_is_sent_as_soon_as_the_home_returns():
+    node = Node(holding_interval_s=10.0)
+    node.admit(ID, spec(10))
+    node.handle(ContainerStarted(ID, 1700.0))
+    node.handle(MemberDown("n1"))
+    node.now += 1.0
+    actions = [*node.handle(MemberUp("n1", 1, 2)), *node.handle(Timer())]
+    assert [item.running for item in node.sent_items(actions, "n1") if isinstance(item, AllocationStatus)] == [(True,)]
 
 
 def test_unknown_container_is_stopped_and_removed():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+from collections import Counter
 
 import pytest
 from msgspec.structs import replace
@@ -10,12 +11,14 @@ from msgspec.structs import replace
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import CancelJob, DeployService, Drain, EnsureSite, SetAccepting, SetSetting
 from scheduler.model.job import Constraint, JobKind, JobSpec, Operator, State
-from scheduler.model.power import PowerRequest, PowerState
+from scheduler.model.power import PlanPower, PowerRequest, PowerState
 from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Licence, Partition, Power, Preemption, PreemptMode, Reservation, User
 from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import After, Dependency, Queueing
+from scheduler.power.controller import ABSENCE_S
+from scheduler.queue.wakes import WakePlan
 from tests.scheduler.cluster import MIB, SPEC, Cluster, plan
 from tests.scheduler.sites.harness import site
 from tests.sim.power_world import SETTING, PowerWorld, power_plan
@@ -151,6 +154,21 @@ def test_long_queue_for_a_busy_host_blocks_no_other_wake():
     assert (cluster.state(job), cluster.starts) == (State.RUNNING, 1)
 
 
+def test_plan_skips_requests_that_are_larger_than_one_that_must_wait(monkeypatch):
+    def count_search(plan, *arguments):
+        searches[plan] += 1
+        return place_tasks(plan, *arguments)
+
+    searches = Counter()
+    place_tasks = WakePlan._place_tasks
+    monkeypatch.setattr(WakePlan, "_place_tasks", count_search)
+    cluster = SleepingCluster()
+    for number in range(30):
+        cluster.submit("n1", replace(WHOLE_HOST, request=Resources(1000, (64 + number) * MIB)))
+    cluster.run(3.0)
+    assert (cluster.starts, max(searches.values())) == (5, 6)
+
+
 def test_all_hosts_for_a_queue_start_together():
     cluster = SleepingCluster()
     for number in range(5):
@@ -267,6 +285,71 @@ def test_host_that_goes_off_after_it_has_opened_again_is_switched_on(is_cordoned
     assert cluster.world.hosts["n2"].up != is_cordoned
 
 
+@pytest.mark.parametrize("has_stayed_on", [False, True])
+def test_failed_host_is_switched_on_only_if_an_off_program_may_be_the_cause(has_stayed_on):
+    cluster = with_host_that_stays_on()
+    cluster.run(SETTLE_S)
+    if not has_stayed_on:
+        cluster.world.operate(["n2"], PowerRequest.WAKE)  # This acknowledges the failure.
+    cluster.run(SETTLE_S)
+    assert ("n2" in cluster.awake, cluster.starts) == (True, 0)
+    cluster.world.hosts["n2"].lose_power()
+    cluster.run(60.0)
+    assert cluster.starts == has_stayed_on
+
+
+def test_host_that_goes_off_late_stays_off_if_sleep_is_disabled():
+    cluster = with_host_that_stays_on()
+    cluster.set("power/default", replace(SETTING, enabled=False))
+    cluster.run(SETTLE_S)
+    assert "n2" in cluster.awake
+    cluster.world.hosts["n2"].lose_power()
+    cluster.run(60.0)
+    assert cluster.starts == 0
+
+
+def interrupt_leadership(cluster: SleepingCluster) -> None:
+    """Make the leader skip one plan, as it does while another node leads."""
+    assert cluster.agent("n1").leader == "n1"
+    cluster.send(PlanPower(cluster.unix_s, can_switch=False))
+
+
+def test_node_that_leads_again_restarts_the_idle_times():
+    cluster = SleepingCluster(idle_s=30.0)
+    interrupt_leadership(cluster)
+    cluster.run(25.0)
+    assert cluster.awake == "n2 n3 n4 n5 n6"
+
+
+def test_node_that_leads_again_restarts_the_wait_for_an_off_program():
+    cluster = SleepingCluster(stop_timeout_s=30.0)
+    interrupt_leadership(cluster)
+    cluster.run(29.0)
+    assert set(cluster.world.states().values()) == {PowerState.STOPPING}
+
+
+def test_node_that_leads_again_restarts_the_wait_for_an_absent_agent():
+    cluster = SleepingCluster(enabled=False)
+    cluster.world.hosts["n2"].lose_power()
+    cluster.run(SETTLE_S)
+    cluster.world.operate(["n2"], PowerRequest.REBOOT)
+    cluster.run(ABSENCE_S - 5)
+    interrupt_leadership(cluster)
+    cluster.run(ABSENCE_S - 5)
+    assert cluster.world.records["n2"].request is PowerRequest.REBOOT
+
+
+def test_node_that_leads_again_repeats_the_on_program():
+    cluster = SleepingCluster()
+    cluster.world.broken.add("n2")
+    cluster.world.operate(["n2"], PowerRequest.WAKE)
+    cluster.run(3.0)
+    cluster.world.broken.clear()
+    interrupt_leadership(cluster)
+    cluster.run(7.0)
+    assert cluster.world.hosts["n2"].up
+
+
 def test_wake_request_does_not_open_a_host_before_the_deadline_of_its_off_program():
     cluster = SleepingCluster(idle_s=1000.0, stop_timeout_s=20.0)
     cluster.world.broken.add("n2")
@@ -286,6 +369,17 @@ def test_rolling_reboot_reports_and_skips_a_failed_host():
     cluster.run(60.0)
     assert cluster.world.records["n2"].error == "it was not rebooted, because its agent is unreachable"
     assert (cluster.world.hosts["n2"].up, cluster.world.hosts["n3"].boot_epoch) == (False, 2)
+
+
+def test_explanation_for_a_sleeping_cordoned_host_advises_no_wake():
+    cluster = SleepingCluster(idle_s=1000.0)
+    cluster.world.hosts["n2"].post(SetAccepting(False))
+    cluster.world.operate(["n2"], PowerRequest.SLEEP)
+    cluster.run(SETTLE_S)
+    job = cluster.submit("n1", on("n2"))
+    cluster.run(2.0)
+    summary = cluster.explain(job).summary
+    assert ("1 node cordoned" in summary, "wake" in summary) == (True, False), summary
 
 
 def test_failed_start_of_a_cordoned_host_is_not_retried():

@@ -160,16 +160,17 @@ def test_links_work_in_both_directions(shell: Shell) -> None:
     assert [os.readlink(shell.home / name) for name in ("latest", "results")] == ["results/all", str(scratch)]
 
 
+@pytest.mark.parametrize("build_file", ["Makefile", "build.sh"])
 @with_shell
-def test_source_that_is_edited_while_make_runs_is_named(shell: Shell) -> None:
+def test_source_that_is_edited_during_the_job_is_named_only_for_make(shell: Shell, build_file: str) -> None:
     shell.start_cluster([HostSpec()])
-    for name in ("Makefile", "main.c"):
+    for name in (build_file, "main.c"):
         (shell.home / name).touch()
         os.utime(shell.home / name, (1, 1))  # The simulated disk replaces recent times.
     job, directory = start(shell)
     os.utime(shell.home / "main.c", (5, 5))
     (directory / "main").touch()
-    assert "up to date: main.c\n" in receive(shell, job)
+    assert ("up to date: main.c\n" in receive(shell, job)) == (build_file == "Makefile")
 
 
 @pytest.mark.parametrize("mode", ["a", "r+"])

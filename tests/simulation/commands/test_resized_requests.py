@@ -88,6 +88,7 @@ def test_successive_updates_equal_one_submission(shell: Shell) -> None:
         ("-n2 --gpus-per-task=1", "Gres=", "-n2"),
         ("--gpus=2", "TresPerNode=gres/gpu:1", "--gres=gpu:1"),
         (f"--gres=gpu:1 {per_gpu}", "Gres=gpu:2", f"--gres=gpu:2 {per_gpu}"),
+        ("--gres=gpu:1 --mem-per-gpu=1G", "Gres=gpu:2", "--gres=gpu:2 --mem-per-gpu=1G"),
         ("-N1 -n3", "NumNodes=1-2", "-N1-2 -n3"),
         ("--ntasks-per-node=2", "NumNodes=1-2", "-N1-2 --ntasks-per-node=2"),
     ):  # fmt: skip
