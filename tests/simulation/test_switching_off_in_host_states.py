@@ -62,6 +62,7 @@ async def test_host_is_switched_off_only_after_its_work_has_exited(cluster: Clus
     await trio.sleep(2)
     created = await send(cluster, *WORK[kind])
     if kind == "system container":
+        await trio.sleep(10)
         await send(cluster, "POST", "containers/box/start", {})
     await trio.sleep(10)
     if kind == "frozen task":
@@ -77,6 +78,8 @@ async def test_host_is_switched_off_only_after_its_work_has_exited(cluster: Clus
     if WORK[kind][1] == "jobs":
         assert host.is_powered
         await send(cluster, "DELETE", f"jobs/{created['id']}")
+    elif kind == "system container":
+        await send(cluster, "POST", "containers/box/stop", {})
     await wait_for_off_program(cluster)
     assert (cluster.power.killed, host.is_powered) == ([], False)
 
