@@ -108,6 +108,18 @@ def test_first_sentence_names_the_groups_that_lose_and_gain_most(fofoca: Fofoca,
     ) in text(fofoca, f"{command} {change}")
 
 
+def test_headline_counts_the_jobs_that_would_no_longer_run(fofoca: Fofoca) -> None:
+    write([job(0), job(0, tres="cpu=16,mem=4000M,node=4")])
+    assert ", and 1 job would no longer run." in text(fofoca, f"{COMPARE} --remove n4")
+    assert "no longer run" not in text(fofoca, f"{COMPARE} --add 1xn1")
+
+
+def test_sleep_is_reported_only_if_hosts_can_sleep(fofoca: Fofoca) -> None:
+    write([job(0), job(8 * HOUR_S)])
+    assert "Hosts sleep for" in text(fofoca, f"{COMPARE} --sleep-after 10m")
+    assert "Hosts sleep for" not in text(fofoca, f"{COMPARE} --add 1xn1")
+
+
 def test_lost_work_separates_long_requests_from_long_runs(fofoca: Fofoca) -> None:
     write([job(0, limit_min=600), job(0, run_s=3 * HOUR_S, limit_min=600), job(0, run_s=HOUR_S)])
     headline = document(fofoca, f"{COMPARE} --set partition/batch time_limit_max=2h")["headline"]
