@@ -6,10 +6,10 @@ from types import SimpleNamespace
 
 import pytest
 import trio
-from trio.testing import MockClock
+import trio.testing
 
 from cluster.backend_fences import BackendFences, FenceState
-from node.agent.route_checks import INTERVAL_S, ROUTES_SINCE, RouteChecks
+from node.agent.route_checks import INTERVAL_S, RouteChecks
 from node.base.errors import Busy
 from node.peers.fan_out import Targets
 from scheduler.model.messages import NodeInstances
@@ -33,11 +33,10 @@ class Node:
 
     name = "n1"
 
-    def __init__(self, nursery: trio.Nursery, *hosts: str, version: int = ROUTES_SINCE) -> None:
+    def __init__(self, nursery: trio.Nursery, *hosts: str) -> None:
         self.fences = Fences(FenceState(), ())
         self.book = SimpleNamespace(misrouted_addresses=lambda host: self.misrouted.get(host))
         self.targets = Targets(hosts)
-        self.version = version
         self.routes: dict[str, list[str]] = {}
         self.misrouted: dict[str, list[str]] = {}
         self.busy: set[str] = set()
@@ -45,16 +44,13 @@ class Node:
         self.calls: list[str] = []
         self.opened: list[str] = []
         self.route_updates = 0
-        nursery.start_soon(RouteChecks(self, self, self, self, self).run)
+        nursery.start_soon(RouteChecks(self, self, self, self).run)
 
     def subscribe(self, listener) -> None:
         self._listener = listener
 
     def register(self, _method, _handler) -> None:
         pass
-
-    def allows(self, version: int) -> bool:
-        return self.version >= version
 
     def others(self) -> Targets:
         return self.targets
@@ -85,12 +81,7 @@ class Node:
         return set(self.fences.state.fences)
 
 
-@pytest.fixture(autouse=True)
-def clock(autojump_clock: MockClock) -> None:
-    pass
-
-
-async def test_fence_is_lifted_when_the_last_host_has_dropped_its_route(nursery):
+async def test_fence_is_lifted_when_the_last_host_has_dropped_its_route(nursery, autojump_clock):
     node = Node(nursery, "n2", "n3")
     node.routes["n3"] = [FIRST]
     await node.exit_instance(FIRST)
@@ -107,7 +98,7 @@ async def test_fence_is_lifted_when_the_last_host_has_dropped_its_route(nursery)
     assert node.calls == []
 
 
-async def test_response_does_not_confirm_a_fence_that_is_newer_than_its_request(nursery):
+async def test_response_does_not_confirm_a_fence_that_is_newer_than_its_request(nursery, autojump_clock):
     node = Node(nursery, "n2")
     node.latency_s = 4.0
     await node.exit_instance(FIRST)
@@ -121,7 +112,7 @@ async def test_response_does_not_confirm_a_fence_that_is_newer_than_its_request(
 
 
 @pytest.mark.parametrize("absence", ["unreachable", "busy"])
-async def test_fence_lasts_until_an_absent_host_has_confirmed(nursery, absence):
+async def test_fence_lasts_until_an_absent_host_has_confirmed(nursery, autojump_clock, absence):
     node = Node(nursery, "n2", "n3")
     if absence == "busy":
         node.busy.add("n3")
@@ -138,7 +129,9 @@ async def test_fence_lasts_until_an_absent_host_has_confirmed(nursery, absence):
 
 
 @pytest.mark.parametrize(("blocked", "first_calls"), [((), ["n2"]), (("n3", "n4"), ["n3", "n4"])])
-async def test_hosts_are_checked_one_at_a_time_unless_a_fence_blocks_their_traffic(nursery, blocked, first_calls):
+async def test_hosts_are_checked_one_at_a_time_unless_a_fence_blocks_their_traffic(
+    nursery, autojump_clock, blocked, first_calls
+):
     node = Node(nursery, "n2", "n3", "n4", "n5")
     node.misrouted = {host: [FIRST] for host in blocked}
     await node.exit_instance(FIRST)
@@ -150,18 +143,7 @@ async def test_hosts_are_checked_one_at_a_time_unless_a_fence_blocks_their_traff
     assert node.fenced == set()
 
 
-async def test_only_ports_are_fenced_until_all_agents_can_confirm(nursery):
-    node = Node(nursery, "n2", version=ROUTES_SINCE - 1)
-    await node.exit_instance(FIRST)
-    await node.exit_instance(("tcp", 30000))
-    await trio.sleep(10)
-    assert (node.fenced, node.calls) == ({("tcp", 30000)}, [])
-    node.version = ROUTES_SINCE
-    await trio.sleep(5)
-    assert node.fenced == set()
-
-
-async def test_full_disk_does_not_stop_the_checks(nursery):
+async def test_full_disk_does_not_stop_the_checks(nursery, autojump_clock):
     node = Node(nursery, "n2")
     node.fences.is_disk_full = True
     await node.exit_instance(FIRST)

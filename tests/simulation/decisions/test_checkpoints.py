@@ -114,6 +114,16 @@ def test_checkpoints_are_not_stored_more_often_than_the_interval(shell: Shell) -
 
 
 @with_shell
+def test_first_write_changes_the_reason_for_the_missing_checkpoint(shell: Shell) -> None:
+    job, (run,) = start(shell, "--checkpoint-every", "300s")
+    shell.advance(60)
+    assert "first interval" not in shell.task(job)["checkpoint_problem"]
+    write(shell, run, model=1)
+    shell.advance(60)
+    assert "first interval" in shell.task(job)["checkpoint_problem"]
+
+
+@with_shell
 def test_open_file_delays_checkpoint_but_open_log_is_stored(shell: Shell) -> None:
     job, (run,) = start(shell, *EVERY)
     write(shell, run, model=1, train_log="line", old_log="closed")
