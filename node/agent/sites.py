@@ -71,7 +71,7 @@ class NodeSites:
             complete=home.resolve_site_spec,
             set_frozen=sessions.set_frozen,
             usage_of=usage_of,
-            check_limits=home.check_site_limits,
+            check_limits=home.limits.check_site,
         )
         self.directory = SiteDirectory(
             peers,

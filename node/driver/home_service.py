@@ -18,7 +18,8 @@ from trio.lowlevel import ParkingLot
 
 from cluster.store.quorum import Change
 from node.base import logs
-from node.base.errors import Busy, Conflict, InvalidValue, PeerError
+from node.base.errors import Busy, Conflict, InvalidValue
+from node.driver.cluster_limits import ClusterLimits
 from node.driver.driver import SchedulerDriver
 from node.driver.home_activity import HomeActivity
 from node.history.archive import JobArchive
@@ -27,7 +28,6 @@ from node.images.errors import ImageError
 from node.images.exchange import ImageExchange
 from node.images.reference import uses_latest_tag
 from node.images.tag_lookup import TagLookup
-from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
 from node.security.job_secrets import JobSecrets
 from node.volumes import implied
@@ -39,10 +39,9 @@ from scheduler.core.records import SETTINGS
 from scheduler.home.archived import FinishedJob
 from scheduler.home.explain import Explanation
 from scheduler.home.jobs import Job
-from scheduler.home.quota_reporter import describe_exhausted, submission_refusal, sum_draws
 from scheduler.home.updates import UpdateStatus
 from scheduler.home.workflows import Step
-from scheduler.model.errors import LimitExceeded, UnknownJob
+from scheduler.model.errors import UnknownJob
 from scheduler.model.events import (
     DeployService,
     Event,
@@ -54,7 +53,6 @@ from scheduler.model.events import (
 )
 from scheduler.model.instance_volumes import LIFETIME
 from scheduler.model.job import Constraint, JobSpec, Operator, State
-from scheduler.model.messages import Draws
 from scheduler.model.risk import Risk
 from scheduler.model.schedule import Schedule, ScheduleView
 from scheduler.model.service import ServiceView, service_key
@@ -63,14 +61,11 @@ from scheduler.model.spec.deploy import Pull
 from scheduler.model.spec.files import Files
 from scheduler.model.spec.user import HOST_IMAGE
 from scheduler.model.used_options import require_version
-from scheduler.queries.forecast import Forecast, QuotaHeadroom, with_verdict
+from scheduler.queries.forecast import Forecast, with_verdict
 from scheduler.services.instance_spec import instance_spec
 from scheduler.settings.associations import has_qos
 from scheduler.settings.job_policy import NODE
-from scheduler.settings.quotas import limits_submissions, submission_demands
 
-HEADROOM_METHOD: Method[Draws, QuotaHeadroom] = Method("quotas.headroom", msgpack(Draws), msgpack(QuotaHeadroom))
-LEADER_TIMEOUT_S = 5.0
 _NO_FILES = Files()
 
 log = logs.get("history")
@@ -113,9 +108,7 @@ class HomeService:
         self._require_space = require_space
         self._require_storage = require_storage
         self._waiting: dict[int, ParkingLot] = defaultdict(ParkingLot)
-        self._peers = peers
-        if peers is not None:
-            peers.register(HEADROOM_METHOD, self._on_quota_headroom)
+        self.limits = ClusterLimits(driver.machine, peers)
 
     async def submit(self, owner: str, spec: JobSpec, key: str = "", pins: str = "") -> int:
         """Submit a job and return its ID. From then on the job survives a crash of this node.
@@ -142,7 +135,7 @@ class HomeService:
                 jobs = (event,) if isinstance(event, SubmitJob) else event.jobs
                 dependency_ids = _dependency_ids(job.spec for job in jobs)
                 await self.recall(dependency_ids)
-                await self._check_submission_limits(jobs)
+                await self.limits.check_submissions(jobs)
                 if any(job.spec.files.personal_volumes for job in jobs):
                     await self._provide_job_volumes(event)
                 await self.recall(dependency_ids)  # More jobs may have been archived meanwhile.
@@ -151,7 +144,7 @@ class HomeService:
                 await self._provide_volumes(event.schedule.owner, event.schedule.spec, dry_run=event.test)
             case DeployService():
                 self._driver.dry_run(msgspec.structs.replace(event, plan=True))
-                await self.check_service_limits((service_key(event.owner, event.name), event.spec, event.replicas))
+                await self.limits.check_services((service_key(event.owner, event.name), event.spec, event.replicas))
                 if event.spec.files.personal_volumes:
                     await self._provide_volumes(event.owner, event.spec, dry_run=event.plan)
         result = await self.request(event)
@@ -336,54 +329,8 @@ class HomeService:
         event = SubmitJob(owner, spec, time.time())
         await self.recall(_dependency_ids([spec]))
         self.machine.check_submission(event)
-        await self._check_submission_limits([event])
+        await self.limits.check_submissions([event])
         return await self._forecast_resolved(owner, spec)
-
-    async def _quota_headroom(self, owner: str, spec: JobSpec) -> QuotaHeadroom | None:
-        """Request the unused part of a job's quotas from the queue leader. Return None if it cannot report that."""
-        return await self._headroom_at_leader(self.machine.quota_draws(owner, spec, trio.current_time()))
-
-    async def _check_submission_limits(self, jobs: Sequence[SubmitJob]) -> None:
-        settings = self.machine.cluster_settings
-        if not limits_submissions(settings) or not jobs:
-            return
-        if len(jobs) > 1:
-            checked = self.machine.check_submissions(jobs)
-        else:
-            checked = [self.machine.check_submission(jobs[0])]
-        specs = (spec for spec in checked if isinstance(spec, JobSpec))
-        await self._check_unfinished(submission_demands(settings, jobs[0].owner, spec) for spec in specs)
-
-    async def check_service_limits(self, *changes: tuple[str, JobSpec, int | None]) -> None:
-        """Raise OwnerOverloaded unless all changes fit together. Each is a service's key, spec and replicas."""
-        await self._check_unfinished(self.machine.service_growth(*change) for change in changes)
-
-    async def check_site_limits(self, owner: str, spec: JobSpec) -> None:
-        """Raise OwnerOverloaded unless the container of a site fits within the limits on unfinished jobs."""
-        if limits_submissions(self.machine.cluster_settings):
-            await self._check_unfinished([self.machine.service_growth(service_key(owner, ""), spec, 1)])
-
-    async def _check_unfinished(self, demands: Iterable[Draws]) -> None:
-        """Raise OwnerOverloaded if the demands exceed a limit on unfinished jobs, counted over all home nodes.
-
-        Submissions must not depend on the queue leader. If it does not respond, only this home's jobs count.
-        """
-        headroom = await self._headroom_at_leader(sum_draws(demands))
-        if headroom is not None and not headroom.units:
-            raise submission_refusal(self.machine.cluster_settings, headroom.exhausted, headroom.dimension)
-
-    async def _headroom_at_leader(self, draws: Draws) -> QuotaHeadroom | None:
-        leader = self.machine.leader
-        if not draws or self._peers is None or leader == self.machine.node:
-            return self.machine.quota_headroom(draws)
-        try:
-            return await self._peers.call(leader, HEADROOM_METHOD, draws, LEADER_TIMEOUT_S)
-        except PeerError:
-            return None
-
-    async def _on_quota_headroom(self, _sender: str, draws: Draws) -> QuotaHeadroom:
-        await trio.lowlevel.checkpoint()
-        return self.machine.quota_headroom(draws)
 
     async def _forecast_resolved(self, owner: str, spec: JobSpec) -> Forecast:
         planned_volumes = await self._provide_volumes(owner, spec, dry_run=True)
@@ -395,7 +342,7 @@ class HomeService:
             missing = await self._volumes.describe_missing(owner, spec)
         else:
             missing = ""
-        headroom = await self._quota_headroom(owner, spec)
+        headroom = await self.limits.headroom(owner, spec)
         forecast = self.machine.forecast(owner, spec, trio.current_time(), headroom)
         if headroom is None:
             note = "; the queue leader did not report the usage of quotas and licences"
@@ -503,31 +450,13 @@ class HomeService:
             )
         return explanation
 
-    async def check_resize(self, job_id: int, spec: JobSpec) -> list[str]:
-        """Return a warning if a job's new size exceeds a limit, counted over all home nodes.
-
-        With the policy `strict_resize`, raises LimitExceeded instead, or Busy if the queue leader does not respond.
-        """
-        if spec.request == self.machine.spec(job_id).request:
-            return []
-        settings = self.machine.cluster_settings
-        headroom = await self._headroom_at_leader(self.machine.resize_growth(job_id, spec))
-        if headroom is None and settings.policy.strict_resize:
-            raise Busy(f"Cannot update job {job_id}: the queue leader, which checks limits, is unreachable. Try again.")
-        if headroom is None or headroom.units:
-            return []
-        limit = describe_exhausted(settings, headroom.exhausted, headroom.dimension)
-        if settings.policy.strict_resize:
-            raise LimitExceeded(f"Cannot update job {job_id}: {limit}.")
-        return [f"{limit}, which the running jobs now exceed. Further jobs wait until the usage is below that limit"]
-
     async def update_job(self, change: UpdateJob) -> UpdateStatus:
         """Change the limits of a job or some of its running tasks, and return the outcome once it is known.
 
         Raises InvalidSpec, UnknownJob, OperationNotAllowed or OperatorRequired without changing anything.
         """
         if not change.operator:
-            await self._check_unfinished([self.machine.update_growth(change.job_id, change.spec)])
+            await self.limits.check_unfinished([self.machine.update_growth(change.job_id, change.spec)])
         await self.recall(_dependency_ids([change.spec]))
         job_id = change.job_id
         revision = await self.request(change)

@@ -117,7 +117,7 @@ async def _update_once(
 
     async def commit(specs: list[JobSpec]) -> UpdateStatus:
         if not caller.operator:
-            excesses.extend(await context.services.jobs.check_resize(job_id, specs[0]))
+            excesses.extend(await context.services.jobs.limits.check_resize(job_id, specs[0]))
         event = UpdateJob(
             job_id, specs[0], selected_tasks, caller.name, sets_time_limit=sets_time_limit, operator=caller.operator
         )

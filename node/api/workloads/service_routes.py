@@ -264,7 +264,7 @@ async def place_volumes(context: RequestContext, body: VolumePlanBody) -> Volume
             for spec, service_body in pairs
             if (service_body.replicas or 0) > 0
         ]
-        await jobs.check_service_limits(*deployments)
+        await jobs.limits.check_services(*deployments)
         return await jobs.place_volumes(owner, admitted, dry_run=is_plan)
 
     changes = [
@@ -305,7 +305,7 @@ async def scale(context: RequestContext, body: ScaleBody) -> Any:
 
     async def commit(service: Service, spec: JobSpec) -> ServiceView:
         key = service.key
-        await jobs.check_service_limits((key, spec, body.replicas))
+        await jobs.limits.check_services((key, spec, body.replicas))
         return await _with_consent(
             context, key, spec, lambda shared: jobs.request(ScaleService(key, body.replicas, caller_name, shared))
         )
@@ -367,7 +367,7 @@ async def roll_back(context: RequestContext, body: RollBackBody = _TO_PREVIOUS_V
         new = msgspec.structs.replace(old, version=body.version or old.previous)
         target = new.spec_of(new.version)
         if target is not None:
-            await context.services.jobs.check_service_limits((key, admitted, new.replicas))
+            await context.services.jobs.limits.check_services((key, admitted, new.replicas))
             if not context.flag("shared"):
                 others = (other.service for other in context.services.services.all_of(old.owner))
                 context.check_risks(*shared_volume_risks(old, new, others))

@@ -224,6 +224,10 @@ class FakeJobs:
             if spec.kind is JobKind.SERVICE
         ]
 
+    @property
+    def limits(self):
+        return self
+
     async def check_resize(self, job_id, spec):
         return []
 
