@@ -17,20 +17,17 @@ from itertools import cycle
 from pathlib import Path
 
 from cluster.store.replica import next_version
-from node.base import lab_hints, logs
-from node.base.errors import KEEP_IMAGE, Conflict, NodeError, NotFound, UnknownImage
+from node.base import logs
+from node.base.errors import Conflict, NodeError, NotFound, UnknownImage
 from node.config.sections import ImagesSection
 from node.images.build import BuildRequest
 from node.images.config import EMPTY
-from node.images.errors import FetchInterrupted, ImageError, ImageUnreachable
+from node.images.errors import ImageError, ImageUnreachable
 from node.images.eviction import UnusedImage
 from node.images.garbage_collection import ImageGarbageCollector
 from node.images.names import ImageNames, NamedImage
 from node.images.reference import (
-    ImageName,
-    is_digest,
     join_stack,
-    origin_of,
     parse_image_name,
     split_pin,
     split_stack,
@@ -38,16 +35,17 @@ from node.images.reference import (
 from node.images.registry.client import RegistryClient
 from node.images.registry.cluster_pulls import ClusterPulls, pull_key
 from node.images.registry.errors import RegistryRefused
+from node.images.resolution import ImageResolver
 from node.images.stack import ImageStack
 from node.images.store import Image, ImageStore
-from node.images.tag_lookup import TagLookup, find_pin
+from node.images.tag_lookup import TagLookup
 from node.images.transfer import ImageTransfers
-from node.images.user_names import REGISTRY, namespace, owned_name
+from node.images.user_names import REGISTRY, namespace
 from node.peers.dependents import Dependents
 from node.peers.method import DECIMAL, TEXT, Method, optional
 from node.peers.rpc import Peers
 from node.store.kinds import version_of
-from scheduler.model.formatting import abbreviate_list, did_you_mean
+from scheduler.model.formatting import abbreviate_list
 from scheduler.placement.image_locality import encode as holdings
 from scheduler.queries.dependencies import CONTAINER
 
@@ -142,84 +140,14 @@ class ImageExchange:
             parts = split_stack(reference)
         except ImageError as error:
             raise UnknownImage(reference, str(error)) from None
-        return join_stack([await self._digest_of(part, owner, lookup, may_pull=may_pull) for part in parts])
+        resolver = self._resolver()
+        return join_stack([await resolver.digest_of(part, owner, lookup, may_pull=may_pull) for part in parts])
 
-    async def _digest_of(self, reference: str, owner: str, lookup: TagLookup | None, *, may_pull: bool) -> str:
-        if is_digest(reference):
-            if self.store.resolve(reference) is None and not await self._some_holders(reference):
-                raise UnknownImage(reference, "No reachable node has this image.")
-            return reference
-        try:
-            name_text, pinned = split_pin(reference)
-            name = parse_image_name(name_text)
-            private_name = owned_name(name, owner) if owner else name
-        except ImageError as error:
-            raise UnknownImage(reference, str(error)) from None
-        if pinned:
-            return await self._resolve_pinned(reference, name, pinned)
-        if not (self._names.find(str(private_name)) or self._names.find(str(name))):
-            await self._names.store.refresh()
-        entry = self._names.find(str(private_name)) or self._names.find(str(name))
-        if entry is not None and not entry.registry_digest:
-            return entry.digest
-        if may_pull:
-            pin = await self._resolve_at_registry(name, entry, lookup or TagLookup(), fresh=lookup is not None)
-            if lookup is not None:
-                lookup.resolved.append(pin)
-            return pin
-        if entry is None:
-            raise UnknownImage(reference, "It is missing, and the pull policy is never. Run `fofoca image pull`.")
-        return f"{name}@{entry.registry_digest}"
+    def _resolver(self) -> ImageResolver:
+        return ImageResolver(self._names, self.pulls, self._is_stored)
 
-    async def _resolve_pinned(self, reference: str, name: ImageName, digest: str) -> str:
-        """Resolve NAME@DIGEST to content stored in the cluster, or else to a registry reference."""
-        if self.store.resolve(digest) is not None or await self._some_holders(digest):
-            return digest
-        if self.pulls is None or not self.pulls.is_allowed(name.name):
-            raise UnknownImage(reference, self._not_allowed_message(name))
-        has_tag = ":" in reference.partition("@")[0].rpartition("/")[2]
-        if has_tag:
-            return f"{name}@{digest}"
-        return f"{name.name}@{digest}"
-
-    async def _resolve_at_registry(
-        self, name: ImageName, known: NamedImage | None, lookup: TagLookup, *, fresh: bool
-    ) -> str:
-        """Resolve a tag at its registry. If that is unreachable, fall back to the running or last known digest."""
-        # The last known digest can be that of a release that was rolled back.
-        last_pin = find_pin(lookup.running, name) or (f"{name}@{known.registry_digest}" if known is not None else "")
-        planned_pin = last_pin if lookup.pins == KEEP_IMAGE else find_pin(lookup.pins, name)
-        if planned_pin:
-            return planned_pin
-        if self.pulls is None or not self.pulls.is_allowed(name.name) or name.name.startswith(REGISTRY):
-            if last_pin:
-                lookup.unchecked.append(f"The registry {origin_of(name.name).host} is not allowed in this cluster.")
-                return last_pin
-            raise UnknownImage(str(name), self._not_allowed_message(name))
-        try:
-            return await self.pulls.pin(name.name, name.tag, fresh=fresh)
-        except RegistryRefused as error:
-            raise UnknownImage(str(name), str(error)) from None
-        except FetchInterrupted as error:
-            if not last_pin:
-                raise
-            log.warning("registry is unreachable, using the last known image", why=str(error))
-            lookup.unchecked.append(str(error))
-            return last_pin
-
-    def _not_allowed_message(self, name: ImageName) -> str:
-        host = origin_of(name.name).host
-        hint = f"To allow it, an operator can run `fofoca registry allow {host}`.{lab_hints.sealed_hint()}"
-        public_names = (
-            image.name for image in self._names.entries() if image.digest and not image.name.startswith(REGISTRY)
-        )
-        # A common tag such as `latest` would make unrelated names look similar.
-        similar = (other for other in public_names if did_you_mean(name.name, [other.rpartition(":")[0]]))
-        suggestion = did_you_mean(str(name), similar)
-        return (
-            f"The cluster has no such image.{suggestion} Run `fofoca image ls` to list the images. "
-            f"The registry {host} is not allowed. {hint}"
-        )
+    async def _is_stored(self, digest: str) -> bool:
+        return self.store.resolve(digest) is not None or bool(await self._some_holders(digest))
 
     def stop_signal(self, digests: str) -> str:
         """Return the stop signal of the topmost image in a stack that is known to define one, or ""."""
@@ -296,7 +224,7 @@ class ImageExchange:
                 f"Cannot pull {name}: an imported image has this name. Remove it with `fofoca image rm {name}`."
             )
         if self.pulls is None or not self.pulls.is_allowed(name.name) or name.name.startswith(REGISTRY):
-            raise UnknownImage(reference, self._not_allowed_message(name))
+            raise UnknownImage(reference, self._resolver().not_allowed_message(name))
         if digest:
             return f"{name.name}@{digest}"
         try:

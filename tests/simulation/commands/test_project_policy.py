@@ -138,7 +138,7 @@ def test_unreachable_registry_is_reported_and_fails_an_explicit_pull(shell: Shel
     images = shell.cluster.hosts["n1"].base.images
     known = Mock(registry_digest="sha256:" + "a" * 64)
     pulls = Mock(pin=AsyncMock(side_effect=RegistryUnavailable("Cannot reach the registry.")))
-    resolve = images._digest_of
+    resolve = images.digest_of
 
     async def resolve_without_registry(reference, *arguments, **options):
         if reference == "team/app":  # Simulated nodes cannot pull, so the service runs a stored image.
@@ -152,7 +152,7 @@ def test_unreachable_registry_is_reported_and_fails_an_explicit_pull(shell: Shel
         f"services:\n  app: {{image: team/app, command: {command}, pull_policy: always}}\n"
         f"  web: {{image: busybox, command: serve, depends_on: {{app: {{condition: {condition}}}}}}}\n"
     )
-    with patch.object(images, "_digest_of", resolve_without_registry):
+    with patch.object(images, "digest_of", resolve_without_registry):
         refused = shell("compose", "-f", file, "up", "--pull", "always")
         assert (bool(refused.code), "Cannot reach the registry" in refused.err) == (True, True), refused
         assert not shell.cluster.runs()
