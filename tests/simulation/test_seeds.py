@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from tests.simulation import planted
 from tests.simulation.purposeful.catalogue import fixed_seeds
 from tests.simulation.statements import ROOT
 
@@ -19,6 +20,11 @@ def simulate(*arguments):
 
 def test_fixed_seeds_violate_no_guarantee_and_reach_every_check():
     assert len(simulate("--fixed")) == len(fixed_seeds())
+
+
+def test_every_planted_fault_still_applies():
+    for fault in planted.load().values():
+        assert fault.new in fault.changed_source()
 
 
 def test_planted_fault_is_found():
