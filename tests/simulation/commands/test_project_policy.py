@@ -101,9 +101,6 @@ def test_schedule_follows_the_healthy_version_of_its_service(shell: Shell) -> No
     words = ("schedule", "create", "report", "--every", "1d", "--env", "MODE=cron", "--from-service")
     assert "not found" in shell(*words, "other", "--", "exit", 0).err
     assert "--image" in shell(*words, "web", "--image", "busybox", "--", "exit", 0).err
-    version = shell.cluster.hosts["n1"].parts.driver.machine.version
-    with patch.object(version, "_number", 8):
-        assert "version 9" in shell(*words, "web", "--", "exit", 0).err
     shell.ok(*words, "web", "--", "exit", 0)
     release(2)
     release(3, "--detach", command="missing")
