@@ -109,6 +109,7 @@ def _parse_csv(text: str) -> dict[str, Any]:
 
 def _records(text: str) -> Iterator[NumberedRow]:
     """Yield the records that are not blank. The header, or Excel's line `sep=;`, determines the delimiter."""
+    text = re.sub(r"\A#TYPE [\w.]+(?=\n)", "", text)  # PowerShell 5's Export-Csv writes this line.
     if declared := re.match(r"sep=(.)(?=\n)", text):
         delimiter = declared[1]
         text = text[declared.end() :]

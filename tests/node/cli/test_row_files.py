@@ -19,6 +19,7 @@ def read(tmp_path, content, option="each-row"):
         'id,rate\n007,"1,50"\n',
         "\ufeffid;rate\r\n007;1,50\r\n;\r\n",
         "id\trate\r\n007\t1,50".encode("utf-16"),
+        '#TYPE System.Management.Automation.PSCustomObject\r\n"id","rate"\r\n"007","1,50"\r\n',
         'sep=;\nid;rate\n\n007;"1,50"\n',
         'id, rate\n007, "1,50"\n',
         'id,rate,,\n007,"1,50",,\n',
