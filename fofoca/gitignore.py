@@ -12,6 +12,9 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from fofoca.local_system import IS_WINDOWS
+
+OWN_FILE = ".fofocaignore"
 _CLASSES = {"alpha": "a-zA-Z", "digit": "0-9", "alnum": "a-zA-Z0-9", "lower": "a-z", "upper": "A-Z", "space": " \t"}
 
 
@@ -72,6 +75,9 @@ def read_rules(directory: Path, name: str = ".gitignore") -> list[Rule]:
         text = content.decode("utf-16", "replace")
     else:
         text = content.decode("utf-8-sig", "surrogateescape")
+    if IS_WINDOWS and name == OWN_FILE:  # No letter needs an escape, so such a backslash separates a path.
+        text = re.sub(r"\\(?=[\w.\r\n]|\Z)", "/", text)
+    flags = re.IGNORECASE if _ignores_case(directory / name) else re.NOFLAG
     rules = []
     for line in re.split(r"[\r\n]", text):
         pattern = line.rstrip(" ")
@@ -83,18 +89,24 @@ def read_rules(directory: Path, name: str = ".gitignore") -> list[Rule]:
         parts = path.removeprefix("/").split("/")
         if parts[-1] == "**":  # It matches the content of a directory, but not the directory itself.
             parts[-1:] = ["**", "*"] if "/" in path else ["*"]
-        segments = tuple(None if part == "**" else _compile(part) for part in parts)
-        flags = ("/" in path, pattern[0] == "!", pattern[-1] == "/")
-        rules.append(Rule(len(directory.parts), segments, *flags, pattern.removeprefix("!")))
+        segments = tuple(None if part == "**" else _compile(part, flags) for part in parts)
+        kinds = ("/" in path, pattern[0] == "!", pattern[-1] == "/")
+        rules.append(Rule(len(directory.parts), segments, *kinds, pattern.removeprefix("!")))
     return rules
 
 
-def _compile(segment: str) -> re.Pattern[str]:
+def _ignores_case(file: Path) -> bool:
+    """Return whether a file's directory ignores case. Git then does so too."""
+    other = file.with_name(file.name.swapcase())
+    return other.exists() and other.samefile(file)
+
+
+def _compile(segment: str, flags: re.RegexFlag) -> re.Pattern[str]:
     for name, characters in _CLASSES.items():
         segment = segment.replace(f"[:{name}:]", characters)
     segment = re.sub(r"(?<!\\)\[\^", "[!", segment)
     segment = re.sub(r"\\(.)", lambda escape: f"[{escape[1]}]" if escape[1] in "*?[" else escape[1], segment)
-    return re.compile(fnmatch.translate(segment))
+    return re.compile(fnmatch.translate(segment), flags)
 
 
 def last_match(rules: Sequence[Rule], path: Path, *, is_directory: bool) -> Rule | None:

@@ -15,7 +15,7 @@ from fofoca.archives import ArchiveError, Entry
 from fofoca.local_system import file_status, is_link
 from fofoca.sync_manifest import NEVER_RETURNED, is_transferable, link_target, parents_of
 
-RULES_FILE = ".fofocaignore"
+RULES_FILE = gitignore.OWN_FILE
 BYTES_MAX = 1 << 30
 FILES_MAX = 100_000
 NAMED_MAX = 8

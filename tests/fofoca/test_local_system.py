@@ -9,7 +9,7 @@ import stat
 
 import pytest
 
-from fofoca import local_system, submitter
+from fofoca import gitignore, local_system, submitter
 from fofoca.errors import ClientError
 from fofoca.job_body import job_body
 
@@ -62,6 +62,17 @@ def test_script_with_crlf_is_reported(tmp_path, monkeypatch, command):
     monkeypatch.setattr(submitter, "IS_WINDOWS", True)
     with pytest.raises(ClientError, match="LF endings"):
         submitter._check_line_endings(command, tmp_path, warnings.append)
+
+
+@pytest.mark.parametrize("ignores_case", [False, True])
+def test_ignore_rules_follow_the_file_system_and_accept_backslashes(tmp_path, monkeypatch, ignores_case):
+    monkeypatch.setattr(gitignore, "IS_WINDOWS", True)
+    (tmp_path / ".fofocaignore").write_text("Data\\raw\n")
+    if ignores_case:
+        (tmp_path / ".FOFOCAIGNORE").symlink_to(".fofocaignore")
+    rules = gitignore.read_rules(tmp_path, ".fofocaignore")
+    matches = [gitignore.last_match(rules, tmp_path / name, is_directory=True) for name in ("Data/raw", "data/RAW")]
+    assert list(map(bool, matches)) == [True, ignores_case]
 
 
 def test_only_linux_exports_its_search_path(monkeypatch):
