@@ -28,7 +28,7 @@ def as_argument(word: str) -> str:
 
     A word counts as a path if its first directory exists, which protects patterns such as `\d+`.
     """
-    option, path = re.findall(r"(-[\w-]+=|)(.*)", word, re.DOTALL)[0] if local_system.IS_WINDOWS else ("", "")
+    option, path = re.findall(r"([\w-]+=|)(.*)", word, re.DOTALL)[0] if local_system.IS_WINDOWS else ("", "")
     if local_system.has_drive(path):
         is_inside = Path(path).is_relative_to(Path.cwd())
         return option + local_system.linux_path(os.path.join(".", os.path.relpath(path)) if is_inside else path)

@@ -150,7 +150,8 @@ def download(
                 staged[label] = Path(staging, str(index))
                 write(chunks, staged[label], digest, skip=CALL_JOURNAL)
             if staged:
-                paths += merge_results(staged, Path(directory), job["id"], warn, job["asked"].get("sync_manifest", ""))
+                manifest = job["asked"].get("sync_manifest", "")
+                paths += merge_results(staged, Path(directory), job["id"], warn, manifest, local_names.renamed.values())
     except OSError as error:
         raise ArchiveError(
             f"Cannot write {error.filename2 or error.filename or directory}: {error.strerror}."

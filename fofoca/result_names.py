@@ -33,7 +33,8 @@ class ResultNames:
         self._taken: set[str] = set()
         self._spellings: dict[str, defaultdict[str, set[str]]] = {}
         """The existing and the chosen names in each directory, by their form without case."""
-        self._renamed: dict[str, str] = {}
+        self.renamed: dict[str, str] = {}
+        """The local path of each file and directory whose own name has changed."""
 
     def local(self, name: str, *, is_link: bool = False) -> str:
         """Return the local path. On Windows, a link gets another name, because it becomes a file with its target."""
@@ -47,14 +48,14 @@ class ResultNames:
                 chosen = part if part == ".." else self._choose(parent, f"{part}.link" if becomes_file else part)
                 self._local[path] = posixpath.join(parent, chosen)
                 if chosen != part:
-                    self._renamed[path] = self._local[path]
+                    self.renamed[path] = self._local[path]
         return self._local[path]
 
     def warnings(self) -> list[str]:
-        changes = [f"{name!r} as {local}" for name, local in self._renamed.items()]
+        changes = [f"{name!r} as {local}" for name, local in self.renamed.items()]
         others = f" and {len(changes) - NAMED_MAX:,} more" if len(changes) > NAMED_MAX else ""
-        text = "this system cannot store these paths as they are, or cannot tell their names from others. It has"
-        return [f"{text} {', '.join(changes[:NAMED_MAX])}{others}"] if changes else []
+        text = "this system cannot store these paths as they are. It has them, and sends them to later jobs, as follows"
+        return [f"{text}: {', '.join(changes[:NAMED_MAX])}{others}"] if changes else []
 
     def _choose(self, parent: str, name: str) -> str:
         forbidden = _FORBIDDEN_ON_WINDOWS if local_system.IS_WINDOWS else _FORBIDDEN_ON_MACOS

@@ -8,7 +8,7 @@ import shutil
 import stat
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
@@ -54,15 +54,21 @@ SQLITE_SUFFIXES = ("-journal", "-wal", "-shm")
 
 
 def merge_results(
-    staged: Mapping[str, Path], directory: Path, job_id: int, warn: Callable[[str], None], manifest: str = ""
+    staged: Mapping[str, Path],
+    directory: Path,
+    job_id: int,
+    warn: Callable[[str], None],
+    manifest: str = "",
+    renamed: Iterable[str] = (),
 ) -> list[Path]:
     """Move the extracted results of tasks into a directory, and return their paths. Raises OSError.
 
     `staged` has each task's files by its label, which is "" for the only task of a job. A result that would replace
     a changed local file, or that differs between tasks, is moved to fofoca-ID/LABEL instead. An earlier result that
     the job did not receive is moved to fofoca-ID-old before it is replaced. `manifest` is the digest of the job's.
+    `renamed` are the paths that the tasks wrote under other names.
     """
-    merge = _Merge(staged, directory, job_id)
+    merge = _Merge(staged, directory, job_id, set(renamed))
     merge.cache.settle(job_id, manifest)
     try:
         return merge.run()
@@ -73,7 +79,7 @@ def merge_results(
 
 
 class _Merge:
-    def __init__(self, staged: Mapping[str, Path], directory: Path, job_id: int) -> None:
+    def __init__(self, staged: Mapping[str, Path], directory: Path, job_id: int, renamed: set[str]) -> None:
         self._staged = staged
         self._directory = directory
         self._root = directory.resolve()
@@ -97,6 +103,10 @@ class _Merge:
             for name, status in walk(source):
                 self._versions[name][label] = fingerprint(source / name, status)
         self._is_exact = REPORT in self._manifest
+        for name in self._versions.keys() & self._manifest.keys() if renamed else ():
+            # The task had this file, but wrote the result to another path, so it did not build on the content.
+            if self._manifest[name].startswith("f:") and not renamed.isdisjoint((name, *parents_of(name))):
+                self._manifest[name] = OMITTED + content_of(self._manifest[name])
 
     def run(self) -> list[Path]:
         paths = []

@@ -243,6 +243,24 @@ def test_every_result_is_kept_inside_the_directory(other, tmp_path, way):
 
 
 @ONLY_WINDOWS
+def test_renamed_result_survives_a_job_that_writes_its_original_name(other, tmp_path):
+    for number in (1, 2):
+        ran = other(tmp_path, "run", *BUSYBOX, "--sync", "--", "sh", "-c", f"echo {number} >>a:b.txt")
+    assert b"without having received them" in ran.stderr
+    assert [path.read_bytes() for path in (*tmp_path.glob("fofoca-*-old/a_b~*"), *tmp_path.glob("a*"))] == [
+        b"1\n",
+        b"2\n",
+    ]
+
+
+@ONLY_WINDOWS
+def test_ignore_files_follow_the_conventions_of_windows(other, tmp_path):
+    rules = {".gitignore": b"Big/\r\n", ".fofocaignore": b"SECRET.env\r\ndata\\raw\\\r\n"}
+    write(tmp_path, rules | dict.fromkeys(("big/x", "secret.env", "data/raw/x", "data/x"), b""))
+    assert other.ok(tmp_path, "run", *BUSYBOX, "--sync", "--", "sh", "-c", "find * -type f") == b"data/x\n"
+
+
+@ONLY_WINDOWS
 def test_result_is_set_aside_while_a_program_has_the_file_open(other, tmp_path):
     program = """
 import fofoca

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import unicodedata
 
 import pytest
@@ -9,6 +10,8 @@ import pytest
 from fofoca import local_system
 from fofoca.archives import ArchiveError, extract, pack_bytes
 from fofoca.result_names import ResultNames
+from fofoca.sync_manifest import MANIFEST, fingerprint
+from fofoca.sync_results import merge_results
 
 COMPOSED = "é.txt"
 DECOMPOSED = unicodedata.normalize("NFD", COMPOSED)
@@ -62,6 +65,17 @@ def test_result_with_the_replacement_name_of_another_is_kept(system, tmp_path):
     replacement = ResultNames(tmp_path).local("\udcff")
     names = ResultNames(tmp_path)
     assert names.local("\udcff") == replacement != names.local(replacement)
+
+
+@pytest.mark.parametrize("renamed", ["d", "d/log"])
+def test_renamed_result_does_not_destroy_its_earlier_version(tmp_path, monkeypatch, renamed):
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    for top in ("local", "staged"):
+        (tmp_path / top / "d").mkdir(parents=True)
+        (tmp_path / top / "d/log").write_text(top)
+    (tmp_path / "staged" / MANIFEST).write_text(json.dumps({"d/log": fingerprint(tmp_path / "local/d/log")}))
+    merge_results({"": tmp_path / "staged"}, tmp_path / "local", 7, print, renamed=[renamed])
+    assert [(tmp_path / "local" / name).read_text() for name in ("d/log", "fofoca-7-old/d/log")] == ["staged", "local"]
 
 
 def test_only_windows_stores_a_link_as_a_file(system, tmp_path):
