@@ -151,6 +151,9 @@ def follow_output(accepted: SubmittedDocument, *, quiet: bool, stdout_fd: int = 
         open_outputs = [] if pipe_closed else outputs
         _cancel(agents, job_id, quiet or pipe_closed, open_outputs)
         raise click.exceptions.Exit(PIPE_CLOSED if pipe_closed else INTERRUPTED) from None
+    except AgentUnreachable:
+        print_warning(f"job {job_id} may still be running. Check `fofoca job show {job_id}` before you repeat it")
+        raise
     finally:
         signal.signal(signal.SIGTERM, previous_handler)
     if finished_job["state"] != "succeeded" and not quiet:
