@@ -439,7 +439,9 @@ def extract(
                 continue
             parts = (*_safe_parts(below), *_safe_parts(name))
             if local_names is not None:
-                parts = _safe_parts(local_names.local("/".join(parts), is_link=member.kind is EntryKind.SYMLINK))
+                is_link = member.kind is EntryKind.SYMLINK
+                is_executable = member.kind is EntryKind.FILE and bool(member.mode & stat.S_IXUSR)
+                parts = _safe_parts(local_names.local("/".join(parts), is_link=is_link, is_executable=is_executable))
             if member.kind is EntryKind.DIRECTORY:
                 directories.append((_make_directories(root, parts, owner), member.mode, _exact_time(member)))
                 continue

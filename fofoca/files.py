@@ -114,6 +114,7 @@ def download(
     import tempfile
 
     from fofoca.result_names import ResultNames
+    from fofoca.sync_cache import SyncCache
     from fofoca.sync_results import merge_results
 
     job, digests, checkpoints = _stored_artifacts(agents, job_id, warn)
@@ -146,12 +147,13 @@ def download(
                     continue
                 if not staged:
                     os.makedirs(directory, exist_ok=True)
+                    local_names.remember(SyncCache(Path(directory).resolve()).originals)
                     staging = cleanup.enter_context(tempfile.TemporaryDirectory(prefix=".fofoca-", dir=directory))
                 staged[label] = Path(staging, str(index))
                 write(chunks, staged[label], digest, skip=CALL_JOURNAL)
             if staged:
                 manifest = job["asked"].get("sync_manifest", "")
-                paths += merge_results(staged, Path(directory), job["id"], warn, manifest, local_names.renamed.values())
+                paths += merge_results(staged, Path(directory), job["id"], warn, manifest, local_names.originals)
     except OSError as error:
         raise ArchiveError(
             f"Cannot write {error.filename2 or error.filename or directory}: {error.strerror}."

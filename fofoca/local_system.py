@@ -143,8 +143,12 @@ def file_status(path: str | os.PathLike[str]) -> os.stat_result:
     if kind == stat.S_IFREG:
         with suppress(PermissionError), open(path, "rb") as file:  # A caller that needs the content reports this.
             mode = 0o755 if file.read(4).startswith((b"#!", b"\x7fELF")) else mode
+    return with_mode(status, kind | mode)
+
+
+def with_mode(status: os.stat_result, mode: int) -> os.stat_result:
     times = {name: getattr(status, name) for name in ("st_mtime", "st_mtime_ns", "st_ctime_ns")}
-    return os.stat_result((kind | mode, *status[1:]), times)
+    return os.stat_result((mode, *status[1:]), times)
 
 
 def set_mode(path: str | os.PathLike[str], mode: int) -> None:

@@ -8,9 +8,12 @@ import re
 import unicodedata
 import zlib
 from collections import defaultdict
+from collections.abc import Mapping
 from pathlib import Path
+from typing import NamedTuple
 
 from fofoca import local_system
+from fofoca.sync_manifest import parents_of
 
 _FORBIDDEN_ON_WINDOWS = re.compile(
     r'[<>:"|?*\\\0-\x1f\ud800-\udfff]|[. ]\Z|\A(?=(CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(COM|LPT)[0-9¹²³]) *(\.|\Z))', re.I
@@ -18,6 +21,24 @@ _FORBIDDEN_ON_WINDOWS = re.compile(
 _FORBIDDEN_ON_MACOS = re.compile(r"[\ud800-\udfff]")
 """Matches the bytes of a name that are not valid UTF-8."""
 NAMED_MAX = 8
+LINK = "l"
+EXECUTABLE = "x"
+
+
+class Original(NamedTuple):
+    """The properties that a result had in its task, and that the local system cannot store."""
+
+    path: str
+    kind: str = ""
+    """LINK, EXECUTABLE or ""."""
+
+
+def translate(path: str, replacements: Mapping[str, str]) -> str:
+    """Return a path with a replacement for itself or its nearest parent, if there is one."""
+    for prefix in (path, *parents_of(path)) if replacements else ():
+        if prefix in replacements:
+            return replacements[prefix] + path.removeprefix(prefix)
+    return path
 
 
 class ResultNames:
@@ -33,28 +54,44 @@ class ResultNames:
         self._taken: set[str] = set()
         self._spellings: dict[str, defaultdict[str, set[str]]] = {}
         """The existing and the chosen names in each directory, by their form without case."""
-        self.renamed: dict[str, str] = {}
-        """The local path of each file and directory whose own name has changed."""
+        self._renamed: dict[str, str] = {}
+        """The paths whose own names have changed for the first time."""
+        self.originals: dict[str, Original] = {}
+        """The results that differ from those in the task, by their local paths."""
 
-    def local(self, name: str, *, is_link: bool = False) -> str:
+    def remember(self, originals: Mapping[str, Original]) -> None:
+        """Keep the local paths of earlier results, even if the name that they collided with is gone."""
+        for local, original in originals.items():
+            self.originals.setdefault(local, original)
+            if original.kind != LINK and local not in self._taken and original.path not in self._local:
+                self._local[original.path] = local
+                self._taken.add(local)
+
+    def local(self, name: str, *, is_link: bool = False, is_executable: bool = False) -> str:
         """Return the local path. On Windows, a link gets another name, because it becomes a file with its target."""
         path = ""
+        kind = "" if not local_system.IS_WINDOWS else LINK if is_link else EXECUTABLE if is_executable else ""
         parts = [part for part in name.split("/") if part not in ("", ".")]
         for depth, part in enumerate(parts, 1):
             parent = self._local[path]
             path = posixpath.join(path, part)
             if path not in self._local:
-                becomes_file = is_link and local_system.IS_WINDOWS and depth == len(parts)
+                becomes_file = kind == LINK and depth == len(parts)
                 chosen = part if part == ".." else self._choose(parent, f"{part}.link" if becomes_file else part)
                 self._local[path] = posixpath.join(parent, chosen)
                 if chosen != part:
-                    self.renamed[path] = self._local[path]
-        return self._local[path]
+                    self._renamed[path] = self._local[path]
+                    self.originals[self._local[path]] = Original(path)
+        local = self._local[path]
+        self.originals[local] = Original(path, kind)
+        if local == path and not kind:
+            del self.originals[local]
+        return local
 
     def warnings(self) -> list[str]:
-        changes = [f"{name!r} as {local}" for name, local in self.renamed.items()]
+        changes = [f"{name!r} is {local}" for name, local in self._renamed.items()]
         others = f" and {len(changes) - NAMED_MAX:,} more" if len(changes) > NAMED_MAX else ""
-        text = "this system cannot store these paths as they are. It has them, and sends them to later jobs, as follows"
+        text = "this system cannot store these paths as they are, so they have other names here"
         return [f"{text}: {', '.join(changes[:NAMED_MAX])}{others}"] if changes else []
 
     def _choose(self, parent: str, name: str) -> str:
@@ -74,8 +111,9 @@ class ResultNames:
             for existing in os.listdir(directory) if directory.is_dir() and os.access(directory, os.R_OK) else ():
                 self._spellings[parent][_folded(existing)].add(existing)
         similar = self._spellings[parent][_folded(name)]
-        if name in similar:
-            return posixpath.join(parent, name) in self._taken
+        is_taken = posixpath.join(parent, name) in self._taken
+        if is_taken or name in similar:
+            return is_taken
         is_short_name = local_system.IS_WINDOWS and "~" in name and os.path.lexists(self._directory / parent / name)
         return is_short_name or any(self._are_equal(parent, name, other) for other in similar)
 

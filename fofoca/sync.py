@@ -21,7 +21,8 @@ from fofoca.archives import ArchiveError, Entry, pack_bytes, pack_entries, pack_
 from fofoca.command_words import named_paths
 from fofoca.errors import ApiProblem, ClientError
 from fofoca.files import Progress, Warn, fetch, upload_archive
-from fofoca.local_system import file_status
+from fofoca.local_system import file_status, with_mode
+from fofoca.result_names import EXECUTABLE, LINK, translate
 from fofoca.sync_cache import SentArchive, SyncCache, version_of
 from fofoca.sync_differences import command_of, missing_results, unreachable_paths, unsaved_results
 from fofoca.sync_manifest import (
@@ -221,6 +222,8 @@ def _make_copy(
         try:
             uploaded = {name: entry for path in copy.uploads for name, entry in _upload_entries(path, root)}
             listing = _select(root, copy, uploaded, known, texts.append)
+            job_names = _job_names(listing, known)
+            listing = {translate(name, job_names): _original(name, entry, known) for name, entry in listing.items()}
             fingerprints = {name: _fingerprint(known, name, entry) for name, entry in (uploaded | listing).items()}
             archives = _send(agents, listing, fingerprints, known, progress)
             digests = {path: _upload(agents, path, root, known, progress) for path in copy.uploads}
@@ -239,10 +242,24 @@ def _make_copy(
     else:
         warn("until the cluster's upgrade is complete, the copy can lose modes and modification times")
         fingerprints = {name: content_of(value) for name, value in fingerprints.items()}
-    omitted = {name: OMITTED + value for name, value in known.results.items()}
+    omitted = {translate(name, job_names): OMITTED + value for name, value in known.results.items()}
     implied = {parent: DIRECTORY for name in uploaded for parent in parents_of(name)}
     manifest = json.dumps({**omitted, **implied, **fingerprints, MANIFEST: json.dumps(copy)}, sort_keys=True).encode()
     return copy, upload_archive(agents, pack_bytes({MANIFEST: manifest}))
+
+
+def _job_names(listing: Listing, known: SyncCache) -> dict[str, str]:
+    """Return the names that renamed results had in their job, unless other files now have them."""
+    return {name: original.path for name, original in known.originals.items() if original.path not in listing}
+
+
+def _original(name: str, entry: Entry, known: SyncCache) -> Entry:
+    """Restore a link or an executable file that Windows has stored as a plain file."""
+    kind = known.originals[name].kind if name in known.originals and stat.S_ISREG(entry.status.st_mode) else ""
+    if kind == LINK:
+        target = entry.path.read_bytes().decode("utf-8", "surrogateescape")
+        return Entry(entry.path, with_mode(entry.status, stat.S_IFLNK), target) if target else entry
+    return entry._replace(status=with_mode(entry.status, stat.S_IFREG | 0o755)) if kind == EXECUTABLE else entry
 
 
 def _fingerprint(known: SyncCache, name: str, entry: Entry) -> str:

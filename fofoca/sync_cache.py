@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fofoca.local_system import IS_WINDOWS
+from fofoca.result_names import Original
 
 TICK_NS = 30_000_000
 COARSE_TICK_NS = 2_000_000_000
@@ -49,7 +50,8 @@ class SyncCache:
 
     `omitted_since_ns` has the time from which copies have lacked each path. `lineages` has the versions that a result
     supersedes, followed by its own. A result can be a deletion. `awaited` counts the submissions whose results have not
-    arrived, by the digest of their manifest. `settled` has the jobs that no longer count.
+    arrived, by the digest of their manifest. `settled` has the jobs that no longer count. `originals` describes the
+    results that this system could not store as they were. All paths are local ones.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -65,6 +67,7 @@ class SyncCache:
             self.lineages: dict[str, list[str]] = dict(stored.get("lineages", {}))
             self.awaited: dict[str, int] = dict(stored.get("awaited", {}))
             self.settled: list[str] = list(stored.get("settled", ()))
+            self.originals = {name: Original(*values) for name, values in stored.get("originals", {}).items()}
             self._hashes: dict[str, list[str]] = dict(stored.get("hashes", {}))
         except (OSError, ValueError, TypeError, KeyError):
             self.archives = []
@@ -73,7 +76,9 @@ class SyncCache:
             self.lineages = {}
             self.awaited = {}
             self.settled = []
+            self.originals = {}
             self._hashes = {}
+        self.originals = {name: value for name, value in self.originals.items() if os.path.lexists(directory / name)}
 
     def expect(self, manifest: str) -> None:
         """Record a submission with this manifest as the newest one."""
@@ -100,6 +105,7 @@ class SyncCache:
     def save(self) -> None:
         stored: dict[str, object] = {"archives": self.archives, "results": self.results}
         stored["hashes"] = self._used_hashes or self._hashes
+        stored["originals"] = self.originals
         stored["omitted"] = self.omitted_since_ns
         stored["lineages"] = dict(list(self.lineages.items())[-LINEAGES_MAX:])
         stored["awaited"] = dict([item for item in self.awaited.items() if item[1] > 0][-JOBS_MAX:])

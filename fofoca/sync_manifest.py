@@ -131,6 +131,13 @@ def content_of(value: str) -> str:
     return ":".join(fields)
 
 
+def content_of_bytes(content: bytes) -> str:
+    """Return `content_of` for a file with this content that is not executable."""
+    import hashlib
+
+    return f"f:{len(content)}:0:{hashlib.sha256(content).hexdigest()[:32]}"
+
+
 def read_manifest(directory: Path, name: str = MANIFEST) -> dict[str, str]:
     """Return a directory's manifest or report. A task can damage or delete it, and then it is empty."""
     path = directory / name
@@ -161,7 +168,7 @@ def history(report: dict[str, list[str]], name: str, content: str) -> list[str]:
 
 
 def content_in(version: str) -> str:
-    return content_of(version.partition(" ")[2])
+    return version.partition(" ")[2]
 
 
 def encode_report(report: dict[str, list[str]]) -> bytes:

@@ -8,13 +8,14 @@ import shutil
 import stat
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
 
 from fofoca.archives import ArchiveError
-from fofoca.local_system import current_umask, is_link, is_locked, open_files, set_mode, user_id
+from fofoca.local_system import IS_WINDOWS, current_umask, is_link, is_locked, open_files, set_mode, user_id
+from fofoca.result_names import LINK, Original, translate
 from fofoca.sync_cache import SyncCache
 from fofoca.sync_manifest import (
     CONTESTED,
@@ -28,6 +29,7 @@ from fofoca.sync_manifest import (
     WRITER,
     content_in,
     content_of,
+    content_of_bytes,
     fingerprint,
     history,
     link_target,
@@ -59,16 +61,16 @@ def merge_results(
     job_id: int,
     warn: Callable[[str], None],
     manifest: str = "",
-    renamed: Iterable[str] = (),
+    originals: Mapping[str, Original] = {},
 ) -> list[Path]:
     """Move the extracted results of tasks into a directory, and return their paths. Raises OSError.
 
     `staged` has each task's files by its label, which is "" for the only task of a job. A result that would replace
     a changed local file, or that differs between tasks, is moved to fofoca-ID/LABEL instead. An earlier result that
     the job did not receive is moved to fofoca-ID-old before it is replaced. `manifest` is the digest of the job's.
-    `renamed` are the paths that the tasks wrote under other names.
+    `originals` describes the results that have other names or kinds here.
     """
-    merge = _Merge(staged, directory, job_id, set(renamed))
+    merge = _Merge(staged, directory, job_id, originals)
     merge.cache.settle(job_id, manifest)
     try:
         return merge.run()
@@ -79,16 +81,24 @@ def merge_results(
 
 
 class _Merge:
-    def __init__(self, staged: Mapping[str, Path], directory: Path, job_id: int, renamed: set[str]) -> None:
+    """All paths are local ones, also those that come from the manifest and the reports."""
+
+    def __init__(
+        self, staged: Mapping[str, Path], directory: Path, job_id: int, originals: Mapping[str, Original]
+    ) -> None:
         self._staged = staged
         self._directory = directory
         self._root = directory.resolve()
         self._aside = f"fofoca-{job_id}"
         self._rules = project_rules(self._root)
         self.cache = SyncCache(self._root)
+        self.cache.originals = dict(originals)
+        self._local_names = {original.path: name for name, original in originals.items() if original.path != name}
         self._manifest: dict[str, str] = {}
         self._report = defaultdict[str, list[str]](list)
-        self._reports = {label: {WRITER: [f"{job_id}.{label}"]} | read_report(path) for label, path in staged.items()}
+        self._reports = {
+            label: {WRITER: [f"{job_id}.{label}"]} | self._local_report(path) for label, path in staged.items()
+        }
         self._versions = defaultdict[str, dict[str, str]](dict)
         """The fingerprints of each result by task."""
         self._messages = defaultdict[str, list[str]](list)
@@ -97,16 +107,40 @@ class _Merge:
         self._open_files = cache(open_files)
         self._began_ns = time.time_ns()
         for label, source in staged.items():
-            self._manifest = self._manifest or read_manifest(source)
+            self._manifest = self._manifest or self._local_manifest(source)
             for name, values in self._reports[label].items():
                 self._report[name] += values
             for name, status in walk(source):
                 self._versions[name][label] = fingerprint(source / name, status)
         self._is_exact = REPORT in self._manifest
-        for name in self._versions.keys() & self._manifest.keys() if renamed else ():
-            # The task had this file, but wrote the result to another path, so it did not build on the content.
-            if self._manifest[name].startswith("f:") and not renamed.isdisjoint((name, *parents_of(name))):
-                self._manifest[name] = OMITTED + content_of(self._manifest[name])
+
+    def _local_manifest(self, source: Path) -> dict[str, str]:
+        manifest = read_manifest(source)
+        if not self._local_names:
+            return manifest
+        # Without the cache, a file was sent under its local name. A task that wrote the original one did not read it.
+        sent_as_local = {name for name in self._local_names.values() if manifest.get(name, "").startswith("f:")}
+        local = {name: OMITTED + content_of(manifest.pop(name)) for name in sent_as_local}
+        names = {translate(name, self._local_names): value for name, value in manifest.items()}
+        return local | {name: self._local_value(name, value) for name, value in names.items()}
+
+    def _local_report(self, source: Path) -> dict[str, list[str]]:
+        report = {}
+        for key, values in read_report(source).items():
+            if key.startswith("/"):
+                report[key] = [translate(value, self._local_names) for value in values]
+            else:
+                name = translate(key, self._local_names)
+                report[name] = []
+                for writer, _, value in (version.partition(" ") for version in values):
+                    report[name].append(f"{writer} {self._local_value(name, content_of(value))}")
+        return report
+
+    def _local_value(self, name: str, value: str) -> str:
+        """Return the fingerprint that a task's file has on Windows, where a link is a file with its target."""
+        if IS_WINDOWS and value.startswith("l:") and self.cache.originals.get(name, Original("")).kind == LINK:
+            return content_of_bytes(value[2:].encode("utf-8", "surrogateescape"))
+        return value
 
     def run(self) -> list[Path]:
         paths = []

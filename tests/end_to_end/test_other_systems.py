@@ -8,6 +8,7 @@ import shlex
 import shutil
 import socket
 import subprocess
+from functools import partial
 
 import pytest
 
@@ -243,14 +244,28 @@ def test_every_result_is_kept_inside_the_directory(other, tmp_path, way):
 
 
 @ONLY_WINDOWS
-def test_renamed_result_survives_a_job_that_writes_its_original_name(other, tmp_path):
-    for number in (1, 2):
-        ran = other(tmp_path, "run", *BUSYBOX, "--sync", "--", "sh", "-c", f"echo {number} >>a:b.txt")
-    assert b"without having received them" in ran.stderr
-    assert [path.read_bytes() for path in (*tmp_path.glob("fofoca-*-old/a_b~*"), *tmp_path.glob("a*"))] == [
-        b"1\n",
-        b"2\n",
-    ]
+def test_later_jobs_see_renamed_results_as_on_linux(linux, other, tmp_path):
+    append = """mkdir -p d D; for f in a:b R r d/x D/x; do echo "$f $1" >>$f; done; ln -sf r$1 last
+        [ -x plain ] || { echo 'echo new' >>plain; chmod +x plain; }"""
+    look = "grep -rs . * | sort; readlink last; ./plain"
+    outputs = []
+    for machine in (linux, other):
+        directory = tmp_path / machine.system
+        directory.mkdir()
+        ok = partial(machine.ok, directory)
+        for number in (1, 2):
+            ok("run", *BUSYBOX, "--sync", "--", "sh", "-c", append, "sh", number)
+        first = int(ok("submit", *BUSYBOX, "--sync", "--", "sh", "-c", append, "sh", 3))
+        after = ("--dependency", f"afterok:{first}")
+        second = int(ok("submit", *BUSYBOX, "--sync", *after, "--", "sh", "-c", append, "sh", 4))
+        ok("job", "wait", second)
+        ok("job", "download", first)
+        ok("job", "download", second)
+        ok("job", "rerun", second, "--wait")
+        outputs.append(ok("run", *BUSYBOX, "--sync", "--", "sh", "-c", look))
+        assert not list(directory.glob("fofoca-*"))
+    assert outputs[0] == outputs[1]
+    assert b"a:b:a:b 1\n" in outputs[1]
 
 
 @ONLY_WINDOWS

@@ -9,7 +9,7 @@ import pytest
 
 from fofoca import local_system
 from fofoca.archives import ArchiveError, extract, pack_bytes
-from fofoca.result_names import ResultNames
+from fofoca.result_names import Original, ResultNames, translate
 from fofoca.sync_manifest import MANIFEST, fingerprint
 from fofoca.sync_results import merge_results
 
@@ -67,15 +67,21 @@ def test_result_with_the_replacement_name_of_another_is_kept(system, tmp_path):
     assert names.local("\udcff") == replacement != names.local(replacement)
 
 
-@pytest.mark.parametrize("renamed", ["d", "d/log"])
-def test_renamed_result_does_not_destroy_its_earlier_version(tmp_path, monkeypatch, renamed):
+def test_result_keeps_an_earlier_version_that_was_sent_under_its_local_name(tmp_path, monkeypatch):
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
     for top in ("local", "staged"):
         (tmp_path / top / "d").mkdir(parents=True)
         (tmp_path / top / "d/log").write_text(top)
     (tmp_path / "staged" / MANIFEST).write_text(json.dumps({"d/log": fingerprint(tmp_path / "local/d/log")}))
-    merge_results({"": tmp_path / "staged"}, tmp_path / "local", 7, print, renamed=[renamed])
+    merge_results({"": tmp_path / "staged"}, tmp_path / "local", 7, print, originals={"d/log": Original("d/LOG")})
     assert [(tmp_path / "local" / name).read_text() for name in ("d/log", "fofoca-7-old/d/log")] == ["staged", "local"]
+
+
+def test_earlier_result_keeps_its_local_name_when_the_other_file_is_gone(system, tmp_path):
+    names = ResultNames(tmp_path)
+    names.remember({"D~1": Original("D")})
+    assert [names.local(name) for name in ("d/x", "D/x", "D~1")][:2] == ["d/x", "D~1/x"]
+    assert translate("D~1/y", {local: original.path for local, original in names.originals.items()}) == "D/y"
 
 
 def test_only_windows_stores_a_link_as_a_file(system, tmp_path):
