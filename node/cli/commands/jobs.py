@@ -320,7 +320,10 @@ def failure_lines(failure: FailureDocument) -> list[str]:
     task = f" of task {task_label(failure['task'])}" if failure["task"] else ""
     when = f" {output.age(failure['unix_s'])} ago" if failure["unix_s"] else ""
     summary = f"attempt {failure['attempt']}{task} on {failure['node']} ended{when}: {failure['reason']}"
-    return [printable(summary), *(f"  {printable(line)}" for line in failure["last_lines"].splitlines())]
+    lines = failure["last_lines"].splitlines()
+    if is_out_of_memory(failure["reason"]):  # The supervisor's notice in the log would only repeat the summary.
+        lines = [line for line in lines if not line.startswith("fofoca: out of memory")]
+    return [printable(summary), *(f"  {printable(line)}" for line in lines)]
 
 
 def _task_table(tasks: list[TaskDocument], on_terminal: bool) -> tuple[list[str], list[list[Any]]]:
