@@ -65,12 +65,12 @@ def test_directory_is_copied_completely(source: Path) -> None:
 
 
 def test_unreadable_file_is_named_and_copy_is_aborted(source: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def unreadable(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+    def unreadable(_writer: object, entry: tarfile.TarInfo) -> tarfile.TarInfo:
         if entry.name.endswith("/b"):
             raise PermissionError(13, "Permission denied", "source/b")
         return entry
 
-    monkeypatch.setattr(cp, "_reset_owner", unreadable)
+    monkeypatch.setattr(cp.TarWriter, "_reset_owner", unreadable)
     session = Session()
     with pytest.raises(CommandError, match=r"Cannot copy all of .* Permission denied: 'source/b'"):
         cp.put(session, str(source))  # type: ignore[arg-type]

@@ -66,7 +66,7 @@ def test_gang_restarts_only_after_its_other_members_have_exited(monkeypatch) -> 
     cluster.run(3)
     slow, failing = (cluster.world.hosts[task.node] for task in cluster.agent("n1").job(job).tasks)
     end = slow.runtime.end
-    monkeypatch.setattr(slow, "_end_container", lambda *_: None)
+    monkeypatch.setattr(slow.runtime, "end", lambda *_: None)
     failing.runtime.end(AllocationId(job, 1, 1), Result(exit_code=1))
     cluster.run(60)
     assert cluster.agent("n1").job_state(job) is State.PENDING

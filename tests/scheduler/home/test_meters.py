@@ -23,11 +23,11 @@ from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.spec.sizing import MemoryUnit, Sizing
 from scheduler.model.task import Result
-from sim.faults.host import Host
+from sim.faults.runtime import Runtime
 from tests.scheduler.cluster import MIB, Cluster
 from tests.scheduler.home.submissions import request, sized
 
-CHANGES = ("_run_container", "_amend_container", "_freeze_container", "_resume", "_end_container")
+CHANGES = ("run", "_amend", "_freeze", "_resume", "end")
 
 
 class Truth:
@@ -40,15 +40,16 @@ class Truth:
         monkeypatch.setattr(meters, "INTERVAL_S", 10.0)
         monkeypatch.setattr(PreemptionFreezer, "_host_can_freeze", True)
         for name in CHANGES:
-            monkeypatch.setattr(Host, name, self._observed(name, getattr(Host, name)))
+            monkeypatch.setattr(Runtime, name, self._observed(name, getattr(Runtime, name)))
 
     def _observed(self, name: str, change):
-        def observe(host: Host, *arguments):
+        def observe(runtime: Runtime, *arguments):
+            host = runtime._host
             self.advance()
-            if name == "_end_container" and (container := host.containers.get(arguments[0])) is not None:
+            if name == "end" and (container := host.containers.get(arguments[0])) is not None:
                 times = {"started_unix_s": container.started_unix_s, "ended_unix_s": host.unix()}
                 arguments = arguments[0], replace(arguments[1], **times)
-            return change(host, *arguments)
+            return change(runtime, *arguments)
 
         return observe
 
