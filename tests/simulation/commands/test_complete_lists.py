@@ -72,7 +72,7 @@ def test_sacct_reports_the_steps_of_every_element_and_warns_about_lost_ones(shel
     job = ana.output("sbatch --parsable --mem=16M -a 0-4 --wrap true")
     shell.advance(5)
     assert "had more steps than are stored" in ana.run("sacct").err
-    monkeypatch.setattr("scheduler.queries.views.TASKS_LISTED_MAX", 2)
+    monkeypatch.setattr("scheduler.queries.job_views.TASKS_LISTED_MAX", 2)
     monkeypatch.setattr("node.api.tasks.steps.TASKS_PER_CALL", 2)
     assert [report["task"] for report in request(shell, "GET", f"jobs/{job}/steps")] == [0, 1, 2, 3, 4]
 
