@@ -86,7 +86,7 @@ def _recovery_question(agents: Agents) -> str:
 
 
 def _recover_here(path: Path, yes: bool) -> ClusterDocument:
-    require_linux("`fofoca cluster recover --config`")
+    require_linux("--config")
     import trio
 
     from node.config import agent
