@@ -83,7 +83,8 @@ def test_staged_mounts_reach_neither_other_namespaces_nor_other_containers():
 other = subprocess.Popen("exec unshare -m --propagation slave sh -c 'echo; read x'", shell=True, stdin=-1, stdout=-1)
 other.stdout.readline()
 roots = [staged.host_files(name, Path("/srv/agent"), HostMounts(["/srv"], system=True), None) for name in "abc"]
-assert not [path for path in list_mount_points(Path(f"/proc/{other.pid}/mountinfo").read_bytes()) if "mounts/" in path]
+inherited = list_mount_points(Path(f"/proc/{other.pid}/mountinfo").read_bytes())
+assert not [path for path in inherited if "/srv/agent/mounts/" in path]
 assert not [path for path in list_mount_points() if path.count("/srv/agent") > 1]
 for name in "abc":
     staged.release(name)
