@@ -15,6 +15,7 @@ import msgspec
 
 from scheduler.home.explain import Explanation
 from scheduler.home.jobs import Job
+from scheduler.home.unfit_nodes import exclude_unfit_nodes
 from scheduler.model.job import Constraint, JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.service import ServiceView
@@ -88,20 +89,22 @@ def places_now(
 
 
 def earliest_start(
-    spec: JobSpec, job_policy: JobPolicy, view: ClusterView, releases: ReleaseEstimates, now: float, preempts: bool
+    job: Job, job_policy: JobPolicy, view: ClusterView, releases: ReleaseEstimates, now: float, preempts: bool
 ) -> tuple[float | None, tuple[str, ...]]:
     """Return the time until a job could start and the nodes that it could use, or (None, ()) without an estimate.
 
     The search considers the present and each later start or end of a reservation. If `preempts` is true, running
     tasks do not delay the start.
     """
+    spec = job.spec
     if spec.queueing.begin_unix_s:
         from_s = max(now, job_policy.wall.to_monotonic(spec.queueing.begin_unix_s))
     else:
         from_s = now
     for _ in range(BOUNDARIES_MAX):
         if not any(job_policy.pending_reasons(spec, from_s)):
-            free_s, nodes = _earliest_capacity(spec, job_policy.constraints(spec, from_s), view, releases, preempts)
+            constraints = (*job_policy.constraints(spec, from_s), *exclude_unfit_nodes(job))
+            free_s, nodes = _earliest_capacity(spec, constraints, view, releases, preempts)
             if free_s < inf:
                 return max(from_s, free_s) - now, nodes
         _, boundary_s = job_policy.reservations.active(from_s)

@@ -412,10 +412,10 @@ class Queries(LedgerQueries, WorkloadQueries):
         policy = self._parts.job_policy
         view = self._parts.view
         releases = self._parts.releases
-        start_in_s, nodes = earliest_start(spec, policy, view, releases, now, preempts=False)
+        start_in_s, nodes = earliest_start(job, policy, view, releases, now, preempts=False)
         without_preemption_s = start_in_s
         if self._parts.settings.settings.preemption.mode is not PreemptMode.OFF and policy.tier(spec) > 0:
-            start_in_s, preempted_nodes = earliest_start(spec, policy, view, releases, now, preempts=True)
+            start_in_s, preempted_nodes = earliest_start(job, policy, view, releases, now, preempts=True)
             if start_in_s != without_preemption_s:
                 nodes = preempted_nodes
         return Forecast(

@@ -176,6 +176,16 @@ def test_job_that_exceeds_its_partition_on_every_node_names_the_limit(shell: She
 
 
 @with_shell
+def test_forecast_omits_the_nodes_that_exceed_the_partitions_limit(shell: Shell) -> None:
+    ana = start_site(shell, "partition/main job_resources_max=cpu=6")
+    (ana.home / "job.sh").write_text("#!/bin/sh\ntrue\n")
+    assert start(ana, "--exclusive -N2 --mem=1G -t 60") is not None
+    forecast = ana.run("sbatch --test-only --exclusive --mem=1G --wrap true").err
+    assert "on nodes n1" in forecast or "on nodes n2" in forecast
+    assert "would start in" not in ana.run("fofoca submit --test-only --exclusive --constraint node=n3 true").out
+
+
+@with_shell
 def test_grant_follows_an_update_and_stays_with_its_attempt(shell: Shell) -> None:
     ana = start_site(shell)
     (ana.home / "job.sh").write_text("#!/bin/sh\ntrue\n")
