@@ -47,6 +47,23 @@ async def test_hundred_requests_at_different_nodes_start_one_container(simulatio
     assert [node.name for node in cluster.controllers()] == [controller_of(KEY, cluster.nodes)]
 
 
+@simulated
+async def test_one_of_the_nodes_that_claim_a_site_at_once_may_create_it(simulation: Cluster) -> None:
+    cluster = await start(simulation, 3)
+    creators = []
+
+    async def claim(node: Node) -> None:
+        async with simulation.hosts[node.name].parts.sites.ownership.claim(site()) as other:
+            if not other:
+                creators.append(node.name)
+                await trio.sleep(1)
+
+    async with trio.open_nursery() as nursery:
+        for node in cluster.alive():
+            nursery.start_soon(claim, node)
+    assert creators == [controller_of(KEY, cluster.nodes)]
+
+
 @pytest.mark.parametrize("seed", SEEDS)
 @simulated
 async def test_one_container_remains_with_30_percent_call_loss(simulation: Cluster, seed: int) -> None:
