@@ -13,14 +13,13 @@ from pathlib import Path
 from typing import NamedTuple
 
 from fofoca import local_system
-from fofoca.sync_manifest import parents_of
+from fofoca.sync_manifest import abbreviate, parents_of
 
 _FORBIDDEN_ON_WINDOWS = re.compile(
     r'[<>:"|?*\\\0-\x1f\ud800-\udfff]|[. ]\Z|\A(?=(CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(COM|LPT)[0-9¹²³]) *(\.|\Z))', re.I
 )
 _FORBIDDEN_ON_MACOS = re.compile(r"[\ud800-\udfff]")
 """Matches the bytes of a name that are not valid UTF-8."""
-NAMED_MAX = 8
 LINK = "l"
 EXECUTABLE = "x"
 
@@ -70,7 +69,9 @@ class ResultNames:
     def local(self, name: str, *, is_link: bool = False, is_executable: bool = False) -> str:
         """Return the local path. On Windows, a link gets another name, because it becomes a file with its target."""
         path = ""
-        kind = "" if not local_system.IS_WINDOWS else LINK if is_link else EXECUTABLE if is_executable else ""
+        kind = ""
+        if local_system.IS_WINDOWS and (is_link or is_executable):
+            kind = LINK if is_link else EXECUTABLE
         parts = [part for part in name.split("/") if part not in ("", ".")]
         for depth, part in enumerate(parts, 1):
             parent = self._local[path]
@@ -83,16 +84,16 @@ class ResultNames:
                     self._renamed[path] = self._local[path]
                     self.originals[self._local[path]] = Original(path)
         local = self._local[path]
-        self.originals[local] = Original(path, kind)
-        if local == path and not kind:
-            del self.originals[local]
+        if local != path or kind:
+            self.originals[local] = Original(path, kind)
+        else:
+            self.originals.pop(local, None)
         return local
 
     def warnings(self) -> list[str]:
         changes = [f"{name!r} is {local}" for name, local in self._renamed.items()]
-        others = f" and {len(changes) - NAMED_MAX:,} more" if len(changes) > NAMED_MAX else ""
         text = "this system cannot store these paths as they are, so they have other names here"
-        return [f"{text}: {', '.join(changes[:NAMED_MAX])}{others}"] if changes else []
+        return [f"{text}: {abbreviate(changes)}"] if changes else []
 
     def _choose(self, parent: str, name: str) -> str:
         forbidden = _FORBIDDEN_ON_WINDOWS if local_system.IS_WINDOWS else _FORBIDDEN_ON_MACOS

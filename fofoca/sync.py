@@ -31,13 +31,14 @@ from fofoca.sync_manifest import (
     MANIFEST,
     OMITTED,
     REPORT,
+    abbreviate,
     checksum,
     content_of,
     fingerprint,
     parents_of,
     walk,
 )
-from fofoca.sync_selection import BUILD_FILES, RULES_FILE, DirectoryTooLarge, Selection, abbreviate
+from fofoca.sync_selection import BUILD_FILES, RULES_FILE, DirectoryTooLarge, Selection
 from fofoca.transport.agents import Agents
 
 ATTEMPTS_MAX = 4

@@ -12,7 +12,8 @@ from fofoca import gitignore
 from fofoca.command_words import absolute_paths, programs
 from fofoca.local_system import is_in_private_directory
 from fofoca.sync_cache import JOBS_MAX, SyncCache
-from fofoca.sync_selection import RULES_FILE, abbreviate
+from fofoca.sync_manifest import abbreviate
+from fofoca.sync_selection import RULES_FILE
 from fofoca.transport.agents import Agents
 
 

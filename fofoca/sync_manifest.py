@@ -17,6 +17,7 @@ from fofoca.local_system import IS_WINDOWS, file_status, linux_path
 
 MANIFEST = ".fofoca-sync"
 MANIFEST_BYTES_MAX = 64 << 20
+NAMED_MAX = 8
 REPORT = ".fofoca-report"
 """The file that accompanies the results if the manifest has this key. The results then have their modes and times.
 
@@ -81,6 +82,11 @@ def link_target(path: Path, name: str, root: str | Path) -> str:
     if root and PurePosixPath(target).is_relative_to(top):
         return posixpath.relpath(target, PurePosixPath(top, name).parent)
     return target
+
+
+def abbreviate(names: Sequence[str], count: int = NAMED_MAX) -> str:
+    others = f" and {len(names) - count:,} more" if len(names) > count else ""
+    return ", ".join(names[:count]) + others
 
 
 def permissions(status: os.stat_result) -> int:

@@ -27,6 +27,7 @@ from fofoca.sync_manifest import (
     REPOSITORIES,
     SPECIAL,
     WRITER,
+    abbreviate,
     content_in,
     content_of,
     content_of_bytes,
@@ -39,7 +40,7 @@ from fofoca.sync_manifest import (
     stamp,
     walk,
 )
-from fofoca.sync_selection import BUILD_FILES, DirectoryTooLarge, Selection, abbreviate, followed, project_rules
+from fofoca.sync_selection import BUILD_FILES, DirectoryTooLarge, Selection, followed, project_rules
 from fofoca.tar.extraction import temporary_beside
 
 CLOCK_SKEW_MAX_NS = 900 * 10**9

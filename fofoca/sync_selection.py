@@ -13,12 +13,11 @@ from typing import NamedTuple
 from fofoca import gitignore
 from fofoca.archives import ArchiveError, Entry
 from fofoca.local_system import file_status, is_link
-from fofoca.sync_manifest import NEVER_RETURNED, is_transferable, link_target, parents_of
+from fofoca.sync_manifest import NAMED_MAX, NEVER_RETURNED, abbreviate, is_transferable, link_target, parents_of
 
 RULES_FILE = gitignore.OWN_FILE
 BYTES_MAX = 1 << 30
 FILES_MAX = 100_000
-NAMED_MAX = 8
 BUILD_FILES = ("Makefile", "makefile", "GNUmakefile", "Snakefile")
 _ASIDE = re.compile(r"fofoca-\d+(-old)?")
 _UNIMPORTANT = re.compile(r"\.\w+_cache|\.ipynb_checkpoints|\.DS_Store|\.idea|\.vscode|.*(\.pyc|\.swp|~)")
@@ -38,11 +37,6 @@ class _Scope(NamedTuple):
     """The rule that would include the path, if it is ignored."""
     is_private: bool = False
     """Whether the user's global ignore file matches the path."""
-
-
-def abbreviate(names: Sequence[str], count: int = NAMED_MAX) -> str:
-    others = f" and {len(names) - count:,} more" if len(names) > count else ""
-    return ", ".join(names[:count]) + others
 
 
 def project_rules(root: Path) -> list[gitignore.Rule]:
