@@ -35,6 +35,8 @@ class DnsRelay(DnsServer):
         question = messages.parse(message)
         if question is None or not self._slots.available_tokens:
             return None
+        if question.error_code:
+            return messages.build_response(question, question.error_code)
         is_tcp = bytes_max > messages.DATAGRAM_BYTES_MAX
         async with self._slots:
             response = await self._forwarder.forward(self._servers(), message, tcp=is_tcp)

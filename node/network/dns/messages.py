@@ -57,8 +57,8 @@ class Question(msgspec.Struct, frozen=True):
     kind: int
     """The record type."""
     query: Message
-    has_misplaced_opt: bool = False
-    """Whether the query has a second OPT record, or one in the wrong place. RFC 6891 requires FORMERR for it."""
+    error_code: int = NO_ERROR
+    """The response code for a query that the resolver neither answers nor forwards."""
 
 
 class SrvTarget(msgspec.Struct, frozen=True):
@@ -76,7 +76,7 @@ def load_library() -> None:
 
 
 def parse(message: bytes) -> Question | None:
-    """Parse a query. Return None unless it is well-formed and has one question of class IN."""
+    """Parse a query. Return None unless it is well-formed and has one question."""
     from dns import exception, flags, rdataclass
     from dns.message import BadEDNS, from_wire
 
@@ -87,19 +87,21 @@ def parse(message: bytes) -> Question | None:
         query = from_wire(message, question_only=True)
     except exception.DNSException:
         return None
-    has_misplaced_opt = False
+    error_code = NO_ERROR
     if 0 < sum(struct.unpack_from("!3H", message, 6)) <= PARSED_RECORDS_MAX:
         with suppress(exception.DNSException):  # Other records, such as signatures, are for the upstream server.
             try:
                 query = from_wire(message)
             except BadEDNS:
-                has_misplaced_opt = True
+                error_code = FORMAT_ERROR  # RFC 6891 requires it for a second or misplaced OPT record.
                 query.use_edns()  # An OPT record in the response shows that the server supports EDNS.
     (question,) = query.question
-    if query.flags & flags.QR or question.rdclass != rdataclass.IN:
+    if query.flags & flags.QR:
         return None
+    if question.rdclass != rdataclass.IN:
+        error_code = REFUSED
     name = b".".join(question.name.labels[:-1]).decode("ascii", "replace").lower()
-    return Question(name, question.rdtype, query, has_misplaced_opt)
+    return Question(name, question.rdtype, query, error_code)
 
 
 def reverse_address(question: Question) -> str:

@@ -200,8 +200,8 @@ class Resolver(DnsServer):
         question = messages.parse(message)
         if requester is None or question is None:
             return None
-        if question.has_misplaced_opt:
-            return messages.build_response(question, messages.FORMAT_ERROR)
+        if question.error_code:
+            return messages.build_response(question, question.error_code)
         scope = trio.CancelScope()
         slot = self._queries.acquire(requester.owner, source, scope.cancel)
         if slot is None:

@@ -186,6 +186,15 @@ async def test_query_with_several_opt_records_is_a_format_error(name, count) -> 
     assert (response.rcode(), response.answer, response.edns) == (dns.rcode.FORMERR, [], 0)
 
 
+@pytest.mark.parametrize("name", ["job-7.fofoca", "version.bind"])
+async def test_query_of_another_class_is_refused(name) -> None:
+    resolver = Resolver(REQUESTERS.get, lambda _: ANN, list, NO_SERVICES)
+    message = dns.message.make_query(name, "TXT", "CH")
+    response = dns.message.from_wire(await resolver.resolve(message.to_wire(), "10.0.0.1", 512))
+    assert message.is_response(response)
+    assert (response.rcode(), response.answer) == (dns.rcode.REFUSED, [])
+
+
 def test_unknown_edns_version_is_reported() -> None:
     question = parse(dns.message.make_query("job-7.fofoca", A, use_edns=1).to_wire())
     response = dns.message.from_wire(build_response(question, NO_ERROR, ["10.0.0.1"]))
