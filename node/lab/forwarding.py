@@ -13,6 +13,7 @@ import trio
 from node.lab import layout
 from node.lab.host_process import enter_network, set_network
 from node.lab.node_ports import Port, Use, published_ports
+from node.network.tcp_relay import relay
 
 CONNECT_TIMEOUT_S = 10.0
 ATTEMPT_TIMEOUT_S = 1.0
@@ -36,7 +37,7 @@ class Node:
         self._connections: set[trio.CancelScope] = set()
 
     def refresh(self) -> None:
-        """Update `ports`. If the node is powered off, close its connections so that their clients reconnect."""
+        """Update `ports`. If the node is powered off, reset its connections so that their clients reconnect."""
         if (layout.NETNS_DIRECTORY / self._namespace).exists():
             with suppress(OSError), self._entered():  # The next poll retries if the node is starting or stopping.
                 self.ports = published_ports()
@@ -134,10 +135,7 @@ class Forwarder:
         with suppress(*CONNECTION_ERRORS):
             node, inner = await self._connect()
             with inner, node.while_on():
-                inside = trio.SocketStream(inner)
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(_copy, outside, inside, nursery.cancel_scope)
-                    nursery.start_soon(_copy, inside, outside, nursery.cancel_scope)
+                await relay(outside, trio.SocketStream(inner))
 
     async def _forward_datagrams(self, outer: trio.socket.SocketType, nursery: trio.Nursery) -> None:
         while True:
@@ -162,12 +160,3 @@ async def _return_datagrams(
             with trio.fail_after(FLOW_IDLE_S):
                 data = await inner.recv(DATAGRAM_BYTES_MAX)
             await outer.sendto(data, client)
-
-
-async def _copy(source: trio.SocketStream, target: trio.SocketStream, connection_scope: trio.CancelScope) -> None:
-    try:
-        async for data in source:
-            await target.send_all(data)
-        await target.send_eof()
-    except CONNECTION_ERRORS:
-        connection_scope.cancel()

@@ -136,7 +136,8 @@ class TestOnlineLab:
             try:
                 world.output(FOFOCA, "lab", "kill", "n1", "--host")
                 assert world.output(*CURL, *[url] * 12) == PAGE * 12
-                assert idle.recv(1) == b""
+                with pytest.raises(ConnectionResetError):
+                    idle.recv(1)
                 world.output(FOFOCA, "lab", "start", "n1")
             finally:
                 done.set()

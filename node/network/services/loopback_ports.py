@@ -14,12 +14,12 @@ import trio
 
 from node.base import logs
 from node.network.services.service_ports import Backend, Routes
+from node.network.tcp_relay import relay
 
 ADDRESSES = ("127.0.0.1", "::1")
 CONNECTIONS_MAX = 256
 """The limit on concurrent connections per port and address."""
 CONNECT_S = 3.0
-READ_BYTES = 1 << 16
 
 log = logs.get("services")
 
@@ -33,7 +33,7 @@ class LoopbackPorts:
         self._connections: dict[trio.CancelScope, Backend] = {}
 
     def connections_to(self, backends: Collection[Backend]) -> list[trio.CancelScope]:
-        """Return the scopes that close the connections to these backends. Port 0 matches every port."""
+        """Return the scopes that reset the connections to these backends. Port 0 matches every port."""
         connections = self._connections.items()
         return [scope for scope, (host, port) in connections if (host, port) in backends or (host, 0) in backends]
 
@@ -80,18 +80,7 @@ class LoopbackPorts:
         self._connections[scope] = (address, backend_port)
         try:
             with scope:
-                async with instance, trio.open_nursery() as nursery:
-                    nursery.start_soon(_copy, client, instance, scope)
-                    nursery.start_soon(_copy, instance, client, scope)
+                async with instance:
+                    await relay(client, instance)
         finally:
             del self._connections[scope]
-
-
-async def _copy(source: trio.SocketStream, target: trio.SocketStream, connection_scope: trio.CancelScope) -> None:
-    """Copy bytes in one direction until EOF, leaving the other direction open. An error cancels both directions."""
-    try:
-        while data := await source.receive_some(READ_BYTES):
-            await target.send_all(data)
-        await target.send_eof()
-    except (trio.BrokenResourceError, trio.ClosedResourceError):
-        connection_scope.cancel()

@@ -162,6 +162,11 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
             "not enough values",
             "It expects the warning that an MPI step ignores `--distribution`. The option now takes effect.",
         ),
+        Difference(
+            "end_to_end/test_lab_online.py::test_url_answers_while_a_host_is_killed",
+            "ConnectionResetError",
+            "It expects a normal end of stream after a host failure, which made a truncated response look complete.",
+        ),
         Difference("fofoca/test_objects.py::test_objects_beyond_the_limit", "no attribute 'digest'", _INTERNAL),
         Difference("fofoca/test_sync.py::test_damaged_manifest", "changed_files() missing", _INTERNAL),
         Difference("fofoca/test_sync.py::test_results_replace_neither", "changed_files() missing", _INTERNAL),
