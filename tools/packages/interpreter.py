@@ -42,7 +42,6 @@ def _build(root: Path) -> None:
         used_files |= bundle_libraries(binary, source, prefix)
     conda.copy_licences(source, used_files, root)
     run(program, "-I", "-B", "-m", "compileall", "-q", "-s", root, "-p", "/", prefix / STANDARD_LIBRARY)
-    run("chmod", "-R", "u=rwX,go=rX", root)  # conda-forge's files are writable by their group.
     for name, target in HOST_DATA.items():
         (prefix / name).parent.mkdir(exist_ok=True)
         (prefix / name).symlink_to(target)

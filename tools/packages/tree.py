@@ -69,6 +69,7 @@ def bundled(root: Path) -> Tree:
     _add_modules(tree, python_layer / PREFIX / "bin/python3", wheel_options)
     for layer in (python_layer, lxc.layer(), native.programs_layer(), native.helpers_layer(), pmix.layer()):
         link_tree(layer, root)
+    run("chmod", "-R", "u=rwX,go=rX", root)  # conda-forge's files are writable by their group.
     for python in DISTRIBUTION_PYTHONS - {tree.python}:
         library = root / PREFIX / "lib" / python / "site-packages"
         copy(PACKAGING / "host/former-python", library / "node/__init__.py")
