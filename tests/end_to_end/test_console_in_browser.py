@@ -304,10 +304,12 @@ def test_pending_job_has_one_place_and_its_forecast_has_an_age() -> None:
 
 
 def test_committed_and_used_resources_are_shown_in_total_and_per_node() -> None:
-    cells = "[...document.querySelectorAll('tbody tr')[{}].cells].map(each => each.innerText)"
+    rows = '[aria-label="4 nodes"] tbody tr'
+    cells = f"[...document.querySelectorAll('{rows}')[{{}}].cells].map(each => each.innerText)"
     with CannedCluster(4) as cluster, Browser(width=1440) as browser:
         browser.open(f"{cluster.url}#/cluster?as=promises&sort=-peak")
-        browser.until("document.querySelectorAll('tbody tr').length === 10")
+        browser.until_text("carla", "[data-key=overview]")
+        assert browser.run(f"document.querySelectorAll('{rows}').length") == 10
         name, of, *_, permitted, allocatable, waiting = browser.run(cells.format(0))
         alive = [node for node in cluster.responses.nodes if node["state"] == "alive"]
         has = sum(node["allocatable"]["cpu_milli"] for node in alive) // 1000
@@ -316,7 +318,7 @@ def test_committed_and_used_resources_are_shown_in_total_and_per_node() -> None:
         assert waiting == f"{max_pressure:.0%}".replace("%", " %")
         highest = max(cluster.responses.nodes, key=lambda node: node["peak"]["cpu_milli"])
         assert browser.run(cells.format(2))[0] == highest["name"]
-        browser.click("tbody a")
+        browser.click(f"{rows} a")
         browser.until_text("learned", "table.amounts")
         heads = browser.run("[...document.querySelectorAll('.amounts th[scope=col]')].map(each => each.innerText)")
         assert heads == ["used", "predicted peak", "committed", "permitted", "allocatable", "pressure", "capacity"]
