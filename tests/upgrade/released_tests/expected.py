@@ -167,6 +167,17 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
             "ConnectionResetError",
             "It expects a normal end of stream after a host failure, which made a truncated response look complete.",
         ),
+        Difference(
+            f"{_CONSOLE}::test_committed_and_used_resources",
+            "'carla' == 'n4'",
+            "It reads the third row of the whole page, which changes when the tables above the nodes have loaded.",
+            is_intermittent=True,
+        ),
+        Difference(
+            "end_to_end/test_bundled_package.py::test_package_lists_versions",
+            "'hwloc'",
+            "It compares the whole list of third-party sources, which now includes hwloc.",
+        ),
         Difference("fofoca/test_objects.py::test_objects_beyond_the_limit", "no attribute 'digest'", _INTERNAL),
         Difference("fofoca/test_sync.py::test_damaged_manifest", "changed_files() missing", _INTERNAL),
         Difference("fofoca/test_sync.py::test_results_replace_neither", "changed_files() missing", _INTERNAL),
