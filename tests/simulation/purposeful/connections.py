@@ -57,7 +57,7 @@ def backends(script: Script) -> None:
         remove("ana", "shop")
         script.sleep(25)
         script.fault(POWER_CUT, server, 1)
-        script.sleep(15)
+        script.sleep(22)  # With HA, the agent's start includes an election and a timeout on the silent member.
         for name, port in (("blog", 8090), ("wiki", 8092)):
             deploy("bob", name, port + number)
         script.submit("sleep 20", user="bob", on=server, home=server, networking={"publish": [{"port": 80}]})
