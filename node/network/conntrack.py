@@ -24,7 +24,10 @@ _REPLY = 2
 _PROTOCOL_INFO = 4
 _TCP_INFO = 1
 _TCP_STATE = 1
+_TCP_CLIENT_FLAGS = 4
 _ESTABLISHED = b"\x03"
+_HALF_CLOSED = (b"\x04", b"\x05")
+_CLOSED_FIRST = 0x04
 _FILTER = 25
 _IP = 1
 _PROTOCOL = 2
@@ -45,7 +48,7 @@ Endpoint = tuple[str, int]
 
 
 class Flow(NamedTuple):
-    """A tracked UDP flow or established TCP connection."""
+    """A tracked UDP flow or open TCP connection."""
 
     source: Endpoint
     destination: Endpoint
@@ -129,9 +132,13 @@ def _flows(family: int, protocol: int, wanted: bytes) -> Iterator[Flow]:
 
 
 def _is_open(entry: Mapping[int, bytes]) -> bool:
-    """Return whether an entry has no TCP state other than ESTABLISHED."""
-    tcp_info = _nested(entry.get(_PROTOCOL_INFO, b"")).get(_TCP_INFO, b"")
-    return _nested(tcp_info).get(_TCP_STATE, _ESTABLISHED) == _ESTABLISHED
+    """Return whether an entry's client can still receive data, which it also can after it has stopped sending."""
+    protocol_info = _nested(entry.get(_PROTOCOL_INFO, b""))
+    tcp_info = _nested(protocol_info.get(_TCP_INFO, b""))
+    state = tcp_info.get(_TCP_STATE, _ESTABLISHED)
+    if state in _HALF_CLOSED:
+        return bool(tcp_info[_TCP_CLIENT_FLAGS][0] & _CLOSED_FIRST)
+    return state == _ESTABLISHED
 
 
 def delete_flow(flow: Flow) -> None:

@@ -54,7 +54,7 @@ async def responds(backend: Backend) -> bool:
 
 
 def reset_connections(backends: Collection[Backend]) -> None:
-    """Reset the established connections that this node has translated to these backends. Blocks, and raises OSError."""
+    """Reset the open connections that this node has translated to these backends. Blocks, and raises OSError."""
     for flow in translated_connections(backends):
         delete_flow(flow)
         client, _ = flow.source
