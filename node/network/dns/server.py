@@ -218,6 +218,8 @@ class Resolver(DnsServer):
             self._queries.release(slot)
 
     async def _resolve_local(self, question: Question, requester: Requester, bytes_max: int) -> bytes:
+        if question.query.opcode() != messages.QUERY:
+            return messages.build_response(question, messages.NOT_IMPLEMENTED)
         query = requester.query_for(question.name)
         if query is None:
             return await self._resolve_service(question, requester, bytes_max)

@@ -9,6 +9,7 @@ import dns.flags
 import dns.message
 import dns.rcode
 import dns.reversename
+import dns.update
 import pytest
 import trio
 from hypothesis import given
@@ -193,6 +194,14 @@ async def test_query_of_another_class_is_refused(name) -> None:
     response = dns.message.from_wire(await resolver.resolve(message.to_wire(), "10.0.0.1", 512))
     assert message.is_response(response)
     assert (response.rcode(), response.answer) == (dns.rcode.REFUSED, [])
+
+
+async def test_update_of_a_cluster_name_does_not_report_success() -> None:
+    resolver = Resolver(REQUESTERS.get, lambda _: ANN, list, NO_SERVICES)
+    message = dns.update.UpdateMessage("job-7.fofoca")
+    message.add("www", 60, "A", "10.0.0.9")
+    response = dns.message.from_wire(await resolver.resolve(message.to_wire(), "10.0.0.1", 512))
+    assert response.rcode() == dns.rcode.NOTIMP
 
 
 def test_unknown_edns_version_is_reported() -> None:
