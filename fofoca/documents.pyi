@@ -433,6 +433,7 @@ class ForecastDocument(TypedDict):
     needs_preemption: bool
     expected_nodes: list[str]
     ahead: int | None
+    cpu_milli: int
 
 class FoundJobDocument(TypedDict):
     id: int

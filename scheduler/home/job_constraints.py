@@ -22,17 +22,22 @@ PEAK_FACTOR = 2
 """An eviction interrupts a task's growth, so the next node should have headroom for this multiple of its peak."""
 
 
+def within_limits(job: Job, of_spec: tuple[Constraint, ...]) -> tuple[Constraint, ...]:
+    """Restrict a spec's constraints to the nodes, and the numbers of nodes, that the job may use."""
+    constraints = (*of_spec, *exclude_unfit_nodes(job))
+    if job.exclusive_demand.node_range is None:
+        return constraints
+    return with_node_range(constraints, *job.exclusive_demand.node_range)
+
+
 def next_task_constraints(job: Job, of_spec: tuple[Constraint, ...], view: ClusterView) -> tuple[Constraint, ...]:
     """Return all constraints on a job's next task, given those of its spec. Earlier preferences take precedence."""
-    exclusions = exclude_unfit_nodes(job)
-    constraints = (*of_spec, *exclusions)
-    if job.exclusive_demand.node_range is not None:
-        constraints = with_node_range(constraints, *job.exclusive_demand.node_range)
+    constraints = within_limits(job, of_spec)
     if job.restart_node:
         constraints = (Constraint("node", Operator.IN, (job.restart_node,), soft=True), *constraints)
     if view.are_addresses_scarce():
         constraints += address_constraints(job.spec)
-    handled = {node for exclusion in exclusions for node in exclusion.values}
+    handled = {node for exclusion in exclude_unfit_nodes(job) for node in exclusion.values}
     if job.has_retries or job.streaks is not None:
         failed = _nodes_with_failures(job)
         constraints = (*_prefer_others(failed - handled), *constraints)

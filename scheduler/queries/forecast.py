@@ -8,14 +8,15 @@ Reports omit the tasks that have not reached their minimum run time, so they giv
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from math import inf
 
 import msgspec
 
 from scheduler.home.explain import Explanation
+from scheduler.home.job_constraints import within_limits
 from scheduler.home.jobs import Job
-from scheduler.home.unfit_nodes import exclude_unfit_nodes
+from scheduler.model.allocated import component_requests, whole_node
 from scheduler.model.job import Constraint, JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.service import ServiceView
@@ -31,7 +32,7 @@ from scheduler.placement.node import Node
 from scheduler.placement.topology import choose_nodes, rule_in, shortest_prefix
 from scheduler.queue.releases import ReleaseEstimates
 from scheduler.settings.job_policy import JobPolicy
-from scheduler.settings.quotas import UNBOUNDED
+from scheduler.settings.quotas import UNBOUNDED, total_on
 
 BOUNDARIES_MAX = 20
 """The number of reservation starts and ends that a forecast looks ahead. Each one costs a scan of all nodes."""
@@ -58,6 +59,8 @@ class Forecast(msgspec.Struct, frozen=True):
     """Whether the job can start as early as `start_in_s` only by preempting lower-tier tasks."""
     expected_nodes: tuple[str, ...] = ()
     """The nodes that are expected to have capacity for one task, or for the whole gang, after `start_in_s`."""
+    cpu_milli: int = 0
+    """The CPU that one task, or the whole gang, would hold on the predicted nodes."""
 
 
 class QuotaHeadroom(msgspec.Struct, frozen=True):
@@ -103,7 +106,7 @@ def earliest_start(
         from_s = now
     for _ in range(BOUNDARIES_MAX):
         if not any(job_policy.pending_reasons(spec, from_s)):
-            constraints = (*job_policy.constraints(spec, from_s), *exclude_unfit_nodes(job))
+            constraints = within_limits(job, job_policy.constraints(spec, from_s))
             free_s, nodes = _earliest_capacity(spec, constraints, view, releases, preempts)
             if free_s < inf:
                 return max(from_s, free_s) - now, nodes
@@ -147,6 +150,20 @@ def _earliest_capacity(
     if not earliest_nodes:
         return inf, ()
     return times[earliest_nodes[-1].name], tuple(node.name for node in choose_nodes(earliest_nodes, count, rule))
+
+
+def cpu_milli_on(spec: JobSpec, nodes: Sequence[str], view: ClusterView) -> int:
+    """Return the CPU that a whole gang would hold on these nodes, or one task on the first of them."""
+    gang = spec.gang
+    if spec.queueing.exclusive and whole_node(spec) != "memory":
+        return sum(view.allocatable(name).cpu_milli for name in (nodes if gang else nodes[:1]))
+    if gang is None:
+        return spec.request.cpu_milli
+    if gang.is_flexible:
+        return total_on(spec, len(nodes) or gang.nodes).cpu_milli
+    if gang.components:
+        return sum(request.cpu_milli * count for count, request in component_requests(spec))
+    return spec.request.cpu_milli * gang.size
 
 
 def find_stranded(

@@ -36,7 +36,7 @@ from scheduler.model.timeline import Timeline
 from scheduler.model.validate import validate
 from scheduler.placement.fit import fits
 from scheduler.placement.requirements import RUNTIME, requirements
-from scheduler.queries.forecast import Forecast, QuotaHeadroom, earliest_start, find_stranded, places_now
+from scheduler.queries.forecast import Forecast, QuotaHeadroom, cpu_milli_on, earliest_start, find_stranded, places_now
 from scheduler.queries.held_jobs import held_jobs
 from scheduler.queries.job_list import EVERY_JOB, JobFilter, select
 from scheduler.queries.job_rows import JobRows
@@ -434,6 +434,7 @@ class Queries(LedgerQueries, WorkloadQueries):
             partition=spec.queueing.partition,
             needs_preemption=not blocked and start_in_s != without_preemption_s,
             expected_nodes=() if blocked else nodes,
+            cpu_milli=cpu_milli_on(spec, tuple(placements) or nodes, view),
         )
 
     def with_settled_layout(self, owner: str, spec: JobSpec) -> JobSpec:

@@ -568,7 +568,8 @@ class ForecastDocument(msgspec.Struct, frozen=True, kw_only=True):
     the partition that the job would join, or empty if none applies. `needs_preemption` is true if the job can start as
     early as `start_in_s` only by preempting lower-tier tasks. `expected_nodes` lists the nodes that are expected to
     have capacity for one task, or for the whole gang, at that time. `ahead` is the number of queued jobs that would
-    precede the job and could use one of its nodes, or null if the queue leader does not report it.
+    precede the job and could use one of its nodes, or null if the queue leader does not report it. `cpu_milli` is the
+    CPU that one task, or the whole gang, would hold on the predicted nodes.
     """
 
     places: dict[str, int]
@@ -582,6 +583,7 @@ class ForecastDocument(msgspec.Struct, frozen=True, kw_only=True):
     needs_preemption: bool = False
     expected_nodes: tuple[str, ...] = ()
     ahead: int | None = None
+    cpu_milli: int = 0
 
 
 class JobStateDocument(msgspec.Struct, frozen=True):

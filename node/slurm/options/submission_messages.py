@@ -6,6 +6,7 @@ specific reason.
 
 from __future__ import annotations
 
+import math
 import re
 import sys
 import time
@@ -21,6 +22,7 @@ from node.slurm.options.sizes import NUMBERS
 from node.slurm.site_settings import DEFAULT_PARTITION
 from node.slurm.syntax import format_time
 from scheduler.model import released_reasons
+from scheduler.model.formatting import format_size
 
 BEYOND_LIMIT = "warning: {}. The job will stay pending until you reduce the request or an operator raises the limit."
 BATCH_FAILED = "Batch job submission failed"
@@ -58,6 +60,7 @@ _OPTIONS_BY_FIELD = {
     "queueing.time_min_s": "--time-min",
     "queueing.begin_unix_s": "--begin",
     "array": "--array",
+    "memory_bytes": "--mem",
 }
 VIOLATES_POLICY = "Job violates accounting/QOS policy (job submit limit, user's size and/or time limits)"
 _MESSAGES_BY_TYPE = {
@@ -109,9 +112,9 @@ def rejection_for(problem: ApiProblem, failed: str = BATCH_FAILED) -> Submission
         reason = "srun, salloc and --output need a local account. Submit on a node as a regular user, without a token."
         return SubmissionRejected(reason, failed)
     sentence = MESSAGES_BY_FIELD.get(str(problem.document.get("field"))) or _MESSAGES_BY_TYPE.get(problem.type)
-    if sentence is None:
-        return SubmissionRejected(str(problem), failed)
     detail = _with_option_name(problem)
+    if sentence is None:
+        return SubmissionRejected(detail, failed)
     if (
         problem.document.get("field") == "queueing.partition"
         and "value" in problem.document
@@ -131,6 +134,8 @@ def _with_option_name(problem: ApiProblem) -> str:
     if field == "time_limit_s" and isinstance(value, int | float) and value > 0:
         text = text.replace(str(value), format_time(value), 1)
         text = re.sub(r"(?<=at most )(\d+) seconds", lambda match: format_time(int(match[1])), text)
+    if field == "memory_bytes" and isinstance(value, int) and value > 0:
+        text = text.replace(str(value), format_size(value), 1)
     return _OPTIONS_BY_FIELD[field] + text.removeprefix(field)
 
 
@@ -241,15 +246,8 @@ def expected_start(body: Mapping[str, Any], forecast: ForecastDocument) -> str:
         raise SubmissionRejected(f"allocation failure: {_unschedulable_cause(forecast) or forecast['summary']}")
     start_time = time.strftime("%Y-%m-%dT%H:%M:%S", time.localtime(time.time() + (forecast.get("start_in_s") or 0)))
     partition = forecast.get("partition") or (body.get("queueing") or {}).get("partition") or DEFAULT_PARTITION
-    gang = body.get("gang") or {}
-    sizes = gang.get("components") or [{"nodes": gang.get("nodes", 1), "cpu_milli": body.get("cpu_milli", 1000)}]
-    cpus = sum(-(-size["cpu_milli"] // 1000) * size["nodes"] for size in sizes)
+    cpus = math.ceil((forecast.get("cpu_milli") or body.get("cpu_milli", 1000)) / 1000)
     nodes = forecast.get("places") or forecast.get("expected_nodes") or ()
-    if "per_task" in gang:
-        tasks = gang.get("tasks") or gang.get("gpus", 0) * gang.get("tasks_per_gpu", 0)
-        of_tasks = tasks * gang["per_task"].get("cpu_milli", 0)
-        of_gpus = gang.get("gpus", 0) * gang.get("per_gpu", {}).get("cpu_milli", 0)
-        cpus = max(1000 * cpus, len(nodes) * body["cpu_milli"], of_tasks, of_gpus) // 1000
     hosts = compress_hosts(nodes) or "(none)"
     return f"Job 0 to start at {start_time} using {cpus} processors on nodes {hosts} in partition {partition} "
 

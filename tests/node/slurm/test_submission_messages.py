@@ -86,7 +86,7 @@ def test_unsatisfiable_dependency_is_rejected_and_satisfied_one_is_not() -> None
 
 def test_forecast_shows_start_time_and_nodes() -> None:
     body = {"cpu_milli": 2000, "gang": {"nodes": 2}}
-    message = expected_start(body, {"places": ["n1", "n2"], "start_in_s": 0, "summary": ""})
+    message = expected_start(body, {"places": ["n1", "n2"], "start_in_s": 0, "summary": "", "cpu_milli": 4000})
     assert message.startswith("Job 0 to start at 20")
     assert message.endswith(" using 4 processors on nodes n[1-2] in partition all ")
     later = expected_start(body, {"places": {}, "expected_nodes": ["n2", "n3"], "start_in_s": 60, "summary": ""})
@@ -129,7 +129,11 @@ def test_node_that_returns_during_submission_does_not_cause_rejection() -> None:
 
 @pytest.mark.parametrize(
     ("field", "value", "start"),
-    [("queueing.licences", "matlab", "--licenses: 'matlab' is"), ("time_limit_s", 7200.0, "--time: 2:00:00 is")],
+    [
+        ("queueing.licences", "matlab", "--licenses: 'matlab' is"),
+        ("time_limit_s", 7200.0, "--time: 2:00:00 is"),
+        ("memory_bytes", 3 << 30, "Batch job submission failed: --mem: 3G is"),
+    ],
 )
 def test_rejection_names_slurms_option(field: str, value: object, start: str) -> None:
     document = {"detail": str(InvalidValue(field, value, "Use another.")), "field": field, "value": value}

@@ -128,13 +128,16 @@ def test_all_readers_agree_and_no_job_exceeds_its_limits(shell: Shell, seed: int
     started = 0
     for options in (random_options(rng) for _ in range(8)):
         print("options:", options)
+        forecast = re.search(r"using (\d+) processors", ana.run(f"sbatch --test-only -t 10 {options} job.sh").err)
         job = start(ana, options)
         assert job or limit or "gpu" in options
+        assert bool(forecast) == bool(job)
         if job is None:
             continue
         started += 1
         usable = usable_mib(shell, job)
         size = agreed_size(shell, job)
+        assert int(forecast[1]) == size.cores
         may_burst = "memory" not in limit and "--exclusive" in options and ("--mem" not in options or ":" in options)
         assert may_burst or sum(usable) == size.mib
         assert "cpu=6" not in limit or size.cores <= 6
@@ -183,6 +186,15 @@ def test_forecast_omits_the_nodes_that_exceed_the_partitions_limit(shell: Shell)
     forecast = ana.run("sbatch --test-only --exclusive --mem=1G --wrap true").err
     assert "on nodes n1" in forecast or "on nodes n2" in forecast
     assert "would start in" not in ana.run("fofoca submit --test-only --exclusive --constraint node=n3 true").out
+
+
+@with_shell
+def test_forecast_uses_no_more_nodes_than_the_partition_allows(shell: Shell) -> None:
+    ana = start_site(shell, "partition/main job_resources_max=nodes=1")
+    assert "allocation failure" in ana.run("sbatch --test-only -n10 --wrap true").err
+    (ana.home / "job.sh").write_text("#!/bin/sh\ntrue\n")
+    assert start(ana, "-w n3 -c4 --mem=1G") is not None
+    assert "using 6 processors on nodes n3 " in ana.run("sbatch --test-only -n6 --mem=1G --wrap true").err
 
 
 @with_shell
