@@ -355,7 +355,7 @@ def _describe_components(job: Job, view: ClusterView, reserved: ReservedNodeMap,
         required = next_task_constraints(job, required, view)
     nodes = [node for node in _permitted_nodes(job, view, reserved) if when_idle or node.usable]
     if search := search_in(required):
-        return describe_missing_slots(search, nodes, when_idle=when_idle)
+        return describe_missing_slots(search, nodes, job.exclusive_demand.partition_limit, when_idle=when_idle)
     if assign_nodes(
         members_in(required), nodes, lambda size, node: fits(size, node.largest if when_idle else node.free)
     ):

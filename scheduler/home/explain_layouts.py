@@ -8,10 +8,16 @@ from operator import attrgetter
 from scheduler.model.formatting import pluralize
 from scheduler.placement.flexible import LayoutSearch
 from scheduler.placement.node import Node
+from scheduler.settings.job_limits import Violation
 
 
-def describe_missing_slots(search: LayoutSearch, nodes: Sequence[Node], *, when_idle: bool) -> str:
-    """Describe why a flexible gang does not fit on these nodes now, or when they are idle. Return "" if it fits."""
+def describe_missing_slots(
+    search: LayoutSearch, nodes: Sequence[Node], limit: Violation | None, *, when_idle: bool
+) -> str:
+    """Describe why a flexible gang does not fit on these nodes now, or when they are idle. Return "" if it fits.
+
+    `limit` is the maximum of its partition that the gang would exceed on enough nodes.
+    """
     capacity_of = attrgetter("largest" if when_idle else "free")
     slots = {node.name: search.shape.slots(capacity_of(node)) for node in nodes}
     if search.choose(nodes, slots):
@@ -28,7 +34,9 @@ def describe_missing_slots(search: LayoutSearch, nodes: Sequence[Node], *, when_
         fitting = sum(largest_first[: counts.most_nodes])
         if fitting < total:
             text = f"the job needs {total} {noun} on {node_range}, but only {fitting} fit {when}"
-            if when_idle and counts.nodes_max == 1 and sum(largest_first) >= total:
+            if when_idle and limit is not None:
+                text += f" (the limit of {limit.quota.replace('/', ' ')} allows no more nodes)"
+            elif when_idle and counts.nodes_max == 1 and sum(largest_first) >= total:
                 text += " (--max-nodes allows more nodes)"
             return text
     return f"the job needs {node_range}, but no such set of nodes can hold its tasks {when}"

@@ -191,7 +191,8 @@ def test_forecast_omits_the_nodes_that_exceed_the_partitions_limit(shell: Shell)
 @with_shell
 def test_forecast_uses_no_more_nodes_than_the_partition_allows(shell: Shell) -> None:
     ana = start_site(shell, "partition/main job_resources_max=nodes=1")
-    assert "allocation failure" in ana.run("sbatch --test-only -n10 --wrap true").err
+    refusal = ana.run("sbatch --test-only -n10 --wrap true").err
+    assert "only 8 fit even when the nodes are idle (the limit of partition main allows no more nodes)" in refusal
     (ana.home / "job.sh").write_text("#!/bin/sh\ntrue\n")
     assert start(ana, "-w n3 -c4 --mem=1G") is not None
     assert "using 6 processors on nodes n3 " in ana.run("sbatch --test-only -n6 --mem=1G --wrap true").err
