@@ -308,7 +308,14 @@ class ClusterView:
             self.changes += 1
             self.changed[node.name] = None
             self._engine.update_free(node)
+        self._keep_occupied(node)
         return True
+
+    def _keep_occupied(self, node: Node) -> None:
+        """Keep exclusive jobs off an empty node whose claims were made while it still had other tasks."""
+        if node.in_flight and node.free.get(WHOLE_NODE) > 0:
+            key, (_, amount) = next(iter(node.in_flight.items()))
+            self.resize_claim(key, amount + WHOLE)
 
     def update_labels(self, name: str, overflow: OverflowLabels) -> None:
         """Store the labels that did not fit into a node's report."""
@@ -378,7 +385,7 @@ class ClusterView:
             return request
         return node.free if request.get(WHOLE_NODE) else request + WHOLE
 
-    def reduce_claim(self, key: Hashable, amount: Resources) -> None:
+    def resize_claim(self, key: Hashable, amount: Resources) -> None:
         if key in self._claims:
             name, _, tags = self._claims[key]
             surplus_bytes = self._surpluses.get(key, 0)

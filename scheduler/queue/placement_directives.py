@@ -102,7 +102,7 @@ class PlacementDirectives(Component):
             return
         directive.placements[node] -= tasks
         if directive.placements[node] > 0:
-            self._view.reduce_claim(self._key(number, node), directive.requests[node] * directive.placements[node])
+            self._view.resize_claim(self._key(number, node), directive.requests[node] * directive.placements[node])
         else:
             del directive.placements[node]
             self._view.release(self._key(number, node))

@@ -12,12 +12,12 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from scheduler.model.gossip import OverflowLabels
 from scheduler.model.job import Constraint, Operator
-from scheduler.model.resources import Resources
+from scheduler.model.resources import WHOLE, Resources
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import fits
 from scheduler.placement.node import Membership
 from scheduler.placement.score import POLICIES
-from tests.scheduler.placement.views import report, view_of
+from tests.scheduler.placement.views import CAPACITY, report, view_of
 
 NAMES = ["n1", "n2", "n3", "n4"]
 
@@ -52,7 +52,7 @@ class ClusterViewMachine(RuleBasedStateMachine):
 
     @rule(key=st.integers(0, 5), cpu=st.integers(0, 300))
     def shrink(self, key, cpu):
-        self.view.reduce_claim(key, Resources(cpu, 1))
+        self.view.resize_claim(key, Resources(cpu, 1))
         if key in self.claims:
             self.claims[key] = (self.claims[key][0], Resources(cpu, 1))
 
@@ -177,3 +177,13 @@ def test_isolated_node_with_a_wrong_clock_still_counts_itself():
     view = ClusterView("n1", 1, POLICIES["best-fit"], 1)
     view.update_report(report("n1", 1, clock_off_s=40))
     assert view.alive_count == 1
+
+
+def test_claim_keeps_exclusive_jobs_off_a_node_that_then_reports_to_be_empty():
+    task = Resources(100, 10)
+    view = view_of(report("n1", 1, task + WHOLE, allocatable=CAPACITY + WHOLE))
+    view.claim("next", "n1", view.occupied_by("n1", task))
+    view.update_report(report("n1", 2, allocatable=CAPACITY + WHOLE))
+    assert view.place(task + WHOLE, (), 1, 7) == {}
+    view.release("next")
+    assert view.place(task + WHOLE, (), 1, 7) == {"n1": 1}
