@@ -38,6 +38,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
 
 while subprocess.run(["redis-cli", "ping"], capture_output=True).stdout != b"PONG\n":
     time.sleep(0.05)
+http.server.ThreadingHTTPServer.request_queue_size = 128  # Linux can reset connections beyond the default of 5.
 http.server.ThreadingHTTPServer(("", 8080), Handler).serve_forever()
 """
 CATALOGUE = f"""

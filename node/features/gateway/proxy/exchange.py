@@ -99,8 +99,10 @@ class HttpExchange(msgspec.Struct):
 
     async def _upload(self) -> None:
         chunked = self.request.length == CHUNKED
-        backend_is_reading = await self._to_backend(self.head + self._encoded(self.first, chunked))
-        self.body_bytes = len(self.first)
+        # Held requests can overflow the application's listen queue. Linux then resets those with a second packet.
+        first = self.first if chunked else self.body.take(self.client.buffer) or b""
+        backend_is_reading = await self._to_backend(self.head + self._encoded(first, chunked))
+        self.body_bytes = len(first)
         while backend_is_reading:
             piece = await self._next_piece()
             if not piece:

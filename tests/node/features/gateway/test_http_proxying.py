@@ -14,6 +14,7 @@ import trio.testing
 
 from node.base.errors import PeerUnreachable
 from node.features.gateway.proxy import exchange
+from node.features.gateway.proxy.stream import GatewayStream
 from tests.node.features.gateway.http_parts import (
     HOST,
     KEY,
@@ -70,6 +71,23 @@ async def test_pipelined_requests_get_responses_in_order() -> None:
         await client.send(b"".join(f"GET /{n} HTTP/1.1\r\nHost: {HOST}\r\n\r\n".encode() for n in range(20)))
         targets = [json.loads((await client.read_response())[2])["target"] for _ in range(20)]
         assert targets == [f"/{n}" for n in range(20)]
+
+
+async def test_body_that_has_arrived_is_sent_with_its_head(monkeypatch: pytest.MonkeyPatch) -> None:
+    writes = []
+    send = GatewayStream.send
+
+    async def record(stream: GatewayStream, data: bytes, stall_s: float) -> None:
+        writes.append(bytes(data))
+        await send(stream, data, stall_s)
+
+    monkeypatch.setattr(GatewayStream, "send", record)
+    async with backend() as upstream, run_gateway(sites_at(upstream.port)) as gateway:
+        client = await gateway.connect()
+        await client.send(f"POST / HTTP/1.1\r\nHost: {HOST}\r\nContent-Length: 5\r\n\r\norder".encode() + GET)
+        assert [json.loads((await client.read_response())[2])["bytes"] for _ in range(2)] == [5, 0]
+    (request,) = [data for data in writes if data.startswith(b"POST")]
+    assert request.endswith(b"\r\n\r\norder")
 
 
 async def test_empty_line_before_request_is_skipped_and_starts_no_timeout() -> None:
