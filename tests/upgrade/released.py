@@ -24,6 +24,15 @@ PREVIOUS = COMMITS[-1]
 """The only release that can run beside the current code."""
 PACKAGES = ("cluster", "node", "scheduler", "sim")
 REPOSITORY = Path(__file__).parents[2]
+NEGATIVE_INFINITY = """
+import resource as _resource
+
+def _signed(call):
+    return lambda *arguments: tuple(-1 if limit >> 63 else limit for limit in call(*arguments))
+
+_resource.RLIM_INFINITY = -1
+_resource.getrlimit, _resource.prlimit = _signed(_resource.getrlimit), _signed(_resource.prlimit)
+"""
 
 
 def git(*words: str) -> bytes:
@@ -47,7 +56,15 @@ def export(directory: Path, commit: str = PREVIOUS) -> str:
     if archive.returncode != 0:
         return f"the released commit is not in this clone: {archive.stderr.decode().strip()}"
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+    adapt_to_interpreter(directory)
     return ""
+
+
+def adapt_to_interpreter(code: Path) -> None:
+    """Let a release's agent start on Python 3.15, whose RLIM_INFINITY is no longer -1."""
+    if sys.version_info >= (3, 15):
+        with open(code / "node/__init__.py", "a") as file:
+            file.write(NEGATIVE_INFINITY)
 
 
 def build_programs(code: Path) -> None:

@@ -75,7 +75,7 @@ def update_oom_scores(pids: Iterable[int], old: int, new: int) -> bool:
 def hard_maximum(name: str) -> int:
     """Return the agent's own hard limit, which no container can exceed, or UNLIMITED."""
     _, hard = resource.getrlimit(_number(name))
-    return hard
+    return UNLIMITED if hard == resource.RLIM_INFINITY else hard
 
 
 def _number(name: str) -> int:

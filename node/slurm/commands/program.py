@@ -196,7 +196,7 @@ def _tight_limits() -> str:
     options = []
     for option, (kind, minimum) in minimums.items():
         soft_limit, _ = resource.getrlimit(kind)
-        if 0 <= soft_limit < minimum:  # RLIM_INFINITY is negative.
+        if 0 <= soft_limit < minimum:  # RLIM_INFINITY is negative before Python 3.15.
             options.append(option)
     return " ".join(options)
 

@@ -30,7 +30,8 @@ def current_limits() -> dict[str, int]:
         return {}
     import resource
 
-    return {name: resource.getrlimit(number)[0] for name, number in NAMES.items()}
+    limits = {name: resource.getrlimit(number)[0] for name, number in NAMES.items()}
+    return {name: -1 if limit == resource.RLIM_INFINITY else limit for name, limit in limits.items()}
 
 
 def parse_names(text: str, option: str) -> list[str]:
