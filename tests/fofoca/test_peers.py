@@ -27,7 +27,8 @@ def peer(tmp_path, monkeypatch):
         listener.shutdown(socket.SHUT_RDWR)
 
 
-def test_worker_of_the_same_client_receives_an_existing_archive(peer):
+def test_worker_of_the_same_client_receives_an_existing_archive(peer, monkeypatch):
+    monkeypatch.delattr(os, "memfd_create", raising=False)  # Some of conda's builds lack it.
     assert not peers.fetch("missing", peer, IDENTITY)
     assert peers.fetch("name", peer, IDENTITY)
     assert peers.path_of(f"{layout.OBJECTS}/name").read_bytes() == CONTENT

@@ -18,6 +18,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TypeVar
 
+from node.host import pidfds
 from tests.hosts.images import CACHE, CHECKOUT, Image, run, working_files
 from tests.waiting import eventually
 
@@ -183,8 +184,8 @@ class Host:
     def cut_power(self) -> None:
         """Stop the host at once. Writes that are only in its page cache are lost."""
         if (pid := self._pid()) is not None:
-            with suppress(ProcessLookupError), open(os.pidfd_open(pid), "rb") as process:
-                signal.pidfd_send_signal(process.fileno(), signal.SIGKILL)
+            with suppress(ProcessLookupError), open(pidfds.open_pidfd(pid), "rb") as process:
+                pidfds.send_signal(process.fileno(), signal.SIGKILL)
                 select.select([process], [], [], TIMEOUT_S)
         self._disconnect()
 

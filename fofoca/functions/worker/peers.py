@@ -10,7 +10,7 @@ import os
 import socket
 import sys
 import threading
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import cache
 
 from .layout import CHUNK_BYTES, OBJECTS, OFFSET_BYTES, path_of
@@ -18,6 +18,7 @@ from .layout import CHUNK_BYTES, OBJECTS, OFFSET_BYTES, path_of
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     import ssl
+    from collections.abc import Iterator
 
 CONNECT_TIMEOUT_S = 3.0
 STALL_TIMEOUT_S = 15.0
@@ -34,11 +35,23 @@ def _context(identity: str, is_server: bool) -> ssl.SSLContext:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    with open(os.memfd_create("identity"), "w") as file:  # The key is never written to a disk.
-        print(identity, file=file, flush=True)
-        context.load_cert_chain(f"/proc/self/fd/{file.fileno()}")
-        context.load_verify_locations(f"/proc/self/fd/{file.fileno()}")
+    with _piped(identity) as certificate, _piped(identity) as key:
+        context.load_cert_chain(certificate, key)
+    context.load_verify_locations(cadata=identity)
     return context
+
+
+@contextmanager
+def _piped(text: str) -> Iterator[str]:
+    """Yield a path from which a short text can be read once, so that a key is never written to a disk.
+
+    Some of conda's builds of Python lack os.memfd_create.
+    """
+    reader, writer = os.pipe()
+    with open(reader, "rb"):
+        with open(writer, "w") as file:
+            print(text, file=file)
+        yield f"/proc/self/fd/{reader}"
 
 
 def _secure(connection: socket.socket, identity: str, *, is_server: bool) -> ssl.SSLSocket:
@@ -69,7 +82,7 @@ def serve(listener: socket.socket, identity: str) -> None:
                     buffer = memoryview(bytearray(CHUNK_BYTES // 4))
                     while count := file.readinto(buffer):
                         stream.sendall(buffer[:count])
-        except (OSError, ImportError, AttributeError, ValueError) as error:
+        except (OSError, ImportError, ValueError) as error:
             print(f"Cannot send a result to another worker: {error}", file=sys.__stderr__)
         finally:
             slots.release()
@@ -99,7 +112,7 @@ def fetch(name: str, peer: tuple[str, int], identity: str) -> bool:
                 if filled != size_bytes:
                     raise ConnectionError("the peer has closed the connection")
                 missing_bytes -= file.write(buffer[:filled])
-    except (OSError, ImportError, AttributeError) as error:
+    except (OSError, ImportError) as error:
         print(f"Cannot fetch a result from the worker at {peer[0]}: {error}", file=sys.__stderr__)
         return False
     return True

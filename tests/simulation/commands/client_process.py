@@ -138,7 +138,7 @@ def _redirected(descriptor: int, name: str, content: str = "") -> Iterator[TextI
     """Replace a standard stream and its descriptor, to which the commands write the output of tasks."""
     original = os.dup(descriptor)
     try:
-        with open(os.memfd_create(name), "w+", encoding="utf-8", buffering=1) as stream, patch(name, stream):
+        with tempfile.TemporaryFile("w+", encoding="utf-8", buffering=1) as stream, patch(name, stream):
             stream.write(content)
             stream.seek(0)
             os.dup2(stream.fileno(), descriptor)
