@@ -17,6 +17,8 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
+from fofoca.functions.payload import PYTHON_VERSION
+
 CACHE = Path(os.environ.get("FOFOCA_TEST_DOWNLOADS") or Path.home() / ".cache/fofoca/downloads")
 IMAGE_GUIDE = Path(__file__).parents[1] / "docs/guides/images.md"
 
@@ -92,13 +94,13 @@ REDIS = debian_image("redis.tar", "bookworm", "redis-server,python3")
 DOKUWIKI = debian_image("dokuwiki.tar", "bookworm", "php-cli,dokuwiki")
 SEAWEEDFS = conda_program("weed", "seaweedfs=4.18")
 RECENT_CADDY = conda_program("caddy", "caddy=2.11.2")
-PYTORCH = conda_image("pytorch.tar", "python=3.11 pytorch-cpu")
-PYTHON = conda_image("python.tar", "python=3.11 uv")
+PYTORCH = conda_image("pytorch.tar", "python=3.14 pytorch-cpu")  # conda-forge has no build for 3.15.
+PYTHON = conda_image("python.tar", f"python={PYTHON_VERSION} uv")
 WINDOWS_PYTHON = Download(
     "windows-python",
     "micromamba",
     ("env", "CONDA_OVERRIDE_WIN=10", "micromamba", "create", "--yes", "--root-prefix=./cache", "--prefix=./python",
-     "--platform=win-64", "--channel=conda-forge", "--always-copy", "python=3.11"),
+     "--platform=win-64", "--channel=conda-forge", "--always-copy", f"python={PYTHON_VERSION}"),
     "python",
 )  # fmt: skip
 ALL = (BUILDER, POSTGRES, REDIS, SEAWEEDFS, RECENT_CADDY, PYTORCH, PYTHON, WINDOWS_PYTHON)

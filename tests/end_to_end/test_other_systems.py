@@ -12,6 +12,7 @@ from functools import partial
 
 import pytest
 
+from fofoca.functions.payload import PYTHON_VERSION
 from tests.downloads import PYTHON
 from tests.end_to_end.command_line import eventually, stop
 from tests.end_to_end.test_python_client import publish_wheel
@@ -34,7 +35,7 @@ def login(fofoca):
 def python_image(fofoca, login):
     if not PYTHON.path.exists():
         pytest.skip(PYTHON.skip_reason)
-    fofoca.ok("image", "import", "python:3.11", PYTHON.path, timeout_s=300)
+    fofoca.ok("image", "import", f"python:{PYTHON_VERSION}", PYTHON.path, timeout_s=300)
 
 
 def logged_in(system, login, tmp_path_factory):
@@ -112,7 +113,7 @@ def test_quick_start_gives_the_results_of_linux(linux, other, tmp_path):
     results = []
     for machine in (linux, other):
         directory = shutil.copytree(ROOT / "examples/parameter-sweep", tmp_path / machine.system)
-        options = ("--image", "python:3.11", *SMALL, "--sync")
+        options = ("--image", f"python:{PYTHON_VERSION}", *SMALL, "--sync")
         program = ("python3", machine.path("./analyze.py"), machine.path(directory / "data.csv"))
         program = program if machine.system == "windows" else ("python3", "analyze.py", "data.csv")
         output = machine.ok(directory, "run", *options, "--", *program)
