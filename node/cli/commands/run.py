@@ -79,7 +79,7 @@ def run(
 
     \b
     fofoca run python3 analyze.py data.csv
-    fofoca run --image python:3.13 --sync python3 analyze.py data.csv
+    fofoca run --image python:3.15 --sync python3 analyze.py data.csv
     fofoca run -it --image busybox -- sh
     fofoca run -it ubuntu:24.04 bash
     """

@@ -71,7 +71,7 @@ def submit(
 
     \b
     fofoca submit --cpu 2 --memory 1G python3 analyze.py data.csv
-    fofoca submit --image python:3.13 --sync --wait python3 analyze.py data.csv
+    fofoca submit --image python:3.15 --sync --wait python3 analyze.py data.csv
     fofoca submit --array 0-99 --gpus 1 --time 1h --image train -- ./train
     fofoca submit job.sh ARGUMENT...
     fofoca submit --upload data.csv --artifact out.txt -- ./analyze
