@@ -71,9 +71,9 @@ class ApiResponse(NamedTuple, Generic[Decoded]):
         warnings: list[str] = json.loads(self.headers.get(WARNINGS_HEADER, "[]"))
         if not codes:
             return warnings
-        warnings = json.loads(self.body)["warnings"]
+        all_warnings: list[str] = json.loads(self.body)["warnings"]
         risk_count = len(codes.split(","))
-        return warnings[-risk_count:]
+        return all_warnings[-risk_count:]
 
     @property
     def missing(self) -> str:

@@ -185,7 +185,7 @@ def _try_port(host: str, port: int) -> int | None:
         try:
             stream.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
             stream.bind((host, port))
-            port = stream.getsockname()[1]
+            port = int(stream.getsockname()[1])
             datagram.bind((host, port))
         except OSError as error:
             if error.errno != errno.EADDRINUSE:

@@ -552,7 +552,8 @@ def _job_body(
     project: Project, deployment: Deployment, command: tuple[str, ...], override: str | None
 ) -> dict[str, Any]:
     """Return the job for `run`. As in Compose, `command` replaces the service's command but not its entrypoint."""
-    body = deployment.service.as_job() | {"name": qualified_name(project.name, f"{deployment.name}-run")}
+    name = qualified_name(project.name, f"{deployment.name}-run")
+    body: dict[str, Any] = deployment.service.as_job() | {"name": name}
     life = {key: value for key, value in body.get("life", {}).items() if key not in ("health", "image_health")}
     body["life"] = life
     if command or override is not None:

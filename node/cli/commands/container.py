@@ -111,7 +111,7 @@ def create(
 
 
 def _create(name: str, command: tuple[str, ...], given: dict[str, Any], *, clean: bool) -> None:
-    body = job_body.body_of(command, given) | {"name": name}
+    body: dict[str, Any] = job_body.body_of(command, given) | {"name": name}
     if given["ingress"]:
         body["deploy"] = {**body.get("deploy", {}), "ingress": list(given["ingress"])}
     with job_body.errors_with_option_names():

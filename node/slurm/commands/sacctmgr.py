@@ -198,7 +198,7 @@ def _associations(tree: AccountTree, named_by: str, flags: set[str]) -> Iterator
         path = tree.path(account)
         account_fields = tree.fields("account", account)
         limits = tree.effective(account, user) if inherits else tree.own(account, user)
-        fields = {"shares": 1} | limits
+        fields: dict[str, Any] = {"shares": 1} | limits
         fields["description"] = account_fields.get("description") or account
         fields["organization"] = account_fields.get("organization") or account_fields.get("parent") or account
         fields["parent"] = "" if user or "wopinfo" in flags else account_fields.get("parent") or "root"

@@ -85,7 +85,7 @@ class SiteCache:
         A response can be older than the last pushed update.
         """
         cached = self._sites.get(view.key)
-        requests = (site,) if site is not None else ()
+        requests: tuple[Site, ...] = (site,) if site is not None else ()
         if cached is not None:
             if cached.view.keeper == view.keeper and cached.view.revision > view.revision and self._fresh(view.key):
                 if view.fingerprint != cached.view.fingerprint:
