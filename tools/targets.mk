@@ -27,7 +27,7 @@ PRIVILEGED_TESTS += $(addprefix tests/node/,agent base config containers feature
 RUN_PART = $(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --part=$(@:test-%=%)
 
 .PHONY: simulate requirements package-pins packaging-tools deb check-debian-upgrade
-.PHONY: check-systems wine confined-demo confined-test test-fast quick-tests $(CI_PARTS) $(RELEASE_PARTS)
+.PHONY: check-systems wine confined-demo confined-test test-fast quick-tests client-tests $(CI_PARTS) $(RELEASE_PARTS)
 .PHONY: test-long long-tests long-tests-in-real-time long-simulations extended-tests
 .PHONY: packages-for-demo packages-for-tests host-for-tests host-images test-hosts test-hosts-short
 .PHONY: test-references test-system-container test-compose-project test-executor
@@ -44,6 +44,9 @@ $(STAMP): requirements/development.txt pyproject.toml tools/make-venv $(C_SOURCE
 
 quick-tests: setup
 	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not long"
+
+client-tests: setup
+	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not long" tests/fofoca
 
 check-systems: setup ## Run mypy for macOS and Windows on the client and the simulator
 	@files=$$($(BIN)/python -m tests.style.client_code) && for system in darwin win32; do \
