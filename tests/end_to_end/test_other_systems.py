@@ -13,7 +13,7 @@ from functools import partial
 import pytest
 
 from fofoca.functions.payload import PYTHON_VERSION
-from tests.downloads import PYTHON
+from tests.downloads import PYTHON_IMAGES
 from tests.end_to_end.command_line import eventually, stop
 from tests.end_to_end.test_python_client import publish_wheel
 from tests.other_systems.laptop import ROOT, laptop
@@ -33,9 +33,10 @@ def login(fofoca):
 
 @pytest.fixture(scope="module")
 def python_image(fofoca, login):
-    if not PYTHON.path.exists():
-        pytest.skip(PYTHON.skip_reason)
-    fofoca.ok("image", "import", f"python:{PYTHON_VERSION}", PYTHON.path, timeout_s=300)
+    for name, image in PYTHON_IMAGES.items():
+        if not image.path.exists():
+            pytest.skip(image.skip_reason)
+        fofoca.ok("image", "import", name, image.path, timeout_s=300)
 
 
 def logged_in(system, login, tmp_path_factory):

@@ -17,8 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from fofoca.functions.payload import PYTHON_VERSION
-from tests.downloads import WINDOWS_PYTHON
+from tests.downloads import WINDOWS_PYTHON, WINDOWS_VERSION
 from tests.waiting import HANG_S
 
 ROOT = Path(__file__).parents[2]
@@ -92,7 +91,7 @@ def _install_for_windows(python: Path) -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     target = python / "Lib/site-packages"
     install = [Path(sys.executable).with_name("uv"), "pip", "install", "--quiet", f"--python={sys.executable}"]
-    install += ["--python-platform=windows", f"--python-version={PYTHON_VERSION}", f"--target={target}"]
+    install += ["--python-platform=windows", f"--python-version={WINDOWS_VERSION}", f"--target={target}"]
     # Later builds of cryptography need a library that Wine 8 lacks.
     subprocess.run([*install, *project["project"]["dependencies"], "cryptography<43"], check=True)
     for package in ("cluster", "fofoca", "node", "scheduler", "sim"):
