@@ -19,13 +19,13 @@ def global_generators(function: FunctionType) -> Iterator[str]:
     numpy = sys.modules.get("numpy.random")
     numpy_kinds = (numpy.Generator, numpy.RandomState) if numpy else ()
     kinds = (random.Random, *numpy_kinds)
-    return (name for name in _names(function.__code__) if isinstance(function.__globals__.get(name), kinds))
+    return (name for name in names_of(function.__code__) if isinstance(function.__globals__.get(name), kinds))
 
 
 @lru_cache(maxsize=1024)
-def _names(code: CodeType) -> frozenset[str]:
+def names_of(code: CodeType) -> frozenset[str]:
     return frozenset(code.co_names).union(
-        *(_names(constant) for constant in code.co_consts if isinstance(constant, CodeType))
+        *(names_of(constant) for constant in code.co_consts if isinstance(constant, CodeType))
     )
 
 

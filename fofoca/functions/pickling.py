@@ -20,6 +20,7 @@ from weakref import WeakSet
 import cloudpickle
 
 from fofoca.command_words import as_argument
+from fofoca.functions import deferred_names
 from fofoca.functions.dask_shuffles import ShuffleDirectory
 from fofoca.functions.lost_state import assigned_variables, global_generators, warn_if_writable_map
 from fofoca.functions.objects import Blob
@@ -217,7 +218,10 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return for_linux
         if type(value).__module__ == "partd.file" and self._references is not None:
             return type(value), (ShuffleDirectory(value.path),)
-        reduced = super().reducer_override(value)
+        if named := deferred_names.reduce_named(value):
+            return named
+        with deferred_names.evaluated(value):
+            reduced = super().reducer_override(value)
         if isinstance(value, type) and reduced is not NotImplemented:
             _sent_classes.add(value)
         if self._references is not None and isinstance(value, FunctionType) and reduced is not NotImplemented:

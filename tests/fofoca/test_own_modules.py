@@ -64,7 +64,7 @@ def project(tmp_path, monkeypatch):
     monkeypatch.syspath_prepend(tmp_path / "src")
     monkeypatch.setattr(sys, "dont_write_bytecode", True)
     yield Project(tmp_path)
-    for name in [name for name in sys.modules if name.partition(".")[0] == "own"]:
+    for name in [name for name in sys.modules if name.partition(".")[0] in ("own", "own_other")]:
         del sys.modules[name]
 
 
@@ -234,3 +234,32 @@ def test_registry_has_the_entries_of_the_modules_that_the_client_has_imported(pr
     importlib.import_module("own.linear")
     task = project.submit(sys.modules["own"].names)
     assert (project.result(task), project.reported(task)) == (["own.linear", "own_plugin"], [])
+
+
+NEW_SYNTAX = {
+    "lazy module": "lazy import own\ndef call(): return own.value()",
+    "lazy name": "lazy from own_other import NUMBER\ndef call(): return NUMBER",
+    "lazy submodule": "lazy import wsgiref.headers\ndef call(): return wsgiref.headers.Headers([('a', 'b')])['A']",
+    "undefined annotation": "def call() -> OnlyForTypeCheckers: return 1",
+    "class annotation": "import typing\nclass Row:\n size: int\ndef call(): return typing.get_type_hints(Row)",
+    "forward reference": (
+        "import dataclasses, threading\nlock = threading.Lock()\n"
+        "@dataclasses.dataclass\nclass Tree:\n left: Tree | None\ndef call(): return dataclasses.astuple(Tree(None))"
+    ),
+    "sentinel": "UNSET = sentinel('UNSET')\ndef call(value=UNSET): return value is UNSET, value",
+}
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15")
+@pytest.mark.parametrize("source", NEW_SYNTAX.values(), ids=NEW_SYNTAX)
+def test_script_with_deferred_names_gives_the_local_result(project, monkeypatch, source):
+    project.write("own/__init__.py", "lazy from own_other import NUMBER\ndef value(): return NUMBER")
+    project.write("own_other.py", "NUMBER = 7")
+    monkeypatch.setitem(sys.modules, "__main__", script := type(sys)("__main__"))
+    exec(source, vars(script))
+    annotate = script.call.__annotate__
+    task = project.submit(script.call)
+    local_result = script.call()
+    (project.root / "own_other.py").unlink()  # The task must have its own copy.
+    assert project.result(task) == local_result
+    assert script.call.__annotate__ is annotate
