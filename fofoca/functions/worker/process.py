@@ -59,6 +59,9 @@ def _main_attribute(name: str) -> str:
     """Provide the main script that a spawned process imports. It is costly, so other readers of `__file__` get none."""
     if name != "__file__" or sys._getframe(1).f_globals.get("__name__") != "multiprocessing.spawn":
         raise AttributeError(f"module '__main__' has no attribute {name!r}")
+    # A fork server outlives the call. If it loaded the script, later calls' processes would get outdated definitions.
+    if sys._getframe(2).f_globals.get("__name__") == "multiprocessing.forkserver":
+        raise AttributeError(name)
     import tempfile
 
     import cloudpickle
