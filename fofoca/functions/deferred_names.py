@@ -1,6 +1,6 @@
-"""Prepare for pickling what Python evaluates on first use: annotations since 3.14, and lazy imports since 3.15.
+"""Prepare for pickling what Python evaluates on first use: type aliases, annotations and lazy imports.
 
-cloudpickle fails on both. A task could not evaluate them later, because it lacks the rest of the main script.
+cloudpickle fails on them. A task could not evaluate them later, because it lacks the rest of the main script.
 """
 
 from __future__ import annotations
@@ -8,17 +8,27 @@ from __future__ import annotations
 import builtins
 import sys
 import types
+import typing
 from collections.abc import Iterator
 from contextlib import contextmanager
-from importlib import import_module
 from typing import Any, ForwardRef
 
+import cloudpickle
 from cloudpickle.cloudpickle import _extract_code_globals, _should_pickle_by_reference
 
+from fofoca.functions import main_names
 from fofoca.functions.lost_state import names_of
+
+if sys.version_info >= (3, 14):
+    import annotationlib
 
 _LAZY_IMPORT = getattr(types, "LazyImportType", None)
 _SENTINEL = getattr(builtins, "sentinel", None)
+_TYPE_ALIAS = getattr(typing, "TypeAliasType", None)
+NAMED_TYPES = (_SENTINEL, _TYPE_ALIAS)
+"""pickle refers to their instances by module and name."""
+
+cloudpickle.register_pickle_by_value(main_names)
 
 
 @contextmanager
@@ -31,12 +41,12 @@ def evaluated(value: Any) -> Iterator[None]:
     if annotate is None or _has_evaluated_annotations(value):
         yield
         return
-    annotationlib = import_module("annotationlib")
-    value.__annotations__ = annotationlib.get_annotations(value, format=annotationlib.Format.STRING)
+    if sys.version_info >= (3, 14):
+        value.__annotations__ = annotationlib.get_annotations(value, format=annotationlib.Format.FORWARDREF)
     try:
         yield
     finally:
-        value.__annotate__ = annotate  # This also discards the strings.
+        value.__annotate__ = annotate  # This also discards the substitutes.
 
 
 def _has_evaluated_annotations(definition: Any) -> bool:
@@ -61,15 +71,27 @@ def _resolve_imports(function: types.FunctionType) -> None:
                 target = getattr(target, part, None)
 
 
-class _MainNamespace:
-    def __reduce__(self) -> Any:
-        return vars, (sys.modules["__main__"],)
-
-
 def reduce_named(value: Any) -> Any:
     """Return a reduction for a value that would otherwise need the main script, or None."""
     if type(value) is ForwardRef and sys.version_info >= (3, 14):  # It refers to all globals of its module.
-        return ForwardRef, (value.__forward_arg__,)
-    if type(value) is _SENTINEL and value.__module__ == "__main__":  # All pickles must yield the same object.
-        return eval, (f"globals().setdefault({value.__name__!r}, sentinel({value.__name__!r}))", _MainNamespace())
-    return None
+        return ForwardRef, (value.evaluate(format=annotationlib.Format.STRING),)
+    if type(value) not in NAMED_TYPES or value.__module__ != "__main__":
+        return None
+    name = value.__name__
+    is_global = getattr(sys.modules["__main__"], name, None) is value
+    if not is_global:
+        return None
+    if type(value) is _SENTINEL:
+        return main_names.define, (name, f"{name} = sentinel({name!r})", {})
+    if value.__type_params__:
+        scope = {"__new__": _TYPE_ALIAS, "__value__": _value_of(value), "__parameters__": value.__type_params__}
+        return main_names.define, (name, f"{name} = __new__({name!r}, __value__, type_params=__parameters__)", scope)
+    scope = {}
+    arguments = (name, f"type {name} = __value__", scope)
+    return main_names.define, arguments, (scope, _value_of(value)), None, None, main_names.set_value
+
+
+def _value_of(alias: Any) -> Any:
+    if sys.version_info >= (3, 14):
+        return annotationlib.call_evaluate_function(alias.evaluate_value, annotationlib.Format.FORWARDREF)
+    return alias.__value__

@@ -264,7 +264,7 @@ def defining_module(value: object) -> list[str]:
     if isinstance(value, ModuleType):
         return [value.__name__]
     # Other callables, such as those of `functools.cache`, are also pickled by name.
-    if isinstance(value, FunctionType | type) or callable(value):
+    if isinstance(value, FunctionType | type) or callable(value) or type(value) in deferred_names.NAMED_TYPES:
         name = getattr(value, "__module__", None)
     else:
         name = None

@@ -246,6 +246,13 @@ NEW_SYNTAX = {
         "import dataclasses, threading\nlock = threading.Lock()\n"
         "@dataclasses.dataclass\nclass Tree:\n left: Tree | None\ndef call(): return dataclasses.astuple(Tree(None))"
     ),
+    "partly undefined annotations": (
+        "import annotationlib\nclass Row:\n size: int\n price: OnlyForTypeCheckers\n"
+        "def call(): return annotationlib.get_annotations(Row, format=annotationlib.Format.FORWARDREF)['size']"
+    ),
+    "recursive alias": "type Tree = list[Tree] | int\ndef call(_: Tree = 0): return Tree, str(Tree.__value__)",
+    "generic alias": "type Pair[T] = tuple[T, T]\ndef call(): return Pair.__value__[int], len(Pair.__type_params__)",
+    "undefined alias": "type Price = OnlyForTypeCheckers\ndef call() -> Price: return 1",
     "sentinel": "UNSET = sentinel('UNSET')\ndef call(value=UNSET): return value is UNSET, value",
 }
 
@@ -263,3 +270,33 @@ def test_script_with_deferred_names_gives_the_local_result(project, monkeypatch,
     (project.root / "own_other.py").unlink()  # The task must have its own copy.
     assert project.result(task) == local_result
     assert script.call.__annotate__ is annotate
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15")
+@pytest.mark.parametrize(
+    ("in_client", "reported"), [("pass", []), ("own.value()", []), ("own.NUMBER = 8", ["own.NUMBER"])]
+)
+def test_lazy_import_differs_only_if_the_client_has_replaced_it(project, in_client, reported):
+    source = "lazy import own_other\nlazy from own_other import NUMBER\ndef value(): return NUMBER\n"
+    project.write("own.py", source + "def other(): return own_other.NUMBER")
+    project.write("own_other.py", "NUMBER = 7")
+    own = importlib.import_module("own")
+    exec(in_client, {"own": own})
+    assert project.reported(project.submit(own.other)) == reported
+
+
+def test_fork_server_does_not_keep_the_globals_of_an_earlier_pool(project):
+    project.write("own.py", "")
+    source = """
+import multiprocessing
+def child(): return FACTOR
+def main():
+    global FACTOR
+    values = []
+    for FACTOR in (2, 3):
+        with multiprocessing.get_context("forkserver").Pool(1) as pool:
+            values.append(pool.apply(child))
+    return values
+"""
+    exec(source, script := {"__name__": "__main__"})
+    assert project.run(script["main"]) == [2, 3]

@@ -39,9 +39,13 @@ def digests_of(module: ModuleType, packages: Container[str]) -> dict[str, int]:
     return digests
 
 
+def is_lazy_import(value: object) -> bool:
+    return type(value).__name__ == "lazy_import"
+
+
 def _variables(module: ModuleType) -> Iterator[tuple[str, object]]:
     for name, value in list(vars(module).items()):
-        if name.startswith("__") or type(value) is ModuleType:
+        if name.startswith("__") or type(value) is ModuleType or is_lazy_import(value):
             continue
         yield name, value
         if issubclass(type(value), type) and value.__module__ == module.__name__:

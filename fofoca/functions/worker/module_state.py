@@ -8,6 +8,7 @@ from __future__ import annotations
 import os
 import pickle
 import sys
+from contextlib import suppress
 
 from .events import events
 from .layout import MODULE_STATE, path_of
@@ -44,6 +45,15 @@ class _Import:
 
         return digests_of(self._module, self._packages)
 
+    def _resolve_imports(self, names: list[str]) -> None:
+        """Perform the lazy imports that the client has performed, so that their values can be compared."""
+        from .digests import is_lazy_import
+
+        for name in names:
+            if is_lazy_import(vars(self._module).get(name)):
+                with suppress(ImportError):  # The name is then reported as different.
+                    getattr(self._module, name)
+
     def exempt_changed(self) -> None:
         self._exempt.update(name for name, digest in self._current().items() if digest != self._fresh.get(name))
 
@@ -57,6 +67,7 @@ class _Import:
         names = [name for name in client.keys() - self._exempt if client[name][0] != self._fresh.get(name)]
         if not names:
             return []
+        self._resolve_imports(names)
         current = self._current()
         expected_to_differ = _process_specific(self._source, process_specific)
         differences = []
