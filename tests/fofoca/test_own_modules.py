@@ -300,3 +300,12 @@ def main():
 """
     exec(source, script := {"__name__": "__main__"})
     assert project.run(script["main"]) == [2, 3]
+
+
+def test_call_sees_the_class_attribute_that_the_initializer_has_set(project):
+    project.write("own.py", "")
+    source = "class State: model = None\ndef setup(): State.model = 1\ndef call(): return State.model"
+    exec(source, script := {"__name__": "__main__"})
+    task = project.submit(script["call"])
+    (task / layout.INITIALIZER).write_bytes(pickling.dumps((script["setup"], (), {})))
+    assert project.result(task) == 1

@@ -20,7 +20,9 @@ class _ClassAttributes:
         self._owner = owner
 
     def __iter__(self) -> Iterator[str]:
-        return iter([name for name, value in vars(self._owner).items() if not hasattr(type(value), "__get__")])
+        names = [name for name, value in vars(self._owner).items() if not hasattr(type(value), "__get__")]
+        # Since Python 3.13, loading the class again deletes special attributes such as `__firstlineno__`.
+        return (name for name in names if not name.startswith("__"))
 
     def __getitem__(self, name: str) -> object:
         return vars(self._owner)[name]
