@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import ssl
+
+HOST_AUTHORITIES = "/etc/ssl/certs"
 
 
 def client_tls_context(ca_file: str | None = None, *, ca_text: str | None = None) -> ssl.SSLContext:
@@ -15,5 +18,8 @@ def client_tls_context(ca_file: str | None = None, *, ca_text: str | None = None
     the CA of Fofoca's etcd.
     """
     context = ssl.create_default_context(cafile=ca_file, cadata=ca_text)  # noqa: TID251
+    # conda's Python has a list of its own, which lacks the authorities that an administrator has added.
+    if not (ca_file or ca_text or "SSL_CERT_DIR" in os.environ) and os.path.isdir(HOST_AUTHORITIES):
+        context.load_verify_locations(capath=HOST_AUTHORITIES)
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     return context
