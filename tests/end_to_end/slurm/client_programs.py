@@ -6,20 +6,18 @@ import fcntl
 import hashlib
 import shutil
 import subprocess
-import sys
 from pathlib import Path
-
-from node.host.public_programs import public_python
 
 PINNED = Path(__file__).parents[3] / "requirements/slurm-clients.txt"
 CACHE = Path("/var/cache/fofoca-tests")
+PYTHON = "/usr/bin/python3"
+"""Some clients need libraries that have no build for the latest Python."""
 NAME = "slurm-clients-"
 
 
 def ensure_installed() -> Path:
     """Return the directory with the clients' commands. The first call installs them, which takes a minute."""
-    python = public_python()
-    digest = hashlib.sha256(PINNED.read_bytes() + python.encode()).hexdigest()[:12]
+    digest = hashlib.sha256(PINNED.read_bytes() + str(Path(PYTHON).resolve()).encode()).hexdigest()[:12]
     directory = CACHE / f"{NAME}{digest}"
     CACHE.mkdir(mode=0o755, exist_ok=True)
     with (CACHE / "lock").open("w") as lock:
@@ -27,14 +25,14 @@ def ensure_installed() -> Path:
         if not (directory / "complete").exists():
             for former in CACHE.glob(f"{NAME}*"):
                 shutil.rmtree(former)
-            _install(directory, python)
+            _install(directory)
             (directory / "complete").touch()
     return directory / "bin"
 
 
-def _install(directory: Path, python: str) -> None:
+def _install(directory: Path) -> None:
     """Install with uv, which takes a sixth of pip's time. Fall back to pip if uv cannot find the packages."""
-    _run(python, "-m", "venv", directory)
+    _run(PYTHON, "-m", "venv", directory)
     venv_python = directory / "bin/python"
     _run(venv_python, "-m", "pip", "install", "--quiet", "uv")
     by_uv = [
@@ -54,4 +52,4 @@ def _install(directory: Path, python: str) -> None:
 
 def _run(*words: str | Path) -> None:
     done = subprocess.run(words, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, f"{sys.executable}: {done.stderr}"
+    assert done.returncode == 0, f"{words[0]}: {done.stderr}"
