@@ -1,66 +1,100 @@
-"""Prepare for pickling what Python evaluates on first use: type aliases, annotations and lazy imports.
+"""Add the names that cloudpickle misses: those of annotations, lazy imports and class bodies.
 
-cloudpickle fails on them. A task could not evaluate them later, because it lacks the rest of the main script.
+A task could not look them up later, because it lacks the rest of the main script.
 """
 
 from __future__ import annotations
 
-import builtins
+import dis
 import sys
 import types
-import typing
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import lru_cache, partial
 from typing import Any, ForwardRef
 
 import cloudpickle
 from cloudpickle.cloudpickle import _extract_code_globals, _should_pickle_by_reference
 
-from fofoca.functions import main_names
 from fofoca.functions.lost_state import names_of
+from fofoca.functions.worker import main_names
+from fofoca.functions.worker.digests import is_lazy_import
 
 if sys.version_info >= (3, 14):
-    import annotationlib
-
-_LAZY_IMPORT = getattr(types, "LazyImportType", None)
-_SENTINEL = getattr(builtins, "sentinel", None)
-_TYPE_ALIAS = getattr(typing, "TypeAliasType", None)
-NAMED_TYPES = (_SENTINEL, _TYPE_ALIAS)
-"""pickle refers to their instances by module and name."""
+    from annotationlib import Format, annotations_to_string, get_annotations
 
 cloudpickle.register_pickle_by_value(main_names)
 
 
+def reduce(value: Any, reduce_plainly: Callable[[Any], Any]) -> Any:
+    """Return the result of cloudpickle's `reduce_plainly`, with the missing names. Raises ImportError."""
+    if sys.version_info >= (3, 14) and type(value) is ForwardRef:  # It refers to all globals of its module.
+        return ForwardRef, (value.evaluate(format=Format.STRING),)
+    if not isinstance(value, types.FunctionType | type) or _should_pickle_by_reference(value):
+        return main_names.reduce_named(value) or reduce_plainly(value)
+    if isinstance(value, type):
+        return _reduce_class(value, reduce_plainly)
+    _resolve_imports(value)
+    with _evaluated_annotations(value):
+        reduced = reduce_plainly(value)
+    _, slots = reduced[2]
+    for name in sorted(_class_body_globals(value.__code__) & value.__globals__.keys()):
+        slots["__globals__"][name] = value.__globals__[name]
+    return reduced
+
+
+def _reduce_class(kind: type, reduce_plainly: Callable[[Any], Any]) -> Any:
+    with _evaluated_annotations(kind):
+        reduced = reduce_plainly(kind)
+    if sys.version_info >= (3, 14) and getattr(kind, "__annotate__", None):  # A TypedDict's subclasses call it.
+        attributes, slots = reduced[2]
+        values = attributes.get("__annotations_cache__", {})
+        annotate = partial(main_names.annotate, values, annotations_to_string(values))
+        return *reduced[:2], ({"__annotate__": annotate, **attributes}, slots), *reduced[3:]
+    return reduced
+
+
 @contextmanager
-def evaluated(value: Any) -> Iterator[None]:
-    """Evaluate the imports and annotations of a function or class that is sent by value. Raises ImportError."""
-    is_sent = isinstance(value, types.FunctionType | type) and not _should_pickle_by_reference(value)
-    if is_sent and isinstance(value, types.FunctionType):
-        _resolve_imports(value)
-    annotate = getattr(value, "__annotate__", None) if is_sent else None
-    if annotate is None or _has_evaluated_annotations(value):
+def _evaluated_annotations(definition: Any) -> Iterator[None]:
+    """Evaluate the annotations, with temporary forward references for the names that only type checkers know."""
+    annotate = getattr(definition, "__annotate__", None)
+    if annotate is None or _has_annotations(definition):
         yield
         return
     if sys.version_info >= (3, 14):
-        value.__annotations__ = annotationlib.get_annotations(value, format=annotationlib.Format.FORWARDREF)
+        definition.__annotations__ = get_annotations(definition, format=Format.FORWARDREF)
     try:
         yield
     finally:
-        value.__annotate__ = annotate  # This also discards the substitutes.
+        definition.__annotate__ = annotate  # This also discards the forward references.
 
 
-def _has_evaluated_annotations(definition: Any) -> bool:
+def _has_annotations(definition: Any) -> bool:
     try:
         return definition.__annotations__ is not None
     except Exception:  # noqa: BLE001 (annotations are arbitrary code, which a local call would not run)
         return False
 
 
+@lru_cache(maxsize=1024)
+def _class_body_globals(code: types.CodeType) -> frozenset[str]:
+    """Return the names that the bodies and annotations of a function's classes may take from its globals."""
+    names: set[str] = set()
+    assigned = {"__name__"}
+    for instruction in dis.get_instructions(code):
+        if instruction.opname == "STORE_NAME":
+            assigned.add(instruction.argval)
+        elif instruction.opname in ("LOAD_NAME", "LOAD_FROM_DICT_OR_GLOBALS") and instruction.argval not in assigned:
+            names.add(instruction.argval)
+    nested = (_class_body_globals(constant) for constant in code.co_consts if isinstance(constant, types.CodeType))
+    return frozenset(names).union(*nested)
+
+
 def _resolve_imports(function: types.FunctionType) -> None:
     namespace = function.__globals__
-    global_names = _extract_code_globals(function.__code__)
+    global_names = _class_body_globals(function.__code__).union(_extract_code_globals(function.__code__))
     for name in global_names:
-        if type(namespace.get(name)) is _LAZY_IMPORT:
+        if is_lazy_import(namespace.get(name)):
             namespace[name] = namespace[name].resolve()
     # cloudpickle makes a task import only those submodules that are loaded here.
     for path in list(getattr(sys, "lazy_modules", ())):
@@ -69,29 +103,3 @@ def _resolve_imports(function: types.FunctionType) -> None:
             target = sys.modules.get(package)
             for part in parts:
                 target = getattr(target, part, None)
-
-
-def reduce_named(value: Any) -> Any:
-    """Return a reduction for a value that would otherwise need the main script, or None."""
-    if type(value) is ForwardRef and sys.version_info >= (3, 14):  # It refers to all globals of its module.
-        return ForwardRef, (value.evaluate(format=annotationlib.Format.STRING),)
-    if type(value) not in NAMED_TYPES or value.__module__ != "__main__":
-        return None
-    name = value.__name__
-    is_global = getattr(sys.modules["__main__"], name, None) is value
-    if not is_global:
-        return None
-    if type(value) is _SENTINEL:
-        return main_names.define, (name, f"{name} = sentinel({name!r})", {})
-    if value.__type_params__:
-        scope = {"__new__": _TYPE_ALIAS, "__value__": _value_of(value), "__parameters__": value.__type_params__}
-        return main_names.define, (name, f"{name} = __new__({name!r}, __value__, type_params=__parameters__)", scope)
-    scope = {}
-    arguments = (name, f"type {name} = __value__", scope)
-    return main_names.define, arguments, (scope, _value_of(value)), None, None, main_names.set_value
-
-
-def _value_of(alias: Any) -> Any:
-    if sys.version_info >= (3, 14):
-        return annotationlib.call_evaluate_function(alias.evaluate_value, annotationlib.Format.FORWARDREF)
-    return alias.__value__

@@ -24,6 +24,7 @@ from fofoca.functions import deferred_names
 from fofoca.functions.dask_shuffles import ShuffleDirectory
 from fofoca.functions.lost_state import assigned_variables, global_generators, warn_if_writable_map
 from fofoca.functions.objects import Blob
+from fofoca.functions.worker.main_names import NAMED_TYPES
 from fofoca.local_system import IS_WINDOWS
 
 Value_co = TypeVar("Value_co", covariant=True)
@@ -218,10 +219,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return for_linux
         if type(value).__module__ == "partd.file" and self._references is not None:
             return type(value), (ShuffleDirectory(value.path),)
-        if named := deferred_names.reduce_named(value):
-            return named
-        with deferred_names.evaluated(value):
-            reduced = super().reducer_override(value)
+        reduced = deferred_names.reduce(value, super().reducer_override)
         if isinstance(value, type) and reduced is not NotImplemented:
             _sent_classes.add(value)
         if self._references is not None and isinstance(value, FunctionType) and reduced is not NotImplemented:
@@ -264,7 +262,7 @@ def defining_module(value: object) -> list[str]:
     if isinstance(value, ModuleType):
         return [value.__name__]
     # Other callables, such as those of `functools.cache`, are also pickled by name.
-    if isinstance(value, FunctionType | type) or callable(value) or type(value) in deferred_names.NAMED_TYPES:
+    if isinstance(value, FunctionType | type) or callable(value) or type(value) in NAMED_TYPES:
         name = getattr(value, "__module__", None)
     else:
         name = None

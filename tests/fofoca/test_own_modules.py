@@ -253,6 +253,20 @@ NEW_SYNTAX = {
     "recursive alias": "type Tree = list[Tree] | int\ndef call(_: Tree = 0): return Tree, str(Tree.__value__)",
     "generic alias": "type Pair[T] = tuple[T, T]\ndef call(): return Pair.__value__[int], len(Pair.__type_params__)",
     "undefined alias": "type Price = OnlyForTypeCheckers\ndef call() -> Price: return 1",
+    "alias in a class": "class Options:\n type Sizes = list[int]\ndef call(): return Options.Sizes.__value__",
+    "annotation of a local class": (
+        "import dataclasses\nfrom typing import ClassVar\ndef call():\n @dataclasses.dataclass\n"
+        " class Row:\n  size: int = 1\n  count: ClassVar[int] = 3\n return dataclasses.asdict(Row())"
+    ),
+    "body of a local class": (
+        "import threading\nfrom math import pow\nsize = threading.Lock()\n"
+        "def call():\n class Row:\n  size = 2\n  volume = pow(size, 3)\n return repr(Row.volume)"
+    ),
+    "subclass of a TypedDict": (
+        "import annotationlib, typing\nclass Base(typing.TypedDict):\n size: int\ndef call():\n"
+        " class Row(Base):\n  name: str\n"
+        " return typing.get_type_hints(Row), annotationlib.get_annotations(Base, format=annotationlib.Format.STRING)"
+    ),
     "sentinel": "UNSET = sentinel('UNSET')\ndef call(value=UNSET): return value is UNSET, value",
 }
 
@@ -309,3 +323,20 @@ def test_call_sees_the_class_attribute_that_the_initializer_has_set(project):
     task = project.submit(script["call"])
     (task / layout.INITIALIZER).write_bytes(pickling.dumps((script["setup"], (), {})))
     assert project.result(task) == 1
+
+
+@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15")
+def test_process_pool_of_a_call_has_the_scripts_aliases_and_sentinels(project, monkeypatch):
+    project.write("own.py", "")
+    source = """
+from concurrent.futures import ProcessPoolExecutor
+type Sizes = list[int]
+UNSET = sentinel("UNSET")
+def child(sizes: Sizes): return sizes is UNSET
+def main():
+    with ProcessPoolExecutor(1) as pool:
+        return list(pool.map(child, [[1], UNSET]))
+"""
+    monkeypatch.setitem(sys.modules, "__main__", script := type(sys)("__main__"))
+    exec(source, vars(script))
+    assert project.run(script.main) == [False, True]

@@ -64,11 +64,9 @@ def _main_attribute(name: str) -> str:
         raise AttributeError(name)
     import tempfile
 
-    import cloudpickle
-
     definitions = {key: value for key, value in vars(sys.modules["__main__"]).items() if not key.startswith("__")}
     try:
-        data = cloudpickle.dumps(definitions)
+        data = _dumps_by_value(definitions)
     except Exception as error:
         events.notices.append(
             f"A process that a call spawns cannot use the functions of your main script ({error}). "
@@ -81,6 +79,23 @@ def _main_attribute(name: str) -> str:
     script = path_of(f"{DIRECTORY}/main.py")
     os.replace(temporary, script)  # An earlier process may be reading it.
     return script
+
+
+def _dumps_by_value(definitions: dict[str, object]) -> bytes:
+    import io
+
+    import cloudpickle
+
+    from . import main_names
+
+    class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+        def reducer_override(self, value: object) -> object:
+            return main_names.reduce_named(value) or super().reducer_override(value)
+
+    cloudpickle.register_pickle_by_value(main_names)
+    file = io.BytesIO()
+    Pickler(file).dump(definitions)
+    return file.getvalue()
 
 
 def _exit_despite_threads(exit_code: int) -> None:
