@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 from pathlib import Path
@@ -33,6 +34,17 @@ def _signed(call):
 _resource.RLIM_INFINITY = -1
 _resource.getrlimit, _resource.prlimit = _signed(_resource.getrlimit), _signed(_resource.prlimit)
 """
+NEWER_SYSCALLS = """
+import os as _os, signal as _signal
+from node import _pidfds
+
+def _spawn(path, words, environment, *, setsid=False, _plain=_os.posix_spawn, **options):
+    if setsid:
+        path, words = "/usr/bin/setsid", ["setsid", *words]
+    return _plain(path, words, environment, **options)
+
+_os.posix_spawn, _os.pidfd_open, _signal.pidfd_send_signal = _spawn, _pidfds.open_pidfd, _pidfds.send_signal
+"""
 
 
 def git(*words: str) -> bytes:
@@ -56,15 +68,18 @@ def export(directory: Path, commit: str = PREVIOUS) -> str:
     if archive.returncode != 0:
         return f"the released commit is not in this clone: {archive.stderr.decode().strip()}"
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
-    adapt_to_interpreter(directory)
+    _adapt_to_interpreter(directory / "node", commit)
     return ""
 
 
-def adapt_to_interpreter(code: Path) -> None:
-    """Let a release's agent start on Python 3.15, whose RLIM_INFINITY is no longer -1."""
-    if sys.version_info >= (3, 15):
-        with open(code / "node/__init__.py", "a") as file:
+def _adapt_to_interpreter(package: Path, commit: str) -> None:
+    """Let a release's agent run on a Python that it did not support."""
+    with open(package / "__init__.py", "a") as file:
+        if sys.version_info >= (3, 15):  # RLIM_INFINITY is no longer -1.
             file.write(NEGATIVE_INFINITY)
+        if commit == COMMITS[0] and not hasattr(os, "pidfd_open"):  # conda's builds target an older C library.
+            shutil.copy(REPOSITORY / "node/host/pidfds.py", package / "_pidfds.py")
+            file.write(NEWER_SYSCALLS)
 
 
 def build_programs(code: Path) -> None:
