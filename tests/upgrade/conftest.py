@@ -6,7 +6,9 @@ Tests are skipped if the git history lacks the commit.
 from __future__ import annotations
 
 import shutil
+import sys
 import tempfile
+import zlib
 from contextlib import suppress
 from pathlib import Path
 
@@ -22,7 +24,8 @@ def released_code(request: pytest.FixtureRequest, pytestconfig: pytest.Config) -
     """Return the directory with the released code. It is named after the commit."""
     cache = pytestconfig.cache
     assert cache is not None
-    directory = cache.mkdir("released")
+    adaptation = zlib.crc32(sys.version.encode() + Path(released.__file__).read_bytes())
+    directory = cache.mkdir(f"released-{adaptation:x}")
     code = directory / request.param
     if not code.exists():
         staging = Path(tempfile.mkdtemp(dir=directory))

@@ -43,7 +43,9 @@ def _spawn(path, words, environment, *, setsid=False, _plain=_os.posix_spawn, **
         path, words = "/usr/bin/setsid", ["setsid", *words]
     return _plain(path, words, environment, **options)
 
-_os.posix_spawn, _os.pidfd_open, _signal.pidfd_send_signal = _spawn, _pidfds.open_pidfd, _pidfds.send_signal
+_os.posix_spawn = _spawn
+_os.pidfd_open = lambda pid, flags=0: _pidfds.open_pidfd(pid)
+_signal.pidfd_send_signal = _pidfds.send_signal
 """
 
 
