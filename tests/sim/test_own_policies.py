@@ -91,4 +91,4 @@ def test_own_planner_is_checked_and_named() -> None:
 @pytest.mark.slow
 def test_example_policy_has_the_documented_result(tmp_path: Path) -> None:
     output = run_example("placement-policy", tmp_path, dict(os.environ))
-    assert "allocated_fraction 0.8018 0.8044 0.9513" in " ".join(output.split())
+    assert "allocated_fraction 0.8018 0.8044 0.9512" in " ".join(output.split())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 from collections.abc import Callable, Sequence
 from operator import attrgetter
+from statistics import fmean
 from typing import TYPE_CHECKING, Any
 
 from node.cli.output import print_json, print_table
@@ -118,7 +119,7 @@ def summarize_runs(policy: str, outcomes: list[PlacementOutcome], input_counts: 
     complete = outcomes[-1].complete
     if not complete and len(outcomes) > 1:
         outcomes = outcomes[:-1]
-    means = {name: sum(map(attrgetter(field), outcomes)) / len(outcomes) for name, field in FIGURES.items()}
+    means = {name: fmean(map(attrgetter(field), outcomes)) for name, field in FIGURES.items()}
     seeds = {str(outcome.seed): outcome.allocated_fraction for outcome in outcomes}
     return {"policy": policy, **input_counts, **means, "seeds": seeds, "complete": complete}
 
