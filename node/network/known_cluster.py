@@ -14,7 +14,7 @@ from typing import TypeVar
 
 import msgspec
 
-from node.host.durable_file import sync_directory
+from node.host.durable_file import sync_directory, write_durably
 from node.network.pools import PortKey
 from node.network.remote.status import NetworkStatus
 from node.network.rules import IngressAccess
@@ -99,7 +99,8 @@ def read_statuses(directory: Path) -> dict[str, NetworkStatus]:
 
 
 def write_statuses(directory: Path, statuses: dict[str, NetworkStatus]) -> None:
-    _replace(directory, STATUSES_FILE, msgspec.json.encode(statuses))
+    """Save the statuses durably, because a silent node must still be fenced after a power cut. Raises OSError."""
+    write_durably(directory / STATUSES_FILE, msgspec.json.encode(statuses))
 
 
 def read_instances(directory: Path) -> list[tuple[str, NodeInstances]] | None:
