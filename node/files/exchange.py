@@ -32,6 +32,7 @@ from node.peers.method import BYTES, NOTHING, Method, flag, msgpack
 from node.peers.replicator import Replicator
 from node.peers.rpc import Peers
 
+REJOIN_S = 5.0
 QUERY_TIMEOUT_S = 5.0
 READ_TIMEOUT_S = 30.0
 READ_ATTEMPTS = 3
@@ -177,7 +178,15 @@ class FileExchange:
 
     def remove_soon(self, owner: str, digests: Sequence[str]) -> None:
         """Delete archives from all reachable nodes in the background."""
-        self._nursery.start_soon(self.locate, owner, digests, "remove")
+        self._nursery.start_soon(self._remove, owner, digests)
+
+    async def _remove(self, owner: str, digests: Sequence[str]) -> None:
+        # A returning node can report its outdated archives just before gossip shows it as alive.
+        asked = set(self._alive())
+        await self.locate(owner, digests, "remove")
+        await trio.sleep(REJOIN_S)
+        if not asked.issuperset(self._alive()):
+            await self.locate(owner, digests, "remove")
 
     async def open(
         self, owner: str, digest: str, offset: int = 0, *, skips_obsolete: bool = False
