@@ -8,7 +8,6 @@ from __future__ import annotations
 import os
 import pickle
 import sys
-from contextlib import suppress
 
 from .events import events
 from .layout import MODULE_STATE, path_of
@@ -47,6 +46,8 @@ class _Import:
 
     def _resolve_imports(self, names: list[str]) -> None:
         """Perform the lazy imports that the client has performed, so that their values can be compared."""
+        from contextlib import suppress
+
         from .digests import is_lazy_import
 
         for name in names:
