@@ -91,7 +91,7 @@ __all__ = [
     "WorkflowError",
     "as_completed",
 ]
-__version__ = "0.10.0"
+__version__ = "0.11.0"
 _MODULES = (
     "errors", "results", "job_options", "archives", "workflows", "client", "functions.future", "functions.executor",
     "async_client",

@@ -16,8 +16,8 @@ from cluster.gossip.errors import InvalidConfig
 GREETING_PROTOCOL: Final = 1
 """The version in packets to an unknown peer. Every release accepts it, so that an agent can find out why it cannot
 join. As a node's lowest version, it means that the node has not raised it yet."""
-PROTOCOL_MIN: Final = 9
-PROTOCOL_MAX: Final = 10
+PROTOCOL_MIN: Final = 10
+PROTOCOL_MAX: Final = 11
 """From 5 on, a protocol version is the cluster version with the same number."""
 PACKET_BYTES_MAX: Final = 1200
 FRAME_BYTES_MAX: Final = 1 << 20

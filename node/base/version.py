@@ -1,4 +1,4 @@
-"""Determine Fofoca's version, such as "0.10.0+965.g1a2b3c4d": the release, the commit count and the commit hash.
+"""Determine Fofoca's version, such as "0.11.0+965.g1a2b3c4d": the release, the commit count and the commit hash.
 
 The version increases with every commit, also in the ordering of dpkg and pip. A build writes it into the package
 metadata. In a checkout it comes from git. Running git takes as long as many CLI commands do, so the result is cached
@@ -12,7 +12,7 @@ import sys
 from collections.abc import Sequence
 from contextlib import suppress
 
-RELEASE = "0.10.0"
+RELEASE = "0.11.0"
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
 HASH_DIGITS = 8
 _CACHE_FILE = os.path.join("node", "__pycache__", "version")

@@ -4,7 +4,7 @@ Each release has a number, and an agent supports its own number and the previous
 which only rises. While the active version is `PREVIOUS`, agents of the previous release can be members, and an operator
 can roll back. An agent must then send and store only what the previous release can read.
 
-A gate names the number of the version that introduced its feature, as in `version.allows(10)`. It must not name
+A gate names the number of the version that introduced its feature, as in `version.allows(11)`. It must not name
 `CURRENT`, which would turn the feature off again during every later upgrade.
 
 `cluster/version.py` decides when the active version rises.
@@ -24,6 +24,7 @@ RELEASES = {
     7: "a346c97",
     8: "f9d69a1",
     9: "6a51c10",
+    10: "a04affa",
 }
 """The commit of each earlier release, by cluster version."""
 PREVIOUS = max(RELEASES)

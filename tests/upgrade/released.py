@@ -19,6 +19,7 @@ COMMITS = (
     "a346c97ea3bf21f7d9e6dabeeebdf2c71d3b0336",
     "f9d69a104e642cf2bb277e3aa2c16b59e29b485d",
     "6a51c106c39aedea0ce87233c6aba513c1fc018d",
+    "a04affa2dea69a8d223c7f86ff5a5b5ac8b6ecaa",
 )
 """The released commits, oldest first. docs/operations/upgrade.md lists them too."""
 PREVIOUS = COMMITS[-1]
