@@ -710,7 +710,6 @@ class JobDocument(TypedDict):
     schedule: str
     full_command: NotRequired[list[str]]
     own_constraints: NotRequired[list[str]]
-    warnings: NotRequired[list[str]]
 
 class JobResultDocument(TypedDict):
     job: str

@@ -73,6 +73,7 @@ REAL_PATHS = (
     "end_to_end/test_host_volumes_without_idmap.py",
     "end_to_end/test_lxc_",
     "end_to_end/test_network.py",
+    "end_to_end/test_nodes_without_containers.py",
     "end_to_end/test_process_ids.py",
     "end_to_end/test_volumes_and_secrets.py",
     # Durability and high availability

@@ -22,6 +22,8 @@ from pathlib import Path
 
 import trio
 
+from cluster import KeyRing
+from node.api.framework.auth import Authenticator
 from node.config.gateway import GatewaySection
 from node.features.gateway.proxy.catalogue import Catalogue
 from node.features.gateway.proxy.server import serve
@@ -190,7 +192,8 @@ def main() -> None:
     if options.role == "backend":
         trio.run(trio.serve_tcp, _backend, port)
     else:
-        trio.run(serve, ("127.0.0.1", port), GatewaySection(), OneSite(backend), Catalogue())
+        verify = Authenticator(KeyRing(bytes(32))).verify
+        trio.run(serve, ("127.0.0.1", port), GatewaySection(), OneSite(backend), Catalogue(), verify)
 
 
 if __name__ == "__main__":

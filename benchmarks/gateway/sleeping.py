@@ -69,7 +69,9 @@ class Agent:
         self.process.wait(30)
 
     def request(self, method: str, path: str, body: object = None) -> Any:
-        connection = http.client.HTTPConnection("127.0.0.1", self.api, timeout=60)
+        connection = http.client.HTTPConnection("agent")
+        connection.sock = socket.socket(socket.AF_UNIX)
+        connection.sock.connect(str(self.config.parent / "data/run/api.sock"))
         connection.request(method, path, None if body is None else json.dumps(body))
         response = connection.getresponse()
         text = response.read()

@@ -10,7 +10,7 @@ Commands are read from stdin:
 
     {"op": "tag", "k": KEY, "v": VALUE}
 
-The KEY argument is 32 base64-encoded bytes, or `none`. Both a down agent (its host refused three nodes) and a failed
+The KEY argument is 32 base64-encoded bytes. Both a down agent (its host refused three nodes) and a failed
 one are reported as dead. A down agent that later fails is reported only once.
 """
 
@@ -74,7 +74,7 @@ async def run(name: str, bind: str, seed: str, key: str, **overrides: float) -> 
         name=name,
         host=host,
         port=int(port),
-        cluster_key=None if key == "none" else base64.b64decode(key),
+        cluster_key=base64.b64decode(key),
         seeds=((seed_host, int(seed_port)),) if seed != bind else (),
         config=GossipConfig(**overrides),  # type: ignore[arg-type]
     )

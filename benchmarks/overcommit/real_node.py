@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import subprocess
 import sys
 import tempfile
@@ -29,13 +30,14 @@ from typing import Any
 
 import trio
 
-from node.api.framework.auth import LOCAL_ADMIN
 from node.containers.runtime.protocol import Usage
 from node.driver.task_sampler import PERIOD_S, TaskSampler
 from node.driver.usage import INTERVAL_S
 from node.host.cgroups import PAYLOAD, Cgroups, remove_tree
 from node.images.busybox import build_busybox_rootfs
 from node.ledger.sqlite.ledger import SqliteLedger
+from node.security.keys import ClusterKeys, write_keys
+from node.security.tokens import Tokens
 from scheduler.core.records import LEARNED
 from scheduler.executor.learning import ROW
 from scheduler.model.actions import Put
@@ -58,7 +60,9 @@ NAME = "replay"
 MANY = 300
 GROUP = "fofoca-replay"
 FOFOCA = [sys.executable, "-m", "node.cli"]
-AT = ["--node-api", f"http://127.0.0.1:{PORT}"]
+KEY = os.urandom(32)
+TOKEN = Tokens(KEY).create("root", "admin", time.time())
+AT = ["--node-api", f"http://127.0.0.1:{PORT}", "--token", TOKEN]
 CONFIG = """
 [node]
 name = "replay"
@@ -86,7 +90,8 @@ Cores = list[tuple[float, float]]
 def call(path: str, body: Any = None) -> Any:
     """Call the agent's API and return the decoded response."""
     data = None if body is None else json.dumps(body).encode()
-    request = urllib.request.Request(f"http://127.0.0.1:{PORT}{path}", data, {"content-type": "application/json"})
+    headers = {"content-type": "application/json", "authorization": f"Bearer {TOKEN}"}
+    request = urllib.request.Request(f"http://127.0.0.1:{PORT}{path}", data, headers)
     with urllib.request.urlopen(request, timeout=60) as response:
         return json.load(response)
 
@@ -115,6 +120,7 @@ def agent(directory: Path, cpu_milli: int, step_s: float, history: bytes) -> Ite
         await ledger.close()
 
     (directory / "data").mkdir(mode=0o700)
+    write_keys(directory / "data/cluster.key", ClusterKeys(0, (KEY,)))
     trio.run(seed_ledger)
     values = {"folder": directory, "port": PORT, "gossip": PORT + 1, "cpu": cpu_milli, "step_s": step_s, "group": GROUP}
     (directory / "agent.toml").write_text(CONFIG.format(**values))
@@ -212,7 +218,7 @@ def simulate(
     cores = Cores()
     if history is not None:
         restore_history(node, history)
-    claim = claim_of(LOCAL_ADMIN.name, JobSpec(NAME, ("sh",), Resources(MILLI, TASK_BYTES), image=NAME))
+    claim = claim_of("root", JobSpec(NAME, ("sh",), Resources(MILLI, TASK_BYTES), image=NAME))
     for step in range(-1, steps):
         committed = Resources(live * MILLI, live * claim.request.memory_bytes)
         while live < len(series) and node.permitted(capacity, committed).cpu_milli >= committed.cpu_milli + MILLI:

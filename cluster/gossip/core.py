@@ -127,7 +127,7 @@ class Timers:
 class Core:
     """The shared gossip state of one node. `Gossip` sets `now_s` on every input."""
 
-    def __init__(self, config: GossipConfig, identity: Identity, key_ring: KeyRing | None, rng: random.Random) -> None:
+    def __init__(self, config: GossipConfig, identity: Identity, key_ring: KeyRing, rng: random.Random) -> None:
         self.config = config
         self.rng = rng
         self.now_s = 0.0

@@ -44,7 +44,6 @@ KEYS_MAX: Final = 8
 BODY_LIFETIME_S: Final = 30.0
 
 _ENCRYPTED: Final = 0xF0
-_PLAIN: Final = 0xE0
 _KEY_SLICE: Final = slice(1, 1 + KEY_ID_BYTES)
 _SESSION_SLICE: Final = slice(1 + KEY_ID_BYTES, 1 + KEY_ID_BYTES + SESSION_BYTES)
 _COUNTER_SLICE: Final = slice(1 + KEY_ID_BYTES + SESSION_BYTES, HEADER_BYTES)
@@ -169,9 +168,9 @@ class KeyRing:
 
 
 class Encryptor:
-    """Encrypts one sender's packets, with a counter as the nonce. Without a key ring, packets are sent in plaintext."""
+    """Encrypts one sender's packets, with a counter as the nonce."""
 
-    def __init__(self, key_ring: KeyRing | None, session: bytes, purpose: str) -> None:
+    def __init__(self, key_ring: KeyRing, session: bytes, purpose: str) -> None:
         if len(session) != SESSION_BYTES:
             raise InvalidKey(f"The session ID has {len(session)} bytes, but must have {SESSION_BYTES}.")
         self._ring = key_ring
@@ -190,8 +189,6 @@ class Encryptor:
             raise InvalidKey("The session's packet counter is exhausted. Restart the agent to begin a new session.")
         counter = self._counter.to_bytes(COUNTER_BYTES, "big")
         ring = self._ring
-        if ring is None:
-            return b"%c\0\0%b%b%b" % (_PLAIN | version, self._session, counter, data)
         request_key_id = request[_KEY_SLICE]
         key_id = request_key_id if request_key_id in ring else ring.primary
         cipher = ring.cached_cipher(key_id, self._session, self._purpose)
@@ -205,7 +202,7 @@ class Encryptor:
 class Decryptor:
     """Decrypts packets of one purpose from any sender, and rejects replays."""
 
-    def __init__(self, key_ring: KeyRing | None, purpose: str) -> None:
+    def __init__(self, key_ring: KeyRing, purpose: str) -> None:
         self._ring = key_ring
         self._purpose = purpose
         self._windows: OrderedDict[bytes, tuple[int, int]] = OrderedDict()
@@ -214,9 +211,9 @@ class Decryptor:
     def decrypt(self, packet: bytes, context: bytes = b"") -> tuple[int, bytes, bytes]:
         """Return the version, the sender's session and the plaintext. If this raises BadPacket, nothing has changed."""
         marker = packet[0] & 0xF0 if packet else 0
-        if len(packet) < (ENCRYPTION_OVERHEAD_BYTES if self._ring is not None else HEADER_BYTES):
+        if len(packet) < ENCRYPTION_OVERHEAD_BYTES:
             raise BadPacket("short", f"{len(packet)} bytes")
-        if marker != (_ENCRYPTED if self._ring is not None else _PLAIN):
+        if marker != _ENCRYPTED:
             raise BadPacket("version", f"marker {packet[0]:#x}")
         session = bytes(packet[_SESSION_SLICE])
         counter_bytes = packet[_COUNTER_SLICE]
@@ -224,19 +221,16 @@ class Decryptor:
         window = self._windows.get(session, (0, 0))
         if self._is_replay(window, counter):
             raise BadPacket("replayed", f"counter {counter}")
-        if self._ring is None:
-            data = packet[HEADER_BYTES:]
-        else:
-            ciphertext = memoryview(packet)[HEADER_BYTES:]  # A slice would copy a large body.
-            key_id = bytes(packet[_KEY_SLICE])
-            cached = self._ring.cached_cipher(key_id, session, self._purpose)
-            cipher = cached or self._ring.make_cipher(key_id, session, self._purpose)
-            try:
-                data = cipher.decrypt(_NONCE_PADDING + counter_bytes, ciphertext, packet[:HEADER_BYTES] + context)
-            except InvalidTag:
-                raise BadPacket("forged", "authentication failed") from None
-            if cached is None:
-                self._ring.cache_cipher(key_id, session, self._purpose, cipher)
+        ciphertext = memoryview(packet)[HEADER_BYTES:]  # A slice would copy a large body.
+        key_id = bytes(packet[_KEY_SLICE])
+        cached = self._ring.cached_cipher(key_id, session, self._purpose)
+        cipher = cached or self._ring.make_cipher(key_id, session, self._purpose)
+        try:
+            data = cipher.decrypt(_NONCE_PADDING + counter_bytes, ciphertext, packet[:HEADER_BYTES] + context)
+        except InvalidTag:
+            raise BadPacket("forged", "authentication failed") from None
+        if cached is None:
+            self._ring.cache_cipher(key_id, session, self._purpose, cipher)
         self._remember(session, window, counter)
         return packet[0] & 0x0F, session, data
 

@@ -19,7 +19,7 @@ from cluster.gossip.membership import short_id
 class Inquiry:
     """Builds the queries for one agent start and decodes the replies."""
 
-    def __init__(self, key_ring: KeyRing | None, rng: random.Random) -> None:
+    def __init__(self, key_ring: KeyRing, rng: random.Random) -> None:
         self._encryptor = Encryptor(key_ring, rng.randbytes(SESSION_BYTES), "stream")
         self._decryptor = Decryptor(key_ring, "stream")
 

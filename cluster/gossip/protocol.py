@@ -46,7 +46,7 @@ class Gossip:
         self,
         config: GossipConfig,
         identity: Identity,
-        key_ring: KeyRing | None,
+        key_ring: KeyRing,
         rng: random.Random,
         *,
         seeds: Iterable[Address] = (),

@@ -561,6 +561,6 @@ class Agent:
     @staticmethod
     async def _sync_with_peer(name: str, base: BaseParts, parts: SchedulerParts) -> None:
         """Send the keys to a node that has just appeared, and then compare the sites, which needs the keys."""
-        if base.key_rotation is not None and not base.members.has_local_state(name):
+        if not base.members.has_local_state(name):
             await base.key_rotation.sync_with(name)
         parts.sites.ownership.compare_soon(name)

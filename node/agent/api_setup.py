@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from fofoca.api import Request
+from node.agent import plain_processes
 from node.agent.containers import NodeContainers
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.submit_rule import RuleProcess
@@ -30,6 +31,7 @@ from node.ledger.factory import read_home
 from node.ledger.home_record import RecordLocator
 from node.operations.runner import Caller
 from node.peers.events.cluster import ClusterEvents
+from node.security.job_secrets import JobSecrets
 from node.security.tokens import Claims
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.notice import Notice, NoticeKind
@@ -88,6 +90,7 @@ def _admission_rules(config: AgentConfig, base: BaseParts, parts: SchedulerParts
         strict_defaults=bool(config.limits.strict_defaults),
         admin_account=admin_account,
         has_containers=parts.home.image_required,
+        plain_restriction=plain_processes.restriction(config, base.runtime.name),
         uses_nat=parts.home.image_required and config.network.mode == "nat",
         shares_files=lab_hints.SHARED_FILES_VARIABLE in os.environ,
         is_lab=lab_hints.AGENT_VARIABLE in os.environ,
@@ -157,6 +160,7 @@ def _recorded_homes(
         lambda home: read_home(config.ledger, config.cluster.name, home, location),
         SchedulerConfig(has_archive=True),
         base.images,
+        JobSecrets(base.gossip.key_ring),
         base.hosts.closed_ledger,
         parts.home.archive,
     )

@@ -122,15 +122,15 @@ def _drain_for_hook(driver: SchedulerDriver, reason: str) -> None:
     driver.post(Drain(None, time.time(), "agent", reason, only_if_accepting=True))
 
 
-def gossip_settings(config: AgentConfig, keys: ClusterKeys | None, protocol_min: int = PROTOCOL_MIN) -> GossipSettings:
+def gossip_settings(config: AgentConfig, keys: ClusterKeys, protocol_min: int = PROTOCOL_MIN) -> GossipSettings:
     settings = config.gossip
     return GossipSettings(
         name=config.node_name,
         host=settings.host,
         port=settings.port,
         advertise=config.node.address or "",
-        cluster_key=keys.primary if keys else None,
-        other_keys=keys.keys[1:] if keys else (),
+        cluster_key=keys.primary,
+        other_keys=keys.keys[1:],
         seeds=tuple(split_address("cluster.seeds", seed) for seed in config.cluster.seeds),
         label=config.cluster.name,
         data_directory=DataDirectory(config.data_dir).root,
@@ -162,10 +162,12 @@ class Assembly:
         self._failover_host = failover_host
         self._event_sink = event_sink
         self._name = config.node_name
+        if config.lacks_key():
+            directory.prepare()
         self._keys = config.cluster_keys()
         self._local_version = LocalVersion(directory.root, has_data=directory.ledger.exists())
         self.version = self._local_version.active
-        self.containers = NodeContainers(config, directory, edges, failover_host, has_keys=self._keys is not None)
+        self.containers = NodeContainers(config, directory, edges, failover_host)
         self.tls = None
         if config.api.tls_cert:
             self.tls = server_context(config.api.tls_cert, config.api.tls_key or "")
@@ -193,7 +195,8 @@ class Assembly:
         policy = read_policy(self._config.limits, self._directory.root)
         resources = self._config.resources
         devices = DeviceWatch(resources.extra, find=resources.cpu_milli is None)
-        runtime = await self.containers.runtime(policy, devices.instances)
+        is_upgrading = self._local_version.is_below(11)
+        runtime = await self.containers.runtime(policy, devices.instances, is_upgrading=is_upgrading)
         inventory = self.containers.inventory(runtime, devices.instances)
         gossip = GossipService(self.gossip_settings())
         peers = Peers(self._name, body_cipher(self._name, gossip.key_ring), encoder=Encoder(self.version))
@@ -242,7 +245,7 @@ class Assembly:
             instance_volumes=instance_volumes,
             host_volumes=host_volumes,
             volume_transfers=VolumeTransfers(volumes, peers),
-            key_rotation=self._key_rotation(gossip.key_ring, peers, members),
+            key_rotation=KeyRotation(self._keys, gossip.key_ring, self._config.key_file, peers, members.alive),
             grants=self._grants(
                 gossip.key_ring, volumes, instance_volumes, host_volumes, mounts="volumes" in runtime.features
             ),
@@ -340,12 +343,6 @@ class Assembly:
             homes=hosts.homes,
         )
 
-    def _key_rotation(self, ring: KeyRing | None, peers: Peers, members: Members) -> KeyRotation | None:
-        path = self._config.key_file
-        if self._keys is None or ring is None or path is None:
-            return None
-        return KeyRotation(self._keys, ring, path, peers, members.alive)
-
     def _host_volumes(self, emit: EventSink) -> HostVolumes:
         roots = read_roots(self._config.files.volumes)
         notify = (lambda _: None) if self._failover_host else emit  # The host's own agent reports its volumes.
@@ -353,7 +350,7 @@ class Assembly:
 
     def _grants(
         self,
-        ring: KeyRing | None,
+        ring: KeyRing,
         volumes: UserVolumes,
         instance_volumes: InstanceVolumes,
         host_volumes: HostVolumes,

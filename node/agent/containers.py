@@ -10,7 +10,7 @@ from typing import cast
 
 import trio
 
-from node.agent import user_programs
+from node.agent import plain_processes, user_programs
 from node.agent.data_directory import DataDirectory
 from node.agent.edges import Edges
 from node.agent.parts import BaseParts
@@ -32,7 +32,8 @@ from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.task_credentials import TaskCredentials
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.allocations.work_directories import WorkDirectories
-from node.containers.runtime.factory import RuntimeKind, lxc_problems
+from node.containers.runtime.errors import UnavailableError
+from node.containers.runtime.factory import RuntimeKind, has_run_containers
 from node.containers.runtime.runtime import Runtime
 from node.driver.hourly_usage import HourlyUsage
 from node.driver.task_sampler import PERIOD_S
@@ -92,37 +93,36 @@ log = logs.get("agent")
 class NodeContainers:
     """Builds the container-related components from the agent's configuration.
 
-    See `Agent` for `failover_host`. `has_keys` is whether the cluster has keys. Without keys, the host's users cannot
-    be authenticated.
+    See `Agent` for `failover_host`.
     """
 
-    def __init__(
-        self, config: AgentConfig, directory: DataDirectory, edges: Edges, failover_host: str, *, has_keys: bool
-    ) -> None:
+    def __init__(self, config: AgentConfig, directory: DataDirectory, edges: Edges, failover_host: str) -> None:
         self._config = config
         self._directory = directory
         self._edges = edges
         self._failover_host = failover_host
         self._name = config.node_name
-        self._has_keys = has_keys
         self._commands_installed = trio.Event()
         self._labels = config.node_labels()
         self.accounts = Accounts(config.host.users, lambda uid: self.ranges.is_container(uid))
 
-    async def runtime(self, policy: LimitPolicy, devices: Instances) -> Runtime:
+    async def runtime(self, policy: LimitPolicy, devices: Instances, *, is_upgrading: bool) -> Runtime:
+        """Open the configured runtime. Raises UnavailableError.
+
+        `is_upgrading` is whether the data directory has a cluster version below 11. Such a node may be running plain
+        processes because `auto` chose them, and its tasks would be lost if its agent did not start.
+        """
         settings = self._config.runtime
-        runtime = await self._edges.open_runtime(
-            cast(RuntimeKind, settings.kind),
-            self._directory.root,
-            settings.cgroup_root,
-            [*(file.rule for files in policy.devices.values() for file in files), *rules(devices)],
-        )
-        if settings.kind == "auto" and runtime.name != "lxc":
-            log.warning(
-                "LXC containers are not available on this host; tasks will run as plain processes",
-                why="; ".join(lxc_problems()),
-            )
-        return runtime
+        root = self._directory.root
+        device_rules = [*(file.rule for files in policy.devices.values() for file in files), *rules(devices)]
+        try:
+            kind = cast(RuntimeKind, settings.kind)
+            return await self._edges.open_runtime(kind, root, settings.cgroup_root, device_rules)
+        except UnavailableError as error:
+            if not (is_upgrading and settings.kind == "auto") or has_run_containers(root):
+                raise
+            log.warning("running plain processes; from cluster version 11, this agent will not start", why=str(error))
+        return await self._edges.open_runtime("process", root, settings.cgroup_root, device_rules)
 
     def inventory(self, runtime: Runtime, devices: Instances) -> Inventory:
         resources = self._config.resources
@@ -195,6 +195,7 @@ class NodeContainers:
             devices=DeviceGrants(DevicePool(root / "devices.json", base.devices.instances), base.runtime.features),
             settings=settings,
             host=self._host_grants(base),
+            check_owner=partial(plain_processes.check_owner, self._config, base),
             cluster=self._config.cluster.name,
             offered=OfferedResources(
                 offered.cpu_milli,
@@ -239,9 +240,9 @@ class NodeContainers:
     def users_socket(self) -> Path | None:
         """The path of the API socket for the host's users, or None if this agent cannot run jobs as those users.
 
-        That requires cluster keys and root, and a failover agent never does it.
+        That requires root, and a failover agent never does it.
         """
-        supported = os.geteuid() == 0 and self._has_keys and not self._failover_host
+        supported = os.geteuid() == 0 and not self._failover_host
         return self._config.users_socket if supported else None
 
     async def install_user_programs(self) -> None:

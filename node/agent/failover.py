@@ -143,7 +143,7 @@ def failover_config(
             data_dir=str(config.data_dir / "stand_ins" / home),
             labels={FAILOVER_LABEL: config.node_name},
         ),
-        cluster=replace(config.cluster, seeds=(seed, *config.cluster.seeds)),
+        cluster=replace(config.cluster, key_file=str(config.key_file), seeds=(seed, *config.cluster.seeds)),
         gossip=replace(config.gossip, port=gossip_port),
         api=replace(config.api, port=api_port, unix_socket=str(config.data_dir / "run" / f"{home}.sock")),
         # These are the smallest valid amounts. A failover agent never offers them to tasks.

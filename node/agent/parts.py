@@ -83,7 +83,7 @@ class BaseParts:
     host_volumes: HostVolumes
     volume_transfers: VolumeTransfers
     operations: Operations
-    key_rotation: KeyRotation | None
+    key_rotation: KeyRotation
     grants: Grants
     new_work: NewWorkCheck
     backups: Callable[[], LedgerBackups | None]

@@ -139,7 +139,7 @@ class NodeSites:
         hosts = [gateway for gateway in network.gateways if ":" not in gateway]
         await open_busy_endpoint(BusyEndpoint(self.directory, owner_of), hosts, self.config.inside_port, nursery)
 
-    async def serve(self, verify: Callable[[str], Principal] | None, *, task_status: trio.TaskStatus[None]) -> None:
+    async def serve(self, verify: Callable[[str], Principal], *, task_status: trio.TaskStatus[None]) -> None:
         """Run this node's gateway, if one is configured, until cancelled.
 
         Raises OSError if its address cannot be bound.

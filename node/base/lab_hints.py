@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 import re
 
+ADMINISTRATOR = "lab"
+"""The user name of a lab's owner."""
 AGENT_VARIABLE = "FOFOCA_LAB_AGENT"
 """Set for the agents of every lab."""
 NETWORK_VARIABLE = "FOFOCA_LAB_NETWORK"

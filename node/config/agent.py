@@ -7,6 +7,7 @@ one-line message names the setting, its value and the valid values.
 
 from __future__ import annotations
 
+import os
 import typing
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -15,7 +16,7 @@ from typing import Any
 
 from node.base.errors import InvalidConfig
 from node.base.notation.toml_files import read_toml
-from node.config.addresses import host_name, is_loopback, split_address
+from node.config.addresses import host_name, split_address
 from node.config.api import ApiSection
 from node.config.gateway import GatewaySection
 from node.config.hooks import HooksSection
@@ -41,7 +42,7 @@ from node.config.sections import (
 )
 from node.config.topology_file import read_topology_labels
 from node.host.mounts.memory_storage import is_in_memory
-from node.security.keys import ClusterKeys, read_keys
+from node.security.keys import CONFIG_FIELD, ClusterKeys, generate_key, is_placeholder, read_keys
 from scheduler.text_encoding import BadText
 
 
@@ -71,10 +72,6 @@ class AgentConfig:
     log: LoggingSection = field(default_factory=LoggingSection)
 
     def __post_init__(self) -> None:
-        if self.cluster.key_file is None:
-            for name, host in (("gossip.host", self.gossip.host), ("api.host", self.api.host)):
-                if not is_loopback(host):
-                    raise InvalidConfig(name, host, "Use a loopback address, or set cluster.key_file.")
         if self.door.listen is not None:
             split_address("gateway.listen", self.door.listen)  # raises if it is malformed
         if len(str(self.socket_path)) > 101:
@@ -124,17 +121,23 @@ class AgentConfig:
         return Path(USERS_SOCKET)
 
     @property
-    def key_file(self) -> Path | None:
-        if self.cluster.key_file is None:
-            return None
-        return Path(self.cluster.key_file)
+    def key_file(self) -> Path:
+        return Path(self.cluster.key_file or self.data_dir / "cluster.key")
 
-    def cluster_keys(self) -> ClusterKeys | None:
-        """Return the cluster's keys, or None if no key file is configured.
+    def lacks_key(self) -> bool:
+        """Return whether `cluster_keys` would generate a key. Raises InvalidConfig if the seeds would reject it."""
+        if self.cluster.key_file is not None or os.path.exists(self.key_file):
+            return is_placeholder(self.key_file)
+        if self.cluster.seeds:
+            reason = "A node with seeds needs their key. Set it to a copy of that key, or run `fofoca cluster join`."
+            raise InvalidConfig(CONFIG_FIELD, "", reason)
+        return True
 
-        Raises InvalidConfig if the file is invalid.
-        """
-        return None if self.key_file is None else read_keys(self.key_file)
+    def cluster_keys(self) -> ClusterKeys:
+        """Return the cluster's keys, and first generate one if the node has none. Raises InvalidConfig."""
+        if self.lacks_key():
+            generate_key(self.key_file)
+        return read_keys(self.key_file)
 
 
 def load(path: Path) -> AgentConfig:

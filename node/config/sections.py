@@ -89,7 +89,7 @@ class ClusterSection(Section, name="cluster", about="The cluster that this node 
         "users' tokens. If the file has several keys, one per line, the first is used for encryption. "
         "The `fofoca key` commands rewrite the file.",
         trade_off="Anyone with a copy of the key has full control of the cluster.",
-        unset="no key, so the node listens only on loopback addresses and every local caller is an administrator",
+        unset="cluster.key in node.data_dir, which the agent generates unless it has seeds",
         **PATH,
     )
     seeds: tuple[str, ...] = setting(
@@ -163,8 +163,9 @@ class RuntimeSection(Section, name="runtime", about="How tasks run on this node.
     kind: str = setting(
         "auto",
         "Whether tasks run in LXC containers or as plain processes.",
-        trade_off="`process` provides no isolation and is meant for hosts where LXC cannot run. "
-        "`auto` logs its choice and the reason at startup.",
+        trade_off="`auto` means `lxc` for root, and `process` for other users. Plain processes have the agent's "
+        "account and can read the cluster key, so only administrators can run them. An agent that is not root accepts "
+        "all users if you set `process`.",
         choices=("auto", "lxc", "process"),
     )
     cgroup_root: str = setting(

@@ -45,7 +45,7 @@ log = logs.get("dependents")
 
 
 class DependencyService:
-    """One node's side of dependency tracking. `ring` is None if the cluster has no key."""
+    """One node's side of dependency tracking."""
 
     def __init__(
         self,
@@ -53,7 +53,7 @@ class DependencyService:
         store: Store,
         peers: Peers,
         alive: Callable[[], Iterable[str]],
-        ring: KeyRing | None,
+        ring: KeyRing,
         archive: JobArchive | None = None,
     ) -> None:
         self._archive = archive
@@ -72,14 +72,13 @@ class DependencyService:
         peers.register(UNKNOWN_JOBS_METHOD, self._on_unknown_jobs)
         peers.register(REENCRYPT_METHOD, self._on_reencrypt)
 
-    async def run(self, files: FileExchange, rotation: KeyRotation | None) -> None:
+    async def run(self, files: FileExchange, rotation: KeyRotation) -> None:
         """Maintain the archives and secrets of this node's workloads, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(files.renew_forever, self.needed_archives)
-            if rotation is not None:
-                # The lambda looks the event up each time, because `_reencrypt_forever` replaces it.
-                rotation.subscribe(lambda: self._keys_changed.set())
-                nursery.start_soon(self._reencrypt_forever)
+            # The lambda looks the event up each time, because `_reencrypt_forever` replaces it.
+            rotation.subscribe(lambda: self._keys_changed.set())
+            nursery.start_soon(self._reencrypt_forever)
 
     # --- Images and archives
 
@@ -159,7 +158,7 @@ class DependencyService:
 
     async def _replacements(self) -> dict[bytes, bytes]:
         """Return a new ciphertext for each one that is not encrypted with the primary key."""
-        if self._ring is None or (len(self._ring.keys) == 1 and not self._ring.removed):
+        if len(self._ring.keys) == 1 and not self._ring.removed:
             return {}
         files = {}
         for workload in self._machine.workloads(finished=True):

@@ -62,6 +62,7 @@ class RecordedHomes:
         read: Callable[[str], Awaitable[Content | None]],
         config: SchedulerConfig,
         images: ImageExchange,
+        secrets: JobSecrets,
         closed_ledger: Callable[[str], object] = lambda _home: None,
         archive: JobArchive | None = None,
     ) -> None:
@@ -69,6 +70,7 @@ class RecordedHomes:
         self._read = read
         self._config = config
         self._images = images
+        self._secrets = secrets
         self._closed_ledger = closed_ledger
         self._loads: dict[str, _Load] = {}
         self.absent: set[str] = set()
@@ -117,7 +119,7 @@ class RecordedHomes:
         machine = await load_scheduler(self._config, home, rows)
         machine.mark_as_ledger_copy()
         driver = SchedulerDriver(machine, ledger=None)
-        return HomeService(driver, self._images, JobSecrets(None), image_required=False, archive=self._archive)
+        return HomeService(driver, self._images, self._secrets, image_required=False, archive=self._archive)
 
 
 async def load_scheduler(config: SchedulerConfig, home: str, rows: Content) -> Scheduler:

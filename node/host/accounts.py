@@ -94,7 +94,7 @@ class Accounts:
         return None
 
     def _is_allowed(self, account: HostUser) -> bool:
-        if account.uid == 0:
+        if account.uid in (0, os.geteuid()):  # These are the administrators.
             return True
         if self._allowed is None:
             return account.uid >= self._first_regular_uid and account.uid != NOBODY

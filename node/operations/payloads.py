@@ -50,8 +50,7 @@ class Payloads:
                 "compression. Deploy fewer services at a time."
             )
         contents = [payload[offset : offset + PART_BYTES] for offset in range(0, len(payload), PART_BYTES)]
-        if self._box.has_key:
-            contents = [self._box.encrypt(content, operation.id) for content in contents]
+        contents = [self._box.encrypt(content, operation.id) for content in contents]
         for number, content in enumerate(contents[1:]):
             await self._store(number, Part(operation.id, operation.owner, operation.created_unix_s, content))
         return replace(operation, payload=contents[0], later_parts=len(contents) - 1)
@@ -70,7 +69,7 @@ class Payloads:
         return bytes(payload)
 
     def _decrypt(self, content: bytes, id_: str) -> bytes:
-        plaintext = self._box.decrypt(content, id_) if self._box.has_key else content
+        plaintext = self._box.decrypt(content, id_)
         if plaintext is None:
             raise problem("The cluster key that encrypted the operation was removed. Repeat the command.", FAILED)
         return plaintext

@@ -156,7 +156,7 @@ class Operations:
     def _read_steps(self, operation: Operation) -> tuple[Caller, list[Step]]:
         return _payload_decoder().decode(zlib.decompress(self._payloads.read(operation)))
 
-    def _references(self, operation: Operation, _box: SecretBox) -> list[Reference]:
+    def _references(self, operation: Operation) -> list[Reference]:
         if operation.is_finished:
             return []
         _, steps = self._read_steps(operation)

@@ -77,8 +77,8 @@ class GossipSettings(msgspec.Struct, frozen=True):
     host: str
     port: int
     """The UDP and TCP port. 0 lets the system choose."""
-    cluster_key: bytes | None
-    """The primary key. None sends plaintext, which is allowed only on loopback addresses."""
+    cluster_key: bytes
+    """The primary key."""
     seeds: tuple[Address, ...] = ()
     advertise: str = ""
     """The address that other nodes should use, if it differs from `host`."""
@@ -101,10 +101,6 @@ class GossipSettings(msgspec.Struct, frozen=True):
                 self.advertise,
                 f"Set the address at which other nodes reach this node, because it listens on {self.host}.",
             )
-        if self.cluster_key is None and not host.is_loopback:
-            raise InvalidConfig(
-                "cluster_key", None, f"A cluster key is required, because {self.host} is not a loopback address."
-            )
 
 
 def _parse_ip(name: str, value: str) -> ipaddress.IPv4Address | ipaddress.IPv6Address:
@@ -119,9 +115,8 @@ class GossipService:
 
     def __init__(self, settings: GossipSettings) -> None:
         self.settings = settings
-        key = settings.cluster_key
         # The node has a single key ring, so a key change also affects RPC and tokens.
-        self.key_ring = None if key is None else KeyRing(key, *settings.other_keys, label=settings.label)
+        self.key_ring = KeyRing(settings.cluster_key, *settings.other_keys, label=settings.label)
         self.send_errors = 0
         self._on_member: list[Callable[[MemberChanged], None]] = []
         self._on_state: list[Callable[[StateChanged], None]] = []

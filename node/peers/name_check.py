@@ -46,7 +46,7 @@ class NameInfo(msgspec.Struct, frozen=True):
 class NameCheck:
     """The name check of one agent start. `local_address` is the address that this node will listen on."""
 
-    def __init__(self, key_ring: KeyRing | None, local_address: Address) -> None:
+    def __init__(self, key_ring: KeyRing, local_address: Address) -> None:
         self._inquiry = Inquiry(key_ring, random.Random(secrets.randbits(256)))
         self._local_address = local_address
 

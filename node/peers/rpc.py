@@ -4,7 +4,7 @@ A `Method` declares the request and the response of a call. `Peers` holds the me
 the agent fills from gossip.
 
 Each call is an HTTP request whose body is encrypted like a gossip packet, and each response is cryptographically bound
-to its request. Without a cluster key, bodies are plaintext and the node listens only on loopback.
+to its request.
 
 After PeerUnreachable, a call may or may not have executed. Methods must therefore be idempotent or document their
 behaviour.
@@ -64,32 +64,8 @@ T = TypeVar("T")
 log = logs.get("peers")
 
 
-class PlainBodies:
-    """A plaintext substitute for `BodyCipher`, for a node on loopback without a cluster key."""
-
-    def __init__(self, sender: str) -> None:
-        self._sender = sender
-
-    def encrypt(self, body: bytes, reply_to: bytes = b"") -> bytes:
-        """Return the body together with the sender's name."""
-        return _encode((self._sender, body))
-
-    def decrypt(self, encrypted: bytes, reply_to: bytes = b"") -> tuple[str, bytes]:
-        """Return the sender and the body. Raises BadPacket if the input is malformed."""
-        try:
-            return _decode_plain(encrypted)
-        except msgspec.DecodeError as error:
-            raise BadPacket("malformed", str(error)) from None
-
-    def nonce_of(self, encrypted: bytes) -> bytes:
-        """Return empty bytes, because plaintext replies are not bound to their requests."""
-        return b""
-
-
-def body_cipher(name: str, ring: KeyRing | None) -> BodyCipher | PlainBodies:
-    """Return the cipher for this node's RPC bodies, or the plaintext substitute if there is no key ring."""
-    if ring is None:
-        return PlainBodies(name)
+def body_cipher(name: str, ring: KeyRing) -> BodyCipher:
+    """Return the cipher for this node's RPC bodies."""
     return BodyCipher(ring, name, secrets.token_bytes(SESSION_BYTES), clock=time.time)
 
 
@@ -113,7 +89,6 @@ class _Response(msgspec.Struct, frozen=True, array_like=True):
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_call = msgspec.msgpack.Decoder(_Call).decode
-_decode_plain = msgspec.msgpack.Decoder(tuple[str, bytes]).decode
 _decode_response = msgspec.msgpack.Decoder(_Response).decode
 
 
@@ -123,7 +98,7 @@ class Peers:
     def __init__(
         self,
         name: str,
-        cipher: BodyCipher | PlainBodies,
+        cipher: BodyCipher,
         connections: ConnectionPool | None = None,
         encoder: Encoder = UNCONVERTED,
     ) -> None:

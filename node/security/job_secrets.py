@@ -23,12 +23,12 @@ class SecretUnreadable(NodeError):
 
 
 class JobSecrets:
-    """Encrypts and decrypts job secrets with the cluster's keys. If `ring` is None, the node rejects secrets.
+    """Encrypts and decrypts job secrets with the cluster's keys.
 
     `stored` returns the content of a stored secret by its owner and name, or raises InvalidValue.
     """
 
-    def __init__(self, ring: KeyRing | None, stored: Callable[[str, str], bytes] = lambda _owner, _name: b"") -> None:
+    def __init__(self, ring: KeyRing, stored: Callable[[str, str], bytes] = lambda _owner, _name: b"") -> None:
         self._stored = stored
         self._box = SecretBox(ring, PURPOSE)
 
@@ -110,12 +110,6 @@ class JobSecrets:
             # Clients stop reading at the limit, so the true size of an oversized file is unknown.
             size = f"more than {SECRET_BYTES_MAX:,} bytes" if secret.content else "0 bytes"
             raise InvalidValue(field, size, f"The content must be {bytes_min} to {SECRET_BYTES_MAX:,} bytes.")
-        if not self._box.has_key:
-            raise InvalidValue(
-                field,
-                "(not shown)",
-                "This cluster has no key to encrypt it with. An operator must set cluster.key_file.",
-            )
         ciphertext = self._box.encrypt(secret.content, _context(owner, secret.path))
         return msgspec.structs.replace(secret, content=b"", sealed=ciphertext)
 

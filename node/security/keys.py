@@ -12,6 +12,8 @@ import fcntl
 import os
 import re
 import secrets
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Annotated
 
@@ -64,15 +66,23 @@ def is_placeholder(path: Path) -> bool:
         return False
 
 
-def _replace_placeholder(path: Path) -> None:
+def generate_key(path: Path) -> None:
+    """Generate a key if the file is missing or is a placeholder. Raises InvalidConfig."""
     try:
-        with closing_fd(os.open(path, os.O_RDWR | os.O_CLOEXEC)) as placeholder:
-            fcntl.flock(placeholder, fcntl.LOCK_EX)
-            if is_placeholder(path):  # Another process may have been faster.
+        with _locked(path.parent):
+            if not path.exists() or is_placeholder(path):  # Another process may have been faster.
                 write_durably(path, base64.b64encode(secrets.token_bytes(KEY_BYTES)) + b"\n", mode=0o600)
     except OSError as error:
         reason = f"The file has no key yet, and cannot be written: {error.strerror}. Install the cluster's key there."
         raise InvalidConfig(CONFIG_FIELD, str(path), reason) from None
+
+
+@contextmanager
+def _locked(directory: Path) -> Iterator[None]:
+    """Serialize the writes to a key file, which agents on the same host may share."""
+    with closing_fd(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as descriptor:
+        fcntl.flock(descriptor, fcntl.LOCK_EX)
+        yield
 
 
 def read_keys(path: Path) -> ClusterKeys:
@@ -90,7 +100,7 @@ def read_keys(path: Path) -> ClusterKeys:
     except OSError as error:
         raise InvalidConfig(CONFIG_FIELD, str(path), f"The file cannot be read: {error.strerror}.") from None
     if content == PLACEHOLDER:
-        _replace_placeholder(path)
+        generate_key(path)
         return read_keys(path)
     try:
         return _parse(decode_text(content).encode())
@@ -106,13 +116,8 @@ def write_keys(path: Path, keys: ClusterKeys) -> None:
     If writing fails, this raises OSError and leaves the old file in place.
     """
     lines = [b"# version %d" % keys.version, *(base64.b64encode(key) for key in keys.keys)]
-    # Agents on the same host may share the file, so serialize the writes with a lock.
-    directory_fd = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
-        fcntl.flock(directory_fd, fcntl.LOCK_EX)
+    with _locked(path.parent):
         write_durably(path, b"\n".join(lines) + b"\n", mode=0o600)
-    finally:
-        os.close(directory_fd)
 
 
 def parse_key(text: str | bytes) -> bytes:

@@ -21,26 +21,19 @@ NONCE_BYTES = 12
 
 
 class SecretBox:
-    """Encrypts and decrypts secrets for one purpose. If `ring` is None, the node has no key and can do neither."""
+    """Encrypts and decrypts secrets for one purpose."""
 
-    def __init__(self, ring: KeyRing | None, purpose: str) -> None:
+    def __init__(self, ring: KeyRing, purpose: str) -> None:
         self._ring = ring
         self._purpose = purpose
 
-    @property
-    def has_key(self) -> bool:
-        """Whether a key is available for encryption."""
-        return self._ring is not None
-
     def encrypt(self, content: bytes, context: str) -> bytes:
         """Encrypt `content` and bind it to `context`, which identifies its owner."""
-        assert self._ring is not None, "the caller checks `has_key` first"
         return self._encrypt(self._ring.keys[0], os.urandom(NONCE_BYTES), content, context)
 
     def decrypt(self, encrypted: bytes, context: str) -> bytes | None:
         """Return the plaintext, or None if no key decrypts it with this `context`."""
-        keys = (*self._ring.keys, *self._ring.removed) if self._ring else ()
-        return self._decrypt(keys, encrypted, context)
+        return self._decrypt((*self._ring.keys, *self._ring.removed), encrypted, context)
 
     def reencrypt(self, encrypted: bytes, context: str) -> bytes | None:
         """Return the secret encrypted with the primary key, or None if it already is or if no key decrypts it.
@@ -48,8 +41,6 @@ class SecretBox:
         The nonce is derived from the key, the context and the plaintext, as in AES-SIV. All nodes therefore compute the
         same result for all copies of a secret, and a nonce is never used for two different messages.
         """
-        if self._ring is None:
-            return None
         primary, *others = self._ring.keys
         content = self._decrypt((*others, *self._ring.removed), encrypted, context)
         if content is None:

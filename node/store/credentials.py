@@ -5,7 +5,6 @@ from __future__ import annotations
 from dataclasses import replace
 
 from cluster.store.quorum import Change
-from node.base.errors import Conflict
 from node.security.secret_box import SecretBox
 from node.store.store import Store
 from node.store.stored_secrets import SECRETS, EncryptedEntries, StoredSecret
@@ -46,8 +45,6 @@ class Credentials(EncryptedEntries):
                 if self._find(group, name) is None:
                     return current
                 return StoredSecret(group, name)
-            if not self._box.has_key:
-                raise Conflict("Cannot store a password or private key: the cluster has no key. Set cluster.key_file.")
             return StoredSecret(group, name, self._box.encrypt(value, key))
 
         return self._table.change(key, decide)

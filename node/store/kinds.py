@@ -54,7 +54,7 @@ class Kind(Generic[V]):
     own_version: OwnVersion[V] | None = None
     encrypted: Mapping[str, Callable[[V], str]] = field(default_factory=dict)
     """The fields that a `SecretBox` has encrypted, each with a function that returns the encryption's context."""
-    references: Callable[[V, SecretBox], Iterable[Reference]] | None = None
+    references: Callable[[V], Iterable[Reference]] | None = None
     """Returns the data that must not be pruned or expire while the object exists."""
     is_backed_up: bool = True
     """False if the objects would be wrong on the new hosts of a restored cluster."""
@@ -110,9 +110,10 @@ class Kind(Generic[V]):
     def has_ciphertext(self, value: V) -> bool:
         return any(getattr(value, name) for name in self.encrypted)
 
-    def reencrypted(self, value: V, box: SecretBox) -> V:
+    def reencrypted(self, value: V, box: SecretBox | None) -> V:
         """Return an object with its fields encrypted by the primary key. If they already are, return `value` itself."""
         for name, context_of in self.encrypted.items():
+            assert box is not None
             ciphertext = box.reencrypt(getattr(value, name), context_of(value))
             if ciphertext is not None:
                 value = with_fields(value, **{name: ciphertext})

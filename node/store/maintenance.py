@@ -63,7 +63,7 @@ def referenced(store: Store, kind: DataKind) -> list[Reference]:
             continue
         for name, value in table.items():
             with store.cache.isolating(table.kind.key(name)):
-                references += table.kind.references(value, table.box)
+                references += table.kind.references(value)
     return [reference for reference in references if reference.kind is kind]
 
 

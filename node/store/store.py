@@ -50,7 +50,7 @@ class OpenTable(Protocol):
     """The part of a `Table` that `maintenance.py` uses."""
 
     kind: Kind[Any]
-    box: SecretBox
+    box: SecretBox | None
 
     def items(self) -> Sequence[tuple[str, Any]]: ...
 

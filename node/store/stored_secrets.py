@@ -91,8 +91,6 @@ class StoredSecrets(EncryptedEntries):
             raise InvalidValue("name", name[:80], "Use 1 to 63 letters, digits, '.', '_' or '-'.")
         if not 0 < len(content) <= SECRET_BYTES_MAX:
             raise InvalidValue("content", f"{len(content)} bytes", f"A secret has 1 to {SECRET_BYTES_MAX:,} bytes.")
-        if not self._box.has_key:
-            raise Conflict("Cannot store a secret, because the cluster has no key. Set cluster.key_file.")
         entry = StoredSecret(owner, name, self._box.encrypt(content, f"{owner}/{name}"))
 
         def checked(_current: StoredSecret | None) -> StoredSecret:

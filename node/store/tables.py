@@ -31,7 +31,7 @@ class Table(Generic[V]):
         assert (box is not None) == bool(kind.encrypted), "pass a box exactly if the kind declares encrypted fields"
         self.store = store
         self.kind = kind
-        self.box = box or SecretBox(None, kind.name)
+        self.box = box
         self._values: dict[str, V] = {}
         self._listeners: list[Callable[[Mapping[str, V | None]], None]] = []
         self._watchers: list[Callable[[V | None, V], None]] = []

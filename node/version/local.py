@@ -53,6 +53,10 @@ class LocalVersion:
             )
         return number
 
+    def is_below(self, number: int) -> bool:
+        """Return whether the directory belongs to a cluster of a lower version. That of a new host does not."""
+        return self.number != UNDECIDED and self.number < number
+
     @property
     def protocol_min(self) -> int:
         """The lowest gossip protocol that this agent announces, from which peers derive its active version."""

@@ -282,6 +282,11 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
         return self.argv or self.arguments
 
     @property
+    def has_image(self) -> bool:
+        """Whether the job runs in an image, rather than with the programs of its node."""
+        return self.image not in ("", HOST_IMAGE)
+
+    @property
     def is_batch_script(self) -> bool:
         """Whether the job runs a script that was submitted with it, as with `sbatch`."""
         return self.script is not None and self.script.has_text

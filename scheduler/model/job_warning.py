@@ -37,7 +37,6 @@ class WarningCode(enum.StrEnum):
     """The job requests a QOS, but the cluster has none."""
     PARTITION_IGNORED = "partition-ignored"
     """The job cannot use all of the partitions that it lists."""
-    IMAGE_IGNORED = "image-ignored"
     """The job specifies an image, but may run on a node that does not use containers."""
     PRIVATE_DIRECTORY = "private-directory"
     """The script writes to a directory that exists only inside its container."""

@@ -147,17 +147,17 @@ def operator_labels(labels: Mapping[str, str]) -> dict[str, str]:
 
 def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
     """Return a spec's explicit constraints, and the constraints that its options imply."""
-    affinity_rules = affinity_constraints(spec)
+    implied = affinity_constraints(spec)
     if spec.gang is not None:
-        affinity_rules += topology_constraints(spec.gang) + component_constraints(spec) + shape_constraints(spec)
+        implied += topology_constraints(spec.gang) + component_constraints(spec) + shape_constraints(spec)
+    if spec.has_image:
+        implied = (_HAS_CONTAINERS, *implied)
     shares_network = spec.network == networking.SHARED
     host_needs = tuple(user.needs(spec.user, spec.script, spec.image, spec.network))
     published = spec.service.publish if spec.service is not None else ()
     needs_features = shares_network or host_needs or published
     if not needs_features and (spec.limits, spec.files, spec.security, spec.networking, spec.life) == _PLAIN:
-        if not affinity_rules:
-            return spec.constraints
-        return (*spec.constraints, *affinity_rules)
+        return spec.constraints + implied
     requested = dict.fromkeys(need for field, default, need in _BY_OPTION if field(spec) != default)
     needed_grants = (
         *files.needs(spec.files),
@@ -186,7 +186,7 @@ def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
         *feature_constraints,
         *maximum_constraints,
         *((_SHARES_HOMES,) if needs_shared_homes(spec) else ()),
-        *affinity_rules,
+        *implied,
     )
 
 
@@ -200,6 +200,7 @@ def with_exclusive_cores(request: Resources, limits: Limits) -> Resources:
     return Resources(request.cpu_milli, request.memory_bytes, tuple(sorted(extra.items())))
 
 
+_HAS_CONTAINERS = Constraint(RUNTIME, Operator.NOT_IN, (PLAIN_PROCESSES,))
 _SHARES_HOMES = Constraint(HOMES_DIFFER, Operator.ABSENT, ())
 _SCRIPTS = Constraint(user.HOST, Operator.HAS, (user.SCRIPTS,))
 _ANY_SCRIPTS = Constraint(
@@ -299,6 +300,8 @@ def describe_missing(constraint: Constraint) -> str:
 
 
 def _describe_condition(constraint: Constraint) -> str:
+    if constraint == _HAS_CONTAINERS:
+        return "no containers, which an image needs"
     if volumes := pinned_volumes(constraint):
         names = ", ".join(f'"{name}"' for name in volumes)
         subject = f"volumes {names} are" if len(volumes) > 1 else f"volume {names} is"

@@ -27,7 +27,7 @@ from scheduler.model.job_id import home_number
 from scheduler.model.job_warning import JobWarning, WarningCode
 from scheduler.model.messages import Draws
 from scheduler.model.ranges import Ranges
-from scheduler.model.resources import Resources, format_amount
+from scheduler.model.resources import format_amount
 from scheduler.model.settings import DEFAULT_QOS, AnySetting, Partition, PreemptMode
 from scheduler.model.spec.queueing import Dependency
 from scheduler.model.task import Allocation, AllocationId, Result
@@ -35,7 +35,7 @@ from scheduler.model.task_range import RangeId
 from scheduler.model.timeline import Timeline
 from scheduler.model.validate import validate
 from scheduler.placement.fit import fits
-from scheduler.placement.requirements import RUNTIME, requirements
+from scheduler.placement.requirements import requirements
 from scheduler.queries.forecast import Forecast, QuotaHeadroom, cpu_milli_on, earliest_start, find_stranded, places_now
 from scheduler.queries.held_jobs import held_jobs
 from scheduler.queries.job_list import EVERY_JOB, JobFilter, select
@@ -477,16 +477,6 @@ class Queries(LedgerQueries, WorkloadQueries):
         constraints = (*requirements(spec), *self._parts.job_policy.partition_constraints(spec))
         feasible = (node for node in view.nodes() if view.is_feasible_on(node.name, spec.request, constraints))
         return {node.name: fits(spec.request, node.free) for node in feasible if node.usable}
-
-    def runtimes(self, spec: JobSpec) -> tuple[str, ...]:
-        """Return the runtimes of the nodes that could run this job.
-
-        If all nodes use one runtime, return that runtime.
-        """
-        all_runtimes = self._parts.view.label_values(RUNTIME, Resources(), ())
-        if len(all_runtimes) < 2:
-            return all_runtimes
-        return self._parts.view.label_values(RUNTIME, spec.request, requirements(spec))
 
     def warnings(self, owner: str, spec: JobSpec, now: float) -> list[JobWarning]:
         """Return the reasons why a job would wait even in an idle cluster.

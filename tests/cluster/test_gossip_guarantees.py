@@ -525,7 +525,7 @@ def test_reply_to_different_request_is_rejected() -> None:
 
 
 def test_use_before_start_and_second_start_raise() -> None:
-    machine = Gossip(GossipConfig(), Identity("n", ("127.0.0.1", 1), 1), None, random.Random(1))
+    machine = Gossip(GossipConfig(), Identity("n", ("127.0.0.1", 1), 1), KeyRing(bytes(32)), random.Random(1))
     with pytest.raises(NotRunning):
         machine.handle_timer(0.0)
     machine.start(0.0)

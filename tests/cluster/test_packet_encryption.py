@@ -56,10 +56,8 @@ def test_packet_is_bound_to_its_purpose_and_request() -> None:
     )
 
 
-def test_encrypted_and_plaintext_packets_are_not_interchangeable() -> None:
-    encrypted = pair()[0].encrypt(1, b"x" * 30)
-    plain = Encryptor(None, SESSION, "datagram").encrypt(1, b"x" * 30)
-    assert rejection_reason(Decryptor(None, "datagram"), encrypted) == "version"
+def test_plaintext_packet_is_rejected() -> None:
+    plain = b"\xe1\0\0" + SESSION + b"x" * 40
     assert rejection_reason(Decryptor(KeyRing(KEY), "datagram"), plain) == "version"
 
 

@@ -142,7 +142,7 @@ class AgentProcess:
 class Agents:
     """A cluster of agents named n1, n2 and so on, with their files in one directory.
 
-    `labels` maps a node's name to the value of its `part` label. If `encrypted` is true, each agent has a key file.
+    `labels` maps a node's name to the value of its `part` label.
     `resources` maps a node's name to the lines of its [resources] section. `fails_fast` shortens failure detection.
     """
 
@@ -152,7 +152,6 @@ class Agents:
         count: int,
         labels: Mapping[str, str] | None = None,
         *,
-        encrypted: bool = False,
         resources: Mapping[str, str] | None = None,
         fails_fast: bool = True,
     ) -> None:
@@ -161,9 +160,7 @@ class Agents:
         self.nodes: dict[str, AgentProcess] = {}
         key = ClusterKeys(0, (secrets.token_bytes(32),))
         self.tokens = Tokens(key.primary)
-        token = ""
-        if encrypted:
-            token = self.tokens.create("tests", "admin", time.time())
+        token = self.tokens.create("root", "admin", time.time())
         for number, endpoint in enumerate(node_endpoints, start=1):
             name = f"n{number}"
             seeds = [f"{other.host}:{other.gossip_port}" for other in node_endpoints if other != endpoint]
@@ -173,7 +170,7 @@ class Agents:
                 f'[node]\nname = "{name}"\ndata_dir = "{directory / name}"\n'
                 + (f'labels = {{ part = "{labels[name]}" }}\n' if labels and name in labels else "")
                 + f"[cluster]\nseeds = {json.dumps(seeds)}\n"
-                + (f'key_file = "{directory / name}.key"\n' if encrypted else "")
+                + f'key_file = "{directory / name}.key"\n'
                 + f"[gossip]\nport = {endpoint.gossip_port}\n"
                 + ("probe_interval_s = 0.5\nprobe_timeout_s = 0.25\n" if fails_fast else "")
                 + ("[scheduler]\nlost_grace_s = 1.0\n" if fails_fast else "")
@@ -181,8 +178,7 @@ class Agents:
                 f"[resources]\n{size}\nreserve_memory_bytes = 0\n"
                 '[runtime]\nkind = "process"\n'
             )
-            if encrypted:
-                write_keys(directory / f"{name}.key", key)
+            write_keys(directory / f"{name}.key", key)
             self.nodes[name] = AgentProcess(config, directory / name, f"http://127.0.0.1:{endpoint.api_port}")
             self.nodes[name].token = token
 

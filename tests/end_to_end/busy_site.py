@@ -139,7 +139,7 @@ def visit(browser: Browser, view: str) -> None:
 
 @contextmanager
 def busy_site(directory: Path, backlog: int) -> Iterator[BusySite]:
-    agents = Agents(directory, len(RESOURCES), PARTITIONS, encrypted=True, resources=RESOURCES, fails_fast=False)
+    agents = Agents(directory, len(RESOURCES), PARTITIONS, resources=RESOURCES, fails_fast=False)
     try:
         agents.start()
         site = BusySite(agents)

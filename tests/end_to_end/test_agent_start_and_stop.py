@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from node.lab.configuration import endpoints
+from node.security.keys import create_key
 from tests.end_to_end.agents import Agents
 from tests.end_to_end.command_line import eventually
 from tests.waiting import HANG_S
@@ -106,7 +107,8 @@ def test_node_number_used_in_job_ids_cannot_change(tmp_path: Path) -> None:
 
 
 def test_sigterm_stops_agent_that_waits_for_seeds(tmp_path: Path) -> None:
-    config = write_config(tmp_path, cluster='seeds = ["127.0.0.1:9"]')
+    create_key(tmp_path / "key")
+    config = write_config(tmp_path, cluster=f'seeds = ["127.0.0.1:9"]\nkey_file = "{tmp_path}/key"')
     log = tmp_path / "log"
     with log.open("wb") as stderr:
         waiting = subprocess.Popen([sys.executable, "-m", "node.cli", "agent", "--config", str(config)], stderr=stderr)

@@ -37,7 +37,7 @@ SCREENSHOT_DIR = os.environ.get("FOFOCA_TEST_PICTURES", "")
 
 @pytest.fixture(scope="module")
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
-    agents = Agents(tmp_path_factory.mktemp("agents"), 2, {"n1": "east", "n2": "west"}, encrypted=True)
+    agents = Agents(tmp_path_factory.mktemp("agents"), 2, {"n1": "east", "n2": "west"})
     try:
         agents.start()
         yield agents

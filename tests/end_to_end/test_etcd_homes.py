@@ -36,7 +36,7 @@ def lost_grace_s() -> float:
 
 @pytest.fixture
 def agents(tmp_path: Path, etcd: RealEtcd, lost_grace_s: float) -> Iterator[Agents]:
-    agents = Agents(tmp_path, 2, encrypted=True)
+    agents = Agents(tmp_path, 2)
     for node in agents.nodes.values():
         ledger = f'kind = "etcd"\netcd_urls = ["{etcd.url}"]\netcd_lease_s = 2.0\nstand_in_after_s = 1.0\n'
         gossip = "suspicion_min_s = 0.5\n"

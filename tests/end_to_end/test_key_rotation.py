@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.slow]
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[Agents]:
-    agents = Agents(tmp_path, 3, encrypted=True)
+    agents = Agents(tmp_path, 3)
     try:
         agents.start()
         yield agents

@@ -29,7 +29,7 @@ pytestmark = [pytest.mark.slow]
 @pytest.fixture(scope="module")
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
     """n1 runs all tasks, and n2 is the home node that loses its ledger."""
-    agents = Agents(tmp_path_factory.mktemp("lost"), 2, {"n1": "work"}, encrypted=True)
+    agents = Agents(tmp_path_factory.mktemp("lost"), 2, {"n1": "work"})
     try:
         agents.start()
         yield agents

@@ -32,7 +32,7 @@ BLOCKING_PARAMETERS = ("follow", "wait_s")
 
 @pytest.fixture(scope="module")
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
-    agents = Agents(tmp_path_factory.mktemp("openapi"), 1, encrypted=True)
+    agents = Agents(tmp_path_factory.mktemp("openapi"), 1)
     try:
         agents.start()
         yield agents

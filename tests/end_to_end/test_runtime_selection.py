@@ -13,7 +13,6 @@ from node.containers.runtime import supervisor
 from node.containers.runtime.errors import UnavailableError
 from node.containers.runtime.factory import lxc_problems, open_runtime
 from node.containers.runtime.lxc.runtime import LxcRuntime
-from node.containers.runtime.lxc.shared_files import SHARED_FILTER
 from node.containers.runtime.spec import ContainerSpec
 
 needs_lxc = pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems()))
@@ -42,19 +41,6 @@ async def test_missing_lxc_is_reported_with_fix(monkeypatch: pytest.MonkeyPatch,
     assert any("install the lxc package" in reason for reason in lxc_problems())
     with pytest.raises(UnavailableError, match="lxc-execute is not installed"):
         await open_runtime("lxc", tmp_path)
-    assert (await open_runtime("auto", tmp_path)).name == "process"
-
-
-async def test_node_that_used_containers_never_falls_back_to_processes(
-    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
-    """Its tasks would otherwise run as root, with all of the agent's privileges."""
-    (tmp_path / SHARED_FILTER).touch()  # a container runtime leaves this until it is purged
-    supervisor.build(tmp_path / "bin")
-    monkeypatch.setenv("PATH", str(tmp_path))
-    with pytest.raises(UnavailableError, match=r"lxc-execute is not installed.*runtime\.kind"):
-        await open_runtime("auto", tmp_path)
-    assert (await open_runtime("process", tmp_path)).name == "process"
 
 
 @pytest.mark.lxc

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 import trio
 
+from cluster import KeyRing
 from node.config.host import HostSection
 from node.config.sections import RuntimeSection as RuntimeSettings
 from node.containers.allocations.container_spec import OfferedResources
@@ -92,7 +93,7 @@ class Disk:
             output=OutputStore(self.directory / "output", 100, 1 << 20),
             work=WorkDirectories(self.directory / "work", files, peers, layers, mounted=False),
             credentials=TaskCredentials(self.directory / "tasks/task.sock", mounted=False),
-            grants=Grants(self.allowances, JobSecrets(None), SecretFiles(self.directory / "secrets")),
+            grants=Grants(self.allowances, JobSecrets(KeyRing(bytes(32))), SecretFiles(self.directory / "secrets")),
             limiter=Limiter(LimitPolicy(), self.cores, handle.features, handle.limits.update),
             devices=DeviceGrants(DevicePool(self.directory / "devices", DEVICES), handle.features),
             settings=settings or RuntimeSettings(),

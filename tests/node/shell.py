@@ -8,10 +8,11 @@ from dataclasses import dataclass, field
 
 import trio
 
+from cluster import KeyRing
 from node.base.errors import AgentUnreachable
 from node.driver.driver import SchedulerDriver
 from node.ledger.protocol import Content
-from node.peers.rpc import Peers, PlainBodies
+from node.peers.rpc import Peers, body_cipher
 from scheduler import Scheduler, SchedulerConfig
 from scheduler.model.actions import Action, Change, Send
 from scheduler.model.events import ResourcesMeasured, SubmitJob
@@ -34,7 +35,7 @@ class Wire:
         self.posts = 0
 
     def join(self, name: str) -> Peers:
-        peers = self.nodes[name] = Peers(name, PlainBodies(name), self)
+        peers = self.nodes[name] = Peers(name, body_cipher(name, KeyRing(bytes(32))), self)
         for number, node in enumerate(self.nodes, start=1):
             for other in self.nodes.values():
                 other.set_member(node, number, node)

@@ -165,7 +165,7 @@ def settled_differences(stored: Stored) -> list[str]:
 
 @pytest.fixture(scope="module")
 def stored(released_code: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Stored]:
-    agents = Agents(tmp_path_factory.mktemp("stored"), 1, encrypted=True)
+    agents = Agents(tmp_path_factory.mktemp("stored"), 1)
     agent = agents["n1"]
     agent.environment = released.environment(released_code)
     key = agent.config.with_suffix(".key")

@@ -81,7 +81,7 @@ def check_backups(cluster: FullCluster, code: Path) -> None:
     passphrase = ("--passphrase-file", cluster.directory / "passphrase")
     for scope, options in (("cluster", ("--keep-config", *passphrase)), ("node", ())):
         (directory / scope / "n1").mkdir(parents=True)
-        host = Agents(directory / scope, 1, encrypted=True)["n1"]
+        host = Agents(directory / scope, 1)["n1"]
         words = (scope, "restore", directory / f"{scope}.backup", "--config", host.config, *options)
         refusal = CommandLine("", released.environment(code))(*words)
         refusals = LATER_REFUSALS if code.name in released.COMMITS[7:] else REFUSALS

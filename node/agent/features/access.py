@@ -20,8 +20,6 @@ from node.store.stored_secrets import StoredSecrets
 from node.store.suspensions import Suspensions
 from node.store.token_registry import TokenRegistry
 
-NO_KEY = "This node has no cluster key (cluster.key_file)"
-
 
 def start(wiring: Wiring, config: AgentConfig, base: BaseParts) -> None:
     def apply_new_keys() -> None:
@@ -30,14 +28,11 @@ def start(wiring: Wiring, config: AgentConfig, base: BaseParts) -> None:
             wiring.nursery.start_soon(base.protection.rotate_certificates)
 
     wiring.nursery.start_soon(base.tokens.persist_forever)
-    if base.key_rotation is not None:
-        base.key_rotation.subscribe(apply_new_keys)
-        wiring.nursery.start_soon(base.key_rotation.run)
-    tokens = base.tokens if base.gossip.key_ring is not None else None
-    invitations = _invitations(config, base.gossip)
-    wiring.api.add_optional(TokenRegistry, tokens, f"{NO_KEY}, so it does not use tokens.")
-    wiring.api.add_optional(KeyRotation, base.key_rotation, f"{NO_KEY}, so there are no keys to manage.")
-    wiring.api.add_optional(Invitations, invitations, f"{NO_KEY}, so hosts cannot join through it.")
+    base.key_rotation.subscribe(apply_new_keys)
+    wiring.nursery.start_soon(base.key_rotation.run)
+    wiring.api.add(TokenRegistry, base.tokens)
+    wiring.api.add(KeyRotation, base.key_rotation)
+    wiring.api.add(Invitations, _invitations(config, base.gossip))
     uses_tls = config.api.tls_cert is not None
     login_codes = LoginCodes(base.gossip.key_ring, session_s=config.api.console_session_s, uses_tls=uses_tls)
     wiring.api.add(LoginCodes, login_codes)
@@ -45,11 +40,7 @@ def start(wiring: Wiring, config: AgentConfig, base: BaseParts) -> None:
     wiring.api.add(Suspensions, base.suspensions)
 
 
-def _invitations(config: AgentConfig, gossip: GossipService) -> Invitations | None:
-    path = config.key_file
-    if path is None:
-        return None
-
+def _invitations(config: AgentConfig, gossip: GossipService) -> Invitations:
     def pools() -> Iterable[str]:
         return chain.from_iterable(
             pools_of(gossip.state_of(member.name).get(NETWORK_CARD, b"")) for member in gossip.members()
@@ -57,7 +48,7 @@ def _invitations(config: AgentConfig, gossip: GossipService) -> Invitations | No
 
     facts = ClusterFacts(
         name=config.cluster.name,
-        keys=lambda: path.read_text(encoding="ascii"),
+        keys=lambda: config.key_file.read_text(encoding="ascii"),
         members=gossip.document,
         alive=HaStatusTable(gossip).alive,
         pools=pools,

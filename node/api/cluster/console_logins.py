@@ -20,12 +20,12 @@ BODY_BYTES_MAX = 256
 
 
 class ConsoleLinkDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A link that logs `user` in once within `valid_s`, for `session_s`. Both are 0 if the node needs no login."""
+    """A link that logs `user` in once within `valid_s`, for `session_s`."""
 
     url: str
     user: str
-    valid_s: float = 0
-    session_s: float = 0
+    valid_s: float
+    session_s: float
 
 
 class _SessionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -40,8 +40,6 @@ async def create_link(context: RequestContext, *, codes: LoginCodes) -> ConsoleL
     """Create a single-use link that logs the caller's local account in to this node's console."""
     url = f"{codes.scheme}://{context.services.address}/console/"
     caller = context.principal
-    if not codes.needs_login and not caller.is_task:
-        return ConsoleLinkDocument(url=url, user=caller.name)
     if not codes.session_s:
         raise NotPermitted(f"Login links are turned off (api.console_session_s). Open {url} and enter a token.")
     # A session would outlast the job or the token from which it was created.

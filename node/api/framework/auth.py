@@ -2,15 +2,10 @@
 
 A caller is identified by a bearer token or by a local account. For a Unix socket, the kernel reports the account that
 opened the connection. A token takes precedence over the account.
-
-A node without a cluster key treats every caller as the local administrator, and listens only on loopback and its local
-socket. A web page in the user's browser could still send requests there, so the node rejects a foreign `Origin` and a
-`Host` that suggests DNS rebinding.
 """
 
 from __future__ import annotations
 
-import ipaddress
 import os
 import time
 from collections import OrderedDict
@@ -37,7 +32,6 @@ FROM_SANDBOX = "sandbox"
 """The connection state key for whether a local caller runs in a sandboxed job."""
 FROM_CONTAINER = "container"
 """The connection state key for whether a local caller runs in a container, as every job of a host account does."""
-LOCAL_ADMIN = Principal("admin", Role.ADMIN)
 CACHE_ENTRIES_MAX = 1_024
 CACHE_S = 10.0
 RECHECK_INTERVAL_S = 2.0
@@ -52,7 +46,7 @@ class Authenticator:
 
     def __init__(
         self,
-        key_ring: KeyRing | None,
+        key_ring: KeyRing,
         register: TokenRegistry | None = None,
         first_seen: Callable[[Claims], None] = lambda claims: None,
         suspensions: Suspensions | None = None,
@@ -75,9 +69,6 @@ class Authenticator:
         """Return the caller of a request. `state` holds the connection's local account and UID, if any."""
         if FROM_TASK in state:
             return self._verify_task(_bearer(headers))
-        if self._ring is None:
-            check_local(headers)
-            return LOCAL_ADMIN
         account = state.get(ACCOUNT)
         assert account is None or isinstance(account, HostUser)
         is_sandboxed = bool(state.get(FROM_SANDBOX))
@@ -90,11 +81,9 @@ class Authenticator:
         return replace(principal, account=account, is_sandboxed=is_sandboxed)
 
     def verify(self, token: str) -> Principal:
-        """Return the principal of a token. Raises BadToken if the token is invalid or the node has no cluster key."""
+        """Return the principal of a token. Raises BadToken if the token is invalid."""
         if token.startswith(TASK_PREFIX):
             return self._verify_task(token)
-        if self._ring is None:
-            raise MalformedToken("This node has no cluster key, so it cannot verify tokens.")
         self._refresh(self._ring)
         principal = self._verify(token)
         self.check_not_suspended(principal)
@@ -118,7 +107,7 @@ class Authenticator:
     @contextmanager
     def while_token_valid(self, headers: Mapping[str, str]) -> Iterator[None]:
         """Cancel the block and raise BadToken if the request's token becomes invalid."""
-        if self._ring is None or "authorization" not in headers:
+        if "authorization" not in headers:
             yield
             return
         token = _bearer(headers)
@@ -151,14 +140,6 @@ class Authenticator:
         except BadToken:
             return False
         return True
-
-    def check_node(self, headers: Mapping[str, str]) -> None:
-        """Check a node's call before it is decrypted.
-
-        Without a cluster key, calls are not authenticated, so browser requests are rejected here.
-        """
-        if self._ring is None:
-            check_local(headers)
 
     def _refresh(self, ring: KeyRing) -> None:
         """Clear the token cache if the cluster keys or the revocation list have changed."""
@@ -211,26 +192,3 @@ def _local_principal(account: HostUser | None, uid: object) -> Principal:
         raise NotPermitted(f"This account cannot be a user of the cluster: {error}") from None
     role = Role.ADMIN if account.uid in (0, os.geteuid()) else Role.USER
     return Principal(name, role, account)
-
-
-def check_local(headers: Mapping[str, str]) -> None:
-    """Raise NotPermitted for a request that a browser may have sent on behalf of another site."""
-    host = headers.get("host", "")
-    origin = headers.get("origin")
-    if origin is not None and origin.partition("://")[2] != host:
-        raise NotPermitted("Cross-origin requests are not allowed.")
-    if not _is_local_name(host):
-        raise NotPermitted("A node without a cluster key accepts requests only for localhost or an IP address.")
-
-
-def _is_local_name(host: str) -> bool:
-    before_port, _, port = host.rpartition(":")
-    name = before_port if port.isdigit() else host
-    name = name.removeprefix("[").removesuffix("]").lower()
-    if "." not in name or name.endswith(".localhost"):
-        return True
-    try:
-        ipaddress.ip_address(name)
-    except ValueError:
-        return False
-    return True

@@ -29,11 +29,10 @@ class _Grant(NamedTuple):
 
 
 class LoginCodes:
-    """The unused codes of one agent. Without a cluster key, `key_ring` is None and the console needs no login."""
+    """The unused codes of one agent."""
 
-    def __init__(self, key_ring: KeyRing | None, *, session_s: float, uses_tls: bool) -> None:
+    def __init__(self, key_ring: KeyRing, *, session_s: float, uses_tls: bool) -> None:
         self._ring = key_ring
-        self.needs_login = key_ring is not None
         self.session_s = session_s
         self.scheme = "https" if uses_tls else "http"
         self._grants: dict[str, _Grant] = {}
@@ -70,7 +69,6 @@ class LoginCodes:
 
     def open_session(self, principal: Principal) -> tuple[str, IssuedToken]:
         """Return an ordinary token, and the record with which it can be listed and revoked."""
-        assert self._ring is not None
         tokens = Tokens(*self._ring.keys)
         issued_unix_s = time.time()
         while True:

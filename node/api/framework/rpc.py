@@ -15,7 +15,6 @@ from typing import NamedTuple, Protocol
 
 import trio
 
-from node.api.framework.auth import Authenticator
 from node.api.framework.services import RequestLimits
 from node.base.errors import DecryptionFailed, InvalidValue, NotFound, TooLarge
 from node.base.http.heads import Malformed
@@ -31,8 +30,6 @@ FIRST_LINE = f"POST {RPC_PATH} HTTP/1.1"
 class CallServices(Protocol):
     """The components that serving a call requires."""
 
-    @property
-    def authenticator(self) -> Authenticator: ...
     @property
     def peers(self) -> Peers: ...
     @property
@@ -52,7 +49,6 @@ async def execute_call(
 
     A large body is rejected unless `fields` has a valid ticket. Raises DecryptionFailed if authentication fails.
     """
-    services.authenticator.check_node(fields)
     bytes_max = services.peers.body_bytes_max(fields.get(TICKET_HEADER))
     status, response = await services.peers.handle(await body(bytes_max))
     if status != 200:

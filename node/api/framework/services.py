@@ -89,6 +89,8 @@ class AdmissionRules:
     """The account for administrators' commands on the host's file system (`host.admin_uid`)."""
     has_containers: bool = False
     """Whether this node runs containers, so that a job needs an image."""
+    plain_restriction: str = ""
+    """The reason why only administrators may run plain processes on this node, if that is so."""
     shares_files: bool = False
     """Whether this is a lab with containers and `--shared-files`."""
     is_lab: bool = False

@@ -21,7 +21,6 @@ from node.api.jobs.admission_checks import Request, run_checks
 from node.api.jobs.admission_context import Submitter, with_context, with_service_context
 from node.api.jobs.admission_rule import with_submit_rule
 from node.api.jobs.partitions import admit_partitions
-from node.api.jobs.plain_processes import image_warnings
 from node.api.jobs.warnings import WARNINGS_MAX, dependency_warnings, ineffective_options, warnings_of
 from node.api.schema.job_schema import AUTO_NETWORK, body_field
 from node.api.storage.files import require_uploads
@@ -107,7 +106,6 @@ async def admit(
         else:
             starting_specs = defined_specs
         wait_reasons += await _check_subdirectories(context, request.owner, starting_specs, dry_run=dry_run)
-        warnings += image_warnings(context.services, starting_specs)
         for spec in starting_specs:
             warnings += context.services.jobs.volume_name_warnings(request.owner, spec)
 
@@ -151,7 +149,7 @@ async def _admit_change(
                 warnings.append(_shared_account_warning(spec.user.name, request.owner))
         if spec.project and spec.networking.isolated is None and request.policy.isolate_projects:
             spec = replace(spec, networking=replace(spec.networking, isolated=True))
-    host_accounts.check_change(context.principal, replace(change, new=spec))
+    host_accounts.check_change(context.services.admission, context.principal, replace(change, new=spec))
     if spec.gang is not None and spec.gang.is_flexible:  # The checks below divide by its counts and iterate over them.
         check_gang(spec.gang, spec.request)
     if kind in (Work.JOB, Work.RERUN, Work.SCHEDULE):

@@ -85,6 +85,14 @@ def _recipients(request: Request, change: Change) -> None:
         request.services.admission.check_notify(change.new, is_trusted)
 
 
+def _image(request: Request, change: Change) -> None:
+    """Refuse an image in a lab without containers. In a cluster, the work waits for a node that has them."""
+    rules = request.services.admission
+    if change.new.has_image and rules.is_lab and not rules.has_containers:
+        remedy = "Omit the image to use this machine's programs, or start the lab as root on a host with LXC."
+        raise InvalidValue("image", change.new.image, f"An image needs containers, which this lab lacks. {remedy}")
+
+
 def _published_ports(request: Request, change: Change) -> None:
     if not request.is_service or change.source is Source.STORED:
         return
@@ -156,6 +164,7 @@ def _bursting(request: Request, change: Change) -> Lowered | None:
 
 CHECKS = (
     Check(_recipients, attrgetter("notify"), binds_operators=True),
+    Check(_image, attrgetter("image"), binds_operators=True),
     Check(_published_ports, attrgetter("networking.publish"), binds_operators=True),
     Check(_home_directories, attrgetter("files.volumes")),
     Check(_priority, attrgetter("priority", "queueing.nice")),

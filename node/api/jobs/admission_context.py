@@ -20,7 +20,6 @@ from msgspec.structs import replace
 from fofoca.command_words import programs, shell_variables, uses_directory
 from fofoca.sync_manifest import MANIFEST
 from node.api.framework.request import RequestContext
-from node.api.jobs.plain_processes import ignored_in_lab
 from node.api.schema.job_schema import JobBody, decode, job_spec, read_submission
 from node.base.errors import Conflict
 from node.base.notation.output_paths import private_directory
@@ -205,7 +204,9 @@ def _as_plain_process(context: RequestContext, spec: JobSpec, submitter: Submitt
             "srun and salloc need containers, which this lab does not have. "
             "Use `fofoca run` or sbatch, or start the lab as root."
         )
-    warnings = list(ignored_in_lab(spec, warns_about_memory=submitter is not None))
+    warnings = []
+    if submitter is not None and not spec.is_batch_script and spec.request.memory_bytes != JobBody().memory_bytes:
+        warnings.append(JobWarning("--memory is reserved but not enforced, because this lab has no containers", ""))
     if spec.image == HOST_IMAGE and spec.is_batch_script:
         spec, warning = _with_output_in_logs(context, spec, submitter, stdout="", account="")
         warnings.append(warning)

@@ -26,7 +26,6 @@ from node.api.jobs.held_tasks import at_home_with_task_details
 from node.api.jobs.job_actions import job_change
 from node.api.jobs.job_list import read_states
 from node.api.jobs.places import with_place
-from node.api.jobs.plain_processes import ignored_image
 from node.api.jobs.submission_home import HOME, KEY, at_requested_home
 from node.api.schema import render
 from node.api.schema.documents import (
@@ -135,8 +134,7 @@ async def show(context: RequestContext) -> JobDocument:
         with context.services.long_polls.by(context.principal.name):
             await jobs.wait(job_id, wait_s)
     view = jobs.machine.job(job_id, first, count, context.tasks, states, ranks=context.flag("ranks"))
-    warnings = ignored_image(context.services, view.spec, (task.node for task in view.tasks))
-    return redact_for_caller(context, render.job(view, warnings))
+    return redact_for_caller(context, render.job(view))
 
 
 @route("DELETE /v1/jobs/{id}", TASKS, at=at_home, status=202)

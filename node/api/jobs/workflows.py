@@ -220,7 +220,8 @@ def _requested_specs(context: RequestContext, body: RerunBody, steps: list[Step]
     if body.uploads and context.principal.name != context.job.owner:
         raise NotPermitted(f"Cannot replace the files of job {context.job.id}. Only its owner can do that.")
     for spec in specs if body.uploads else ():
-        require_account(context.principal, spec, f"replace the files of job {context.job.id}")
+        action = f"replace the files of job {context.job.id}"
+        require_account(context.services.admission, context.principal, spec, action)
     warnings += describe_old_copies(specs, body.uploads)
     specs = [with_uploads(spec, body.uploads) for spec in specs]
     if body.hold:

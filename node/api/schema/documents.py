@@ -427,9 +427,8 @@ class QueueDocument(msgspec.Struct, frozen=True, kw_only=True):
 class JobDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A job as recorded by its home node, with task counts by state and up to 10,000 of the requested tasks.
 
-    `warnings` lists the parts of the specification that the nodes of these tasks do not honour. `full_command` is
-    present if the command in `asked` is truncated. `own_constraints` is present if the job's partition or reservation
-    has added some of the constraints in `asked`, and has the others.
+    `full_command` is present if the command in `asked` is truncated. `own_constraints` is present if the job's
+    partition or reservation has added some of the constraints in `asked`, and has the others.
     """
 
     id: int
@@ -446,7 +445,6 @@ class JobDocument(msgspec.Struct, frozen=True, kw_only=True):
     schedule: str = ""
     full_command: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     own_constraints: list[str] | msgspec.UnsetType = msgspec.UNSET
-    warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
 
 
 class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):

@@ -185,7 +185,7 @@ def _memory_per_cpu_bytes(spec: JobSpec) -> int:
     return spec.request.memory_bytes // max(1, spec.request.cpu_milli // 1000)
 
 
-def job(view: JobView, warnings: list[str]) -> JobDocument:
+def job(view: JobView) -> JobDocument:
     requested = request_summary(view.spec)
     words = tuple(view.spec.words)
     imposed = constraint_sources(view.spec)
@@ -200,7 +200,6 @@ def job(view: JobView, warnings: list[str]) -> JobDocument:
         own_constraints=own_constraints if imposed else msgspec.UNSET,
         full_command=msgspec.UNSET if requested.command == words else words,
         last_failure=_failure(view.last_failure),
-        warnings=warnings or msgspec.UNSET,
     )
 
 

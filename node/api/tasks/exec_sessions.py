@@ -421,7 +421,7 @@ def find_running(services: Services, caller: Principal, job: int, index: int) ->
 async def _open(services: Services, request: _Open) -> str:
     caller = Principal(request.user, request.role, is_task=request.is_task)
     job = get_visible_job(services, caller, request.job)
-    require_account(caller, job.spec, f"run commands or copy files in job {job.id}")
+    require_account(services.admission, caller, job.spec, f"run commands or copy files in job {job.id}")
     node, id = find_running(services, caller, request.job, request.index)
     start = _Start(id, request.user, request.exec_request, request.access)
     start_call = START_AS if request.exec_request.user else START

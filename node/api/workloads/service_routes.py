@@ -21,7 +21,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.jobs.admission import Work, admit
 from node.api.jobs.admission_context import Submitter
-from node.api.jobs.plain_processes import has_no_containers, host_addresses, ignored_image
+from node.api.jobs.plain_processes import has_no_containers, host_addresses
 from node.api.schema.documents import InstanceDocument, ServiceDocument, ServiceVersionDocument
 from node.api.schema.job_schema import JobBody, job_spec
 from node.api.schema.partial_spec import changed_spec, fields_of
@@ -389,10 +389,7 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
     spec = service.spec_of(number)
     stored_spec = spec or service.versions[-1].spec
     publish = spec.networking.publish if spec is not None else ()
-    nodes = (instance.node for instance in view.instances)
     warnings = list(view.warnings)
-    if spec is not None:
-        warnings += ignored_image(context.services, spec, nodes)
     service_fields = {
         name: getattr(service, name) for name in ("name", "owner", "version", "replicas", "at_once", "keeper")
     }

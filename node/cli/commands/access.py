@@ -17,6 +17,7 @@ from node.base.errors import ApiProblem, NodeError
 from node.base.notation.quantities import parse_duration
 from node.cli import output
 from node.cli.commands.users import describe_workloads
+from node.cli.local_config import find_local_config, load_local_config
 from node.cli.names import KEY, TOKEN
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
@@ -209,7 +210,7 @@ def _revoke(text: str, agents: Agents) -> ApiResponse[RevokedTokenDocument]:
 @click.option("--lifetime", metavar="TIME", default="365d", show_default=True, help="How long the token is valid.")
 @click.option(
     "--key", "path", metavar="FILE", type=click.Path(dir_okay=False, path_type=Path),
-    help=f"Cluster key file. [default: the lab's key, or {DEFAULT_KEY_FILE}]",
+    help="Cluster key file. [default: the lab's key, or that of this host's agent]",
 )  # fmt: skip
 def token_create(name: str | None, user: str | None, role: str, lifetime: str, path: Path | None) -> None:
     """Create a token for the user NAME and print it. Set FOFOCA_TOKEN to the token to use it.
@@ -253,4 +254,5 @@ def _key_file() -> Path:
     lab_key_file = layout.key_path()
     if os.access(lab_key_file, os.R_OK):
         return lab_key_file
-    return DEFAULT_KEY_FILE
+    config = find_local_config()
+    return load_local_config(config).key_file if config else DEFAULT_KEY_FILE

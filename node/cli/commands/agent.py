@@ -29,10 +29,9 @@ def agent(path: Path, check: bool, first_start: Path | None) -> None:
         run_agent(path, first_start)
         return
     from node.config import agent as config
-    from node.security.keys import is_placeholder
 
     settings = config.load(path)
-    if settings.key_file is not None and not is_placeholder(settings.key_file):  # An image must not get a key.
+    if not settings.lacks_key():  # An image must not get a key.
         settings.cluster_keys()
     settings.node_labels()
     if settings.api.tls_cert:

@@ -148,8 +148,6 @@ def restore(
             return
         require_linux("`fofoca cluster restore` without --check")
         config = agent.load(path) if keep_config else host_setup.existing_config(path)
-        if keep_config and contents.keys and config.key_file is None:
-            raise CommandError(f"Cannot restore the cluster key: {path} does not set cluster.key_file. Set it first.")
         if writes_config:
             host_start.check_host(config, force)
             address = address or host_setup.default_address()
@@ -168,7 +166,7 @@ def restore(
             ports=ports,
             routed=contents.routed,
         )
-    elif keep_config and contents.keys and config.key_file is not None:
+    elif keep_config and contents.keys:
         host_setup.write_key(config.key_file, contents.keys)
     headline = f"Restored part {part} of {file}." if part > 1 else f"Restored {file}."
     _report(file, contents, summary, headline, as_json, saved)

@@ -37,12 +37,9 @@ def console() -> None:
         ) from None
     # No browser is started, because other users could read the code in its command line.
     print(link["url"], flush=True)
-    if link["valid_s"]:
-        validity = output.duration(link["valid_s"])
-        session = output.duration(link["session_s"])
-        print(
-            f"The link works once within {validity}, and logs you in as {link['user']} for {session}.", file=sys.stderr
-        )
+    validity = output.duration(link["valid_s"])
+    session = output.duration(link["session_s"])
+    print(f"The link works once within {validity}, and logs you in as {link['user']} for {session}.", file=sys.stderr)
     url = urlsplit(link["url"])
     tunnelled_url = url._replace(netloc=f"127.0.0.1:{url.port}").geturl()
     print(

@@ -131,7 +131,6 @@ def _print_job(agents: Agents, job: JobTasks, wide: bool) -> None:
         _print_layouts(shown, response["asked"], is_short)
         _print_advice(response, tasks)
         _print_summary(memory_advice(response))
-    output.print_warnings(response)
 
 
 def _print_advice(job: JobDocument, tasks: list[TaskDocument]) -> None:

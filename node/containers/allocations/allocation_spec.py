@@ -16,6 +16,7 @@ from scheduler.model.task import Allocation
 
 async def allocation_spec(services: RunnerServices, allocation: Allocation, image: ImageStack | None) -> ContainerSpec:
     """Return an allocation's container spec, without devices and network."""
+    services.check_owner(allocation.owner)
     spec = container_spec(
         allocation,
         services.settings,

@@ -243,11 +243,8 @@ def _argv(allocation: Allocation, image: ImageStack | None) -> tuple[str, ...]:
         return PLACEHOLDER_COMMAND
     if spec.argv:
         return spec.argv
-    if image is None:
-        raise NoCommand(
-            "the job has no command, and this node runs plain processes, so it cannot use an image's default command"
-        )
-    command = image.config.entrypoint + spec.arguments if spec.arguments else image.config.command
+    config = image.config if image is not None else EMPTY
+    command = config.entrypoint + spec.arguments if spec.arguments else config.command
     if not command:
         raise NoCommand(f"the job has no command, and image {spec.image} has no default command")
     return command

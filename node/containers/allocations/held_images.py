@@ -32,7 +32,7 @@ class HeldImages:
         Return None if none is needed or `scope` was cancelled.
         """
         digests = allocation.spec.image_digest
-        if not digests or "rootfs" not in self._services.runtime.features:
+        if not digests:
             return None
         images = self._services.images
         stack_digests = split_stack(digests)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from node.config.sections import RuntimeSection as RuntimeSettings
@@ -36,6 +37,8 @@ class RunnerServices:
     settings: RuntimeSettings
     offered: OfferedResources
     host: HostGrants
+    check_owner: Callable[[str], None] = lambda _owner: None
+    """Raises NotAllowed if this node may not start the tasks of a user."""
     hooks: NodeHooks | None = None
     cluster: str = ""
     address: str = ""

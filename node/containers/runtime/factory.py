@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import stat
 from collections.abc import Sequence
 from pathlib import Path
@@ -41,26 +42,27 @@ def lxc_problems() -> list[str]:
     return problems
 
 
+def has_run_containers(root: Path) -> bool:
+    """Return whether the LXC runtime has been opened in a directory."""
+    return (root / SHARED_FILTER).exists()
+
+
 async def open_runtime(
     kind: RuntimeKind, root: Path, cgroup_root: str = "fofoca", devices: Sequence[str] = ()
 ) -> Runtime:
     """Open a runtime whose files are below `root`, which no other agent may use. Call `recover` next.
 
-    "auto" selects LXC if possible, and otherwise plain processes. However, a node that has run containers before never
-    falls back to plain processes automatically. `devices` lists the device rules that individual containers may be
-    granted.
+    "auto" selects LXC for root, and plain processes for other users. `devices` lists the device rules that individual
+    containers may be granted.
 
     Raises UnavailableError if the runtime cannot be used.
     """
-    problems = lxc_problems() if kind != "process" else []
-    if kind == "lxc" and problems:
-        raise UnavailableError(f"Cannot run LXC containers on this host: {'; '.join(problems)}.")
-    if problems and (root / SHARED_FILTER).exists():
+    uses_lxc = kind == "lxc" or (kind == "auto" and os.geteuid() == 0)
+    if uses_lxc and (problems := lxc_problems()):
         raise UnavailableError(
-            f"This node previously ran tasks in containers, but containers no longer work: {'; '.join(problems)}. "
+            f"Cannot run LXC containers on this host: {'; '.join(problems)}. "
             'To run tasks as plain processes without isolation, set runtime.kind = "process".'
         )
-    uses_lxc = kind != "process" and not problems
     return await trio.to_thread.run_sync(_open, uses_lxc, root, cgroup_root, devices)
 
 

@@ -365,7 +365,6 @@ _FALLBACK_VALUES: Mapping[Feature, Mapping[str, Any]] = {
     "user_base": {"user_base": 0},
     "reuse": {"reuse": ""},
     "groups": {"groups": ()},
-    "rootfs": {"rootfs": None},
     "hostname": {"hostname": None},
     "network": {"network": None},
 }

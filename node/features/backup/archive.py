@@ -86,7 +86,7 @@ class BackupSummary(msgspec.Struct, frozen=True, kw_only=True):
 class ClusterBackup(msgspec.Struct, frozen=True, kw_only=True):
     """The contents of a backup.
 
-    `keys`: the content of the cluster's key file, or "" if the cluster has no key.
+    `keys`: the content of the cluster's key file, or "" if the cluster had none, which releases up to 0.10 allowed.
     `ha_disabled`: whether an operator has turned high availability off.
     `ledgers`: the rows of each home node, as table, key and value.
     `files`: the replicated files of the data directory, by name.

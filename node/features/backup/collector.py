@@ -114,8 +114,7 @@ class BackupCollector:
         )
 
     def _read_files(self) -> tuple[str, dict[str, bytes]]:
-        key_file = self._config.key_file
-        keys = key_file.read_text(encoding="ascii") if key_file is not None else ""
+        keys = self._config.key_file.read_text(encoding="ascii")
         return keys, {path.name: path.read_bytes() for path in self._files if path.exists()}
 
     async def _read_etcd(self, homes: Collection[str]) -> dict[str, Content]:

@@ -169,6 +169,7 @@ REGISTRIES = Kind(
 class AllowedRegistries(Table[Registry]):
     def __init__(self, store: Store, box: SecretBox) -> None:
         super().__init__(store, REGISTRIES, box)
+        self._box = box
 
     def find(self, host: str) -> Registry | None:
         registry = self._values.get(host)
@@ -178,7 +179,7 @@ class AllowedRegistries(Table[Registry]):
         """Return the decrypted password, or None if there is none or its encryption key is no longer available."""
         if not registry.sealed:
             return None
-        content = self.box.decrypt(registry.sealed, _encryption_context(registry))
+        content = self._box.decrypt(registry.sealed, _encryption_context(registry))
         return None if content is None else content.decode()
 
     def prepare(self, registry: Registry, password: str | None) -> Registry:
@@ -196,13 +197,7 @@ class AllowedRegistries(Table[Registry]):
         existing = self._values.get(registry.host)
         ciphertext = existing.sealed if existing is not None and existing.user == registry.user else b""
         if password is not None:
-            if not self.box.has_key:
-                raise InvalidValue(
-                    "password",
-                    "(hidden)",
-                    "Passwords can only be stored in a cluster that has a key (cluster.key_file).",
-                )
-            ciphertext = self.box.encrypt(password.encode(), _encryption_context(registry))
+            ciphertext = self._box.encrypt(password.encode(), _encryption_context(registry))
         return msgspec.structs.replace(registry, allowed=True, sealed=ciphertext)
 
     async def forbid(self, host: str) -> None:

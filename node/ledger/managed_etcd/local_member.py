@@ -65,10 +65,7 @@ class LocalMember:
         """
         from node.ledger.managed_etcd.certificates import write_certificates  # slow to import and rarely needed
 
-        keys = self._config.cluster_keys()
-        if not keys:
-            return False
-        return write_certificates(self._directory, keys.keys, self._address)
+        return write_certificates(self._directory, self._config.cluster_keys().keys, self._address)
 
     def repair(self) -> None:
         """Rebuild a damaged or missing membership file. This call blocks. Raises OSError."""
@@ -205,8 +202,6 @@ class LocalMember:
 
     def ineligible_reason(self) -> str:
         """Return the reason why this host cannot be an etcd member, or "" if it can. This call may block."""
-        if self._config.key_file is None:
-            return "has no cluster key"
         if self.has_external_etcd:
             return "is configured to store its ledger in an external etcd"
         if not self._config.ledger.member_eligible:

@@ -111,8 +111,7 @@ def is_member(config: AgentConfig) -> bool:
 
     The first host has no seeds. A newly installed package has a key too, but no address that others could join.
     """
-    has_key = config.key_file is not None and config.key_file.exists()
-    return bool(config.cluster.seeds) or (has_key and _has_address(config))
+    return bool(config.cluster.seeds) or (config.key_file.exists() and _has_address(config))
 
 
 def _has_address(config: AgentConfig) -> bool:
@@ -122,7 +121,7 @@ def _has_address(config: AgentConfig) -> bool:
 def refuse_lost_key(path: Path, config: AgentConfig) -> None:
     """Raise InvalidValue if a host of a cluster has lost its key. A new one could not decrypt the host's data."""
     has_run = (config.data_dir / "host-id").exists()
-    if has_run and _has_address(config) and config.key_file is not None and not config.key_file.exists():
+    if has_run and _has_address(config) and config.cluster.key_file and not config.key_file.exists():
         raise InvalidValue(
             "cluster.key_file",
             str(config.key_file),
@@ -149,7 +148,7 @@ def is_known_host(config: AgentConfig, host: str) -> bool:
 
 def is_own_cluster(config: AgentConfig, welcome: Welcome) -> bool:
     """Return whether a response to a join request comes from the cluster to which this host belongs."""
-    if config.key_file is None or not config.key_file.exists():
+    if not config.key_file.exists():
         return False
     has_joined = bool(config.cluster.seeds) or own_address(config) in _hosts_of(welcome.seeds)
     primary_key = base64.b64encode(read_keys(config.key_file).primary).decode()

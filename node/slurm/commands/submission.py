@@ -25,7 +25,7 @@ from node.slurm.site_settings import COMPATIBLE_OPTION, DEFAULT_MPI_OPTION, DEFA
 from node.slurm.syntax import parse_memory
 
 PRINTED_WARNINGS = (
-    "nobody-told", "image-ignored", "qos-ignored", "beyond-limit", "whole-budget", "operators-only",
+    "nobody-told", "qos-ignored", "beyond-limit", "whole-budget", "operators-only",
     "private-directory", "partition-ignored", "beyond-memory", "lab-script", "changed-by-rule", "rule-notice",
 )  # fmt: skip
 

@@ -22,7 +22,7 @@ from tests.waiting import until
 
 def settings(name: str, *seeds: Address, directory: Path | None = None) -> GossipSettings:
     return GossipSettings(
-        name, "127.0.0.1", 0, None, seeds, data_directory=directory, config=GossipConfig(sync_interval_s=1.0)
+        name, "127.0.0.1", 0, bytes(32), seeds, data_directory=directory, config=GossipConfig(sync_interval_s=1.0)
     )
 
 

@@ -146,7 +146,6 @@ class FakeJobs:
         self.drained: list[float | None] = []
         self.fail_with: Exception | None = None
         self.would_wait: list[str] = []
-        self.node_runtimes: tuple[str, ...] = ()
         self.absent_homes: dict[int, str] = {}
         self.labels: tuple[tuple[str, str], ...] = ()
         self.held: list[HeldTask] = []
@@ -305,9 +304,6 @@ class FakeJobs:
 
     async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[str]:
         return []
-
-    def runtimes(self, spec: JobSpec) -> tuple[str, ...]:
-        return self.node_runtimes
 
     def home_of(self, number: int) -> str:
         return self.absent_homes.get(number, "")
@@ -588,7 +584,7 @@ def _now() -> float:
     return time.time()
 
 
-def make_cluster(count: int = 3, key: bytes | None = KEY, **bounds: float) -> FakeCluster:
+def make_cluster(count: int = 3, key: bytes = KEY, **bounds: float) -> FakeCluster:
     """Return a cluster of nodes n1, n2, ... that are all peers of each other."""
     wire = FakeTransport()
     numbers = [(f"n{number}", number) for number in range(1, count + 1)]
@@ -601,13 +597,13 @@ def _make_node(
     name: str,
     number: int,
     numbers: list[tuple[str, int]],
-    key: bytes | None,
+    key: bytes,
     bounds: dict[str, float],
 ) -> FakeNode:
     jobs = FakeJobs(name, number, [peer for peer in numbers if peer[0] != name])
     logs = FakeLogs()
     images = FakeImages(name)
-    peers = Peers(name, body_cipher(name, KeyRing(key, label="test") if key else None), wire)  # type: ignore[arg-type]
+    peers = Peers(name, body_cipher(name, KeyRing(key, label="test")), wire)  # type: ignore[arg-type]
     wire.peers[f"{name}:8642"] = peers
     for other, other_number in numbers:
         peers.set_member(other, other_number, f"{other}:8642")
@@ -638,7 +634,7 @@ def _make_node(
         cluster="test",
         version="0",
         address="",
-        authenticator=Authenticator(None if key is None else KeyRing(key), tokens, suspensions=suspensions),
+        authenticator=Authenticator(KeyRing(key), tokens, suspensions=suspensions),
         admission=_admission_rules(ingress),
         jobs=jobs,
         peers=peers,
@@ -659,13 +655,13 @@ def _make_node(
             HostRemoval: SimpleNamespace(remove=remove_host),
             ImageExchange: images,
             IngressDirectory: ingress,
-            KeyRotation: SimpleNamespace(key_ids=tuple) if key is not None else None,
+            KeyRotation: SimpleNamespace(key_ids=tuple),
             LogReader: logs,
             Store: store,
             Suspensions: suspensions,
-            LoginCodes: LoginCodes(None if key is None else KeyRing(key), session_s=3600, uses_tls=False),
+            LoginCodes: LoginCodes(KeyRing(key), session_s=3600, uses_tls=False),
             TaskHistory: TaskHistory(lambda: usage),
-            TokenRegistry: tokens if key is not None else None,
+            TokenRegistry: tokens,
         }
     )
     return node

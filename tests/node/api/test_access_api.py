@@ -9,7 +9,7 @@ import pytest
 
 from cluster import KeyRing
 from node.api.framework.forwarded_requests import ForwardedRequest, ForwardedResponse
-from node.peers.rpc import PlainBodies, body_cipher
+from node.peers.rpc import body_cipher
 from node.security.tokens import Role, Tokens
 from tests.node.peers.raw import raw
 
@@ -125,36 +125,6 @@ async def test_unknown_path_and_method_return_problem_documents(cluster):
         assert response.headers["allow"] == "GET, HEAD, OPTIONS, POST"
 
 
-async def test_keyless_node_treats_local_caller_as_admin(new_cluster):
-    node = new_cluster(1, key=None)["n1"]
-    async with node.client(user=None, host="localhost:8642") as client:
-        assert (await client.post("/v1/node/accepting", json={"accepting": False})).status_code == 200
-        assert (await client.post("/v1/jobs", json={"argv": ["x"]})).status_code == 201
-    assert node.jobs.specs[1001][0] == "admin"
-
-
-@pytest.mark.parametrize(
-    "headers",
-    [
-        {"host": "evil.example:8642"},
-        {"host": "127.0.0.1:8642", "origin": "http://evil.example"},
-        {"host": "127.0.0.1:8642", "origin": "null"},
-    ],
-)
-async def test_keyless_node_rejects_foreign_host_and_origin(new_cluster, headers):
-    node = new_cluster(1, key=None)["n1"]
-    async with node.client(user=None, **headers) as client:
-        problem(await client.post("/v1/jobs", json={"argv": ["x"]}), 403, "not-permitted")
-        problem(await client.post("/internal/v1/rpc", content=b"x"), 403, "not-permitted")
-    assert node.jobs.specs == {}
-
-
-@pytest.mark.parametrize("host", ["127.0.0.1:8642", "[::1]:8642", "localhost", "agent", "api.localhost:1"])
-async def test_keyless_node_accepts_local_hostnames(new_cluster, host):
-    async with new_cluster(1, key=None)["n1"].client(user=None, host=host) as client:
-        assert (await client.get("/v1/version", headers={"origin": f"http://{host}"})).status_code == 200
-
-
 # --- The RPC endpoint between nodes
 
 
@@ -163,7 +133,7 @@ async def test_rpc_without_cluster_key_is_refused_and_counted(cluster):
         b"",
         b"x",
         b"\xf1" * 100,
-        PlainBodies("n2").encrypt(b"x"),
+        b"\x92\xa2n2\xc4\x01x",
         body_cipher("n2", KeyRing(bytes(32), label="test")).encrypt(b"x"),
     ]
     async with cluster["n1"].client(user=None) as client:

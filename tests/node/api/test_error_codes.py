@@ -5,6 +5,7 @@ import json
 import pytest
 
 import fofoca
+from cluster import KeyRing
 from fofoca.api import Request
 from fofoca.failover import Failover
 from fofoca.steps import Send
@@ -58,8 +59,8 @@ async def test_code_survives_a_call_between_nodes():
         async def post(self, _address, body, *_):
             return await callee.handle(body)
 
-    callee = rpc.Peers("n2", rpc.PlainBodies("n2"))
-    caller = rpc.Peers("n1", rpc.PlainBodies("n1"), Wire())
+    callee = rpc.Peers("n2", rpc.body_cipher("n2", KeyRing(bytes(32))))
+    caller = rpc.Peers("n1", rpc.body_cipher("n1", KeyRing(bytes(32))), Wire())
     caller.set_address("n2", "n2:1")
     callee.register(raw("fail"), fail)
     with pytest.raises(PeerRefused) as refused:

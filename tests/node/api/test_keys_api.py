@@ -124,11 +124,6 @@ async def test_nodes_missing_the_key_cause_conflict_naming_them(cluster: Any, ke
     assert "n2" in response.json()["detail"]
 
 
-async def test_keyless_node_has_no_key_table(new_cluster) -> None:
-    cluster = new_cluster(key=None)
-    assert (await request_keys(cluster, "GET")).status_code == 404
-
-
 async def test_cached_token_is_rejected_as_soon_as_its_key_is_removed(cluster: Any) -> None:
     ring: KeyRing = cluster["n1"].services.authenticator._ring
     async with cluster["n1"].client() as client:

@@ -31,7 +31,7 @@ def test_empty_file_configures_node_on_loopback(tmp_path):
     assert config.api.host == config.gossip.host == "127.0.0.1"
     assert config.node_name
     assert str(config.socket_path) == "/var/lib/fofoca/run/api.sock"
-    assert config.cluster_keys() is None
+    assert str(config.key_file) == "/var/lib/fofoca/cluster.key"
 
 
 def test_human_readable_quantities_are_parsed(tmp_path):
@@ -112,8 +112,6 @@ def test_human_readable_quantities_are_parsed(tmp_path):
         ({"node": {"labels": {"a": 1}}}, "node.labels.a: 1 is not valid"),
         ({"node": {"data_dir": "x\0"}}, "Use an absolute path"),
         ({"node": {"data_dir": "/" + "x" * 200}}, "Use a shorter path, or set api.unix_socket"),
-        ({"gossip": {"host": "0.0.0.0"}}, "gossip.host: '0.0.0.0' is not valid. Use a loopback address, or"),
-        ({"api": {"host": "10.0.0.1"}}, "api.host: '10.0.0.1' is not valid. Use a loopback address, or"),
         ({"gossip": {"probe_timeout_s": 0.9}}, "must be at most half of gossip.probe_interval_s (1)"),
         ({"gossip": {"probe_interval_s": 5}}, "must be at least gossip.probe_interval_s (5)"),
         (
@@ -129,9 +127,25 @@ def test_error_is_one_line_with_field_value_and_expectation(tables, message):
     assert "\n" not in str(refused.value)
 
 
-def test_cluster_key_allows_non_loopback_addresses(tmp_path):
-    tables = {"cluster": {"key_file": "/k"}, "api": {"host": "0.0.0.0"}, "gossip": {"host": "10.0.0.1"}}
-    assert from_tables(tables).api.host == "0.0.0.0"
+def test_node_without_key_file_generates_its_key_once(tmp_path):
+    config = from_tables({"node": {"data_dir": str(tmp_path)}})
+    assert config.lacks_key()
+    assert config.cluster_keys() == config.cluster_keys() == keys.read_keys(tmp_path / "cluster.key")
+    assert not config.lacks_key()
+
+
+def test_key_is_not_generated_if_other_nodes_must_have_it(tmp_path):
+    for cluster in ({"seeds": ["10.0.0.1:7946"]}, {"key_file": str(tmp_path / "lost.key")}):
+        with pytest.raises(InvalidConfig, match=r"cluster\.key_file"):
+            from_tables({"node": {"data_dir": str(tmp_path)}, "cluster": cluster}).cluster_keys()
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_key_of_a_faster_process_is_kept(tmp_path):
+    keys.create_key(tmp_path / "key")
+    first = keys.read_keys(tmp_path / "key")
+    keys.generate_key(tmp_path / "key")
+    assert keys.read_keys(tmp_path / "key") == first
 
 
 def test_sections_constructed_in_python_are_validated():

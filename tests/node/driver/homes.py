@@ -6,6 +6,7 @@ from typing import cast
 
 import trio
 
+from cluster import KeyRing
 from node.base.errors import UnknownImage
 from node.driver.home_service import HomeService
 from node.images.exchange import ImageExchange
@@ -33,7 +34,9 @@ class Images:
 
 
 def home_of(node: Node, *, image_required: bool = False) -> HomeService:
-    home = HomeService(node.effects, cast(ImageExchange, Images()), JobSecrets(None), image_required=image_required)
+    home = HomeService(
+        node.effects, cast(ImageExchange, Images()), JobSecrets(KeyRing(bytes(32))), image_required=image_required
+    )
 
     def wake(action: Action) -> None:
         if isinstance(action, JobChanged):

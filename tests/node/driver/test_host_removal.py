@@ -101,7 +101,7 @@ async def test_removal_without_a_quorum_is_refused_and_has_no_effect(autojump_cl
 
 
 async def test_job_queries_do_not_wait_long_for_an_etcd_without_a_quorum(autojump_clock):
-    homes = RecordedHomes(never, SchedulerConfig(), None)
+    homes = RecordedHomes(never, SchedulerConfig(), None, None)
     async with trio.open_nursery() as nursery:
         for name in ("n1", "n2", "n3"):
             nursery.start_soon(homes.jobs_of, name)

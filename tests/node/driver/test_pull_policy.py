@@ -8,6 +8,7 @@ from typing import Any, cast
 import pytest
 from msgspec.structs import replace
 
+from cluster import KeyRing
 from node.base.errors import UnknownImage
 from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
@@ -49,7 +50,10 @@ async def test_policy_decides_whether_a_moved_tag_is_followed(
         async with cluster(tmp_path, "n1") as nodes:
             await nodes["n1"].registries.allow(Registry(registry.host, plain_http=True), None)
             home = HomeService(
-                SchedulerDriver(cast(Any, None), None), nodes["n1"].images, JobSecrets(None), image_required=True
+                SchedulerDriver(cast(Any, None), None),
+                nodes["n1"].images,
+                JobSecrets(KeyRing(bytes(32))),
+                image_required=True,
             )
 
             async def resolve(pull: Pull, existing: JobSpec | None = None) -> JobSpec:

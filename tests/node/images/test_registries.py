@@ -603,17 +603,15 @@ async def test_pull_reports_progress(tmp_path: Path, registry: DockerRegistry, m
     ],
 )
 async def test_invalid_registry_settings_are_rejected(tmp_path: Path, registry: Registry) -> None:
-    allowed = AllowedRegistries(lone_store(tmp_path / "registries"), SecretBox(None, PURPOSE))
+    allowed = AllowedRegistries(lone_store(tmp_path / "registries"), SecretBox(KeyRing(bytes(32)), PURPOSE))
     with pytest.raises(InvalidValue):
         allowed.prepare(registry, None)
-    with pytest.raises(InvalidValue, match="cluster that has a key"):
-        allowed.prepare(Registry("a", user="b"), "c")
 
 
 async def test_registry_change_that_cannot_be_persisted_has_no_effect(tmp_path: Path) -> None:
     directory = tmp_path / "data"
     directory.mkdir()
-    allowed = AllowedRegistries(lone_store(directory / "registries"), SecretBox(None, PURPOSE))
+    allowed = AllowedRegistries(lone_store(directory / "registries"), SecretBox(KeyRing(bytes(32)), PURPOSE))
     await allowed.put(Registry("a"))
     (saved,) = allowed.entries()
     directory.rename(tmp_path / "away")

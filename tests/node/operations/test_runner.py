@@ -170,7 +170,7 @@ async def test_move_to_a_node_without_room_is_undone(autojump_clock):
 async def test_second_operation_is_refused_during_a_copy_and_supersedes_a_wait(autojump_clock):
     store = Store(None, SimpleNamespace(name="n1", register=lambda *_: None), tuple)
     world = World()
-    operations = Operations(store, SecretBox(None, "test"), "n1")
+    operations = Operations(store, SecretBox(KeyRing(bytes(32)), "test"), "n1")
 
     async def start(program):
         plan = await drive(program, world.send, CALLER, Output())

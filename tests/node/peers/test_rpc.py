@@ -17,7 +17,6 @@ from node.peers.rpc import (
     MEMBERS_MAX,
     UNTRUSTED_BODY_BYTES_MAX,
     Peers,
-    PlainBodies,
     body_cipher,
 )
 from scheduler.model.cluster_version import PREVIOUS, ActiveVersion
@@ -53,10 +52,10 @@ class Wire:
         pass
 
 
-def pair(key: bytes | None = KEY, other_key: bytes | None = KEY) -> tuple[Peers, Peers, Wire]:
+def pair(key: bytes = KEY, other_key: bytes = KEY) -> tuple[Peers, Peers, Wire]:
     wire = Wire()
-    first = Peers("n1", body_cipher("n1", KeyRing(key, label="c") if key else None), wire)
-    second = Peers("n2", body_cipher("n2", KeyRing(other_key, label="c") if other_key else None), wire)
+    first = Peers("n1", body_cipher("n1", KeyRing(key, label="c")), wire)
+    second = Peers("n2", body_cipher("n2", KeyRing(other_key, label="c")), wire)
     wire.nodes = {"a:1": first, "b:2": second}
     for peers in (first, second):
         peers.set_member("n1", 1, "a:1")
@@ -69,9 +68,8 @@ async def echo(sender: str, payload: bytes) -> bytes:
     return sender.encode() + b":" + payload
 
 
-@pytest.mark.parametrize("key", [KEY, None])
-async def test_call_returns_response_and_identifies_sender(key):
-    first, second, _ = pair(key, key)
+async def test_call_returns_response_and_identifies_sender():
+    first, second, _ = pair()
     second.register(raw("echo"), echo)
     assert await first.call("n2", raw("echo"), b"hi", 5) == b"n1:hi"
 
@@ -230,16 +228,15 @@ async def test_concurrency_limit_of_one_method_does_not_block_others(autojump_cl
 @pytest.mark.parametrize(
     "body", [b"", b"x", b"\x00" * 50, b"\xe1" * 50, b"\xf1" * 50, msgspec.msgpack.encode(["n1", b"x"])]
 )
-@pytest.mark.parametrize("key", [KEY, None])
-async def test_malformed_body_is_rejected_and_counted(body, key):
-    first, _, _ = pair(key, key)
+async def test_malformed_body_is_rejected_and_counted(body):
+    first, _, _ = pair()
     assert await first.handle(body) == (401, b"")
     assert first.refused.total() == 1
 
 
-async def test_malformed_unencrypted_call_is_rejected():
-    first, _, _ = pair(None, None)
-    assert (await first.handle(PlainBodies("n2").encrypt(b"\xc0")))[0] == 401
+async def test_malformed_call_is_rejected():
+    first, _, _ = pair()
+    assert (await first.handle(body_cipher("n2", KeyRing(KEY, label="c")).encrypt(b"\xc0")))[0] == 401
 
 
 async def test_only_members_can_send_large_bodies():

@@ -52,7 +52,7 @@ async def test_all_encrypted_objects_are_readable_with_only_the_new_key(tmp_path
 
 def test_kind_cannot_use_a_box_without_declaring_its_encrypted_fields():
     with pytest.raises(AssertionError, match="declares encrypted fields"):
-        Table(lone_store(), Kind("passwords", bytes), SecretBox(None, "test"))
+        Table(lone_store(), Kind("passwords", bytes), SecretBox(KeyRing(bytes(32)), "test"))
 
 
 async def test_unfinished_operation_references_the_data_of_its_remaining_steps():
@@ -67,6 +67,6 @@ async def test_unfinished_operation_references_the_data_of_its_remaining_steps()
 
 async def test_backup_includes_every_kind_that_does_not_opt_out():
     store = lone_store()
-    await start_deployment(store, SecretBox(None, "test"))
+    await start_deployment(store, SecretBox(KeyRing(bytes(32)), "test"))
     await Table(store, Kind("counts", int)).update("a", lambda _: 7)
     assert [record.key for record in backed_up_records(store)] == ["counts/a"]

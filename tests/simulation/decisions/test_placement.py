@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.simulation.cluster import HostSpec
+from tests.simulation.cluster import IMAGE, HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.waiting import eventually
 
@@ -61,3 +61,14 @@ def test_preferences_choose_the_node(shell: Shell, has_backlog: bool) -> None:
         assert nodes_of(shell, near, 1) == apart_nodes
         spread = shell.submit(*SMALL, "--array", "1-3", "--prefer-spread", "node", *SLEEP)
         assert nodes_of(shell, spread, 3) == NODES
+
+
+@with_shell
+def test_job_with_an_image_never_runs_on_a_node_without_containers(shell: Shell) -> None:
+    shell.start_cluster([HostSpec(cpus=1), HostSpec(cpus=8, config={"runtime": {"kind": "process"}})])
+    body = {"image": IMAGE, "argv": ["idle"], "cpu_milli": 600, "memory_bytes": 16 << 20}
+    first, second = (shell.at(home).api().post("/v1/jobs", body).json()["id"] for home in ("n1", "n2"))
+    shell.advance(10)
+    assert [task["node"] for task in shell.job(first)["tasks"]] == ["n1"]
+    assert shell.job(second)["state"] == "pending"
+    assert "no containers, which an image needs" in shell.ok("job", "explain", second).out

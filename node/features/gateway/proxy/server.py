@@ -38,7 +38,7 @@ async def serve(
     config: GatewaySection,
     sites: SiteDirectory,
     catalogue: Catalogue,
-    verify: Verify | None = None,
+    verify: Verify,
     metrics: GatewayMetrics | None = None,
     *,
     task_status: trio.TaskStatus[int] = trio.TASK_STATUS_IGNORED,
@@ -72,7 +72,7 @@ async def serve(
 
 
 def _build_state(
-    config: GatewaySection, sites: SiteDirectory, catalogue: Catalogue, verify: Verify | None, metrics: GatewayMetrics
+    config: GatewaySection, sites: SiteDirectory, catalogue: Catalogue, verify: Verify, metrics: GatewayMetrics
 ) -> GatewayState:
     return GatewayState(
         config=config,

@@ -20,9 +20,9 @@ _ROLES = (Role.DOOR, Role.ADMIN)
 
 
 class TrustedProxies:
-    """Identifies trusted reverse proxies. `verify` is None on a node without a cluster key, which accepts no tokens."""
+    """Identifies trusted reverse proxies."""
 
-    def __init__(self, networks: Iterable[str], verify: Verify | None) -> None:
+    def __init__(self, networks: Iterable[str], verify: Verify) -> None:
         self._networks = [ipaddress.ip_network(text) for text in networks]
         self._verify = verify
 
@@ -39,8 +39,6 @@ class TrustedProxies:
         """
         token = fields.get(TOKEN)
         if token:
-            if self._verify is None:
-                raise NotPermitted("X-Fofoca-Token: this node has no cluster key, so it cannot verify tokens.")
             principal = self._verify(token)
             if principal.role not in _ROLES:
                 raise NotPermitted(
@@ -55,7 +53,7 @@ class TrustedProxies:
 
         Any other value, valid or not, is meant for the application.
         """
-        if self._verify is None or len(values) != 1:
+        if len(values) != 1:
             return False
         scheme, _, token = values[0].partition(" ")
         if scheme.lower() != "bearer" or not token.startswith(PREFIX + "."):

@@ -104,10 +104,6 @@ def test_invalid_secret_is_rejected_without_echoing_it(ring: KeyRing | None, spe
     assert "files.secrets key" in str(refused.value)
 
 
-def test_job_without_secrets_needs_no_key() -> None:
-    assert JobSecrets(None).encrypt("ana", job()) == job()
-
-
 def make_allowances(tmp_path: Path, **volumes: str) -> Allowances:
     tmp_path.chmod(0o700)
     profiles = tmp_path / "profiles"

@@ -15,6 +15,8 @@ import h11
 import msgspec
 import trio
 
+from cluster import KeyRing
+from node.api.framework.auth import Authenticator
 from node.base.errors import NodeError
 from node.config.gateway import GatewaySection
 from node.features.gateway.proxy.catalogue import Catalogue
@@ -246,9 +248,12 @@ class RunningGateway:
         return RawClient(await trio.open_tcp_stream("127.0.0.1", self.port))
 
 
+AUTHENTICATOR = Authenticator(KeyRing(bytes(32)))
+
+
 @asynccontextmanager
 async def run_gateway(
-    sites: MemorySites, verify: Verify | None = None, **settings: object
+    sites: MemorySites, verify: Verify = AUTHENTICATOR.verify, **settings: object
 ) -> AsyncIterator[RunningGateway]:
     """Run a gateway on a loopback port."""
     config = replace(GatewaySection(front_ends=(), hold_s=PATIENCE_S, stop_grace_s=1.0), **settings)

@@ -165,8 +165,6 @@ async def test_other_tokens_do_not_authenticate_reverse_proxy() -> None:
             assert (await fetch(gateway, Authorization=value, **site_headers))[0] == 200
             assert upstream.headers()["authorization"] == value
         assert list(sites.views) == [KEY]
-    async with run_gateway(MemorySites()) as gateway:
-        assert (await fetch(gateway, X_Fofoca_Token="fof1.good.door"))[0] == 403
 
 
 async def test_invalid_site_header_is_named() -> None:
