@@ -29,7 +29,7 @@ from node.peers.rpc import Peers
 from node.security.tokens import Principal
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import Event, MemberDown, MemberFailed, MemberForgotten, MemberLeft, MemberUp
-from scheduler.model.site import SINGLE_WRITER_SINCE, has_single_writer
+from scheduler.model.site import has_single_writer
 from scheduler.model.task import AllocationId
 
 RECHECK_S = 60.0
@@ -77,7 +77,6 @@ class NodeSites:
             peers,
             driver.machine.alive_nodes,
             nursery,
-            driver.machine.version,
             homes=homes.states,
             candidates=driver.machine.site_controllers,
             published=published,
@@ -95,8 +94,7 @@ class NodeSites:
         due_s = 0.0
         while True:
             await aligned_sleep(POLL_INTERVAL_S)
-            is_due = self.catalogue.revision != checked_revision or trio.current_time() >= due_s
-            if is_due and self._scheduler.version.allows(SINGLE_WRITER_SINCE):
+            if self.catalogue.revision != checked_revision or trio.current_time() >= due_s:
                 checked_revision = self.catalogue.revision
                 due_s = trio.current_time() + RECHECK_S
                 await self._set_single_writers()

@@ -22,7 +22,6 @@ from scheduler.model.events import CordonStored, Drain, Event, SetAccepting
 from scheduler.model.power import HostPower
 from scheduler.model.report import NO_REASON, REASON_CHARS_MAX, Report
 
-VERSION = 10
 RETRY_S = 5.0
 
 

@@ -176,7 +176,7 @@ class HostVolumes:
 
     def labels(self) -> dict[str, str]:
         labels = {volume_error_label(name): shorten(reason, REASON_CHARS_MAX) for name, reason in self.errors.items()}
-        if self._homes is not None and self._machine is not None and self._machine.version.allows(shared_homes.SINCE):
+        if self._homes is not None:
             labels[shared_homes.LABEL] = self._homes.to_label()
         if self._difference.excludes_sites:
             labels |= {HOMES_DIFFER: "", HOMES_DIFFERENCE: self._difference.reason}

@@ -11,7 +11,6 @@ from operator import itemgetter
 from typing import NamedTuple
 
 LABEL = "volume:homes"
-SINCE = 10
 
 
 class Directory(NamedTuple):

@@ -21,7 +21,6 @@ SITE_VARIABLE = "FOFOCA_SITE"
 HOST_VARIABLE = "FOFOCA_SITE_HOST"
 PORT_VARIABLE = "FOFOCA_SITE_PORT"
 APPLICATION_VARIABLE = "FOFOCA_SITE_APPLICATION"
-SINGLE_WRITER_SINCE = 10
 WILDCARD = "*."
 """The prefix of a wildcard host name. As in certificates, it matches exactly one label."""
 

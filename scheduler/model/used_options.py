@@ -67,10 +67,6 @@ def require_version(spec: JobSpec, version: ActiveVersion) -> None:
         return
     for row in used_options(spec):
         version.require(row.since, _as_typed(row))
-    if any(dependency.for_tasks for dependency in spec.queueing.after):
-        version.require(10, "`queueing.after.for_tasks`")
-    if spec.gang is not None and any(component.has_own_memory for component in spec.gang.components):
-        version.require(10, "--mem in only some components of a job on whole nodes")
 
 
 def _as_typed(row: Option) -> str:

@@ -62,7 +62,7 @@ class Component:
     def _wake_for(self, fx: Effects, request: Resources, constraints: tuple[Constraint, ...], count: int = 1) -> bool:
         """Request `count` standby hosts for a task that is about to move, and return whether there are enough."""
         names = hosts_after_boot(self._view, request, constraints)[:count]
-        if len(names) < count or not self._cluster_version.allows(10):
+        if len(names) < count:
             return False
         fx.send(self._view.leader, WakeHosts(names[:BATCH_MAX]))
         return True

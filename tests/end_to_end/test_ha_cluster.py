@@ -103,17 +103,12 @@ def test_high_availability_is_enabled_and_disabled_while_jobs_run(fofoca: Comman
     assert fofoca("wait", runs, timeout_s=60).code == 0
 
 
-def test_users_are_warned_that_nodes_without_containers_ignore_images(fofoca: CommandLine) -> None:
+def test_lab_without_containers_refuses_images(fofoca: CommandLine) -> None:
     fofoca.ok("lab", "up", "--nodes", 1, "--runtime", "process")
-    fofoca.ok("image", "busybox")
-    ignored = "image busybox is ignored: {} no container support"
-    at_first = ignored.format("the eligible nodes have")
-    later = ignored.format("n1 has")
-    taken = fofoca.ok("submit", "--image", "busybox", *SMALL, "--", "true")
-    fofoca.ok("wait", taken.out.strip())
-    assert at_first in taken.err
-    assert later in fofoca.ok("job", taken.out.strip()).err
-    assert at_first in fofoca.ok("service", "deploy", "web", "--image", "busybox", *SMALL, "--", "sleep", "600").err
+    for command in (("submit",), ("submit", "--every", "1h", "--name", "tick"), ("service", "deploy", "web")):
+        refused = fofoca(*command, "--image", "busybox", *SMALL, "--", "true")
+        assert refused.code == 2
+        assert "Omit the image" in refused.err
+    fofoca.ok("service", "deploy", "web", *SMALL, "--", "sleep", "600")
     shown = fofoca.ok("service", "show", "web")
-    assert later in shown.err
     assert fofoca.ok("nodes", "n1", "--json").json["address"].rpartition(":")[0] in shown.out

@@ -18,7 +18,8 @@ from tests.end_to_end.https_lab import CURL
 from tests.end_to_end.slurm.accounts import User, temporary_account
 
 needs_lxc = pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems()))
-SMALL = ("--image", "busybox", "--cpu", "100m", "--memory", "32M")
+IMAGE = () if lxc_problems() else ("--image", "busybox")
+SMALL = (*IMAGE, "--cpu", "100m", "--memory", "32M")
 PYTHON_PROGRAM = """
 import fofoca
 

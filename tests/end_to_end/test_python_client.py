@@ -70,12 +70,11 @@ def publish_wheel(index: Path, name: str, version: str, needs: str) -> None:
     )
 
 
-@pytest.mark.filterwarnings("ignore::fofoca.errors.ClusterWarning")  # This lab ignores images.
 @pytest.mark.usefixtures("client")
 def test_first_examples_of_guide_run(capsys: pytest.CaptureFixture[str]) -> None:
     Path("data.csv").write_text("a\nb\n")
     for example in re.findall(r"```python\n(import fofoca\n.*?)```", GUIDE.read_text(), re.DOTALL)[:2]:
-        exec(example, {})
+        exec(example.replace('image="busybox",', ""), {})  # This lab has no containers.
     assert Path("results/out.txt").read_text().strip() == "2"
     assert re.fullmatch(r"\d+ succeeded \n31\n", capsys.readouterr().out)
 

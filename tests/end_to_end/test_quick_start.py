@@ -52,6 +52,8 @@ def test_batch_job_guide_works_in_the_quick_starts_lab(fofoca: CommandLine, tmp_
 
     def run(line: str) -> str:
         line = line.replace("~/", f"{tmp_path}/")
+        if runtime == "process":
+            line = line.replace("--image busybox ", "")
         if line.startswith("export "):
             exports.append(line)
             return ""

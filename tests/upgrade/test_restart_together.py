@@ -24,6 +24,7 @@ pytestmark = [pytest.mark.slow, NEEDS_LXC]
         pytest.param(COMMITS[5], True, id=f"{COMMITS[5][:7]} with HA", marks=NEEDS_ETCD),
         pytest.param(COMMITS[6], True, id=f"{COMMITS[6][:7]} with HA", marks=NEEDS_ETCD),
         pytest.param(COMMITS[7], True, id=f"{COMMITS[7][:7]} with HA", marks=NEEDS_ETCD),
+        pytest.param(COMMITS[8], True, id=f"{COMMITS[8][:7]} with HA", marks=NEEDS_ETCD),
     ],
     indirect=["released_code"],
 )

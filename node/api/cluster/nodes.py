@@ -15,12 +15,10 @@ from node.api.framework.forward import JOB_ID_MAX, at_node
 from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler, ResponseType, route
-from node.api.framework.services import Services
 from node.api.schema.documents import MemberDocument, NodeDocument, NodeOrderDocument, VersionDocument
 from node.api.storage.images import list_cluster_images
 from node.base import logs
 from node.base.errors import Conflict, HostUnreachable, NotFound, shorten
-from node.driver import cordons
 from node.driver.cordons import Cordon
 from node.driver.host_removal import HostRemoval
 from node.features.backup.collector import BackupCollector
@@ -180,15 +178,11 @@ async def members(context: RequestContext, *, gossip: GossipService) -> list[Mem
     return node_documents.members(context.services, gossip)
 
 
-def _can_store(services: Services, name: str) -> bool:
-    return name in services.hosts.records.names() and services.jobs.machine.version.allows(cordons.VERSION)
-
-
 async def _at_node_if_running(context: RequestContext, handle_locally: LocalHandler) -> Any:
     """Forward a directive to a running host. For another host of the cluster, this node stores the directive."""
     services = context.services
     name = context.path("name")
-    if not _can_store(services, name):
+    if name not in services.hosts.records.names():
         return await at_node(context, handle_locally)
     if services.hosts.status(name).is_running and not context.forwarded:
         try:
@@ -202,7 +196,7 @@ async def _direct(context: RequestContext, name: str, directive: Cordon) -> None
     """Cordon, drain or uncordon this host, or store the directive until the host `name` returns."""
     services = context.services
     records = services.hosts.records
-    can_store = _can_store(services, name)
+    can_store = name in services.hosts.records.names()
     is_own_host = name == services.node and services.hosts.status(name).is_running
     if name != services.node or (can_store and (not is_own_host or name in records.power.off)):
         await records.cordons.request(name, directive)

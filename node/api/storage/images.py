@@ -54,10 +54,9 @@ _PROGRAMS = Parameter(
 @route("GET /v1/images", CACHE, _PROGRAMS, headers=MISSING)
 async def list_images(context: RequestContext, *, images: ImageExchange) -> list[ImageDocument]:
     """List all images and the nodes that have them. Users see only their own tasks among an image's users."""
-    if programs := context.text("programs"):
-        context.services.jobs.machine.version.require(10, "the parameter programs")
-        if programs.count(",") >= PROGRAMS_MAX or not programs.isprintable():
-            raise InvalidValue("programs", programs[:80], f"List at most {PROGRAMS_MAX} names.")
+    programs = context.text("programs")
+    if programs.count(",") >= PROGRAMS_MAX or not programs.isprintable():
+        raise InvalidValue("programs", programs[:80], f"List at most {PROGRAMS_MAX} names.")
     return await list_cluster_images(context, images, programs)
 
 

@@ -24,8 +24,7 @@ from node.features.gateway.sites.use_reports import UseReporter
 from node.peers.fan_out import CallNodes, call_all, fan_out
 from node.peers.method import Method, Request, Response
 from node.peers.rpc import Peers
-from scheduler.model.cluster_version import ActiveVersion
-from scheduler.model.site import SINGLE_WRITER_SINCE, WILDCARD, Site, SitePhase, SiteView, has_single_writer
+from scheduler.model.site import WILDCARD, Site, SitePhase, SiteView
 from scheduler.model.spec.networking import Publish
 from scheduler.sites.hosts import sites_of_host_owner
 from scheduler.sites.rendezvous import controller_of
@@ -54,7 +53,6 @@ class SiteDirectory:
         peers: Peers,
         controllers: Callable[[], list[str]],
         nursery: trio.Nursery,
-        version: ActiveVersion,
         *,
         homes: Callable[[], Iterable[str]],
         candidates: Callable[[], list[str]] | None = None,
@@ -65,7 +63,6 @@ class SiteDirectory:
         self._candidates = candidates or controllers
         self._nursery = nursery
         self._homes = homes
-        self._version = version
         self._published = published
         self._cache = SiteCache(controllers)
         self.uses = UseReporter(controllers, self._call)
@@ -82,7 +79,6 @@ class SiteDirectory:
     async def define(self, site: Site) -> SiteView:
         """Create or update a site at its controller without starting it."""
         site = self._reachable(site)
-        self._require_version(site)
         await self._require_free(site)
         request = EnsureRequest(site, wait_s=0.0, wake=False)
         return await self._until_settled(site.key, trio.current_time(), calls.WANT, lambda _: request)
@@ -98,7 +94,6 @@ class SiteDirectory:
         if cached_view is not None:
             return cached_view
         deadline_s = trio.current_time() + wait_s
-        self._require_version(site)
         await self._require_free(site)
         async with self._locks.acquire(site.key, deadline_s):
             cached_view = self._cache.as_requested(site)
@@ -282,10 +277,6 @@ class SiteDirectory:
         for node in (*all_unresponsive, *self._homes_except(likely_controller, *others)):
             raise PeerUnreachable(node, f"it did not respond, and might control site {key}")
         raise UnknownSite(f"Site {key} not found.")
-
-    def _require_version(self, site: Site) -> None:
-        if has_single_writer(site.spec):
-            self._version.require(SINGLE_WRITER_SINCE, "`single_writer`")
 
     async def _require_free(self, site: Site) -> None:
         """Check that the site's declared host names are free.

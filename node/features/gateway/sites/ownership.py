@@ -58,7 +58,6 @@ class SiteOwnership:
         """The sites that this node is creating or taking over."""
         peers.register(calls.WHO, self._on_who)
         peers.register(calls.TAKE, self._on_take)
-        peers.register(calls.MOVE, self._on_move)
         peers.register(calls.COPIES, self._on_copies)
 
     # --- Creation and removal
@@ -179,10 +178,6 @@ class SiteOwnership:
         error = await self._driver.wait_durable()
         if error is not None:
             raise error
-
-    async def _on_move(self, giver: str, site: Site) -> None:
-        """Take a site from an agent of release 0.9."""
-        await self._on_take(giver, calls.TakeRequest(site.key, self._scheduler.encoder.encode(SiteRecord(site)), b""))
 
     # --- Comparison
 

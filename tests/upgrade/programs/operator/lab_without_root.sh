@@ -7,12 +7,14 @@ stat -c '%a %n' usual
 umask 077
 fofoca run -- touch .private
 stat -c '%a %n' .private
+fofoca run --image busybox -- echo "image: ignored" || echo "image: refused"
 END
 runuser -u "$ACCOUNT" -- bash -eu user.sh
 
-# Changed in 0.10: The job ignored its submitter's umask, so other users could read private results.
+# Changed in 0.11: A job with an image ran with the programs of the machine.
 # Output:
 # = run: 3
 # = 644 usual
-# - 644 .private
-# + 600 .private
+# = 600 .private
+# - image: ignored
+# + image: refused
