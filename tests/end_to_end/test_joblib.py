@@ -34,7 +34,7 @@ def agents(tmp_path_factory):
 
 def run_batches(agents, function, count, **options):
     """Call a function in consecutive batches, and return the values. n1 is the home node."""
-    client = fofoca.Client(agents["n1"].url)
+    client = fofoca.Client(agents["n1"].url, token=agents["n1"].token)
     with joblib.parallel_config(backend="fofoca", client=client, cpu=0.1, max_workers=1, **options):
         parallel = joblib.Parallel(n_jobs=2, batch_size=1, timeout=TIMEOUT_S)
         return parallel(joblib.delayed(function)() for _ in range(count))

@@ -38,7 +38,7 @@ def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
 
 @pytest.fixture
 def fofoca(agents: Agents) -> CommandLine:
-    return CommandLine("none", {"FOFOCA_API": agents["n1"].url})
+    return CommandLine("none", {"FOFOCA_API": agents["n1"].url, "FOFOCA_TOKEN": agents["n1"].token})
 
 
 def test_slow_reader_gets_all_output_and_late_reader_is_warned_of_gap(fofoca: CommandLine, agents: Agents) -> None:
