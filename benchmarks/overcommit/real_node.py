@@ -62,7 +62,7 @@ GROUP = "fofoca-replay"
 FOFOCA = [sys.executable, "-m", "node.cli"]
 KEY = os.urandom(32)
 TOKEN = Tokens(KEY).create("root", "admin", time.time())
-AT = ["--node-api", f"http://127.0.0.1:{PORT}", "--token", TOKEN]
+AT = ["--node-api", f"http://127.0.0.1:{PORT}"]
 CONFIG = """
 [node]
 name = "replay"
@@ -120,6 +120,7 @@ def agent(directory: Path, cpu_milli: int, step_s: float, history: bytes) -> Ite
         await ledger.close()
 
     (directory / "data").mkdir(mode=0o700)
+    os.environ["FOFOCA_TOKEN"] = TOKEN
     write_keys(directory / "data/cluster.key", ClusterKeys(0, (KEY,)))
     trio.run(seed_ledger)
     values = {"folder": directory, "port": PORT, "gossip": PORT + 1, "cpu": cpu_milli, "step_s": step_s, "group": GROUP}

@@ -30,7 +30,6 @@ def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
 def test_follower_gets_each_event_once_when_its_agent_is_killed(agents: Agents, tmp_path: Path) -> None:
     out = tmp_path / "followed"
     command = [FOFOCA, "events", "--follow", "--json", "--kind", "job,task,node", "--node-api", agents["n1"].url]
-    command += ["--token", agents["n1"].token]
 
     def followed() -> list[dict[str, Any]]:
         return [json.loads(line) for line in out.read_text().splitlines(keepends=True) if line.endswith("\n")]

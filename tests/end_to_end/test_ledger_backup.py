@@ -40,7 +40,7 @@ def test_containers_survive_lost_ledger_and_backup_restores_jobs(agents: Agents,
     of_n2 = n2.submit(argv=runs[1], kind="service", constraints=THERE)
     for node, job in ((n1, of_n1), (n2, of_n2)):
         eventually("it runs", lambda: node.task(job)["state"] == "running")  # noqa: B023
-    made = command("node", "backup", saved, "--node-api", n2.url, "--token", n2.token)
+    made = CommandLine("none", {"FOFOCA_TOKEN": n2.token})("node", "backup", saved, "--node-api", n2.url)
     assert made.code == 0, made.err
     assert "1 job, 1 task" in made.out
 

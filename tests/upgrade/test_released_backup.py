@@ -34,7 +34,7 @@ def test_backup_of_a_released_client_restores_all_jobs(agent, released_code, tmp
     (tmp_path / "passphrase").write_text("correct horse")
     arguments = (tmp_path / "backup", "--passphrase-file", tmp_path / "passphrase")
     old_fofoca = CommandLine("", released.environment(released_code))
-    old_fofoca.ok("cluster", "backup", *arguments, "--node-api", agent.url, "--token", agent.token)
+    old_fofoca.ok("cluster", "backup", *arguments, "--node-api", agent.url)
     old_fofoca.ok("cluster", "restore", "--check", *arguments)
 
     restored = Agents(tmp_path, 1)
