@@ -218,6 +218,7 @@ class NodeContainers:
             fetch=fetch,
             agent=directory,
             allow_devices=base.runtime.allow_devices,
+            assignable=lambda: base.devices.assignable,
             has_unrouted_ipv6=has_ipv6_pool and ":" not in base.gossip.address[0],
             commands_installed=self._commands_installed if directory else None,
         )

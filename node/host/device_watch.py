@@ -35,6 +35,8 @@ class DeviceWatch:
         self._directories = directories
         self._versions: dict[Path, tuple[int, ...]] = {}
         self._missing: set[str] = set()
+        self.assignable: frozenset[str] = frozenset()
+        """The numbers of all devices that the node has listed. A running job can still hold one that is withdrawn."""
         self.instances: Instances = {}
         self.instances = self._read_if_changed()
 
@@ -67,7 +69,8 @@ class DeviceWatch:
             return self.instances
         self._versions = versions
         described = describe_instances(self._extra, read_kinds(self._directories), find=self._find)
-        devices = (instance for instances in described.values() for instance in instances)
+        devices = [instance for instances in described.values() for instance in instances]
+        self.assignable |= {file.number for device in devices for file in device.edits.devices}
         missing = (path for device in devices for path in device.edits.missing)
         self._missing = {path for path in missing if not os.path.exists(path)}
         return usable(described)

@@ -34,4 +34,4 @@ async def allocation_spec(services: RunnerServices, allocation: Allocation, imag
     spec = services.credentials.add(spec, allocation)
     spec = await services.limiter.add(spec, allocation.spec.limits)
     spec = without_unsupported(spec, services.runtime.features)
-    return await services.host.isolate(spec, allocation, services.devices.assignable())
+    return await services.host.isolate(spec, allocation)

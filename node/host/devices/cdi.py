@@ -49,6 +49,11 @@ class Device(msgspec.Struct, frozen=True):
     """Whether all users in the container can access the device, regardless of its mode on the host."""
 
     @property
+    def number(self) -> str:
+        """The device's type and numbers, such as "c 10:229"."""
+        return self.rule.rpartition(" ")[0]
+
+    @property
     def file_name(self) -> str:
         """A name for a copy of the device file that is unique among a container's devices."""
         return str(self.path).strip("/").replace("/", "-")

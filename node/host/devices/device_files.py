@@ -5,10 +5,13 @@ from __future__ import annotations
 import os
 import re
 from collections.abc import Iterable
+from pathlib import Path
 
 NVIDIA_GPU = r"nvidia(\d+)"
 MIG_CAPABILITY = r"nvidia-cap\d+"
 DRM = r"(card|renderD)\d+"
+COMPUTE_GPU = r"nvidia\d+|renderD\d+"
+"""The files through which programs enumerate GPUs. A server's console adapter has none."""
 DRIVER_WIDE = r"nvidiactl|nvidia-uvm|nvidia-uvm-tools|nvidia-modeset|kfd"
 """The files that all GPUs of a driver share."""
 
@@ -16,6 +19,12 @@ DRIVER_WIDE = r"nvidiactl|nvidia-uvm|nvidia-uvm-tools|nvidia-modeset|kfd"
 def named(pattern: str, paths: Iterable[str]) -> frozenset[str]:
     """Return the paths whose last component matches a regular expression."""
     return frozenset(path for path in paths if re.fullmatch(pattern, os.path.basename(path)))
+
+
+def host_gpus(root: Path = Path("/")) -> frozenset[str]:
+    """Return the files of all GPUs of the host whose /dev is below `root`, whether or not the node offers them."""
+    paths = (*root.glob("dev/nvidia*"), *root.glob("dev/dri/*"))
+    return named(COMPUTE_GPU, (f"/{path.relative_to(root)}" for path in paths))
 
 
 def identifying(paths: Iterable[str]) -> frozenset[str]:

@@ -179,7 +179,7 @@ def _gpus(kinds: Mapping[str, DeviceKind]) -> list[str]:
         devices_by_kind, key=lambda kind_name: (-len(devices_by_kind[kind_name]), len(kind_name), kind_name)
     ):
         files = [file for device in devices_by_kind[name] for file in kinds[name].devices[device].devices]
-        numbers = {file.rule.rpartition(" ")[0] for file in files}
+        numbers = {file.number for file in files}
         if not numbers & seen:
             chosen.append(name)
         seen |= numbers

@@ -1,6 +1,7 @@
-"""Build the device filter of a job with the login profile: every device, except those that the node assigns to jobs.
+"""Build the device filter of a job with the login profile: all devices, except GPUs and those that the node assigns.
 
-The filter is a list of allowed devices, because a cgroup v1 group below an allowlist cannot use a denylist. The
+The filter is a list of allowed devices, because a cgroup v1 group below an allowlist cannot use a denylist. It lists
+only the character drivers that are loaded when the job starts, so a GPU that appears later is denied too. The
 permissions of the device files apply in addition, as they do in a login session.
 """
 
@@ -8,38 +9,53 @@ from __future__ import annotations
 
 import os
 import stat
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
+from functools import lru_cache
 from pathlib import Path
 
-from node.host.devices.cdi import Device
-
-EVERY_DEVICE = ("c *:* rwm", "b *:* rwm")
-
-
-def rules_without(withheld: Iterable[Device]) -> tuple[str, ...]:
-    """Return the cgroup rules that allow all devices except `withheld`. Raises OSError if /proc is unreadable."""
-    denied = {device.rule.rpartition(" ")[0] for device in withheld}
-    if not denied:
-        return EVERY_DEVICE
-    restricted_drivers = {device.partition(":")[0] for device in denied}
-    allowed_drivers = (f"{driver}:*" for driver in _drivers(Path("/proc/devices")) if driver not in restricted_drivers)
-    allowed_devices = (
-        device
-        for device in _device_files(Path("/dev"))
-        if device.partition(":")[0] in restricted_drivers and device not in denied
-    )
-    return tuple(f"{device} rwm" for device in sorted({*allowed_drivers, *allowed_devices}))
+DRIVERS = Path("/proc/devices")
+GPU_DRIVERS = frozenset({"c 195", "c 226"})
+"""The fixed major numbers of NVIDIA's GPUs and of DRM, which has the cards and render nodes of all vendors."""
+GPU_DRIVER_NAMES = frozenset({"nvidia-caps", "kfd"})
+"""The drivers of MIG slices and of AMD's compute interface, whose major numbers vary."""
 
 
-def _drivers(table: Path) -> Iterator[str]:
-    """Yield the type and major number of each registered driver, such as "c 195"."""
+def rules_without(assignable: Collection[str]) -> tuple[str, ...]:
+    """Return the cgroup rules that allow all devices except GPUs and `assignable`, whose items look like "c 10:229".
+
+    This call blocks unless `assignable` is empty. Raises OSError if /proc is unreadable.
+    """
+    drivers, gpu_drivers = _parse_drivers(DRIVERS.read_bytes())
+    restricted = {_driver_of(device) for device in assignable} - gpu_drivers
+    allowed = {f"{driver}:*" for driver in drivers - gpu_drivers - restricted}
+    if not any(driver.startswith("b") for driver in restricted):  # Block drivers can then load on demand.
+        allowed = {"b *:*", *(device for device in allowed if device.startswith("c"))}
+    if restricted:
+        siblings = {device for device in _device_files(Path("/dev")) if _driver_of(device) in restricted}
+        allowed |= siblings.difference(assignable)
+    return tuple(f"{device} rwm" for device in sorted(allowed))
+
+
+def _driver_of(device: str) -> str:
+    return device.partition(":")[0]
+
+
+@lru_cache(maxsize=1)
+def _parse_drivers(table: bytes) -> tuple[frozenset[str], frozenset[str]]:
+    """Return all loaded drivers and the drivers of GPUs, each as its type and major number, such as "c 195"."""
     kind = "c"
-    for words in map(str.split, table.read_text().splitlines()):
-        if words[:1] == ["Block"]:
+    drivers = set()
+    gpu_drivers = set(GPU_DRIVERS)
+    for line in table.decode(errors="replace").splitlines():
+        major, _, name = line.strip().partition(" ")
+        if major == "Block":
             kind = "b"
-        elif words and words[0].isdigit():
-            yield f"{kind} {words[0]}"
+        elif major.isdigit():
+            drivers.add(f"{kind} {major}")
+            if name in GPU_DRIVER_NAMES:
+                gpu_drivers.add(f"{kind} {major}")
+    return frozenset(drivers), frozenset(gpu_drivers)
 
 
 def _device_files(directory: Path) -> Iterator[str]:

@@ -40,7 +40,7 @@ def _accessible_devices(path: Path, user: HostUser) -> Iterator[Device]:
         raise DevicesUnavailable(f"this node has no device at {path} (host.devices)")
     for device in devices:
         if access := access_of(device.path.stat(), user.uid, (user.gid, *user.groups)):
-            yield msgspec.structs.replace(device, rule=f"{device.rule.rpartition(' ')[0]} {access}")
+            yield msgspec.structs.replace(device, rule=f"{device.number} {access}")
 
 
 def access_of(status: os.stat_result, uid: int, groups: Iterable[int]) -> str:

@@ -124,9 +124,32 @@ def test_gpu_with_missing_file_is_withdrawn_with_reason(
     spec.write_text(spec.read_text().replace(listed, missing))
     gpus = read_instances({}, read_kinds([described]), find=True).get("gpu", [])
     assert [gpu.source.partition("=")[2] for gpu in gpus] == offered
-    findings = list(check_devices({}, find=True, directories=[described]))
+    findings = list(check_devices({}, find=True, directories=[described], root=described))
     assert len(findings) == 2 - len(offered)
     assert all(finding.found.endswith(missing.rstrip(",")) for finding in findings)
+
+
+def test_gpu_that_is_withdrawn_at_startup_is_withheld_from_jobs(described: Path) -> None:
+    (described.with_name("lib") / "libcuda.so.535.1").unlink()
+    watch = DeviceWatch({}, find=True, directories=[described])
+    assert watch.instances == {}
+    assert "c 1:7" in watch.assignable
+
+
+@pytest.mark.parametrize(
+    ("files", "listed", "unlisted"),
+    [
+        ("dri/card0 nvidiactl", "0", []),
+        ("dri/card0 dri/renderD128", "0", ["/dev/dri/renderD128"]),
+        ("nvidia0 nvidia1 dri/renderD128", "/dev/nvidia1", ["/dev/nvidia0"]),
+    ],
+)
+def test_node_check_reports_unlisted_gpus(tmp_path: Path, files: str, listed: str, unlisted: list[str]) -> None:
+    (tmp_path / "dev/dri").mkdir(parents=True)
+    for name in files.split():
+        (tmp_path / "dev" / name).touch()
+    findings = check_devices({"gpu": listed}, find=False, directories=[], root=tmp_path)
+    assert [finding.found for finding in findings if finding.name == "unlisted GPUs"] == unlisted
 
 
 def test_gpu_configured_by_path_gets_its_driver(described: Path) -> None:
@@ -260,6 +283,7 @@ async def test_cdi_files_added_or_changed_after_startup_are_loaded(
     assert [file.target for file in (await changes.receive())["gpu"][0].edits.files] == ["/usr/lib/libcuda.so.550.2"]
     spec.unlink()
     assert await changes.receive() == {}
+    assert "c 1:7" in watch.assignable, "a running job may still hold it"
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])

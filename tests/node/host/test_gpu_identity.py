@@ -9,9 +9,10 @@ from pathlib import Path
 import pytest
 
 from node.containers.allocations.resources.device_grants import DeviceGrants
+from node.containers.runtime.limits import AdditionalLimits
 from node.containers.runtime.spec import ContainerSpec
 from node.host.devices import gpu_facts
-from node.host.devices.cdi import read_kinds
+from node.host.devices.cdi import Device, read_kinds
 from node.host.devices.device_instances import DevicesUnavailable, Instances, amounts, read_instances
 from node.host.devices.device_pool import DevicePool
 from scheduler.model.resources import Resources
@@ -141,6 +142,29 @@ async def test_amd_gpus_listed_by_path_get_only_the_variable_of_rocm(host: Host)
     entries = (f"{host.device(name)}+{host.device('kfd')}" for name in ("renderD128", "renderD129"))
     spec = await start(host.start_agent(host.read(" ".join(entries))), "job", 2)
     assert dict(spec.env) == {"FOFOCA_GPU": "0,1", "ROCR_VISIBLE_DEVICES": "0,1"}
+
+
+async def test_gpu_task_does_not_inherit_the_submitters_selection(host: Host) -> None:
+    grants = host.start_agent(host.read(f"{host.device('renderD128')}+{host.device('kfd')}"))
+    env = (("CUDA_VISIBLE_DEVICES", "3"), ("HIP_VISIBLE_DEVICES", "3"), ("OTHER", "3"))
+    spec = await grants.add(ContainerSpec(name="job", argv=("true",), env=env), Resources(1, 1, (("gpu", 1),)))
+    assert dict(spec.env) == {"OTHER": "3", "FOFOCA_GPU": "0", "ROCR_VISIBLE_DEVICES": "0"}
+
+
+@pytest.mark.parametrize(
+    ("shared", "uuids", "visible"),
+    [
+        ("nvidia0", True, "GPU-1,GPU-10"),
+        ("nvidia2 renderD128", False, "0,2"),
+        ("nvidia0 nvidia1", False, "1,2"),
+        ("nvidia1 fuse", True, "0,1"),
+    ],
+)
+async def test_variables_skip_gpus_that_the_operator_shares(host: Host, shared: str, uuids: bool, visible: str) -> None:
+    grants = host.start_agent(host.describe(gpus(1, 10, uuids=uuids)))
+    limits = AdditionalLimits(devices=tuple(Device(Path(host.device(name)), "c 1:3 rw") for name in shared.split()))
+    spec = await grants.add(ContainerSpec(name="job", argv=("true",), limits=limits), Resources(1, 1, (("gpu", 2),)))
+    assert dict(spec.env)["CUDA_VISIBLE_DEVICES"] == visible
 
 
 @pytest.mark.parametrize(

@@ -6,16 +6,18 @@ container starts until it exits.
 
 from __future__ import annotations
 
+import itertools
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
+from string import ascii_letters, digits
 
 import trio
 
 from node.containers.runtime.spec import ContainerSpec, Feature
 from node.host.devices.cdi import Device, Edits, HostFile, is_library
-from node.host.devices.device_files import is_slice
+from node.host.devices.device_files import COMPUTE_GPU, is_slice, named
 from node.host.devices.device_instances import GPU, DeviceInstance, DevicesUnavailable, Instances
 from node.host.devices.device_pool import DevicePool
 from scheduler.model.resources import Resources
@@ -30,6 +32,8 @@ VENDOR_VARIABLES = {
 
 ROCm applies CUDA_VISIBLE_DEVICES to the result of ROCR_VISIBLE_DEVICES, so an AMD GPU must not get both.
 """
+GPU_SELECTORS = frozenset({*VENDOR_VARIABLES[""], "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL"})
+"""A task with GPUs does not inherit these variables, because they refer to the GPUs of the submitter's host."""
 LIBRARY_PATH = "LD_LIBRARY_PATH"
 DRIVER_ROOT = "/opt/fofoca-driver"
 """The directory below which a container has a second copy of the driver's libraries, and no others.
@@ -61,11 +65,8 @@ class DeviceGrants:
         )
         if missing := await trio.to_thread.run_sync(_first_missing, needed):  # it vanished since the last poll
             raise DevicesUnavailable(f"Cannot use the assigned devices: {missing} is missing on this node.")
-        env = {
-            **dict(spec.env),
-            **dict(edits.env),
-            **self._device_variables(assigned, is_slurm_job="SLURM_JOB_ID" in dict(spec.env)),
-        }
+        submitted = {name: value for name, value in spec.env if GPU not in assigned or name not in GPU_SELECTORS}
+        env = {**submitted, **dict(edits.env), **self._device_variables(assigned, spec)}
         if not self._isolated:
             return replace(spec, env=tuple(env.items()))
         files = edits.files
@@ -91,11 +92,6 @@ class DeviceGrants:
         async with self._lock:
             return await trio.to_thread.run_sync(self._pool.acquire, container, requested)
 
-    def assignable(self) -> list[Device]:
-        """Return the device files of all instances, whether or not they are assigned."""
-        instances = (instance for of_resource in self._pool.instances.values() for instance in of_resource)
-        return [file for instance in instances for file in instance.edits.devices]
-
     def gpu_numbers(self, container: str) -> str:
         """Return the host's numbers of a container's GPUs, such as "0,3"."""
         return ",".join(map(str, self._pool.indexes_of(container, GPU)))
@@ -105,7 +101,7 @@ class DeviceGrants:
         if spec.name in self._pool.unverified and spec.limits.devices:
             self._pool.verify(spec.name, (str(device.path) for device in spec.limits.devices))
 
-    def _device_variables(self, assigned: Mapping[str, Sequence[DeviceInstance]], is_slurm_job: bool) -> dict[str, str]:
+    def _device_variables(self, assigned: Instances, spec: ContainerSpec) -> dict[str, str]:
         variables: dict[str, str] = {}
         for name, instances in assigned.items():
             indexes = ",".join(str(device.index) for device in instances)
@@ -113,20 +109,25 @@ class DeviceGrants:
             if name != GPU:
                 continue
             for vendor in sorted({gpu.vendor for gpu in instances}):
-                visible = self._visible_names([gpu for gpu in instances if gpu.vendor == vendor])
+                visible = self._visible_names([gpu for gpu in instances if gpu.vendor == vendor], spec.limits.devices)
                 variables |= dict.fromkeys(VENDOR_VARIABLES[vendor], ",".join(visible))
             if all(gpu.uuid for gpu in instances):
                 variables["FOFOCA_GPU_UUIDS"] = ",".join(gpu.uuid for gpu in instances)
-            if is_slurm_job:
+            if "SLURM_JOB_ID" in dict(spec.env):
                 variables |= {"SLURM_JOB_GPUS": indexes, "SLURM_GPUS_ON_NODE": str(len(instances))}
         return variables
 
-    def _visible_names(self, gpus: Sequence[DeviceInstance]) -> list[str]:
-        """Return the names by which a container's programs select these GPUs. CUDA selects MIG slices only by UUID."""
-        numbers = [str(position if self._isolated else gpu.index) for position, gpu in enumerate(gpus)]
-        if not any(is_slice(gpu.files) for gpu in gpus):
-            return numbers
-        return [gpu.uuid or number for gpu, number in zip(gpus, numbers, strict=True)]
+    def _visible_names(self, gpus: Sequence[DeviceInstance], shared: Sequence[Device]) -> list[str]:
+        """Return the names by which a container's programs select these GPUs.
+
+        Programs number the GPUs that they can open, including those among the operator's `shared` devices. A UUID is
+        then more reliable. CUDA selects MIG slices only by UUID.
+        """
+        own_files = _gpu_files(file for gpu in gpus for file in gpu.edits.devices)
+        other_files = _gpu_files(shared) - own_files
+        numbers = _free_positions(own_files, other_files) if self._isolated else (gpu.index for gpu in gpus)
+        by_uuid = other_files or any(is_slice(gpu.files) for gpu in gpus)
+        return [gpu.uuid if by_uuid and gpu.uuid else str(number) for gpu, number in zip(gpus, numbers, strict=False)]
 
     async def update(self, instances: Instances) -> None:
         """Use these devices for future containers. Running containers continue to hold theirs."""
@@ -143,6 +144,20 @@ class DeviceGrants:
         """Release the devices of all other containers. Call this method after a restart."""
         for name in set(self._pool.holders()) - set(names):
             await self.release(name)
+
+
+def _gpu_files(devices: Iterable[Device]) -> set[tuple[str, int]]:
+    """Return the GPUs among these devices, such as ("nvidia", 1) or ("renderD", 128)."""
+    names = named(COMPUTE_GPU, (device.path.name for device in devices))
+    return {(name.rstrip(digits), int(name.lstrip(ascii_letters))) for name in names}
+
+
+def _free_positions(own: set[tuple[str, int]], others: set[tuple[str, int]]) -> Iterator[int]:
+    """Yield the numbers from 0, without those that a program gives to the `others` of the same driver."""
+    driver, _ = min(own, default=("", 0))  # NVIDIA's own files sort before its render nodes.
+    files = sorted(file for file in own | others if file[0] == driver)
+    taken = {position for position, file in enumerate(files) if file in others}
+    return (number for number in itertools.count() if number not in taken)
 
 
 def _first_missing(paths: Iterable[Path]) -> Path | None:

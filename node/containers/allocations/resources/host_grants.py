@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace
 
 import msgspec
@@ -22,8 +22,7 @@ from node.containers.runtime import login_profile
 from node.containers.runtime.launcher import AGENT_DIRECTORY
 from node.containers.runtime.spec import ContainerSpec, Feature, HostFolders, Login, Session
 from node.host.accounts import Accounts, with_primary_group
-from node.host.devices.cdi import Device
-from node.host.devices.login_devices import EVERY_DEVICE, rules_without
+from node.host.devices.login_devices import rules_without
 from node.host.devices.shared_devices import shared_devices
 from node.host.mounts.shared_directory import ENVIRONMENT_VARIABLES
 from node.host.public_programs import PROGRAMS_DIRECTORY
@@ -62,6 +61,8 @@ class HostGrants(msgspec.Struct, frozen=True):
     agent: str = ""
     allow_devices: Callable[[Sequence[str]], None] = lambda _: None
     """Lets the runtime grant devices, given their cgroup rules."""
+    assignable: Callable[[], Collection[str]] = tuple
+    """Returns the numbers of the devices that only the jobs which request them may use."""
     has_unrouted_ipv6: bool = False
     """Whether containers have IPv6 addresses that other nodes cannot reach."""
     commands_installed: trio.Event | None = None
@@ -124,10 +125,10 @@ class HostGrants(msgspec.Struct, frozen=True):
             return account
         return await trio.to_thread.run_sync(self.accounts.verify, user)
 
-    async def isolate(self, spec: ContainerSpec, allocation: Allocation, assignable: Sequence[Device]) -> ContainerSpec:
+    async def isolate(self, spec: ContainerSpec, allocation: Allocation) -> ContainerSpec:
         """Return a complete spec with the login profile, if the node and the job allow that.
 
-        `assignable` lists the devices that only the jobs which request them may use. Raises AccountMismatch or OSError.
+        Raises AccountMismatch or OSError.
         """
         job = allocation.spec
         user = allocation.spec.user
@@ -139,10 +140,10 @@ class HostGrants(msgspec.Struct, frozen=True):
         if job.security.sandbox or not (is_own_account and has_plain_network and login_profile.is_eligible(spec)):
             return spec
         account = with_primary_group(await self._local_account(user), user.gid)
-        if assignable:
+        if assignable := self.assignable():
             rules = await trio.to_thread.run_sync(rules_without, assignable)
         else:
-            rules = EVERY_DEVICE
+            rules = rules_without(())
         self.allow_devices(rules)
         return replace(
             spec,
