@@ -13,6 +13,7 @@ import trio
 from node.agent import user_programs
 from node.agent.data_directory import DataDirectory
 from node.agent.edges import Edges
+from node.agent.isolation_gaps import GapWatch
 from node.agent.parts import BaseParts
 from node.base import logs
 from node.base.affinity import daemon_cores, usable_cores
@@ -33,6 +34,7 @@ from node.containers.allocations.task_credentials import TaskCredentials
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.allocations.work_directories import WorkDirectories
 from node.containers.runtime.factory import RuntimeKind, lxc_problems
+from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.runtime import Runtime
 from node.driver.hourly_usage import HourlyUsage
 from node.driver.task_sampler import PERIOD_S
@@ -52,6 +54,7 @@ from node.host.inventory import (
     swap_bytes,
     take_inventory,
 )
+from node.host.preflight.host_view import HostView
 from node.host.public_programs import MODULES_DIRECTORY, PROGRAMS_DIRECTORY
 from node.host.user_ranges import UserRanges
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
@@ -307,6 +310,13 @@ class NodeContainers:
         routed = base.network is not None and self._config.network.mode == "routed"
         return "" if routed else base.gossip.address[0]
 
+    def _fault_check(self, base: BaseParts) -> Callable[[], str]:
+        if not isinstance(base.runtime, LxcRuntime):
+            return base.new_work.check
+        host = HostView(first_user_id=self._config.runtime.first_user_id)
+        gaps = GapWatch(host, self._config, base.runtime.apparmor_error, base.version)
+        return lambda: base.new_work.check() or gaps.fault()
+
     def meter(
         self, base: BaseParts, startup_fault: Callable[[], str], hourly_usage: HourlyUsage, conditions: Conditions
     ) -> UsageMeter:
@@ -344,7 +354,7 @@ class NodeContainers:
             labels=labels,
             host=sampler,
             containers=runtime.meter,
-            check_fault=base.new_work.check,
+            check_fault=self._fault_check(base),
             period_s=period_s,
             dynamic_labels=volume_labels,
             startup_fault=startup_fault,

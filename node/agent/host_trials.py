@@ -11,8 +11,10 @@ from pathlib import Path
 
 from cluster.replication.model import VERSION_MIN, format_version
 from node.agent.data_directory import DataDirectory
+from node.agent.isolation_gaps import check_gaps
 from node.agent.network import settings_of
 from node.config.agent import AgentConfig
+from node.containers.runtime.lxc import apparmor
 from node.host.mounts.idmap import MountError, idmap_error
 from node.host.mounts.volumes import VolumeRoot, read_roots
 from node.host.preflight import selinux
@@ -34,6 +36,9 @@ def run_trials(host: HostView, config: AgentConfig) -> Iterator[Finding]:
         volume_roots = read_roots(config.files.volumes).values()
         yield try_volume(host, volume_roots)
         yield from selinux.check_policy(host, volume_roots)
+    if config.runtime.kind != "process":
+        _, apparmor_error = apparmor.ensure() if host.can_probe else (None, "")
+        yield from check_gaps(host, config, apparmor_error)
     if conflict := config.files.name_conflict():
         meaning = "tasks mount it instead of this node's user volumes, or stay pending"
         yield Finding("volume roots", Severity.WARNING, conflict, meaning, "rename it")

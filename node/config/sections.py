@@ -448,6 +448,15 @@ class SecuritySection(
         "Whether the jobs of local accounts also get `selinux_context`. Otherwise they keep the agent's context.",
         trade_off="The distributions' container policies deny these jobs their home directories.",
     )
+    accept_missing: tuple[str, ...] | None = setting(
+        None,
+        "The [protections](../internals/isolation.md#missing-protections) that this host may lack: `apparmor`, "
+        "`device-filter`, `private-ids` and `swap-limit`. While it lacks another one, the node accepts no new tasks.",
+        trade_off="Tasks are less isolated. `fofoca node check` prints the effect of each missing protection.",
+        unset="none, or all in a lab",
+        pattern="apparmor|device-filter|private-ids|swap-limit",
+        expected="apparmor, device-filter, private-ids or swap-limit",
+    )
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -53,7 +53,7 @@ async def test_login_job_and_its_sessions_open_only_the_assigned_gpu(lxc_runtime
     spec = await jobs.start(WAIT, **with_gpu)
     command = [*lxc_runtime.access.attach_command(spec.name).command, "bash", "-c", probe]
     assert (await trio.run_process(command, capture_stdout=True)).stdout == b"nvidia-b\nfuse\n"
-    with subprocess.Popen(["bash", "-c", f"read; {probe}"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as ssh:  # noqa: ASYNC220
+    with subprocess.Popen(["bash", "-c", f"read; {probe}"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as ssh:
         descriptor = lxc_runtime.access.adopt_process(spec.name, ssh.pid)
         assert descriptor is not None
         os.close(descriptor)

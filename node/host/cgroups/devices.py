@@ -7,6 +7,9 @@ and uses only the list of rules from this module.
 
 from __future__ import annotations
 
+import ctypes
+import os
+import struct
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
@@ -15,6 +18,23 @@ from node.host.cgroups.files import CgroupError, read, write
 DEVICES = ("c 1:3", "c 1:5", "c 1:7", "c 1:8", "c 1:9", "c 5:0", "c 5:1", "c 5:2", "c 136:*")
 """The default devices: null, zero, full, random, urandom, tty, console, ptmx and pts/*. All others are denied."""
 _ALL = "a *:* rwm"
+_BPF_CALLS = {"x86_64": 321, "ppc64le": 361, "s390x": 351}
+_BPF_CALL_GENERIC = 280
+_BPF_PROG_LOAD = 5
+_BPF_PROG_TYPE_CGROUP_DEVICE = 15
+
+
+def can_load_filter() -> bool:
+    """Return whether the kernel accepts a v2 device filter from this process. In a user namespace, it does not."""
+    instructions = ctypes.create_string_buffer(struct.pack("=BBhiBBhi", 0xB7, 0, 0, 0, 0x95, 0, 0, 0))  # return 0
+    licence = ctypes.create_string_buffer(b"")
+    addresses = ctypes.addressof(instructions), ctypes.addressof(licence)
+    attributes = struct.pack("=IIQQ", _BPF_PROG_TYPE_CGROUP_DEVICE, 2, *addresses)
+    call = _BPF_CALLS.get(os.uname().machine, _BPF_CALL_GENERIC)
+    descriptor: int = ctypes.CDLL(None).syscall(call, _BPF_PROG_LOAD, attributes, len(attributes))
+    if descriptor >= 0:
+        os.close(descriptor)
+    return descriptor >= 0
 
 
 def restrict_root(path: Path, grantable: Sequence[str]) -> None:

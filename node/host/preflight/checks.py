@@ -20,10 +20,6 @@ from node.host.swap import read_swap
 
 DISK_FREE_BYTES_MIN = 2 << 30
 FREE_FILES_MIN = 200_000
-CONTAINER_IDS = 1_000 * 65_536
-"""The number of host ids for containers, starting at runtime.first_user_id: one range for each of the first 1,000
-owners.
-"""
 CONTROLLERS = ("memory", "cpu", "pids")
 MORE_CONTROLLERS = ("cpuset", "io", "hugetlb")
 PROGRAMS = {"lxc-execute": "lxc", "ip": "iproute2", "unshare": "util-linux"}
@@ -63,7 +59,6 @@ def check_host(host: HostView) -> Iterator[Finding]:
     yield from _kernel(host)
     yield from _control_groups(host)
     yield from _confinement(host)
-    yield _sub_ids(host)
     yield from _optional_features(host)
     yield from _disk(host)
     yield from _memory(host)
@@ -277,29 +272,15 @@ def _layout(host: HostView) -> tuple[str, set[str]]:
 def _confinement(host: HostView) -> Iterator[Finding]:
     apparmor = host.text("/sys/module/apparmor/parameters/enabled") == "Y"
     yield _access_control(host, apparmor=apparmor)
-    if apparmor:
-        present = host.has_program("apparmor_parser")
-        meaning = "the agent cannot load its profile, so AppArmor does not confine containers"
+    if apparmor and host.text("/proc/sys/kernel/apparmor_restrict_unprivileged_userns") == "1":
         yield finding(
-            name="apparmor_parser",
-            state=_presence(present),
-            passed=present,
+            name="nested user namespaces",
+            state="restricted by AppArmor",
+            passed=host.has_program("apparmor_parser") and host.exists("/etc/apparmor.d/abi/4.0"),
             severity=Severity.WARNING,
-            meaning=meaning,
-            fix=_install(host, "apparmor"),
+            meaning="only an AppArmor 4 profile can allow them, so nested containers and Dockerfile builds fail",
+            fix="install AppArmor 4, or run sysctl kernel.apparmor_restrict_unprivileged_userns=0",
         )
-        if host.text("/proc/sys/kernel/apparmor_restrict_unprivileged_userns") == "1":
-            has_rule = present and host.exists("/etc/apparmor.d/abi/4.0")
-            meaning = "only an AppArmor 4 profile can allow them, so nested containers and Dockerfile builds fail"
-            fix = "install AppArmor 4, or run sysctl kernel.apparmor_restrict_unprivileged_userns=0"
-            yield finding(
-                name="nested user namespaces",
-                state="restricted by AppArmor",
-                passed=has_rule,
-                severity=Severity.WARNING,
-                meaning=meaning,
-                fix=fix,
-            )
 
 
 def _access_control(host: HostView, *, apparmor: bool) -> Finding:
@@ -336,46 +317,6 @@ def _selinux_setup(host: HostView) -> str:
         commands = f"dnf install container-selinux && {commands}"
     settings = f'security.selinux_context = "{context}" and security.selinux_host_accounts = false'
     return f"run `{commands}`, set {settings} in agent.toml, and restart the agent"
-
-
-def _sub_ids(host: HostView) -> Finding:
-    """Check that no local user's subordinate ids overlap the ids of containers.
-
-    Root needs no subordinate ids, because the agent writes the id maps itself.
-    """
-    overlapping = set()
-    for path in ("/etc/subuid", "/etc/subgid"):
-        for line in (host.text(path) or "").splitlines():
-            fields = line.split(":")
-            if len(fields) != 3:
-                continue
-            user, first_id, count = fields
-            if user not in ("root", "0") and _overlaps(host, first_id, count):
-                overlapping.add(user)
-    names = ", ".join(sorted(overlapping))
-    meaning = f"{names} can use the ids of containers, and so access their files and processes"
-    fix = (
-        "before the first job, set runtime.first_user_id above those ranges (such as 1900000000), or edit /etc/subuid "
-        "and /etc/subgid"
-    )
-    if names:
-        state = f"ids of {names} overlap container ids"
-    else:
-        state = "no overlap with container ids"
-    return finding(
-        name="sub-ids of local users",
-        state=state,
-        passed=not names,
-        severity=Severity.WARNING,
-        meaning=meaning,
-        fix=fix,
-    )
-
-
-def _overlaps(host: HostView, first: str, count: str) -> bool:
-    if not (first.isdigit() and count.isdigit()):
-        return False
-    return int(first) < host.first_user_id + CONTAINER_IDS and int(first) + int(count) > host.first_user_id
 
 
 def _optional_features(host: HostView) -> Iterator[Finding]:
@@ -468,18 +409,6 @@ def _disk(host: HostView) -> Iterator[Finding]:
 
 
 def _memory(host: HostView) -> Iterator[Finding]:
-    has_swap = len((host.text("/proc/swaps") or "").splitlines()) > 1
-    accounted = host.exists("/sys/fs/cgroup/memory/memory.memsw.limit_in_bytes") or _layout(host)[0] == "v2"
-    meaning = "containers can use unlimited swap, because the kernel does not account for it"
-    fix = "add swapaccount=1 to the kernel command line, or run swapoff -a"
-    yield finding(
-        name="swap",
-        state="yes" if has_swap else "none",
-        passed=not has_swap or accounted,
-        severity=Severity.WARNING,
-        meaning=meaning,
-        fix=fix,
-    )
     yield from _compression(host)
     has_pressure = host.text("/proc/pressure/memory") is not None  # With psi=0, some kernels have an unreadable file.
     meaning = "the time that tasks wait for CPU, memory and disk cannot be measured"

@@ -27,7 +27,6 @@ FILES = {
     "sys/fs/selinux/enforce": "1",
     "sys/kernel/kexec_crash_loaded": "1",
     "dev/loop-control": "",
-    "etc/subuid": "root:100000:65536\nana:200000000:65536\n",
     "var/lib/x": "",
 }
 
@@ -154,16 +153,6 @@ def test_only_disk_of_data_directory_is_checked(host: HostView, monkeypatch: pyt
     assert findings_of(host)["inodes"].severity is Severity.OK
 
 
-def test_root_needs_no_subids_but_user_subids_in_container_range_are_reported(host: HostView) -> None:
-    (host.root / "etc/subuid").unlink()
-    assert "sub-ids of local users" not in failed_checks(host)
-    (host.root / "etc/subgid").write_text("ana:165536:65536\n# a comment\nbroken\n")
-    finding = findings_of(host)["sub-ids of local users"]
-    assert finding.severity is Severity.WARNING
-    assert "ana" in finding.meaning
-    assert "first_user_id" in finding.fix
-
-
 @pytest.mark.parametrize(
     ("layout", "paths", "lacking"),
     [
@@ -253,13 +242,6 @@ def test_missing_compression_and_page_merging_are_reported(host: HostView) -> No
     (host.root / "sys/kernel/mm/ksm").mkdir(parents=True)
     (host.root / "sys/kernel/mm/ksm/run").write_text("1\n")
     assert {"memory compression", "page merging (KSM)"} <= set(failed_checks(host))
-
-
-def test_unaccounted_swap_is_reported(host: HostView) -> None:
-    (host.root / "proc/swaps").write_text("Filename Type Size Used Priority\n/swap file 1 0 -2\n")
-    assert "swap" not in failed_checks(host)
-    (host.root / "sys/fs/cgroup/cgroup.controllers").unlink()
-    assert "swap" in failed_checks(host)
 
 
 @pytest.mark.parametrize("setting", sysctls.SETTINGS, ids=lambda setting: setting.name)

@@ -9,11 +9,11 @@ just before it runs a container's init, so the profile does not block LXC's own 
 
 from __future__ import annotations
 
-import shutil
 import subprocess
 from pathlib import Path
 
-from node.host.durable_file import ensure_content
+from node.host import bundled_programs
+from node.host.durable_file import read_text_or_empty
 
 NAME = "fofoca-container"
 SYSTEMD_PROFILE = f"{NAME}-systemd"
@@ -43,7 +43,7 @@ SYS_EXCEPT_CGROUP = ("/sys/[^f]**", "/sys/f[^s]**", "/sys/fs/[^c]**", "/sys/fs/c
 
 
 def select_profile(loaded: str, *, systemd: bool, nesting: bool = False) -> str:
-    """Return the profile name for a container. `loaded` is the result of `ensure`."""
+    """Return the profile name for a container. `loaded` is the profile that `ensure` returned."""
     if nesting and loaded == NAME:
         return NESTING_PROFILE
     return SYSTEMD_PROFILE if systemd and loaded == NAME else loaded
@@ -86,32 +86,30 @@ def profile(
     return f"profile {name} flags=(attach_disconnected,mediate_deleted) {{\n{body}}}\n"
 
 
-def ensure(file: Path) -> str | None:
-    """Write the profiles to `file`, load them, and return the name of the default profile.
+def ensure() -> tuple[str | None, str]:
+    """Load the profiles, and return the name of the default profile and the error of a failed load.
 
-    If loading fails, return LXC's own profile if it is loaded, and otherwise `unconfined`. Return None if the kernel
-    has no AppArmor. This call blocks for up to a second.
+    The name is None if the kernel has no AppArmor. After an error, it is that of LXC's own profile if that is loaded,
+    and otherwise `unconfined`. The node then runs tasks only if its operator accepts that. This call blocks for up to a
+    second.
     """
-    try:
-        if ENABLED.read_text().strip() != "Y":
-            return None
-        ensure_content(file, profiles())
-        if _load(file):
-            return NAME
-        loaded = LOADED.read_text() if LOADED.exists() else ""
-    except OSError:
-        return None
-    if f"{LXC_DEFAULT_PROFILE} " in loaded:
-        return LXC_DEFAULT_PROFILE
-    return "unconfined"
+    if read_text_or_empty(ENABLED).strip() != "Y":
+        return None, ""
+    error = _load()
+    if not error:
+        return NAME, ""
+    return LXC_DEFAULT_PROFILE if f"{LXC_DEFAULT_PROFILE} " in read_text_or_empty(LOADED) else "unconfined", error
 
 
-def _load(file: Path) -> bool:
-    parser = shutil.which("apparmor_parser") or shutil.which("apparmor_parser", path="/usr/sbin:/sbin")
+def _load() -> str:
+    parser = bundled_programs.find("apparmor_parser", "/usr/sbin", "/sbin")
     if parser is None:
-        return False
-    command = [parser, "--replace", "--skip-cache", str(file)]
+        return "apparmor_parser is not installed"
+    command = [parser, "--replace", "--skip-cache"]
     try:
-        return subprocess.run(command, capture_output=True, timeout=LOAD_TIMEOUT_S, check=False).returncode == 0
-    except (OSError, subprocess.TimeoutExpired):
-        return False
+        subprocess.run(command, input=profiles().encode(), capture_output=True, timeout=LOAD_TIMEOUT_S, check=True)
+    except subprocess.CalledProcessError as error:
+        return f"apparmor_parser failed: {' '.join(error.stderr.decode(errors='replace').split())[-200:]}"
+    except (OSError, subprocess.TimeoutExpired) as error:
+        return f"apparmor_parser failed: {error}"
+    return ""

@@ -94,7 +94,8 @@ class LxcRuntime(Runtime):
         self._shared_networks = SharedNetworks(
             cgroup_root, lambda name: find_init_process(self._cgroups.payload_processes(name))
         )
-        self._host = host_facts(self._cgroups, apparmor.ensure(self._files.apparmor))
+        apparmor_profile, self.apparmor_error = apparmor.ensure()
+        self._host = host_facts(self._cgroups, apparmor_profile)
         self._reserved: set[str] = set()
         self._prewarm_pids: set[int] = set()
         self._lightweight: set[str] = set()

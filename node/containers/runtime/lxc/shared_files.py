@@ -48,7 +48,6 @@ class SharedFiles:
         ensure_content(self.seccomp_shared_files, seccomp.profile(seccomp.HOST_USER_CALLS) + seccomp.without_set_id())
         self.seccomp_nesting = root / "seccomp.nesting"
         ensure_content(self.seccomp_nesting, seccomp.profile(seccomp.NESTING))
-        self.apparmor = root / "apparmor"
         self.empty = root / "empty"
         self.empty.mkdir(exist_ok=True)
         self.empty.chmod(0o755)
@@ -86,7 +85,6 @@ class SharedFiles:
             self.seccomp_devices,
             self.seccomp_host_users,
             self.seccomp_nesting,
-            self.apparmor,
         ):
             file.unlink(missing_ok=True)
         self.empty.rmdir()

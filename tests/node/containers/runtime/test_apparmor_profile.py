@@ -60,24 +60,26 @@ def test_apparmor_parser_accepts_profile(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("enabled", "loaded", "loads", "expected"),
+    ("enabled", "loaded", "parser", "expected"),
     [
-        (None, None, False, None),
-        ("N\n", None, False, None),
-        ("Y\n", None, True, "fofoca-container"),
-        ("Y\n", "lxc-container-default-cgns (enforce)\n", False, "lxc-container-default-cgns"),
-        ("Y\n", "other (enforce)\n", False, "unconfined"),
-        ("Y\n", None, False, "unconfined"),
+        (None, None, None, (None, "")),
+        ("N\n", None, "exit 1", (None, "")),
+        ("Y\n", None, "grep -q 'profile fofoca-container '", ("fofoca-container", "")),
+        ("Y\n", "lxc-container-default-cgns (enforce)\n", None,
+         ("lxc-container-default-cgns", "apparmor_parser is not installed")),
+        ("Y\n", "other (enforce)\n", "echo denied >&2; exit 1", ("unconfined", "apparmor_parser failed: denied")),
+        ("Y\n", None, None, ("unconfined", "apparmor_parser is not installed")),
     ],
-)
-def test_best_available_apparmor_profile_shares_state(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, enabled: str | None, loaded: str | None, loads: bool,
-    expected: str | None,
+)  # fmt: skip
+def test_profile_that_cannot_be_loaded_is_reported(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, enabled: str | None, loaded: str | None, parser: str | None,
+    expected: tuple[str | None, str],
 ) -> None:  # fmt: skip
     monkeypatch.setattr(apparmor, "ENABLED", tmp_path / "enabled")
     monkeypatch.setattr(apparmor, "LOADED", tmp_path / "loaded")
-    monkeypatch.setattr(apparmor, "_load", lambda file: loads and file.read_text() == apparmor.profiles())
-    for name, text in (("enabled", enabled), ("loaded", loaded)):
+    monkeypatch.setattr(apparmor.bundled_programs, "find", lambda *_: parser and str(tmp_path / "parser"))
+    for name, text in (("enabled", enabled), ("loaded", loaded), ("parser", f"#!/bin/sh\n{parser}\n")):
         if text is not None:
             (tmp_path / name).write_text(text)
-    assert apparmor.ensure(tmp_path / "profile") == expected
+    (tmp_path / "parser").chmod(0o755)
+    assert apparmor.ensure() == expected
