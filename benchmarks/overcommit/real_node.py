@@ -74,6 +74,7 @@ overcommit = "auto"
 overcommit_step_s = {step_s}
 [runtime]
 kind = "lxc"
+first_user_id = 1900000000
 cgroup_root = "{group}"
 bridge = "brreplay"
 address_pool = "10.79.98.0/24"

@@ -93,7 +93,8 @@ class HostSection(
     devices: tuple[str, ...] | None = setting(
         None,
         'Device files, or directories of them, that sandboxed jobs of local accounts get, such as ["/dev/infiniband", '
-        '"/dev/xpmem"]. A job can open them as its user can on the host. No job starts while one is missing.',
+        '"/dev/xpmem"]. A job can open them as its user can on the host. No job starts while one is missing. '
+        "Jobs with the `login` profile need an entry only for a GPU that they share.",
         unset="/dev/infiniband, if it exists, for jobs on the host's network",
         trade_off="A device exposes the host's kernel.",
         pattern=r"/dev(/[A-Za-z0-9_][A-Za-z0-9_.+-]*)+",

@@ -82,9 +82,9 @@ async def build(
         raise ImageError(
             "mmdebstrap is not installed on this node. Install the mmdebstrap package, or build on another node."
         )
+    command = _command(program, request, target, settings)
     await trio.Path(scratch).mkdir(mode=0o700)
     build_log = _BuildLog()
-    command = _command(program, request, target, settings)
     process = await start_process(
         command,
         stdin=subprocess.DEVNULL,
@@ -150,7 +150,10 @@ def _command(program: str, request: BuildRequest, target: Path, settings: Images
     command += [request.suite, str(target), *_sources(request.suite, settings.build_mirror)]
     prlimit = shutil.which("prlimit")
     if not prlimit:
-        return command
+        raise ImageError(
+            "Cannot limit the size of the build, because prlimit is not installed on this node. "
+            "Install the util-linux package, or build on another node."
+        )
     return [prlimit, f"--fsize={settings.disk_bytes_max}", *command]
 
 

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import os
 import re
+import stat
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from contextlib import suppress
 from pathlib import Path
 
 from node.base import logs
@@ -91,9 +91,23 @@ class HostMounts:
             except (OSError, MountError) as error:
                 self.unavailable[path] = str(error)
         log.warning("a job starts without a mount of the host", path=path, why=self.unavailable[path])
-        with suppress(MountError):  # the mount point is a file, or is itself inaccessible
-            mount_calls.mount("tmpfs", target, "mode=0,size=4k")
+        _cover(target)
         return None
+
+
+def _cover(target: Path) -> None:
+    """Mount something inaccessible on a directory or a file. Raises MountError on failure."""
+    try:
+        mount_calls.mount("tmpfs", target, "mode=0,size=4k")
+    except MountError:
+        try:
+            mode = os.lstat(target).st_mode
+        except OSError:  # Jobs cannot access it either.
+            return
+        if stat.S_ISDIR(mode):
+            raise
+        with closing_fd(os.open(os.devnull, os.O_PATH | os.O_CLOEXEC)) as null:
+            mount_calls.attach(null, os.devnull, target, READ_ONLY)  # NODEV denies opening it.
 
 
 def attach_tree(source: int, label: str, target: Path, attributes: int) -> None:

@@ -92,6 +92,15 @@ assert sorted(list_mount_points()) == before
 """)
 
 
+def test_file_below_a_mount_that_cannot_be_copied_stays_hidden():
+    run_on_shared_host("""
+sh("echo hidden >/srv/apps/file && touch /srv/cover && mount --bind /srv/cover /srv/apps/file")
+sh("mount --make-unbindable /srv/apps/file")
+root = staged.host_files("a", Path("/srv/agent"), HostMounts([], system=True), None)
+assert subprocess.run(["cat", root / "srv/apps/file"]).returncode
+""")
+
+
 def test_covered_mount_is_ignored():
     run_on_shared_host("""
 sh("mkdir /srv/apps/old && mount -t tmpfs old /srv/apps/old && mount -t tmpfs new /srv/apps && touch /srv/apps/new")

@@ -97,6 +97,16 @@ async def test_missing_mmdebstrap_error_names_package_to_install(
         await run_build(tmp_path)
 
 
+async def test_build_does_not_run_without_its_size_limit(
+    tmp_path: Path, play: InstallScript, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    play("exit 0")
+    monkeypatch.setenv("PATH", f"{tmp_path}/bin")
+    with pytest.raises(ImageError, match="Install the util-linux package"):
+        await run_build(tmp_path)
+    assert leftovers(tmp_path) == []
+
+
 async def test_build_timeout_kills_all_child_processes(tmp_path: Path, play: InstallScript) -> None:
     play(f"(sleep 300 & echo $! > {tmp_path}/child; wait) & sleep 300")
     with pytest.raises(ImageError, match="timed out after 2 s"):

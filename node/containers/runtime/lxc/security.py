@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
+from node.containers.runtime.lxc.masked_paths import MASKED
 from node.containers.runtime.lxc.paths import HostFacts, Line, LxcPaths
 from node.containers.runtime.spec import ContainerSpec
 
@@ -31,13 +32,21 @@ def lines(spec: ContainerSpec, paths: LxcPaths, host: HostFacts) -> Iterator[Lin
     yield "lxc.cap.keep", " ".join(capabilities) or "none"
     yield "lxc.no_new_privs", int(not spec.privileges.set_user_id)
     for path in paths.masked_files:
-        yield "lxc.mount.entry", f"/dev/null {path[1:]} none bind,optional 0 0"
+        yield "lxc.mount.entry", f"/dev/null {path[1:]} none bind{_mask_option(path)} 0 0"
     for path in paths.masked_directories:
-        yield "lxc.mount.entry", f"tmpfs {path[1:]} tmpfs ro,nosuid,nodev,noexec,size=4k,mode=555,optional 0 0"
+        yield (
+            "lxc.mount.entry",
+            f"tmpfs {path[1:]} tmpfs ro,nosuid,nodev,noexec,size=4k,mode=555{_mask_option(path)} 0 0",
+        )
     # lxcfs can start or stop while the agent runs. LXC writes an error to the task's stderr for each missing file.
     if host.lxcfs is not None and os.path.ismount(host.lxcfs):
         for name in _lxcfs_names(host.lxcfs):
             yield "lxc.mount.entry", f"{host.lxcfs / name} {name} none bind,optional 0 0"
+
+
+def _mask_option(path: str) -> str:
+    """LXC ignores every error of an optional mount. Only a path that a job chose can be absent in its container."""
+    return "" if path in MASKED else ",optional"
 
 
 @cache

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import os
 import pwd
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -52,8 +53,9 @@ def allocation(index: int = 0, nodes: tuple[str, ...] = (), **fields: Any) -> Al
 class SameAccounts(Accounts):
     """Accounts that match on every host."""
 
-    def verify(self, user: HostUser) -> None:
+    def verify(self, user: HostUser) -> HostUser:
         """Accept any user."""
+        return user
 
 
 async def fetch(home: str, job: int) -> str:
@@ -79,6 +81,20 @@ async def test_script_starts_only_after_srun_is_installed(autojump_clock) -> Non
         await granted(allocation(), commands_installed=installed)
     installed.set()
     assert (await granted(allocation(), commands_installed=installed)).script == TEXT
+
+
+@pytest.mark.parametrize("assignable", [(), ("c 1:7",)])
+async def test_login_profile_withholds_gpus_and_assignable_devices(assignable: tuple[str, ...]) -> None:
+    of = allocation(image="host", network="none")
+    spec = replace(await granted(of), rootfs=None, first=False)
+    allowed: list[str] = []
+    settings = HostSection(isolation="login")
+    grants = HostGrants("n2", settings, SameAccounts(), fetch, "", allowed.extend, assignable=lambda: assignable)
+    login = (await grants.isolate(spec, of)).login
+    assert login is not None
+    assert list(login.device_rules) == allowed
+    assert "c *:* rwm" not in allowed
+    assert ("c 1:* rwm" in allowed) == (not assignable)
 
 
 def test_service_accounts_are_not_allowed_by_default() -> None:

@@ -51,6 +51,13 @@ def test_every_container_is_confined() -> None:
     assert values("lxc.monitor.signal.pdeath") == ["SIGKILL"]
 
 
+def test_container_does_not_start_without_a_default_mask() -> None:
+    paths = replace(PATHS, masked_files=("/proc/keys", "/proc/7/maps"), masked_directories=("/sys/firmware",))
+    entries = [line.split()[2:] for line in text(SPEC, paths, HostFacts()).splitlines() if "lxc.mount.entry" in line]
+    is_optional = {target: "optional" in options for _, target, _, options, *_ in entries}
+    assert [is_optional[path] for path in ("proc/keys", "sys/firmware", "proc/7/maps")] == [False, False, True]
+
+
 def test_lxc_never_deletes_the_image() -> None:
     """`lxc.ephemeral` or a `dir:` root would let LXC delete the image that all containers share."""
     keys = {key for key, _ in lines()}

@@ -283,7 +283,9 @@ int run(const char *file, char **command) {
         renew_container();
     }
     if (!self.login) {
-        prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0);
+        if (prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) < 0) {
+            die(NOT_EXECUTED, "cannot set no_new_privs");
+        }
     } else if (command && isatty(0) && fchown(0, self.uid, -1) < 0) { /* it works, but cannot be reopened */
     }
     become(self.uid, self.gid, self.groups, self.group_count);
