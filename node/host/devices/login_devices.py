@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import stat
+import time
 from collections.abc import Collection, Iterator
 from contextlib import suppress
 from functools import lru_cache
@@ -26,23 +27,33 @@ def rules_without(assignable: Collection[str]) -> tuple[str, ...]:
 
     This call blocks unless `assignable` is empty. Raises OSError if /proc is unreadable.
     """
-    drivers, gpu_drivers = _parse_drivers(DRIVERS.read_bytes())
-    restricted = {_driver_of(device) for device in assignable} - gpu_drivers
-    allowed = {f"{driver}:*" for driver in drivers - gpu_drivers - restricted}
-    if not any(driver.startswith("b") for driver in restricted):  # Block drivers can then load on demand.
-        allowed = {"b *:*", *(device for device in allowed if device.startswith("c"))}
-    if restricted:
-        siblings = {device for device in _device_files(Path("/dev")) if _driver_of(device) in restricted}
-        allowed |= siblings.difference(assignable)
-    return tuple(f"{device} rwm" for device in sorted(allowed))
+    rules, restricted = _driver_rules(DRIVERS, frozenset(map(_driver_of, assignable)), int(time.monotonic()))
+    if not restricted:
+        return rules
+    siblings = {device for device in _device_files(Path("/dev")) if _driver_of(device) in restricted}
+    return (*rules, *(f"{device} rwm" for device in sorted(siblings.difference(assignable))))
+
+
+@lru_cache(maxsize=1)
+def _driver_rules(
+    table: Path, assignable_drivers: frozenset[str], _now_s: int
+) -> tuple[tuple[str, ...], frozenset[str]]:
+    """Return the rules that allow whole drivers, and the drivers whose devices need a rule each.
+
+    The result is cached for up to a second, because the kernel generates the table slowly.
+    """
+    drivers, gpu_drivers = _parse_drivers(table.read_bytes())
+    allowed = drivers - gpu_drivers - assignable_drivers
+    if not any(driver.startswith("b") for driver in assignable_drivers):  # Block drivers can then load on demand.
+        allowed = {"b *", *(driver for driver in allowed if driver.startswith("c"))}
+    return tuple(sorted(f"{driver}:* rwm" for driver in allowed)), assignable_drivers - gpu_drivers
 
 
 def _driver_of(device: str) -> str:
     return device.partition(":")[0]
 
 
-@lru_cache(maxsize=1)
-def _parse_drivers(table: bytes) -> tuple[frozenset[str], frozenset[str]]:
+def _parse_drivers(table: bytes) -> tuple[set[str], set[str]]:
     """Return all loaded drivers and the drivers of GPUs, each as its type and major number, such as "c 195"."""
     kind = "c"
     drivers = set()
@@ -55,7 +66,7 @@ def _parse_drivers(table: bytes) -> tuple[frozenset[str], frozenset[str]]:
             drivers.add(f"{kind} {major}")
             if name in GPU_DRIVER_NAMES:
                 gpu_drivers.add(f"{kind} {major}")
-    return frozenset(drivers), frozenset(gpu_drivers)
+    return drivers, gpu_drivers
 
 
 def _device_files(directory: Path) -> Iterator[str]:

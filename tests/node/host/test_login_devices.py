@@ -1,5 +1,6 @@
 """The device filter of the login profile allows everything except GPUs and the devices that the node assigns."""
 
+import time
 from pathlib import Path
 
 import pytest
@@ -33,6 +34,14 @@ def drivers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize("assignable", [(), ("c 195:1", "c 508:12")])
 def test_gpu_drivers_are_denied_whether_or_not_the_node_lists_gpus(assignable: tuple[str, ...]) -> None:
     assert rules_without(assignable) == ("b *:* rwm", "c 10:* rwm", "c 1:* rwm", "c 231:* rwm", "c 509:* rwm")
+
+
+def test_driver_that_loads_later_is_allowed_for_later_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
+    rules_without(())
+    login_devices.DRIVERS.write_text(DRIVERS.replace(" 10 misc", "240 other"))
+    later_s = time.monotonic() + 1
+    monkeypatch.setattr(time, "monotonic", lambda: later_s)
+    assert "c 240:* rwm" in rules_without(())
 
 
 def test_withheld_device_leaves_its_siblings_and_other_drivers() -> None:
