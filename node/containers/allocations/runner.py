@@ -511,7 +511,8 @@ class AllocationRunner:
                     await self._health.watch_start(id)
                 else:
                     address = addresses[0] if addresses else LOOPBACK
-                    await self._health.watch(id, check, address)
+                    user = live.allocation.spec.user
+                    await self._health.watch(id, check, address, user.uid if user and address == LOOPBACK else None)
         except Exception as bug:
             log.exception("health checks stopped after an internal error", allocation=str(id), why=str(bug))
 

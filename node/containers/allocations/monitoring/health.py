@@ -13,6 +13,7 @@ import trio
 
 from node.base import logs
 from node.containers.allocations.monitoring.conditions import Conditions
+from node.containers.allocations.monitoring.host_ports import foreign_port_failure
 from node.containers.allocations.monitoring.probes import probe
 from node.containers.runtime.runtime import Runtime
 from node.containers.runtime.spec import Feature
@@ -51,7 +52,8 @@ class HealthChecker:
         self._conditions = conditions
         self._limiter = trio.CapacityLimiter(CHECKS_AT_ONCE_MAX)
 
-    async def watch(self, id: AllocationId, health: Health, address: str) -> None:
+    async def watch(self, id: AllocationId, health: Health, address: str, host_uid: int | None = None) -> None:
+        """Check a task until cancelled. `host_uid` is the account of a task on the host's network."""
         task = TaskHealth(health, trio.current_time())
         self._report(id, task)
         while True:
@@ -62,7 +64,11 @@ class HealthChecker:
                 continue
             async with self._limiter:
                 started_s = trio.current_time()
-                failure = await self._run_probe(self._runtime, str(id), address, health)
+                failure = ""
+                if host_uid is not None and health.connects:
+                    port = health.tcp if health.http is None else health.http.port
+                    failure = await trio.to_thread.run_sync(foreign_port_failure, port, host_uid)
+                failure = failure or await self._run_probe(self._runtime, str(id), address, health)
             if self._runtime.freezer.is_frozen(str(id)):  # frozen during the check, so discard the result
                 continue
             if task.on_result(started_s, trio.current_time(), failure):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -13,7 +15,7 @@ from node.containers.allocations.monitoring.health import CHECKS_AT_ONCE_MAX, He
 from node.containers.runtime.runtime import Runtime
 from scheduler.model.condition import Condition, HealthState
 from scheduler.model.events import ContainerCondition, Event
-from scheduler.model.spec.health import Health
+from scheduler.model.spec.health import Health, HttpCheck
 from scheduler.model.task import AllocationId
 from tests.node.containers.runtime.fake_runtime import FakeHost, FakeRuntime
 
@@ -148,3 +150,27 @@ def test_health_and_frozen_flags_update_independently_and_only_for_live_containe
 )
 def test_node_advertises_supported_check_types(features: set[str], addressed: bool, able: str) -> None:
     assert supported_checks(frozenset(features), addressed=addressed) == able  # type: ignore[arg-type]
+
+
+@pytest.mark.parametrize(
+    ("uid_offset", "is_listening", "why"), [(0, True, ""), (1, True, "another"), (0, False, "nothing")]
+)
+@pytest.mark.parametrize("is_http", [False, True])
+async def test_task_on_the_hosts_network_is_checked_only_at_a_port_of_its_account(
+    autojump_clock: trio.testing.MockClock, uid_offset: int, is_listening: bool, why: str, is_http: bool
+) -> None:
+    autojump_clock.autojump_threshold = 0.01
+    harness = CheckerHarness()
+    with socket.socket() as server:
+        server.bind(("127.0.0.1", 0))
+        if is_listening:
+            server.listen()
+        port = server.getsockname()[1]
+        check = Health(**{"http": HttpCheck(port)} if is_http else {"tcp": port}, start_period_s=0.0, failures_max=1)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(harness.watch.watch, ALLOCATION_ID, check, "127.0.0.1", os.getuid() + uid_offset)
+            while len(harness.events) < 2:
+                await trio.sleep(1)
+            nursery.cancel_scope.cancel()
+    assert why in harness.entry_message[-1].why
+    assert bool(harness.probe_times) == (not why)
