@@ -47,6 +47,10 @@ class HostProfile(msgspec.Struct, frozen=True):
     """The reason and operator of a cordon. The host restores its cordon from this if it loses its ledger."""
     is_diskless: bool = False
     """Whether a reboot erases the host's data directory."""
+    addresses: tuple[str, ...] = ()
+    """The IP addresses of the host's interfaces."""
+    pools: tuple[str, ...] = ()
+    """The subnets of all of the host's container networks."""
 
 
 class Host(msgspec.Struct, frozen=True, omit_defaults=True):

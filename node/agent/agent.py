@@ -439,7 +439,8 @@ class Agent:
             nursery.start_soon(self._stop_when_handed_over, parts.host_removal.wait_until_dormant)
         else:
             address = self._assembly.api_address
-            nursery.start_soon(base.hosts.keep_recorded, parts.driver.machine, address, base.events.local.emit)
+            pools = self._assembly.container_pools(base)
+            nursery.start_soon(base.hosts.keep_recorded, parts.driver.machine, address, pools, base.events.local.emit)
             nursery.start_soon(base.hosts.cordons.delete_obeyed, parts.driver)
         nursery.start_soon(delete_earlier_files, base.store, self._directory.root)
         nursery.start_soon(self._stop_on_number_conflict, base.members)

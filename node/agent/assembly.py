@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
+from ipaddress import ip_interface
 
 import trio
 
@@ -28,6 +29,7 @@ from node.agent.edges import Edges
 from node.agent.features.jobs import open_archive
 from node.agent.image_prefetch import ImagePrefetcher
 from node.agent.network import open_configured, settings_of
+from node.agent.notify.cluster_access import ClusterAccess
 from node.agent.notify.notifier import Notifier
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.placement_policy import configured_score_function, report_policy_error
@@ -401,10 +403,7 @@ class Assembly:
         locator: RecordLocator,
         nursery: trio.Nursery,
     ) -> SchedulerParts:
-        """Create an empty scheduler, and connect it to the components that execute its actions.
-
-        Gossip must already be running.
-        """
+        """Create an empty scheduler and the components that execute its actions. Gossip must already be running."""
         machine = self._empty_scheduler(number, base.gossip.boot_epoch)
         driver = SchedulerDriver(machine, ledger, record.write_error)
         homes = Homes(self._name, base.gossip, base.hosts, machine)
@@ -414,13 +413,14 @@ class Assembly:
         hooks = NodeHooks(self._config.hooks, self._name, self._config.cluster.name, partial(_drain_for_hook, driver))
         services = replace(services, address=self.containers.published_host(base), hooks=hooks)
         home = await self._home(driver, base)
-        notifier = self._notifier(machine)
         hourly_usage = HourlyUsage(self._directory.hourly_usage, machine)
         runner = AllocationRunner(services, hourly_usage.observing(driver.container_changed), nursery)
         memory = self.containers.memory_watch(base, services.limiter)
         sessions = self._exec_sessions(base, runner)
         sites = self._sites(base, driver, home, sessions, record, homes, nursery)
         node_services = NodeServices(self._name, driver, self._service_control(home, base), base.network)
+        ingress = IngressDirectory(base.store, base.credentials, machine)
+        notifier = self._notifier(base, machine, node_services, ingress)
         handlers = ActionHandlers(
             runner=runner,
             memory=memory,
@@ -464,7 +464,7 @@ class Assembly:
             host_removal=HostRemoval(base.hosts, usage_copies, driver, read_ledger, home.archive),
             hosts=hosts,
             homes=homes,
-            ingress=IngressDirectory(base.store, base.credentials, machine),
+            ingress=ingress,
         )
 
     @staticmethod
@@ -509,9 +509,28 @@ class Assembly:
         machine.report_policy_error(report_policy_error)
         return machine
 
-    def _notifier(self, machine: Scheduler) -> Notifier:
+    def container_pools(self, base: BaseParts) -> tuple[str, ...]:
+        """Return the subnets of all of this node's container networks."""
+        links = base.network.links.values() if base.network is not None else ()
+        return tuple(str(ip_interface(gateway).network) for gateways in links for gateway in gateways)
+
+    def _notifier(
+        self, base: BaseParts, machine: Scheduler, services: NodeServices, ingress: IngressDirectory
+    ) -> Notifier:
         config = self._config
-        return Notifier(self._directory.notices, config.notify, config.cluster.name, machine.spec, machine.jobs)
+        access = ClusterAccess(
+            host=self._failover_host or self._name,
+            pools=self.container_pools(base),
+            settings=settings_of(config),
+            network=base.network,
+            machine=machine,
+            gossip=base.gossip,
+            peers=base.peers,
+            hosts=base.hosts,
+            services=services,
+            ingress=ingress,
+        )
+        return Notifier(self._directory.notices, config.notify, config.cluster.name, machine.spec, machine.jobs, access)
 
     def _exec_sessions(self, base: BaseParts, runner: AllocationRunner) -> ExecSessions:
         return ExecSessions(base.runtime, self._directory.run / "sessions", runner.freezer, base.tokens.is_revoked)

@@ -73,6 +73,8 @@ class NodeServices:
         # Containers can start before `run` does.
         self._separation = Separation(self._machine, network) if network is not None else None
         self.control = control
+        self.routes: Routes = {}
+        """The ports of services that the kernel forwards on this node."""
 
     def changed(self, key: str) -> None:
         self.control.changed(key)
@@ -146,6 +148,7 @@ class NodeServices:
                 self._wake.set()
                 await trio.sleep(RETRY_S)
             else:
+                self.routes = routes
                 self._report_instances(dead, announcements, served)
                 await self._save_instances(network.directory, announcements)
             await trio.sleep(DEBOUNCE_S)

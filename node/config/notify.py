@@ -17,14 +17,24 @@ class NotifySection(
     url_networks: tuple[str, ...] = setting(
         (),
         'Additional networks that webhooks can call, such as ["127.0.0.0/8"].',
-        unset="all addresses except this host's own, loopback, link-local, reserved and cloud metadata addresses",
-        trade_off="A service in these networks may trust a request because it comes from this host.",
+        unset="the [default receivers](job-options.md#webhook-receivers)",
+        trade_off="Every user can send requests to all ports in these networks, even those of nodes and of other "
+        "users' containers.",
     )
     use_proxy: bool = setting(
         False,
         "Whether webhooks follow the agent's `HTTPS_PROXY`, `HTTP_PROXY` and `NO_PROXY`, as registry pulls do.",
-        trade_off="This node must still resolve the receiver's name, to check its addresses. The proxy resolves the "
-        "name again and can get another address, so configure it to refuse internal addresses too.",
+        trade_off="This node resolves the receiver's name and checks its address. The proxy must allow CONNECT to "
+        "that address and port, also for plain HTTP. Addresses of the cluster are called directly.",
+    )
+    proxy_hosts: tuple[str, ...] = setting(
+        (),
+        'The receivers whose names the proxy resolves instead of this node, such as ["hooks.slack.com"]. Use this if '
+        "the proxy allows only names, or if this node cannot resolve them.",
+        unset="none",
+        trade_off="Their addresses are not checked, so list only names whose DNS records no user controls.",
+        pattern=r"[a-z0-9_][a-z0-9_.-]{0,252}",
+        expected="host names in lowercase",
     )
     sendmail: str | None = setting(
         None,

@@ -19,6 +19,7 @@ from node.base.errors import NodeError
 from node.driver.cordons import Cordons
 from node.driver.members import ANNOUNCEMENT_KEY
 from node.driver.power_records import PowerRecords
+from node.host.addresses import host_addresses
 from node.peers.events.log import EventSink
 from node.peers.events.member_events import failover_node
 from node.peers.gossip import DISKLESS_KEY, HOST_ID_KEY, GossipService
@@ -42,6 +43,7 @@ RETRY_S = 2.0
 ANNOUNCE_HOSTS_MAX = 16
 """In a larger cluster, corrections spread by repair. Announcing each would cost a call between every pair of nodes."""
 STAGGER_S_MAX = 10.0
+ADDRESSES_MAX = 1024
 _CORDON_CHANGES = (NoticeKind.NODE_CORDONED, NoticeKind.NODE_DRAINED, NoticeKind.NODE_UNCORDONED)
 
 log = logs.get("members")
@@ -229,10 +231,12 @@ class HostList:
 
         self._table.subscribe(apply)
 
-    async def keep_recorded(self, machine: Scheduler, api_address: str, emit: EventSink) -> None:
+    async def keep_recorded(
+        self, machine: Scheduler, api_address: str, pools: tuple[str, ...], emit: EventSink
+    ) -> None:
         """Correct wrong records until cancelled. A failover agent must not call this, because it has no host."""
         recorder = HostRecorder(machine.node, random.uniform(0.0, STAGGER_S_MAX))
-        sighting_of = partial(_sighting, self._gossip, machine, api_address)
+        sighting_of = partial(_sighting, self._gossip, machine, api_address, pools)
         self._gossip.subscribe(self._wake, lambda _: None)
         while True:
             changed = self._changed
@@ -270,18 +274,22 @@ class HostList:
             emit([Notice(NoticeKind.NODE_JOINED, text, node=name, key=f"{name} {old.since_unix_s}")])
 
 
-def _sighting(gossip: GossipService, machine: Scheduler, api_address: str, name: str) -> Sighting | None:
+def _sighting(
+    gossip: GossipService, machine: Scheduler, api_address: str, pools: tuple[str, ...], name: str
+) -> Sighting | None:
     node = machine.node_status(name)
     if node is None:
         return None
     host_id = gossip.state_of(name).get(HOST_ID_KEY, b"").decode(errors="replace")
-    profile = _own_profile(gossip, machine, api_address) if name == machine.node else None
+    profile = _own_profile(gossip, machine, api_address, pools) if name == machine.node else None
     # Only an agent on its own host publishes a host ID.
     is_running = node.state is Membership.ALIVE and bool(host_id)
     return Sighting(node.number, host_id, is_running, profile)
 
 
-def _own_profile(gossip: GossipService, machine: Scheduler, api_address: str) -> HostProfile | None:
+def _own_profile(
+    gossip: GossipService, machine: Scheduler, api_address: str, pools: tuple[str, ...]
+) -> HostProfile | None:
     status = machine.node_status(machine.node)
     member = gossip.member(machine.node)
     if member is None or status is None or status.report is None:
@@ -297,4 +305,6 @@ def _own_profile(gossip: GossipService, machine: Scheduler, api_address: str) ->
         labels=labels,
         cordon=machine.cordon(),
         is_diskless=DISKLESS_KEY in gossip.state_of(machine.node),
+        addresses=tuple(host_addresses()[:ADDRESSES_MAX]),
+        pools=pools,
     )

@@ -71,6 +71,7 @@ ONLY_USERS = {
         "node/features/ingress/renewal_info.py",
         "node/images/registry/client.py",
         "node/base/http/outbound.py",
+        "node/base/http/tunnel.py",
         "node/agent/notify/web.py",
         "node/ledger/etcd/connection.py",
         "fofoca/transport/async_agents.py",

@@ -11,7 +11,7 @@ from email.policy import compat32
 
 import trio
 
-from node.agent.notify.web import DeliveryError
+from node.agent.notify.errors import DeliveryError
 from node.base.plain_text import printable
 from node.base.processes import run_process
 

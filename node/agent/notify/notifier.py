@@ -11,7 +11,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from ipaddress import ip_address, ip_network
+from ipaddress import ip_network
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
@@ -19,9 +19,10 @@ from urllib.parse import urlsplit
 import msgspec
 import trio
 
-from node.agent.notify import texts, web
-from node.agent.notify.addresses import AddressPolicy
-from node.agent.notify.web import DeliveryError
+from node.agent.notify import texts
+from node.agent.notify.addresses import AddressPolicy, Cluster, parse_address
+from node.agent.notify.errors import DeliveryError
+from node.agent.notify.web import Webhooks
 from node.base import logs
 from node.base.errors import InvalidValue
 from node.base.lazy_module import lazy_module
@@ -131,13 +132,15 @@ class Notifier:
         cluster: str,
         spec: Callable[[int], JobSpec],
         jobs: Callable[[JobFilter], Sequence[JobSummary]],
+        addresses: Cluster,
     ) -> None:
         self._directory = directory
         self._settings = settings
         self._cluster = cluster
         self._spec = spec
         self._jobs = jobs
-        self._address_policy = AddressPolicy([ip_network(text) for text in settings.url_networks])
+        self._address_policy = AddressPolicy(addresses, [ip_network(text) for text in settings.url_networks])
+        self._webhooks = Webhooks(self._address_policy, settings.use_proxy, settings.proxy_hosts)
         self._already_queued: dict[tuple[int, Occasion], None] = {}
         self._due: list[Notification] = []
         self._waiting: Counter[str] = Counter()
@@ -162,11 +165,10 @@ class Notifier:
             host = urlsplit(subscription.url).hostname or ""
             reason = "" if settings.urls else "webhooks are disabled in this cluster (notify.urls)"
             with suppress(ValueError):  # a hostname is checked when it is resolved for delivery
-                ip_address(host)
-                reason = reason or self._address_policy.blocked_reason(host)
+                reason = reason or self._address_policy.blocked_reason(parse_address(host))
             if reason:
                 raise InvalidValue("notify.url", subscription.url, f"This URL is not allowed: {reason}.")
-            if host == "localhost" and self._address_policy.blocked_reason("127.0.0.1"):
+            if host == "localhost" and self._address_policy.blocked_reason(parse_address("127.0.0.1")):
                 advice = "Use a host other than localhost, or ask an operator to allow it in notify.url_networks."
                 raise InvalidValue("notify.url", subscription.url, advice)
         if not all(self._may_email(address, of_host) for address in subscription.addresses):
@@ -341,8 +343,7 @@ class Notifier:
             )
         else:
             content = notification.content.encode()
-            use_proxy = self._settings.use_proxy
-            await web.call(notification.to, content, notification.key, self._address_policy, use_proxy=use_proxy)
+            await self._webhooks.call(notification.to, content, notification.key, notification.owner)
 
 
 def _occasion(notice: Notice) -> Occasion | None:

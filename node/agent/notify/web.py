@@ -1,98 +1,122 @@
 """Deliver a notification to a webhook as JSON. Only the status of the response is used.
 
-Redirects are not followed. A receiver is called only if `addresses.py` allows all of its addresses.
+Redirects are not followed. A receiver's name is resolved once, and the connection goes to an address that
+`addresses.py` allows. This prevents DNS rebinding.
 """
 
 from __future__ import annotations
 
 import os
 import ssl
+from collections.abc import Collection
+from dataclasses import dataclass
 from functools import cache
 from typing import TYPE_CHECKING
 
 import trio
 
 from fofoca.transport.trust import client_tls_context
-from node.agent.notify.addresses import AddressPolicy
-from node.base.errors import NodeError, first_message
+from node.agent.notify.addresses import AddressPolicy, parse_address
+from node.agent.notify.errors import DeliveryError
+from node.base.errors import first_message
 from node.base.http import outbound
 from node.base.lazy_module import lazy_module
+from node.host.addresses import Address
 
 if TYPE_CHECKING:
     import httpx
+
+    from node.base.http import tunnel
 else:
     httpx = lazy_module("httpx")
+    tunnel = lazy_module("node.base.http.tunnel")
 
 ADDRESS_TIMEOUT_S_MIN = 2.0
+"""The shortest time to connect. It always applies in the cluster, where a later connection could reach a new owner."""
 
 
-class DeliveryError(NodeError):
-    """A notification could not be delivered. If `retryable`, an attempt after at least `delay_s` may succeed."""
+@dataclass(frozen=True)
+class Webhooks:
+    """Calls webhooks under one node's settings (see `NotifySection`)."""
 
-    def __init__(self, reason: str, *, retryable: bool, delay_s: float = 0.0) -> None:
-        super().__init__(reason)
-        self.retryable = retryable
-        self.delay_s = delay_s
+    policy: AddressPolicy
+    use_proxy: bool = False
+    proxy_hosts: Collection[str] = ()
 
+    async def call(self, url: str, content: bytes, key: str, owner: str) -> None:
+        """Make one attempt to POST `content` to `url` for the user `owner`. Raises DeliveryError on failure.
 
-async def call(url: str, content: bytes, key: str, policy: AddressPolicy, *, use_proxy: bool = False) -> None:
-    """Make one attempt to POST `content` to `url`. Raises DeliveryError on failure.
+        `key` is an idempotency key that stays the same across retries, so that the receiver can detect duplicates.
+        """
+        headers = {"Content-Type": "application/json", "Idempotency-Key": key, "User-Agent": "fofoca"}
+        try:
+            with trio.fail_after(outbound.READ_TIMEOUT_S):
+                response = await self._post(httpx.Request("POST", url, headers=headers, content=content), owner)
+        except trio.TooSlowError:
+            raise DeliveryError(f"no response within {outbound.READ_TIMEOUT_S:g} s", retryable=True) from None
+        except (OSError, httpx.HTTPError) as error:
+            raise DeliveryError(first_message(error), retryable=True) from None
+        except (outbound.InvalidProxy, httpx.InvalidURL) as error:
+            raise DeliveryError(str(error), retryable=False) from None
+        if not response.is_success:
+            delay_s = outbound.requested_delay_s(response)
+            reason = f"the server responded with status {response.status_code}"
+            raise DeliveryError(reason, retryable=delay_s is not None, delay_s=delay_s or 0.0)
 
-    `key` is an idempotency key that stays the same across retries, so that the receiver can detect duplicates.
-    """
-    headers = {"Content-Type": "application/json", "Idempotency-Key": key, "User-Agent": "fofoca"}
-    try:
-        with trio.fail_after(outbound.READ_TIMEOUT_S):
-            response = await _post(httpx.Request("POST", url, headers=headers, content=content), policy, use_proxy)
-    except trio.TooSlowError:
-        raise DeliveryError(f"no response within {outbound.READ_TIMEOUT_S:g} s", retryable=True) from None
-    except (OSError, httpx.HTTPError) as error:
-        raise DeliveryError(first_message(error), retryable=True) from None
-    except (outbound.InvalidProxy, httpx.InvalidURL) as error:
-        raise DeliveryError(str(error), retryable=False) from None
-    if not response.is_success:
-        delay_s = outbound.requested_delay_s(response)
-        reason = f"the server responded with status {response.status_code}"
-        raise DeliveryError(reason, retryable=delay_s is not None, delay_s=delay_s or 0.0)
-
-
-async def _post(request: httpx.Request, policy: AddressPolicy, use_proxy: bool) -> httpx.Response:
-    """Send a request through the proxy, or to the first address that accepts it. The response's body is not read.
-
-    Without a proxy, the checked address replaces the name in the URL, which prevents DNS rebinding. A proxy needs the
-    name, because it filters by name and derives the Host header from the URL (RFC 9112, section 3.2.2).
-    """
-    url = request.url
-    host = url.raw_host.decode()
-    addresses = await _allowed_addresses(host, url.port or 0, policy)
-    proxy = outbound.proxy_for(url.scheme, url.host, url.port, os.environ) if use_proxy else ""
-    targets = [url] if proxy else [url.copy_with(host=address) for address in addresses]
-    connect_timeout_s = max(outbound.CONNECT_TIMEOUT_S / len(targets), ADDRESS_TIMEOUT_S_MIN)
-    request.extensions = {"timeout": {"connect": connect_timeout_s}}
-    if not proxy:  # httpcore would also expect this name in the certificate of an HTTPS proxy.
-        request.extensions["sni_hostname"] = host
-    async with outbound.open_client(await _tls_context(), proxy) as client:
+    async def _post(self, request: httpx.Request, owner: str) -> httpx.Response:
+        """Send a request to the first address that accepts it. The response's body is not read."""
+        url = request.url
+        host = url.raw_host.decode()
+        port = url.port if url.port is not None else 443 if url.scheme == "https" else 80
+        context = await _tls_context()
+        proxy = outbound.proxy_for(url.scheme, url.host, port, os.environ) if self.use_proxy else ""
+        if proxy and host in self.proxy_hosts:
+            return await _send(request, context, proxy)
+        addresses = await self._resolve(host, port)
+        timeout_s = max(outbound.CONNECT_TIMEOUT_S / len(addresses), ADDRESS_TIMEOUT_S_MIN)
         while True:
-            request.url = targets.pop(0)
+            address = addresses.pop(0)
+            await self.policy.require_open(address, port, owner)
+            # From a proxy, an address of the cluster can lead to another container than the one that was checked.
+            is_inside = address in self.policy.cluster
+            request.extensions = {
+                "timeout": {"connect": ADDRESS_TIMEOUT_S_MIN if is_inside else timeout_s},
+                "sni_hostname": host,
+            }
+            request.url = url.copy_with(host=str(address), port=port)
             try:
-                response = await client.send(request, stream=True)
-            except (httpx.ConnectError, httpx.ConnectTimeout):
-                if not targets:
+                if proxy and not is_inside:
+                    return await _send_through_tunnel(request, context, proxy, host)
+                return await _send(request, context)
+            except (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError):
+                if not addresses:
                     raise
-            else:
-                await response.aclose()
-                return response
+
+    async def _resolve(self, host: str, port: int) -> list[Address]:
+        """Resolve a host name. Raises DeliveryError if any of its addresses is blocked, and OSError if it has none."""
+        resolved = await trio.socket.getaddrinfo(host, port, type=trio.socket.SOCK_STREAM)
+        addresses = list(dict.fromkeys(parse_address(str(socket_address[0])) for *_, socket_address in resolved))
+        for address in addresses:
+            if reason := self.policy.blocked_reason(address):
+                raise DeliveryError(reason, retryable=False)
+        return addresses
 
 
-async def _allowed_addresses(host: str, port: int, policy: AddressPolicy) -> list[str]:
-    """Resolve a host name. Raises DeliveryError if any of its addresses is blocked, and OSError if it has none."""
-    resolved = await trio.socket.getaddrinfo(host, port, type=trio.socket.SOCK_STREAM)
-    addresses = list(dict.fromkeys(str(socket_address[0]) for *_, socket_address in resolved))
-    for address in addresses:
-        reason = policy.blocked_reason(address)
-        if reason:
-            raise DeliveryError(reason, retryable=False)
-    return addresses
+async def _send(request: httpx.Request, context: ssl.SSLContext, proxy: str = "") -> httpx.Response:
+    async with outbound.open_client(context, proxy) as client:
+        response = await client.send(request, stream=True)
+        await response.aclose()
+        return response
+
+
+async def _send_through_tunnel(
+    request: httpx.Request, context: ssl.SSLContext, proxy: str, host: str
+) -> httpx.Response:
+    try:
+        return await tunnel.send(request, context, proxy)
+    except httpx.ProxyError as error:
+        advice = f"If it allows only names, an operator can add {host} to notify.proxy_hosts"
+        raise httpx.ProxyError(f"{error}. {advice}") from None
 
 
 async def _tls_context() -> ssl.SSLContext:

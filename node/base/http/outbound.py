@@ -31,6 +31,12 @@ RETRYABLE_STATUSES = frozenset({408, 425, 429, 500, 502, 503, 504})
 class InvalidProxy(NodeError):
     """The proxy's URL cannot be used. The message omits the URL, which can contain a password."""
 
+    def __init__(self) -> None:
+        super().__init__(
+            "the proxy in the agent's environment is not valid. "
+            "Set HTTPS_PROXY and HTTP_PROXY to a URL such as http://proxy:3128"
+        )
+
 
 def open_client(context: ssl.SSLContext, proxy: str) -> httpx.AsyncClient:
     """Return a client that follows no redirects. `proxy` comes from `proxy_for`. Raises InvalidProxy."""
@@ -38,10 +44,7 @@ def open_client(context: ssl.SSLContext, proxy: str) -> httpx.AsyncClient:
     try:
         return httpx.AsyncClient(verify=context, timeout=timeout, proxy=proxy or None, trust_env=False)
     except (ValueError, ImportError, httpx.InvalidURL):
-        raise InvalidProxy(
-            "the proxy in the agent's environment is not valid. "
-            "Set HTTPS_PROXY and HTTP_PROXY to a URL such as http://proxy:3128"
-        ) from None
+        raise InvalidProxy from None
 
 
 def requested_delay_s(response: httpx.Response) -> float | None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import re
-from pathlib import Path
 
 import pytest
 
@@ -13,29 +12,27 @@ from tests.end_to_end.slurm.accounts import User
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 
-HOOK = """
-from http.server import BaseHTTPRequestHandler, HTTPServer
-class Hook(BaseHTTPRequestHandler):
-    def do_POST(self):
-        print(self.rfile.read(int(self.headers["Content-Length"])).decode(), flush=True)
-        self.send_response(204)
-        self.end_headers()
-HTTPServer(("", 9000), Hook).handle_request()
+HOOK = r"""
+while read -r name value && [ -n "$value" ]; do [ "$name" != Content-Length: ] || size=${value%?}; done
+head -c "$size" >/tmp/part && mv /tmp/part /tmp/heard
+printf 'HTTP/1.0 204 No Content\r\n\r\n'
 """
 
 
-def test_webhook_and_seff_recommend_resource_requests(ana: User, tmp_path: Path) -> None:
-    hook_output = tmp_path / "heard"
-    hook = ana.fofoca.start("lab", "exec", "n2", "--", "timeout", "60", "python3", "-c", HOOK, output=hook_output)
+def test_webhook_and_seff_recommend_resource_requests(ana: User) -> None:
+    options = ("--image", "busybox", "--network", "bridge", "--constraint", "node=n2", "--publish", "9000:9000")
+    small = ("--cpu", "100m", "--memory", "32M", "--stop-grace", "0s")
+    hook = ana.fofoca.ok(
+        "submit", *options, *small, "--", "nc", "-ll", "-p", "9000", "-e", "sh", "-c", HOOK
+    ).out.strip()
     try:
-        eventually("it listens", lambda: ana.fofoca("lab", "exec", "n2", "--", "grep", ":2328 ", "/proc/net/tcp").out)
+        eventually("it listens", lambda: ":9000 " in ana.fofoca("exec", hook, "--", "netstat", "-ltn").out)
         ana.write("job.sh", "#!/bin/sh\n#SBATCH --mem=1G\necho too bad; exit 3\n")
         job = ana("submit", "--notify", "http://n2:9000/", "job.sh").out.strip()
-        eventually("it is told", lambda: hook_output.read_text().endswith("\n"))
+        received = eventually("it is told", lambda: ana.fofoca("exec", hook, "--", "cat", "/tmp/heard").out)
     finally:
-        hook.kill()
-        hook.wait()
-    notification = json.loads(hook_output.read_text())
+        ana.fofoca("cancel", hook)
+    notification = json.loads(received)
     assert (notification["occasion"], notification["job"]["id"]) == ("fail", int(job))
     message_lines = notification["text"].splitlines()
     ran_s = int(notification["job"]["ended_unix_s"] - notification["job"]["started_unix_s"])

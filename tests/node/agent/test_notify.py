@@ -14,10 +14,12 @@ import socket
 import ssl
 import subprocess
 from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
 from email.policy import default
 from ipaddress import ip_network
 from pathlib import Path
 from types import SimpleNamespace
+from typing import Any
 from urllib.parse import urlsplit
 
 import pytest
@@ -27,11 +29,12 @@ import trio.testing
 from fofoca.job_syntax import MAIL_TYPE_EVENTS
 from node.agent.notify import notifier as notifier_module
 from node.agent.notify import web
-from node.agent.notify.addresses import AddressPolicy
+from node.agent.notify.addresses import AddressPolicy, parse_address
+from node.agent.notify.errors import DeliveryError
 from node.agent.notify.mail import message
 from node.agent.notify.notifier import DeliveryLimiter, Notifier
 from node.agent.notify.texts import document
-from node.agent.notify.web import DeliveryError
+from node.agent.notify.web import Webhooks
 from node.base.errors import InvalidConfig, InvalidValue
 from node.base.plain_text import printable
 from node.config.notify import NotifySection
@@ -116,7 +119,12 @@ class Home:
 
 
 def notifier(directory: Path, home: Home, settings: NotifySection = ALLOW_LOOPBACK) -> Notifier:
-    return Notifier(directory / "notices", settings, "lab", home.spec, home.jobs)
+    return Notifier(directory / "notices", settings, "lab", home.spec, home.jobs, frozenset())
+
+
+async def call(url: str, *networks: str, cluster: Any = frozenset(), owner: str = "ana", **options: Any) -> None:
+    policy = AddressPolicy(cluster, [ip_network(network) for network in networks])
+    await Webhooks(policy, **options).call(url, b"{}", "x", owner)
 
 
 def ended(state: str = "succeeded") -> Notice:
@@ -150,14 +158,14 @@ def test_unreadable_notification_is_left_for_next_agent(tmp_path: Path):
 
 def test_webhook_policy_rejects_local_and_host_only_addresses():
     """This test only evaluates the policy and opens no connection."""
-    reachable = AddressPolicy([ip_network("127.0.0.8/32")], own=lambda: ["10.1.0.5"])
+    reachable = AddressPolicy(frozenset(), [ip_network("127.0.0.8/32")])
     for address in ("93.184.216.34", "10.1.0.6", "192.168.7.7", "2606:2800:220:1::1", "fd12::7", "127.0.0.8"):
-        assert reachable.blocked_reason(address) == "", address
+        assert reachable.blocked_reason(parse_address(address)) == "", address
     for address in (
-        "127.0.0.1", "10.1.0.5", "0.0.0.0", "169.254.1.1", "224.0.0.1", "255.255.255.255", "::1", "::", "fe80::1%eth0",
+        "127.0.0.1", "0.0.0.0", "169.254.1.1", "224.0.0.1", "255.255.255.255", "::1", "::", "fe80::1%eth0",
         "::ffff:127.0.0.1", "::ffff:169.254.1.1", "64:ff9b::7f00:1", "2002:7f00:1::", "fd00:ec2::1",
     ):  # fmt: skip
-        assert "notify.url_networks" in reachable.blocked_reason(address), address
+        assert "notify.url_networks" in reachable.blocked_reason(parse_address(address)), address
 
 
 async def test_hostname_is_resolved_once_and_checked_by_resolved_address(server: Server):
@@ -175,9 +183,9 @@ async def test_hostname_is_resolved_once_and_checked_by_resolved_address(server:
     trio.socket.set_custom_hostname_resolver(resolver)
     url = server.url.replace("127.0.0.1", "hooks.test")
     with pytest.raises(DeliveryError, match="an address of this host") as refused:
-        await web.call(url, b"{}", "x", AddressPolicy())
+        await call(url)
     assert (refused.value.retryable, server.requests, resolver.lookups) == (False, [], 1)
-    await web.call(url, b"{}", "x", AddressPolicy([ip_network("127.0.0.0/8")]))
+    await call(url, "127.0.0.0/8")
     assert (len(server.requests), resolver.lookups) == (1, 2)
 
 
@@ -198,8 +206,8 @@ async def test_webhook_tries_the_next_address_unless_one_is_blocked(server: Serv
     with trio.socket.socket() as refusing:
         await refusing.bind(("127.0.0.2", urlsplit(url).port))
         with pytest.raises(DeliveryError, match="an address of this host"):
-            await web.call(url, b"{}", "x", AddressPolicy([ip_network("127.0.0.2/32")]))
-        await web.call(url, b"{}", "x", AddressPolicy([ip_network("127.0.0.0/8")]))
+            await call(url, "127.0.0.2/32")
+        await call(url, "127.0.0.0/8")
     assert server.hosts == [urlsplit(url).netloc]
 
 
@@ -232,15 +240,115 @@ async def test_https_webhook_verifies_the_name_and_ignores_a_proxy_by_default(
     receiver, port = await start_receiver(nursery, pem)
     use_proxy_at(monkeypatch, urlsplit(server.url).port)
     resolve_to(monkeypatch, "127.0.0.1")
-    await web.call(f"https://hooks.test:{port}/", b"{}", "x", AddressPolicy([ip_network("127.0.0.0/8")]))
+    await call(f"https://hooks.test:{port}/", "127.0.0.0/8")
     assert receiver.hosts == [f"hooks.test:{port}"]
+
+
+class Proxy:
+    """A proxy that opens tunnels to 127.0.0.1, and refuses everything else."""
+
+    def __init__(self) -> None:
+        self.requests: list[str] = []
+
+    async def serve(self, client: trio.SocketStream) -> None:
+        async def copy(source: trio.SocketStream, target: trio.SocketStream) -> None:
+            with suppress(trio.BrokenResourceError):
+                async for chunk in source:
+                    await target.send_all(chunk)
+            copies.cancel_scope.cancel()
+
+        self.requests.append((await client.receive_some()).decode())
+        host, _, port = self.requests[-1].split()[1].rpartition(":")
+        if host != "127.0.0.1":
+            await client.send_all(b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n")
+            return
+        async with await trio.open_tcp_stream(host, int(port)) as server, trio.open_nursery() as copies:
+            await client.send_all(b"HTTP/1.1 200 OK\r\n\r\n")
+            copies.start_soon(copy, client, server)
+            copies.start_soon(copy, server, client)
+
+    @property
+    def targets(self) -> list[str]:
+        return [request.split()[1] for request in self.requests]
+
+
+@pytest.fixture
+async def proxy(nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch) -> Proxy:
+    proxy = Proxy()
+    listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    nursery.start_soon(trio.serve_listeners, proxy.serve, listeners)
+    port = listeners[0].socket.getsockname()[1]
+    use_proxy_at(monkeypatch, port)
+    monkeypatch.setenv("ALL_PROXY", f"http://ana:secret@127.0.0.1:{port}")
+    return proxy
+
+
+@pytest.mark.parametrize("scheme", ["http", "https"])
+async def test_proxy_connects_to_the_checked_address_while_the_receiver_gets_its_name(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery, proxy: Proxy, scheme: str
+):
+    pem = self_signed(tmp_path / "hooks.pem", "DNS:hooks.test", "P-256")
+    monkeypatch.setattr(web, "_load_tls_context", lambda: ssl.create_default_context(cafile=pem))
+    receiver, port = await start_receiver(nursery, pem if scheme == "https" else None)
+    url = f"{scheme}://hooks.test:{port}/"
+    resolve_to(monkeypatch, "::1", "127.0.0.1")
+
+    with pytest.raises(DeliveryError, match="an address of this host"):
+        await call(url, use_proxy=True)
+    await call(url, "127.0.0.0/8", "::1/128", use_proxy=True)
+
+    assert proxy.targets == [f"[::1]:{port}", f"127.0.0.1:{port}"]
+    assert "Proxy-Authorization: Basic YW5hOnNlY3JldA==" in proxy.requests[0]
+    assert receiver.hosts == [f"hooks.test:{port}"], "the Host header selects a virtual host"
+
+
+async def test_proxy_receives_only_the_names_that_the_operator_has_listed(
+    proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+):
+    resolve_to(monkeypatch, "127.0.0.2")
+    with pytest.raises(DeliveryError, match=r"403.* add hooks\.test to notify\.proxy_hosts"):
+        await call("https://hooks.test/", "127.0.0.0/8", use_proxy=True, proxy_hosts=("other.test",))
+    with pytest.raises(DeliveryError, match="403"):
+        await call("https://hooks.test/", use_proxy=True, proxy_hosts=("hooks.test",))
+    with pytest.raises(DeliveryError, match="an address of this host"):
+        await call("https://hooks.test/", proxy_hosts=("hooks.test",))
+    assert proxy.targets == ["127.0.0.2:443", "hooks.test:443"]
+
+
+async def test_unusable_proxy_is_reported(server: Server, monkeypatch: pytest.MonkeyPatch):
+    use_proxy_at(monkeypatch, free_port())
+    with pytest.raises(DeliveryError, match="through the proxy failed"):
+        await call(server.url, "127.0.0.0/8", use_proxy=True)
+    for scheme in ("socks5", "gopher"):
+        monkeypatch.setenv("ALL_PROXY", f"{scheme}://127.0.0.1:1")
+        with pytest.raises(DeliveryError, match="is not valid"):
+            await call(server.url, "127.0.0.0/8", use_proxy=True)
+
+
+class ContainerOfAna(frozenset):
+    """A cluster whose only address is that of a container of the user ana."""
+
+    async def is_open(self, address: object, port: int, owner: str) -> bool:
+        return owner == "ana"
+
+
+async def test_address_in_the_cluster_is_checked_for_the_owner_and_called_without_the_proxy(
+    server: Server, proxy: Proxy
+):
+    cluster = ContainerOfAna({parse_address("127.0.0.1")})
+    with pytest.raises(DeliveryError, match="neither published nor part of a task of eve"):
+        await call(server.url, cluster=cluster, owner="eve", use_proxy=True)
+    assert server.requests == []
+    await call(server.url, cluster=cluster, use_proxy=True)
+    await call(server.url, "127.0.0.1/32", cluster=cluster, owner="eve")
+    assert (len(server.requests), proxy.requests) == (2, [])
 
 
 @pytest.fixture
 def tinyproxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
-    """Run a proxy that allows only the name localhost, and set it in the environment."""
+    """Run a proxy that allows only the name localhost and the address 127.0.0.1, and set it in the environment."""
     port = free_port()
-    (tmp_path / "names").write_text("^localhost$\n")
+    (tmp_path / "names").write_text("^localhost$\n^127.0.0.1$\n")
     configuration = tmp_path / "tinyproxy.conf"
     configuration.write_text(f'Port {port}\nListen 127.0.0.1\nFilter "{tmp_path}/names"\nFilterDefaultDeny Yes\n')
     use_proxy_at(monkeypatch, port)
@@ -261,21 +369,18 @@ def tinyproxy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]
 @pytest.mark.skipif(not shutil.which("tinyproxy"), reason="needs tinyproxy (tools/prepare-host test)")
 @pytest.mark.usefixtures("tinyproxy")
 @pytest.mark.parametrize("scheme", ["http", "https"])
-async def test_proxy_receives_the_name_of_a_receiver_whose_addresses_are_allowed(
+async def test_tinyproxy_forwards_to_checked_addresses_and_listed_names(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery, scheme: str
 ):
-    pem = self_signed(tmp_path / "hooks.pem", "DNS:localhost", "P-256")
+    pem = self_signed(tmp_path / "hooks.pem", "DNS:localhost,DNS:hooks.test", "P-256")
     monkeypatch.setattr(web, "_load_tls_context", lambda: ssl.create_default_context(cafile=pem))
     receiver, port = await start_receiver(nursery, pem if scheme == "https" else None)
-    loopback = AddressPolicy([ip_network("127.0.0.0/8"), ip_network("::1/128")])
+    resolve_to(monkeypatch, "127.0.0.1")
 
-    with pytest.raises(DeliveryError, match="an address of this host"):
-        await web.call(f"{scheme}://localhost:{port}/", b"{}", "x", AddressPolicy(), use_proxy=True)
-    with pytest.raises(DeliveryError, match="403"):
-        await web.call(f"{scheme}://127.0.0.1:{port}/", b"{}", "x", loopback, use_proxy=True)
-    await web.call(f"{scheme}://localhost:{port}/", b"{}", "x", loopback, use_proxy=True)
+    await call(f"{scheme}://hooks.test:{port}/", "127.0.0.0/8", use_proxy=True)
+    await call(f"{scheme}://localhost:{port}/", use_proxy=True, proxy_hosts=("localhost",))
 
-    assert receiver.hosts == [f"localhost:{port}"], "the Host header selects a virtual host"
+    assert receiver.hosts == [f"hooks.test:{port}", f"localhost:{port}"]
 
 
 async def test_webhook_is_not_retried_before_retry_after(
@@ -325,7 +430,7 @@ async def test_retry_after_and_the_number_of_tries_survive_a_restart(
 async def test_webhook_redirect_is_not_followed(server: Server):
     server.statuses = [302]
     with pytest.raises(DeliveryError, match="302") as refused:
-        await web.call(server.url, b"{}", "x", AddressPolicy([ip_network("127.0.0.0/8")]))
+        await call(server.url, "127.0.0.0/8")
     assert not refused.value.retryable
     assert len(server.requests) == 1
 

@@ -160,6 +160,7 @@ STORAGE = {
 HOST = {
     "platform:release": returning("6.12.0"),
     "shutil:which": lambda name, **_: f"/usr/bin/{name}" if name in ("etcd", "tc", "unshare", "nsenter") else None,
+    "node.host.addresses:host_addresses": lambda: [current_host().address],
     "node.host.boot:boot_id": lambda: f"boot-{current_host().boot_count}",
     "node.host.agent_limits:read_agent_limits": returning(AgentLimits(None, None, "v2")),
     "node.host.inventory:read_pressure": nothing,
