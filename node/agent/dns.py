@@ -26,7 +26,7 @@ from node.network.remote.task_names import TaskNames
 from scheduler import Scheduler
 from scheduler.model.service import Service
 from scheduler.model.task import AllocationId
-from scheduler.services.projects import possible_names
+from scheduler.services.projects import names_on_shared_network, possible_names
 
 DIRECTORY = "dns"
 SNAPSHOT_INTERVAL_S = 1.0
@@ -234,7 +234,9 @@ class NodeDns:
     def _aliases_of(self, container: str, services: Iterable[Service]) -> dict[str, str]:
         spec = self._machine.local_spec(AllocationId.parse(container))
         assert spec is not None
-        names = {name for service in services for name in possible_names(service, spec.project)}
+        names: set[str] = set()
+        for service in services:
+            names |= possible_names(service, spec.project) | names_on_shared_network(service, spec)
         resolved = {name: self._machine.resolve_service_name(container, name) for name in names}
         return {name: target for name, target in resolved.items() if target != name}
 

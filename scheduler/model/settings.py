@@ -297,7 +297,7 @@ class Policy(Setting, frozen=True, tag="policy"):
     user_images_bytes_max: int = 0
     """The total size of the images that one user may import or build."""
     isolate_projects: bool = False
-    """Whether a project that does not choose is separated from its owner's other tasks."""
+    """Retired, because projects are always isolated. Stored policies have it, and agents of release 0.10 obey it."""
     batch_lost_grace_s: float = 0.0
     """How long batch tasks wait for an unreachable host, if that is longer than `scheduler.lost_grace_s`."""
     schedule_lost_grace_s: float = 600.0
@@ -366,6 +366,7 @@ _NEWEST_FIELDS: dict[type[Setting], tuple[str, ...]] = {
     User: ("run_minutes_max",),
     Preemption: ("grace_s", "freeze_timed", "warn_signal", "by_qos"),
     Policy: (
+        "isolate_projects",
         "batch_lost_grace_s",
         "schedule_lost_grace_s",
         "rebalance_moves_per_hour",

@@ -11,6 +11,7 @@ from scheduler.model.task import AllocationId
 from scheduler.queries.dependencies import workloads
 from scheduler.queries.needed_images import needed_images
 from scheduler.queries.rebalance_queries import blocking_services, inventory, queued_demands
+from scheduler.services.projects import names_on_shared_network
 from scheduler.services.segments import are_separated
 
 
@@ -123,13 +124,14 @@ class WorkloadQueries:
         owner = allocation.owner
         project = allocation.spec.project
         if project:
-            name = requests.resolve_in_project(owner, name, project)
+            target = requests.resolve_in_project(owner, name, project)
         else:
             candidates = requests.matching_names(owner, name)
-            if len(candidates) == 1:
-                name = candidates[0]
-        service = self._parts.services.definitions.get(service_key(owner, name))
+            target = candidates[0] if len(candidates) == 1 else name
+        definitions = self._parts.services.definitions
+        service = definitions.get(service_key(owner, target))
         spec = service.spec_of(service.version) if service is not None else None
-        if spec is not None and are_separated(allocation.spec, spec):
-            return ""
-        return name
+        if target and (spec is None or not are_separated(allocation.spec, spec)):
+            return target
+        shared = (other for other in definitions.all(owner) if name in names_on_shared_network(other, allocation.spec))
+        return min((other.name for other in shared), default="")

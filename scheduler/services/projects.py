@@ -19,6 +19,7 @@ from scheduler.model.job import JobSpec
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.service import Service, is_service_name
 from scheduler.model.spec.deploy import Pull
+from scheduler.services.segments import share_network
 
 PROJECT_LENGTH_MAX = 50
 NAME_LENGTH_MAX = 63
@@ -152,6 +153,14 @@ def possible_names(service: Service, project: str) -> set[str]:
         names.add(service.name.removeprefix(prefix))
         names.update(alias for version in service.versions for alias in version.spec.deploy.aliases)
     return names
+
+
+def names_on_shared_network(service: Service, client: JobSpec) -> set[str]:
+    """Return the names of a service for a client that shares a network with it. As in Docker, short names count."""
+    spec = service.spec_of(service.version) or service.versions[-1].spec
+    if not share_network(client, spec):
+        return set()
+    return {service.name.removeprefix(qualified_name(spec.project, "")), *spec.deploy.aliases}
 
 
 def _is_short_for(name: str, service: Service) -> bool:

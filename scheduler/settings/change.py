@@ -32,6 +32,8 @@ class Change(msgspec.Struct, frozen=True):
     grows: bool = True
     """Whether more instances will run than before."""
     is_running_job: bool = False
+    is_partial: bool = False
+    """Whether a definition has the old values of the fields that the caller has omitted."""
 
     def affects(self, fields: Callable[[JobSpec], object]) -> bool:
         """Return whether the caller chooses these fields of the spec, or gets more instances that have them."""

@@ -88,7 +88,6 @@ def test_project_goes_through_its_life_cycle(lab: CommandLine, tmp_path: Path) -
 
 SEPARATED = """
 name: apart
-x-fofoca: {isolate: true, strict: true}
 x-small: &small {image: busybox, mem_limit: 32m, stop_grace_period: 0s, restart: always}
 x-server: &server {<<: *small, command: httpd -f -p 80 -h /srv, volumes: ["./site:/srv:ro"]}
 x-n1: &n1 {placement: {constraints: ["node.hostname == n1"]}}

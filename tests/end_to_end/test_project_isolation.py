@@ -18,7 +18,6 @@ pytestmark = pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_probl
 
 PROJECT = """
 name: shop
-x-fofoca: {isolate: true}
 x-server: &server {image: busybox, command: httpd -f -p 80, mem_limit: 32m, stop_grace_period: 0s}
 services:
   near: {<<: *server, deploy: {placement: {constraints: ["node.hostname == n1"]}}}

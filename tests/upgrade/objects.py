@@ -34,6 +34,9 @@ SITE = "b:u:shimoo:1"
 GATEWAYS = [f"10.78.0.{number}:8650" for number in (1, 2, 3)]
 PROJECT = """
 x-small: &small {image: busybox, command: sleep 100000, cpus: 0.05, mem_limit: 16m, stop_grace_period: 0s}
+# With these two keys, release 0.10 requests the same networks as later releases, so `up` restarts nothing.
+x-fofoca: {isolate: true}
+networks: {default: {name: shop_default}}
 services:
   db:
     <<: *small
@@ -272,7 +275,7 @@ class Objects:
             fofoca.ok("wait", int(fofoca.ok("schedule", "run", "yearly").out))
             assert fofoca.ok("run", *SMALL, "--volume", "data:/data:ro", "--", "cat", "/data/file").out == "stored\n"
         if self._age >= 3:
-            for cli in (self.old_cli, fofoca):
+            for cli in (self.old_cli, fofoca) if self._age >= 5 else ():  # `up` would isolate an older project.
                 self.compose(cli, "up")
             once = self.compose(fofoca, "exec", "-T", "db", "sh", "-c", INSPECT_DB)
             assert once.splitlines() == ["444 0", "440 7", "word", "1"]

@@ -33,12 +33,13 @@ from scheduler.model.job_warning import JobWarning, WarningCode, warning_code
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.spec.files import Volume
 from scheduler.model.spec.gang import check as check_gang
-from scheduler.model.spec.networking import BRIDGE, HOST_NETWORK, Networking
+from scheduler.model.spec.networking import ALWAYS_ISOLATED, BRIDGE, HOST_NETWORK, Networking
 from scheduler.model.spec.user import GROUPS_MAX, HOST_IMAGE
 from scheduler.model.used_options import require_version
 from scheduler.settings.change import Change, Source
 
 Result = TypeVar("Result")
+_ISOLATION = attrgetter("project", "networking.isolated")
 _INGRESS = attrgetter("deploy.ingress")
 _PARTITION = attrgetter("queueing.partition", "queueing.partitions")
 
@@ -149,8 +150,7 @@ async def _admit_change(
             spec, warnings = _with_allowed_groups(spec)
             if spec.user is not None and not is_own:
                 warnings.append(_shared_account_warning(spec.user.name, request.owner))
-        if spec.project and spec.networking.isolated is None and request.policy.isolate_projects:
-            spec = replace(spec, networking=replace(spec.networking, isolated=True))
+        spec = _with_isolation(kind, replace(change, new=spec))
     host_accounts.check_change(context.principal, replace(change, new=spec))
     if spec.gang is not None and spec.gang.is_flexible:  # The checks below divide by its counts and iterate over them.
         check_gang(spec.gang, spec.request)
@@ -183,6 +183,17 @@ def _as_invalid_value(prefix: str = "") -> Iterator[None]:
 
 
 # --- Defaults
+
+
+def _with_isolation(kind: Work, change: Change) -> JobSpec:
+    """Isolate a project's work. A partial update must not cut off a service that an earlier release has deployed."""
+    spec = change.new
+    is_inherited = change.is_partial and change.old is not None and _ISOLATION(change.old) == _ISOLATION(spec)
+    if is_inherited or not spec.project:
+        return spec
+    if spec.networking.isolated is False and kind is not Work.RERUN:
+        raise InvalidSpec("networking.isolated", "false", ALWAYS_ISOLATED)
+    return replace(spec, networking=replace(spec.networking, isolated=True))
 
 
 def _with_host_user(context: RequestContext, spec: JobSpec) -> JobSpec:

@@ -14,8 +14,10 @@ from node.volumes.quota_setting import VolumeQuota
 from scheduler.model import settings
 from scheduler.model.job import format_constraint
 from scheduler.model.settings import AnySetting, Partition, Setting
+from scheduler.model.spec.networking import ALWAYS_ISOLATED
 
 KINDS: dict[str, type[Setting]] = {**settings.KINDS, quota_setting.KIND: VolumeQuota}
+RETIRED_FIELD = "isolate_projects"
 NODE_LIST_LENGTH_MAX = 65_536
 """The length limit for a partition's constraint, which for a Slurm partition lists all its nodes."""
 
@@ -25,7 +27,10 @@ def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota:
     known = KINDS[kind].__struct_fields__
     unknown = next((field for field in body if field not in known), None)
     if unknown is not None:
-        raise InvalidValue(unknown, body[unknown], f"There is no such field. Valid fields: {', '.join(known)}.")
+        valid = ", ".join(field for field in known if field != RETIRED_FIELD)
+        raise InvalidValue(unknown, body[unknown], f"There is no such field. Valid fields: {valid}.")
+    if body.get(RETIRED_FIELD) is False:
+        raise InvalidValue(RETIRED_FIELD, "false", ALWAYS_ISOLATED)
     if isinstance(body.get("constraints"), Iterable):  # The conversion below refuses other types.
         parsed = (parse_constraints(str(expression), NODE_LIST_LENGTH_MAX) for expression in body["constraints"])
         body = body | {"constraints": [constraint for constraints in parsed for constraint in constraints]}

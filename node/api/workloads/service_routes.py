@@ -230,6 +230,7 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
             change = _deployment(context, key, requested, body.replicas)
             if change.old is None:  # A clone inherits what an operator has granted its original.
                 change = Change(requested, old)
+            change = msgspec.structs.replace(change, is_partial=is_patch)
             view, warnings = await admit(context, Work.SERVICE, change, commit, owner=owner, submitter=body.submitter)
         fields = {"warnings": msgspec.UNSET} | warning_fields([*view.warnings, *warnings])
         if is_plan and lookup.resolved:

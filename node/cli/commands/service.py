@@ -223,7 +223,7 @@ def _load_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
 @click.option("--named-volume", "named_volumes", multiple=True, hidden=True, help="KEY=NAME[:external], from Compose.")
 @click.option("--content", "contents", multiple=True, hidden=True, help="TARGET=PATH to mount read-only, from Compose.")
 @click.option("--segment", "segments", multiple=True, hidden=True, help="A network of a Compose file.")
-@click.option("--isolated", type=bool, hidden=True, help="Whether a Compose project is isolated.")
+@click.option("--isolated", is_flag=True, hidden=True, help="Isolate the project, from Compose.")
 @click.option("--secret-access", multiple=True, hidden=True, help="NAME:[UID]:[GID]:all|owner, from Compose.")
 @click.option("--anew", is_flag=True, help="Inherit only --replicas and --at-once from the previous version.")
 @click.option("--plan", is_flag=True, help="Show what would happen to each instance, without changing anything.")
@@ -285,8 +285,8 @@ def _deployment(context: click.Context) -> Deployment:
     _set_secret_access(body, given["secret_access"])
     if given["segments"]:
         body.setdefault("networking", {})["segments"] = list(given["segments"])
-    if given["isolated"] is not None:
-        body.setdefault("networking", {})["isolated"] = given["isolated"]
+    if given["isolated"]:
+        body.setdefault("networking", {})["isolated"] = True
     if "argv" in body and not body.get("image") and connect.lab_shares_files():
         body["submitter"] = with_submitter(body)["submitter"]
     return Deployment(

@@ -10,7 +10,9 @@ from scheduler.model.option_row import Option, number
 from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
 
 EXTENSION = "x-fofoca"
-KEYS = ("isolate", "keep_scale", "strict")
+KEYS = ("keep_scale", "strict")
+RETIRED_KEY = "isolate"
+"""Files for earlier releases can have this key. It has no effect."""
 STRICT_HINT = "For Docker's behaviour, add `x-fofoca: {strict: true}` at the top level of the file."
 _AT_ONCE = Option("at-once", "at_once", number(1), "Number of instances to replace at a time.")
 # The order is reversed so that the first of an option's rows defines it.
@@ -55,7 +57,7 @@ def _option_value(option: Option, setting: Any) -> Any:
 def project_flag(file: ComposeFile, key: str) -> bool | None:
     """Return a setting, or None if the file omits it. Raises ComposeFieldError."""
     settings = table_of(interpolate(file.document.get(EXTENSION) or {}, file.variables))
-    if unknown := sorted(settings.keys() - set(KEYS)):
+    if unknown := sorted(settings.keys() - {*KEYS, RETIRED_KEY}):
         raise ComposeFieldError(f"{EXTENSION}.{unknown[0]} is not supported. The supported keys are {', '.join(KEYS)}.")
     return None if settings.get(key) is None else parse_bool(settings[key])
 

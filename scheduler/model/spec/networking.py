@@ -23,6 +23,10 @@ SHARED = "shared"
 PORTS_MAX = 256
 NETWORKS_MAX = 4
 SEGMENTS_MAX = 32
+ALWAYS_ISOLATED = (
+    "Projects are always isolated, as in Docker. Remove the setting. To connect two projects, give their services a "
+    "network that both files declare with `external: true`."
+)
 HOSTS_MAX = 64
 SYSCTLS_MAX = 32
 HOST_GATEWAY = "host-gateway"
@@ -89,7 +93,7 @@ class Networking(Part, frozen=True):
     segments: tuple[str, ...] = ()
     """The Compose networks that the task belongs to (see scheduler/services/segments.py)."""
     isolated: bool | None = None
-    """Whether the task is separated from its owner's other projects. With None, the cluster's policy decides."""
+    """Whether the task is separated from its owner's other tasks. Admission sets it for all projects."""
     internal: bool = False
     """Whether the task can open connections only to the cluster's tasks and services."""
 

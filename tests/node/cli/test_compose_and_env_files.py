@@ -74,7 +74,8 @@ DEFAULT_RESOURCES = {**LITTLE_CPU, "limit": {"memory_bytes": 2 << 30}}
 
 
 def project_fields(name: str) -> dict[str, Any]:
-    return {"project": name, "deploy": {"may_complete": True}}
+    networking = {"isolated": True, "segments": [f"{name}_default"]}
+    return {"project": name, "deploy": {"may_complete": True}, "networking": networking}
 
 
 @pytest.fixture

@@ -101,14 +101,15 @@ def test_ingress_option_does_not_expose_a_loopback_port(compose):
 
 
 @pytest.mark.parametrize("strict", [False, True])
-def test_internal_networks_and_restart_policy_apply_in_strict_mode_and_warn_otherwise(compose, agent, strict):
+def test_internal_networks_always_apply_and_restart_policy_only_in_strict_mode(compose, agent, strict):
     services = "db: {image: x, networks: [a], restart: 'no'}, web: {image: x, networks: [a, b], restart: on-failure}"
     networks = "networks: {a: {internal: true}, b: }"
     result = compose(f"x-fofoca: {{strict: {strict}}}\nservices: {{{services}}}\n{networks}", "up")
     bodies = [body for method, _, body in agent.requests if method == "PUT"]
-    assert ["internal" in body.get("networking", {}) for body in bodies] == [strict, False]
+    assert ["internal" in body.get("networking", {}) for body in bodies] == [True, False]
+    assert all(body["networking"]["isolated"] for body in bodies), "agents of release 0.10 need the request"
     assert ["no_restart" in body["deploy"] for body in bodies] == [strict, False]
-    assert result.err.count("strict: true") == (0 if strict else 2)
+    assert result.err.count("strict: true") == (0 if strict else 1)
 
 
 def test_limit_of_replicas_per_node_is_applied_and_not_reported_as_ignored(compose, agent):

@@ -104,7 +104,6 @@ def test_unsupported_keys_are_refused_by_name(deploy: Deploy, fields: str, rest:
     [
         ("volumes: [/data], scale: 2", "", "each instance has its own anonymous volume /data"),
         ("volumes: [{source: d, target: /d, volume: {nocopy: true}}]", "", "volumes.volume.nocopy"),
-        ("", "networks: {default: {internal: true}}", "can still reach the internet"),
         ("networks: {default: {ipv4_address: 10.0.0.2}}", "", "networks.default.ipv4_address"),
         ("tmpfs: ['/t:mode=700']", "", "the option mode of /t"),
     ],

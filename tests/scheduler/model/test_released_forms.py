@@ -18,6 +18,7 @@ import pytest
 from msgspec.structs import replace
 
 from node.api.schema.job_schema import job_spec
+from node.api.schema.setting_fields import fields_of, setting
 from node.api.workloads.service_routes import ServiceBody
 from node.images import config as image_config
 from scheduler.core.effects import Effects
@@ -28,6 +29,7 @@ from scheduler.model.label_form import downgrade_spec, in_label_form
 from scheduler.model.migrations import upgrade_spec
 from scheduler.model.options import OPTIONS
 from scheduler.model.resources import Resources
+from scheduler.model.settings import SettingEntry
 from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.files import Files, Volume
 from scheduler.model.spec.health import Health
@@ -114,6 +116,11 @@ def request_of(directory, compose_file):
     return json.dumps(bodies[-1]).encode()
 
 
+def redeployed(file):
+    """Return the spec that this release requests, without the isolation that a project gets by its redeployment."""
+    return replace(requested(request_of(released.REPOSITORY, file)), networking=JOB.networking)
+
+
 def requested(body):
     return job_spec(msgspec.json.decode(body, type=ServiceBody), "")
 
@@ -123,7 +130,7 @@ def test_stored_service_equals_its_redeployment_by_the_same_command_line(code, t
     (file := tmp_path / "compose.yaml").write_text(SIMPLE)
     body = request_of(code[release], file)
     spec = upgrade_spec(msgspec.msgpack.decode(output_of(code[release], STORE, body), type=JobSpec), True)
-    assert spec == requested(body) == requested(request_of(released.REPOSITORY, file))
+    assert spec == requested(body) == redeployed(file)
     assert (spec.project, spec.deploy, spec.placement.labels) == ("shop", Deploy(("www",), may_complete=True), ())
 
 
@@ -131,7 +138,7 @@ def test_service_with_every_encoding_converts_both_ways(code, tmp_path):
     (file := tmp_path / "compose.yaml").write_text(FULL)
     old_body = request_of(code[4], file)
     stored = output_of(code[4], STORE, old_body)
-    spec = requested(request_of(released.REPOSITORY, file))
+    spec = redeployed(file)
     assert msgspec.to_builtins(requested(old_body)) == msgspec.to_builtins(spec)
     assert upgrade_spec(msgspec.msgpack.decode(stored, type=JobSpec), True) == spec
     # The size of a map's header depends on how many fields its struct has.
@@ -180,3 +187,21 @@ sys.stdout.buffer.write(encode(ImageConfig(env=(("Z", "1"),)).with_health(check)
     config = image_config.decode(stored)
     assert (config.env, config.health) == ((("Z", "1"),), Health(("look",), interval_s=30.0))
     assert image_config.encode(config) == stored
+
+
+def test_previous_release_enforces_the_isolation_that_this_one_requests(code, tmp_path):
+    (file := tmp_path / "compose.yaml").write_text(SIMPLE)
+    stored = output_of(code[PREVIOUS], STORE, request_of(released.REPOSITORY, file))
+    networking = msgspec.msgpack.decode(stored, type=JobSpec).networking
+    assert (networking.isolated, networking.segments) == (True, ("shop_default",))
+
+
+def test_policy_with_the_retired_switch_opens_and_keeps_it_for_the_previous_release(code):
+    script = """
+import sys, msgspec
+from scheduler.model.settings import Policy, SettingEntry
+sys.stdout.buffer.write(msgspec.msgpack.encode(SettingEntry("policy/default", 1, 1, Policy(isolate_projects=True))))
+"""
+    stored = output_of(code[10], script, b"")
+    entry = msgspec.msgpack.decode(stored, type=SettingEntry)
+    assert msgspec.msgpack.encode(replace(entry, value=setting("policy", fields_of(entry.value)))) == stored

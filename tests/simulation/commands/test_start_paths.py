@@ -11,7 +11,6 @@ from tests.start_paths import START_PATHS
 
 ISOLATED = """
 name: shop
-x-fofoca: {isolate: true}
 services:
   near: {image: busybox, command: serve, deploy: {placement: {constraints: ["node.hostname == n2"]}}}
   far: {image: busybox, command: serve, deploy: {placement: {constraints: ["node.hostname == n1"]}}}
