@@ -403,7 +403,10 @@ class Assembly:
         locator: RecordLocator,
         nursery: trio.Nursery,
     ) -> SchedulerParts:
-        """Create an empty scheduler and the components that execute its actions. Gossip must already be running."""
+        """Create an empty scheduler, and connect it to the components that execute its actions.
+
+        Gossip must already be running.
+        """
         machine = self._empty_scheduler(number, base.gossip.boot_epoch)
         driver = SchedulerDriver(machine, ledger, record.write_error)
         homes = Homes(self._name, base.gossip, base.hosts, machine)
@@ -420,7 +423,6 @@ class Assembly:
         sites = self._sites(base, driver, home, sessions, record, homes, nursery)
         node_services = NodeServices(self._name, driver, self._service_control(home, base), base.network)
         ingress = IngressDirectory(base.store, base.credentials, machine)
-        notifier = self._notifier(base, machine, node_services, ingress)
         handlers = ActionHandlers(
             runner=runner,
             memory=memory,
@@ -433,7 +435,7 @@ class Assembly:
             publish=GossipThrottle(base.gossip.set_state, nursery).publish,
             set_timelines=base.members.set_timelines,
             events=base.events.local,
-            notifier=notifier,
+            notifier=self._notifier(base, machine, node_services, ingress),
             hosts=base.hosts,
             run_claims=RunClaims(base.store, driver, nursery),
             interventions=InterventionFile(self._directory.interventions),
@@ -455,7 +457,7 @@ class Assembly:
             meter=meter,
             memory=memory,
             disk=self.containers.disk_watch(base, services.output),
-            notifier=notifier,
+            notifier=handlers.notifier,
             load=LoadHistory(self._directory.load, machine, base.gossip),
             hourly_usage=hourly_usage,
             files=files,

@@ -189,7 +189,9 @@ def _with_isolation(kind: Work, change: Change) -> JobSpec:
     """Isolate a project's work. A partial update must not cut off a service that an earlier release has deployed."""
     spec = change.new
     is_inherited = change.is_partial and change.old is not None and _ISOLATION(change.old) == _ISOLATION(spec)
-    if is_inherited or not spec.project:
+    # A service stays in its project even if its new definition names none.
+    is_in_project = spec.project or (kind is Work.SERVICE and change.old is not None and change.old.project)
+    if is_inherited or not is_in_project:
         return spec
     if spec.networking.isolated is False and kind is not Work.RERUN:
         raise InvalidSpec("networking.isolated", "false", ALWAYS_ISOLATED)

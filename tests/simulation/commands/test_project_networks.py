@@ -89,6 +89,7 @@ def test_project_of_an_earlier_release_is_isolated_by_its_next_deployment(shell,
     ana.ok("service", "restart", "shop-web")
     ana.ok("service", "deploy", "shop-db", "--env", "A=b")
     assert connects(ana, "outside", "shop-db")
+    assert resolves(ana, "outside", "db") == [ana.api().get_service("shop-db").json()["address"]]
     assert connects(ana, "outside", "shop-web")
 
     up(ana, SHOP)
@@ -98,6 +99,8 @@ def test_project_of_an_earlier_release_is_isolated_by_its_next_deployment(shell,
     ana.api().patch("/v1/services/shop-web", {"networking": {"isolated": None}})
     shell.advance(30)
     assert not connects(ana, "outside", "shop-web")
+    ana.ok("service", "deploy", "shop-db", "--anew", "--image", IMAGE, "--", "serve")
+    assert not connects(ana, "outside", "shop-db")
 
 
 @with_shell
