@@ -42,7 +42,9 @@ def test_follower_gets_each_event_once_when_its_agent_is_killed(agents: Agents, 
     buffered = {name: value for name, value in os.environ.items() if name != "PYTHONUNBUFFERED"}
     with (
         out.open("wb") as file,
-        subprocess.Popen(command, env=buffered, stdout=file, stderr=subprocess.PIPE) as follower,
+        subprocess.Popen(
+            command, env=buffered | {"FOFOCA_TOKEN": agents["n1"].token}, stdout=file, stderr=subprocess.PIPE
+        ) as follower,
     ):
         try:
             eventually("it is followed", lambda: have_finished(*jobs))
