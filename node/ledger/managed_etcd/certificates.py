@@ -7,27 +7,17 @@ certificate. Key rotation therefore also rotates the certificates, and etcd is i
 
 from __future__ import annotations
 
-import datetime
-import hashlib
 import ipaddress
 from collections.abc import Sequence
 from pathlib import Path
 
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
-from cryptography.hazmat.primitives.asymmetric import ec
-from cryptography.hazmat.primitives.kdf.hkdf import HKDF
-from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+from cryptography.hazmat.primitives import hashes
+from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from node.host.durable_file import write_durably
 from node.ledger.managed_etcd.ledger_location import AUTHORITIES, NODE_CERTIFICATE
-
-PEM = serialization.Encoding.PEM
-CURVE = ec.SECP256R1()
-ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
-FROM = datetime.datetime(2020, 1, 1, tzinfo=datetime.UTC)
-UNTIL = datetime.datetime(2120, 1, 1, tzinfo=datetime.UTC)
-"""The validity period is wide because host clocks differ. A certificate is revoked by removing its cluster key."""
+from node.security.authorities import PEM, PrivateKey, derive_authority, draft_certificate, key_text, name_of, new_key
 
 
 def write_certificates(directory: Path, keys: Sequence[bytes], address: str) -> bool:
@@ -37,20 +27,19 @@ def write_certificates(directory: Path, keys: Sequence[bytes], address: str) -> 
     certificate keeps its authority while that exists, because other nodes may not trust a newer authority yet. It is
     reissued if the address has changed. This call blocks and may raise OSError.
     """
-    authorities = [_authority(key) for key in keys]
-    names = {_name(authority) for authority in authorities}
+    authorities = [derive_authority(key, "etcd") for key in keys]
+    names = {name_of(authority) for authority in authorities}
     node_certificates = _read(directory / NODE_CERTIFICATE)
     issuer_names = [certificate.issuer for certificate in node_certificates]
-    issuer = next((authority for authority in authorities if _name(authority) in issuer_names), None)
+    issuer = next((authority for authority in authorities if name_of(authority) in issuer_names), None)
     is_valid = issuer is not None and _covers(node_certificates[0], address)
     if is_valid and {certificate.subject for certificate in _read(directory / AUTHORITIES)} == names:
         return False
     directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     if not is_valid:
-        key = ec.generate_private_key(CURVE)
+        key = new_key()
         certificate = _certificate(key, issuer or authorities[0], address).public_bytes(PEM)
-        secret = key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
-        write_durably(directory / NODE_CERTIFICATE, certificate + secret, mode=0o600)
+        write_durably(directory / NODE_CERTIFICATE, certificate + key_text(key), mode=0o600)
     trusted = b"".join(_certificate(authority, authority, address=None).public_bytes(PEM) for authority in authorities)
     write_durably(directory / AUTHORITIES, trusted, mode=0o600)
     return True
@@ -68,35 +57,12 @@ def _read(path: Path) -> list[x509.Certificate]:
         return []
 
 
-def _authority(key: bytes) -> ec.EllipticCurvePrivateKey:
-    # A private key is a number from 1 to ORDER - 1. The seed is longer than that, so the modulo bias is negligible.
-    seed = HKDF(hashes.SHA256(), 48, salt=None, info=b"fofoca etcd authority").derive(key)
-    return ec.derive_private_key(int.from_bytes(seed, "big") % (ORDER - 1) + 1, CURVE)
-
-
-def _certificate(
-    subject: ec.EllipticCurvePrivateKey, issuer: ec.EllipticCurvePrivateKey, address: str | None
-) -> x509.Certificate:
+def _certificate(subject: PrivateKey, issuer: PrivateKey, address: str | None) -> x509.Certificate:
     """Return a node's certificate, or an authority's certificate if `address` is None."""
-    builder = (
-        x509.CertificateBuilder()
-        .subject_name(_name(subject))
-        .issuer_name(_name(issuer))
-        .public_key(subject.public_key())
-        .serial_number(x509.random_serial_number())
-        .not_valid_before(FROM)
-        .not_valid_after(UNTIL)
-        .add_extension(x509.BasicConstraints(ca=address is None, path_length=None), critical=True)
-    )
+    builder = draft_certificate(subject, issuer)
     if address is not None:
         addresses = [x509.IPAddress(ipaddress.ip_address(host)) for host in {address, "127.0.0.1"}]
         uses = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
         builder = builder.add_extension(x509.SubjectAlternativeName(addresses), critical=False)
         builder = builder.add_extension(x509.ExtendedKeyUsage(uses), critical=False)
     return builder.sign(issuer, hashes.SHA256())
-
-
-def _name(key: ec.EllipticCurvePrivateKey) -> x509.Name:
-    """Return a name derived from the key, because OpenSSL looks up an issuer by name and uses the first match."""
-    point = key.public_key().public_bytes(serialization.Encoding.X962, serialization.PublicFormat.CompressedPoint)
-    return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"fofoca {hashlib.sha256(point).hexdigest()[:32]}")])
