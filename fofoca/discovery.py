@@ -75,8 +75,8 @@ def select_agents(
 
     def agents(login: Login, advice: str = "") -> Agents:
         addresses = [parse_address(url) for url in login.urls]
-        uses_tls = any(address.tls for address in addresses)
-        trusted_ca_file = (ca_file or login.ca_file or preferences().ca_file) if uses_tls else ""
+        may_use_tls = any(address.host for address in addresses)
+        trusted_ca_file = (ca_file or login.ca_file or preferences().ca_file) if may_use_tls else ""
         return Agents(addresses, token or login.token or None, trusted_ca_file or None, advice)
 
     if selection.cluster:

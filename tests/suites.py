@@ -74,6 +74,7 @@ REAL_PATHS = (
     "end_to_end/test_lxc_",
     "end_to_end/test_network.py",
     "end_to_end/test_process_ids.py",
+    "end_to_end/test_remote_tls.py::test_link",
     "end_to_end/test_volumes_and_secrets.py",
     # Durability and high availability
     "end_to_end/test_cluster_backup.py::test_backup_is_restored_onto_three_new_hosts",

@@ -6,6 +6,8 @@ tokens and problem documents (RFC 9457), and is independent of jobs and nodes.
 `Agents` holds an ordered list of node addresses. Any node can serve any request, so a request goes to the first address
 that accepts a connection. A request is never executed twice: the client tries the next address only if it has sent
 nothing yet.
+
+A connection to another machine always uses TLS, also if its address begins with `http://`.
 """
 
 from __future__ import annotations
@@ -16,13 +18,15 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol
 
 from fofoca.api import READ_TIMEOUT_S, Decoded, Request, target
-from fofoca.errors import AgentUnreachable, ApiProblem, InvalidArgument, NoAgent
+from fofoca.errors import AgentUnreachable, ApiProblem, InvalidArgument, NoAgent, PermissionDenied
 from fofoca.routes import ResponseApi
 from fofoca.transport.http_connection import BadResponse, Connection, Response
 from fofoca.transport.json_body import encode_body
 
 if TYPE_CHECKING:
     import ssl
+
+    from fofoca.transport.verification import Verifier
 
 DEFAULT_PORT = 8642
 CONNECT_TIMEOUT_S = 3.0
@@ -51,7 +55,12 @@ class AgentAddress(NamedTuple):
     port: int = 0
     socket_path: str = ""
     tls: bool = False
-    """Whether the agent serves HTTPS at this address."""
+    """Whether the address begins with `https://`, so that even a connection within this machine uses TLS."""
+
+    @property
+    def host_field(self) -> str:
+        """The value of the `Host` header."""
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
 
 
 class ApiResponse(NamedTuple, Generic[Decoded]):
@@ -131,7 +140,12 @@ def parse_address(text: str) -> AgentAddress:
     return AgentAddress(label=text, host=host, port=port or DEFAULT_PORT, tls=parts.scheme == "https")
 
 
-def _connect(address: AgentAddress, ca_file: str | None) -> socket.socket:
+def is_local(own_address: str, peer_address: str) -> bool:
+    """Return whether a TCP connection between these IP addresses stays within this machine."""
+    return peer_address == own_address or peer_address.removeprefix("::ffff:").startswith("127.")
+
+
+def _connect(address: AgentAddress, secure: Callable[[AgentAddress, socket.socket], socket.socket]) -> socket.socket:
     if address.socket_path:
         if not hasattr(socket, "AF_UNIX"):
             raise OSError("this system has no Unix sockets")
@@ -143,52 +157,37 @@ def _connect(address: AgentAddress, ca_file: str | None) -> socket.socket:
             sock.close()
             raise
         return sock
+    return secure(address, _connect_tcp(address))
+
+
+def _connect_tcp(address: AgentAddress) -> socket.socket:
     sock = socket.create_connection((address.host, address.port), CONNECT_TIMEOUT_S)
     sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    if not address.tls:
-        return sock
-    try:
-        return _tls_context(ca_file).wrap_socket(sock, server_hostname=address.host)
-    except OSError:
-        sock.close()
-        raise
-
-
-def _tls_context(ca_file: str | None) -> ssl.SSLContext:
-    """Return a TLS context that trusts the CAs in `ca_file`, or by default the host's.
-
-    Raises InvalidArgument if the file is unreadable or has no certificates.
-    """
-    import ssl
-
-    from fofoca.transport.trust import client_tls_context
-
-    try:
-        return client_tls_context(ca_file)
-    except OSError as error:
-        if isinstance(error, ssl.SSLError):
-            reason = "contains no certificates"
-        else:
-            reason = f"cannot be read: {error.strerror}"
-        raise InvalidArgument(
-            "ca-file", ca_file, f"The file {reason}. Use a PEM file with the CA certificates to trust."
-        ) from None
+    return sock
 
 
 class Agents(ResponseApi):
     """An API client that sends each request to the first reachable agent of a cluster.
 
-    `ca_file` contains the CA certificates to trust for HTTPS. `advice` is added to the error message if no agent is
-    reachable.
+    `ca_file` contains the CA certificates to trust instead of the host's. `advice` is added to the error message if no
+    agent is reachable. With `allows_plain_text`, only `https://` uses TLS, so requests must have their own encryption.
     """
 
     def __init__(
-        self, addresses: Iterable[AgentAddress], token: str | None, ca_file: str | None = None, advice: str = ""
+        self,
+        addresses: Iterable[AgentAddress],
+        token: str | None,
+        ca_file: str | None = None,
+        advice: str = "",
+        *,
+        allows_plain_text: bool = False,
     ) -> None:
         self.addresses = tuple(addresses)
         self._advice = advice
         self._ca_file = ca_file
         self._token = token and token.strip()  # a token read from a file often ends in a newline
+        self._allows_plain_text = allows_plain_text
+        self._verifiers: dict[AgentAddress, Verifier] = {}
         self.risk_prompt: RiskPrompt | None = None
 
     def with_token(self, token: str) -> Agents:
@@ -197,16 +196,37 @@ class Agents(ResponseApi):
 
     def with_addresses(self, addresses: Iterable[AgentAddress]) -> Agents:
         """Return a client that uses the same credentials with other addresses."""
-        return Agents(addresses, self._token, self._ca_file, self._advice)
+        agents = Agents(addresses, self._token, self._ca_file, self._advice)
+        agents._verifiers = self._verifiers
+        return agents
 
     @property
     def authorization(self) -> dict[str, str]:
         """The header that carries the token, if there is one."""
         return {"Authorization": f"Bearer {self._token}"} if self._token else {}
 
-    def tls_context(self) -> ssl.SSLContext:
-        """Return the TLS context for HTTPS addresses. This call blocks while it reads the CA certificates."""
-        return _tls_context(self._ca_file)
+    def probe(self, address: AgentAddress) -> tuple[str, ssl.SSLContext | None]:
+        """Connect to a TCP address, and return the host and the TLS context with which another client can connect.
+
+        Without TLS, the host is an IP address, because a name could later resolve to another machine. This call blocks.
+        Raises NoAgent or PermissionDenied.
+        """
+        sock, _ = self.with_addresses([address])._open([address])
+        with sock:
+            context = getattr(sock, "context", None)
+            return (address.host if context else sock.getpeername()[0]), context
+
+    def _secure(self, address: AgentAddress, sock: socket.socket) -> socket.socket:
+        """Replace a new TCP connection with a verified TLS connection, unless it needs none."""
+        if not address.tls and (self._allows_plain_text or is_local(sock.getsockname()[0], sock.getpeername()[0])):
+            return sock
+        if address not in self._verifiers:
+            from fofoca.transport.verification import Verifier
+
+            self._verifiers[address] = Verifier(
+                lambda: _connect_tcp(address), address.host, address.host_field, self._token, self._ca_file
+            )
+        return self._verifiers[address].secure(sock)
 
     def get(self, path: str, *, read_timeout_s: float = READ_TIMEOUT_S, **query: Any) -> ApiResponse:
         return self._request("GET", target(path, query), None, read_timeout_s, {})
@@ -331,7 +351,7 @@ class Agents(ResponseApi):
                 return connection, response, label
             try:
                 sock, address = self._open(self._addresses_after(address))
-            except NoAgent:
+            except (NoAgent, PermissionDenied):
                 return connection, response, label
             connection.close()
 
@@ -352,8 +372,7 @@ class Agents(ResponseApi):
         connection = Connection(sock)
         headers = {**headers, **self.authorization}
         if address.host:
-            host = f"[{address.host}]" if ":" in address.host else address.host
-            headers = {"Host": f"{host}:{address.port}", **headers}
+            headers = {"Host": address.host_field, **headers}
         try:
             connection.request(*request, headers)
             return connection, connection.read_response(), address.label
@@ -369,11 +388,16 @@ class Agents(ResponseApi):
 
     def _open(self, addresses: Iterable[AgentAddress]) -> tuple[socket.socket, AgentAddress]:
         failure: OSError | None = None
+        denial: PermissionDenied | None = None
         for address in addresses:
             try:
-                return _connect(address, self._ca_file), address
+                return _connect(address, self._secure), address
             except OSError as error:
                 failure = error
+            except PermissionDenied as error:  # The address may have passed to another cluster.
+                denial = denial or error
+        if denial is not None:
+            raise denial
         labels = [address.label for address in self.addresses]
         tried = ", ".join(labels[:3])
         if len(labels) > 3:
@@ -420,7 +444,10 @@ def _describe_error(error: Exception) -> str:
             f"its certificate is not trusted ({verify_message}). Set --ca-file or FOFOCA_CA_FILE to the CA certificate"
         )
     if getattr(error, "reason", "") == "WRONG_VERSION_NUMBER":
-        return "it does not use TLS. Use http:// in the address"
+        return (
+            "it does not use TLS, which protects your token. Ask an operator to upgrade the node to release 0.11. "
+            "Until then, use a client of release 0.10, or an SSH tunnel with an address such as http://127.0.0.1:8642"
+        )
     if isinstance(error, OSError) and error.strerror:
         return error.strerror.lower()
     return str(error) or type(error).__name__

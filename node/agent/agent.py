@@ -50,7 +50,7 @@ from node.agent.systemd import ServiceManager
 from node.agent.waiting_gossip import WaitingGossip
 from node.api.framework.auth import Authenticator
 from node.api.framework.rpc import serve_calls
-from node.api.framework.server import serve
+from node.api.framework.server import ListenConfig, serve
 from node.base import logs
 from node.base.errors import IdentityTaken
 from node.base.supervision import start_supervised
@@ -235,9 +235,13 @@ class Agent:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._handle_signals, signals, interrupted)
                 nursery.start_soon(self._manager.keep_alive)
-                await wait.run(api_setup.listening(self._config, self._assembly.containers, self._assembly.tls))
+                await wait.run(self._listening(gossip))
                 nursery.cancel_scope.cancel()
         return not interrupted.cancel_called
+
+    def _listening(self, gossip: GossipService) -> ListenConfig:
+        encryption = api_setup.encryption(self._config, self._assembly.tls, gossip.key_ring, self._assembly.version)
+        return api_setup.listening(self._config, self._assembly.containers, encryption)
 
     async def run_failover(self) -> None:
         """Manage a failed home node's jobs on another node until the home node returns.
@@ -466,7 +470,7 @@ class Agent:
         load = api_setup.application(services, wiring.api)
         send = partial(api_setup.send_delegated, load)
         self._start_features(wiring, base, parts, send)
-        listening = api_setup.listening(self._config, self._assembly.containers, self._assembly.tls)
+        listening = self._listening(base.gossip)
         async with trio.open_nursery() as serving:
             await serving.start(serve, load, partial(serve_calls, services), listening)
             serving.start_soon(base.operations.run, send, lambda: parts.driver.machine.leader, base.members.alive)

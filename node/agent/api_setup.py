@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import os
+import socket
+import ssl
 from collections.abc import Sequence
 from functools import partial
 from importlib import import_module
-from ssl import SSLContext
 from typing import TYPE_CHECKING, Any
 
 import trio
 
+from cluster import KeyRing
 from fofoca.api import Request
 from node.agent.containers import NodeContainers
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.submit_rule import RuleProcess
 from node.api.framework.auth import Authenticator
+from node.api.framework.cluster_certificates import ClusterCertificates
+from node.api.framework.encryption import Encryption
 from node.api.framework.http_server import Load
 from node.api.framework.providers import Providers
 from node.api.framework.server import ListenConfig
@@ -31,6 +35,7 @@ from node.ledger.home_record import RecordLocator
 from node.operations.runner import Caller
 from node.peers.events.cluster import ClusterEvents
 from node.security.tokens import Claims
+from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.spec.files import HOMES
@@ -135,7 +140,18 @@ async def send_delegated(load: Load, caller: Caller, request: Request) -> tuple[
     return await forwarded_requests.send_delegated(app, caller, request)
 
 
-def listening(config: AgentConfig, containers: NodeContainers, tls: SSLContext | None) -> ListenConfig:
+def encryption(
+    config: AgentConfig, operator_context: ssl.SSLContext | None, key_ring: KeyRing | None, active: ActiveVersion
+) -> Encryption | None:
+    """Return the API's TLS settings. `operator_context` has the certificate in api.tls_cert, if there is one."""
+    names = (config.node_name, socket.gethostname(), config.node.address or "")
+    certificates = operator_context or (ClusterCertificates(key_ring, names) if key_ring is not None else None)
+    if certificates is None:
+        return None
+    return Encryption(certificates=certificates, version=active, allows_plain_text=config.api.allow_plain_text)
+
+
+def listening(config: AgentConfig, containers: NodeContainers, tls: Encryption | None) -> ListenConfig:
     api = config.api
     return ListenConfig(
         host=api.host,
@@ -146,7 +162,7 @@ def listening(config: AgentConfig, containers: NodeContainers, tls: SSLContext |
         accounts=containers.accounts,
         connections_max=api.connections_max,
         stall_timeout_s=api.stall_timeout_s,
-        tls=tls,
+        encryption=tls,
     )
 
 

@@ -159,6 +159,12 @@ class DecryptionFailed(Exception):
     error_code = "bad-seal"
 
 
+class TlsNeeded(CallerError):
+    """A request arrived in plain text, which the node does not accept from its sender."""
+
+    error_code = "tls-needed"
+
+
 class BadToken(CallerError):
     """A token is not valid."""
 

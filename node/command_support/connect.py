@@ -9,8 +9,9 @@ The token is the first of these that is available: FOFOCA_TOKEN, the token of th
 their own addresses), and `token` in the configuration file. Local users need no token when they connect through the
 agent's Unix socket.
 
-CA certificates for HTTPS come from --ca-file, FOFOCA_CA_FILE, the stored login or `ca_file` in the configuration file.
-The default is the host's trust store.
+Connections to other machines always use TLS, and the token verifies the cluster's own certificates. For an operator's
+certificate, the CA certificates come from --ca-file, FOFOCA_CA_FILE, the stored login or `ca_file` in the configuration
+file. The default is the host's trust store.
 """
 
 from __future__ import annotations

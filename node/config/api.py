@@ -21,9 +21,9 @@ class ApiSection(Section, name="api", about="The HTTP API, which serves users an
     )
     tls_cert: str | None = setting(
         None,
-        "PEM file with the server certificate and its chain. If it is set, users must use HTTPS on api.port. "
+        "PEM file with the server certificate and its chain. If it is set, all clients must use HTTPS on api.port. "
         "Other nodes continue to use their own encrypted calls on that port.",
-        unset="plain HTTP, which exposes tokens unless clients are on this host or use a reverse proxy with TLS",
+        unset="the agent issues and renews a certificate from the cluster's own authority",
         **PATH,
     )
     tls_key: str | None = setting(
@@ -31,6 +31,11 @@ class ApiSection(Section, name="api", about="The HTTP API, which serves users an
         "PEM file with the certificate's private key, without a passphrase. The agent reads both files at startup.",
         unset="none (required if api.tls_cert is set)",
         **PATH,
+    )
+    allow_plain_text: bool = setting(
+        False,
+        "Whether to accept all requests without TLS, for a reverse proxy on another machine that terminates TLS.",
+        trade_off="Anyone who can read the traffic to this port obtains its tokens and secrets.",
     )
     body_bytes_max: int = setting(
         8 << 20,

@@ -115,6 +115,14 @@ class Tokens:
         payload = msgspec.msgpack.encode(_Payload(check_user_name(name), check_role(role), issued, expires))
         return f"{PREFIX}.{_encode_base64(payload)}.{_encode_base64(mac_of(self._keys[0], payload))}"
 
+    def macs_for(self, payload: str) -> list[str]:
+        """Return the last part of the token with this middle part for each key, or [] if the text is malformed."""
+        try:
+            content = _decode_base64(payload)
+        except (binascii.Error, UnicodeEncodeError):
+            return []
+        return [_encode_base64(mac_of(key, content)) for key in self._keys]
+
     def read(self, token: str, now_unix_s: float) -> Claims:
         """Verify a token and return its claims. Raises MalformedToken, ForgedToken or ExpiredToken."""
         payload, mac = _split(token)

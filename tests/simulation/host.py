@@ -102,7 +102,7 @@ class Host:
             "node": {"name": self.name, "address": self.address, "data_dir": str(self.data_dir)},
             "cluster": {"key_file": str(self._key_file), "seeds": [f"{host.address}:{GOSSIP_PORT}" for host in others]},
             "gossip": {"host": self.address, "port": GOSSIP_PORT},
-            "api": {"host": self.address, "port": API_PORT},
+            "api": {"host": self.address, "port": API_PORT, "allow_plain_text": True},  # TLS is not simulated.
             "runtime": {"address_pool": f"{self.container_prefix}0.0/22"},
             "network": {"mode": "routed"},
             "resources": {

@@ -148,7 +148,7 @@ def test_every_exit_code_and_api_error_has_troubleshooting_entry() -> None:
     codes = {value for name, value in vars(exit_codes).items() if name.isupper() and isinstance(value, int)}
     assert set(map(int, re.findall(r"(?m)^\| (\d+) \| .+ \|$", text))) == codes - {exit_codes.DONE}
     api_errors = {(name, str(status)) for _, status, name, _ in _PROBLEM_TYPES}
-    api_errors |= {("internal", "500"), ("tls-needed", "400")}
+    api_errors |= {("internal", "500")}
     assert set(re.findall(r"(?m)^\| `([a-z-]+)` \| ([^|]+) \| .+ \|$", text)) == api_errors
 
 

@@ -35,14 +35,14 @@ def _context(identity: str, is_server: bool) -> ssl.SSLContext:
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    with _piped(identity) as certificate, _piped(identity) as key:
+    with piped(identity) as certificate, piped(identity) as key:
         context.load_cert_chain(certificate, key)
     context.load_verify_locations(cadata=identity)
     return context
 
 
 @contextmanager
-def _piped(text: str) -> Iterator[str]:
+def piped(text: str) -> Iterator[str]:
     """Yield a path from which a short text can be read once, so that a key is never written to a disk.
 
     Some of conda's builds of Python lack os.memfd_create.

@@ -8,6 +8,7 @@ from itertools import chain
 from node.agent.features.wiring import Wiring
 from node.agent.parts import BaseParts
 from node.api.framework.login_codes import LoginCodes
+from node.config.addresses import is_loopback
 from node.config.agent import AgentConfig
 from node.ledger.managed_etcd.ha_status import HaStatusTable
 from node.network.peer_networks import KEY as NETWORK_CARD
@@ -38,7 +39,7 @@ def start(wiring: Wiring, config: AgentConfig, base: BaseParts) -> None:
     wiring.api.add_optional(TokenRegistry, tokens, f"{NO_KEY}, so it does not use tokens.")
     wiring.api.add_optional(KeyRotation, base.key_rotation, f"{NO_KEY}, so there are no keys to manage.")
     wiring.api.add_optional(Invitations, invitations, f"{NO_KEY}, so hosts cannot join through it.")
-    uses_tls = config.api.tls_cert is not None
+    uses_tls = config.api.tls_cert is not None or not is_loopback(config.node.address or config.api.host)
     login_codes = LoginCodes(base.gossip.key_ring, session_s=config.api.console_session_s, uses_tls=uses_tls)
     wiring.api.add(LoginCodes, login_codes)
     wiring.api.add(StoredSecrets, base.secrets)

@@ -35,6 +35,8 @@ _NO_BODY = (204, 304)
 
 Load = Callable[[], Awaitable["ASGIApp"]]
 """A function that returns the application. The first request may have to wait for it to load."""
+Select = Callable[["Scope"], Awaitable["ASGIApp"]]
+"""A function that returns the application for one request."""
 
 log = logs.get("http")
 
@@ -42,14 +44,14 @@ log = logs.get("http")
 class HttpServer:
     """Serves an ASGI application over HTTP/1.1. A send fails if the client reads nothing for `stall_s` seconds."""
 
-    def __init__(self, load: Load, stall_s: float) -> None:
-        self._load = load
+    def __init__(self, stall_s: float) -> None:
         self._stall_s = stall_s
         self._date = 0, b""
 
     async def serve(
         self,
         stream: BufferedStream,
+        select: Select,
         client: tuple[str, int] | None,
         state: Mapping[str, object],
         idle: Callable[[], AbstractContextManager[object]],
@@ -74,16 +76,16 @@ class HttpServer:
                 await stream.send(REFUSED % refusal.status, self._stall_s)
                 return
             exchange = _Exchange(stream, self._stall_s, request, self._date_now())
-            await self._run_application(_scope(request, client, state, exchange), exchange)
+            await self._run_application(select, _scope(request, client, state, exchange), exchange)
             if not exchange.body.done:  # many clients read the response only after they have sent the whole body
                 with idle():
                     await exchange.discard_body()
             keep_alive = exchange.reusable
 
-    async def _run_application(self, scope: Scope, exchange: _Exchange) -> None:
+    async def _run_application(self, select: Select, scope: Scope, exchange: _Exchange) -> None:
         status = 500
         try:
-            app = await self._load()
+            app = await select(scope)
             await app(scope, exchange.receive, exchange.send)
         except ImportError:
             raise

@@ -1,4 +1,4 @@
-"""Listen for users and other nodes on TCP, with optional TLS, and on Unix sockets.
+"""Listen for users and other nodes on TCP, with or without TLS, and on Unix sockets.
 
 This module manages the sockets, the connection limits and the stall timeout. Each local socket has a separate
 connection limit, so that remote clients who exhaust the TCP limit cannot lock out the operator.
@@ -9,17 +9,21 @@ from __future__ import annotations
 
 import os
 import socket
-import ssl
 import struct
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
+from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 import trio
 
+from fofoca.transport import authority
+from fofoca.transport.agents import is_local
 from node.api.framework import tls
 from node.api.framework.auth import ACCOUNT, FROM_CONTAINER, FROM_SANDBOX, FROM_TASK, LOCAL_UID
+from node.api.framework.encryption import Encryption
 from node.api.framework.http_server import HttpServer, Load
 from node.api.framework.rpc import FIRST_LINE
 from node.base import logs
@@ -28,6 +32,9 @@ from node.base.http.streams import BufferedStream
 from node.host.accounts import Accounts, with_primary_group
 from node.host.confinement import confinement_of
 from node.host.durable_file import closing_fd
+
+if TYPE_CHECKING:
+    from starlette.types import ASGIApp, Scope
 
 LOCAL_CONNECTIONS_MAX = 2560
 """srun needs up to two connections for each node of its job."""
@@ -48,7 +55,7 @@ log = logs.get("api")
 class ListenConfig(msgspec.Struct, frozen=True, kw_only=True):
     """Listening addresses and connection limits.
 
-    `tls` applies to users on the TCP port, and None selects plain HTTP.
+    `encryption` is None only for a server that has no keys.
     """
 
     host: str
@@ -60,7 +67,7 @@ class ListenConfig(msgspec.Struct, frozen=True, kw_only=True):
     accounts: Accounts | None = None
     connections_max: int = 1_000
     stall_timeout_s: float = 30.0
-    tls: ssl.SSLContext | None = None
+    encryption: Encryption | None = None
 
 
 async def serve(
@@ -150,9 +157,10 @@ def open_local_socket(path: Path, *, for_all: bool = False) -> trio.SocketListen
 
 class _Server:
     def __init__(self, load: Load, calls: Calls, config: ListenConfig) -> None:
-        self._tls = config.tls
+        self._encryption = config.encryption
+        self._load = load
         self._accounts = config.accounts
-        self._http = HttpServer(load, config.stall_timeout_s)
+        self._http = HttpServer(config.stall_timeout_s)
         self._calls = calls
         self.connections = ServerConnections(self._serve, KEEP_ALIVE_S, GRACE_S, log)
 
@@ -185,10 +193,10 @@ class _Server:
             if stream.buffer.startswith(CALLS) and not _is_from_task(socket_stream.socket):
                 await self._calls(stream, idle)
             elif stream.buffer:
-                http_stream = await self._negotiate_tls(stream)
-                if http_stream is not None:
-                    state = await self._caller(socket_stream.socket)
-                    await self._http.serve(http_stream, _address(socket_stream.socket), state, idle)
+                stream = await self._negotiate_tls(stream)
+                state = await self._caller(socket_stream.socket)
+                select = partial(self._application_for, stream)
+                await self._http.serve(stream, select, _address(socket_stream.socket), state, idle)
         except ImportError as error:
             log.error(
                 "cannot serve requests: the installed code has changed since the agent started, so restart the agent",
@@ -197,18 +205,25 @@ class _Server:
         except Exception as error:  # noqa: BLE001 (one bad client must not close other connections)
             log.debug("connection failed", why=repr(error))
 
-    async def _negotiate_tls(self, stream: BufferedStream) -> BufferedStream | None:
-        """Return the stream for HTTP, wrapped in TLS if the node has a certificate.
-
-        Return None if a client without TLS was rejected.
-        """
-        if self._tls is None or stream.transport.socket.family == socket.AF_UNIX:
+    async def _negotiate_tls(self, stream: BufferedStream) -> BufferedStream:
+        """Return the stream for HTTP, wrapped in TLS if the client has begun a handshake."""
+        connection = stream.transport.socket
+        is_handshake = stream.buffer.startswith(tls.HANDSHAKE[: len(stream.buffer)])
+        if self._encryption is None or connection.family == socket.AF_UNIX or not is_handshake:
             return stream
-        if not stream.buffer.startswith(tls.HANDSHAKE[: len(stream.buffer)]):
-            await stream.transport.send_all(tls.PLAIN_REFUSED)
-            return None
-        tls_stream = await tls.accept_tls(self._tls, stream.transport, bytes(stream.buffer))
-        return BufferedStream(stream.transport, tls_stream)
+        context = await self._encryption.context(connection.getsockname()[0])
+        return BufferedStream(stream.transport, await tls.accept_tls(context, stream.transport, bytes(stream.buffer)))
+
+    async def _application_for(self, stream: BufferedStream, scope: Scope) -> ASGIApp:
+        if self._encryption is not None:
+            connection = stream.transport.socket
+            if stream.stream is stream.transport and connection.family != socket.AF_UNIX:
+                local = is_local(connection.getsockname()[0], scope["client"][0])
+                if refusal := self._encryption.refusal(scope, is_local=local):
+                    return refusal
+            if scope["path"] == authority.PATH:
+                return await self._encryption.authority_response(scope)
+        return await self._load()
 
 
 def _is_from_task(connection: trio.socket.SocketType) -> bool:

@@ -1,7 +1,7 @@
 """Create the TLS context and perform handshakes for users, on the same port that other nodes call.
 
 The first bytes of a connection distinguish a node's call (which has its own encryption), a TLS handshake and plain
-HTTP. Plain HTTP is rejected if the node has a certificate.
+HTTP. encryption.py decides whether plain HTTP is allowed.
 """
 
 from __future__ import annotations
@@ -17,17 +17,18 @@ from scheduler.text_encoding import SAMPLE_BYTES, detect_encoding
 HANDSHAKE = b"\x16\x03"
 """The first bytes of every TLS connection: a handshake record of version 3.x."""
 HANDSHAKE_TIMEOUT_S = 10.0
-PLAIN_REFUSED = (
-    b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/problem+json\r\nConnection: close\r\n\r\n"
-    b'{"type":"urn:fofoca:problem:tls-needed","title":"Bad Request","status":400,'
-    b'"detail":"This API requires HTTPS (api.tls_cert). Use https:// instead of http://."}'
-)
+
+
+def new_context() -> ssl.SSLContext:
+    """Return a server's TLS context without a certificate."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    return context
 
 
 def server_context(cert: str, key: str) -> ssl.SSLContext:
     """Return the TLS context for a PEM certificate chain and its PEM key. Raises InvalidConfig."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context = new_context()
     for field, path in (("api.tls_cert", cert), ("api.tls_key", key)):
         try:
             content = Path(path).read_bytes()

@@ -13,7 +13,7 @@ from fofoca.documents import InvitationDocument, InvitationStatusDocument
 from fofoca.local_system import require_linux
 from fofoca.transport.agents import Agents, parse_address
 from node.base.client.high_availability import set_high_availability
-from node.base.errors import AgentUnreachable
+from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.notation.quantities import parse_duration
 from node.cli import output
 from node.cli.bulk import for_each
@@ -82,6 +82,24 @@ cluster.add_command(cluster_version.cluster_version)
 cluster.add_command(protection.protect)
 cluster.add_command(protection.recover)
 cluster.add_command(rebalance.rebalance)
+
+
+@cluster.command("certificate", short_help="Print the certificate of the cluster's authority.")
+@connect.connection_options
+def certificate() -> None:
+    """Print the certificate of the cluster's authority in PEM format, for `curl --cacert` and browsers.
+
+    `fofoca` and the Python client do not need it. Each cluster key has its own authority, so run this command again
+    after `fofoca key add` and after `fofoca key rm`.
+    """
+    from fofoca.transport.authority import PATH
+
+    try:
+        click.echo(connect.agents().get(PATH).body.decode(), nl=False)
+    except ApiProblem as problem:
+        if problem.code != "unknown-route":
+            raise
+        raise CommandError("Cannot print the certificate: the node needs release 0.11. Use an upgraded node.") from None
 
 
 @cluster.command("create", short_help="Create a cluster with this host as its first node.")
@@ -380,7 +398,8 @@ def _print_invitation(response: InvitationDocument) -> None:
 def _request_join(agent_address: AgentAddress, invitation: Invitation, newcomer: Newcomer) -> Welcome:
     from node.peers.joining.invitation import PATH, Welcome
 
-    agents = Agents([agent_address], None, connect.ca_file() if agent_address.tls else None)
+    # The invitation encrypts the exchange, and there is no token with which to verify a certificate.
+    agents = Agents([agent_address], None, connect.ca_file() if agent_address.tls else None, allows_plain_text=True)
     try:
         response = agents.post_bytes(Request("POST", PATH), invitation.encrypt(newcomer))
     except AgentUnreachable as error:

@@ -44,6 +44,8 @@ def console() -> None:
             f"The link works once within {validity}, and logs you in as {link['user']} for {session}.", file=sys.stderr
         )
     url = urlsplit(link["url"])
+    if url.scheme == "https":
+        print("If your browser does not trust the node, import `fofoca cluster certificate`.", file=sys.stderr)
     tunnelled_url = url._replace(netloc=f"127.0.0.1:{url.port}").geturl()
     print(
         f"If your browser cannot reach {url.netloc}, run this on the browser's machine:\n"

@@ -1,4 +1,4 @@
-"""Tests for TLS on the API port.
+"""Tests for TLS on the API port, with an operator's certificate.
 
 Users connect with HTTPS, while other nodes make their encrypted calls on the same port.
 """
@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager, asynccontextmanager
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -17,11 +18,13 @@ from starlette.types import Receive, Scope, Send
 from fofoca.api import Request
 from fofoca.errors import InvalidArgument
 from fofoca.transport.agents import Agents, parse_address
+from node.api.framework.encryption import Encryption
 from node.api.framework.server import CALLS, ListenConfig, serve
 from node.api.framework.tls import server_context
 from node.base.errors import AgentUnreachable, ApiProblem, InvalidConfig
 from node.base.http.streams import BufferedStream
 from node.config.api import ApiSection
+from scheduler.model.cluster_version import ActiveVersion
 from tests.node.api.certificates import write_certificate
 from tests.node.api.conftest import as_loader
 
@@ -58,9 +61,10 @@ async def calls(stream: BufferedStream, _: Callable[[], AbstractContextManager[o
 
 @asynccontextmanager
 async def api(files: Path, socket_path: Path, secure: bool = True) -> AsyncIterator[int]:
-    tls = server_context(str(files / "api.pem"), str(files / "api.key")) if secure else None
+    context = server_context(str(files / "api.pem"), str(files / "api.key"))
+    encryption = Encryption(certificates=context, version=ActiveVersion(10)) if secure else None
     async with trio.open_nursery() as nursery:
-        where = ListenConfig(host="127.0.0.1", port=0, socket_path=socket_path, tls=tls)
+        where = ListenConfig(host="127.0.0.1", port=0, socket_path=socket_path, encryption=encryption)
         yield await nursery.start(serve, as_loader(counting), calls, where)
         nursery.cancel_scope.cancel()
 
@@ -93,7 +97,7 @@ async def test_tls_errors_explain_cause_and_fix(files: Path, tmp_path: Path) -> 
             why = await error_message(lambda: agents(secure, ca_file).get("/"), AgentUnreachable)  # noqa: B023
             assert "not trusted" in why
             assert "FOFOCA_CA_FILE" in why
-        assert "https://" in await error_message(lambda: agents(plain).get("/"), ApiProblem)
+        assert "https://" in await error_message(lambda: agents(plain).get("/metrics"), ApiProblem)
         assert "ca-file" in await error_message(lambda: agents(secure, files / "none.pem").get("/"), InvalidArgument)
         assert "ca-file" in await error_message(lambda: agents(secure, files / "api.key").get("/"), InvalidArgument)
     async with api(files, tmp_path / "s", secure=False) as port:
@@ -101,6 +105,18 @@ async def test_tls_errors_explain_cause_and_fix(files: Path, tmp_path: Path) -> 
             lambda: agents(f"https://127.0.0.1:{port}", files / "api.pem").get("/"), AgentUnreachable
         )
         assert "http://" in why
+
+
+async def test_host_trust_store_verifies_operator_certificate(
+    files: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SSL_CERT_FILE", str(files / "api.pem"))
+    async with api(files, tmp_path / "s") as port:
+        here = agents(f"https://127.0.0.1:{port}")
+        assert (await trio.to_thread.run_sync(here.get, "/")).body == b"0"
+        assert "api.tls_cert" in await error_message(lambda: here.get("/authority.pem"), ApiProblem)
+        for other in (agents(f"https://localhost:{port}"), agents(f"https://127.0.0.1:{port}", files / "other.pem")):
+            assert "not trusted" in await error_message(partial(other.get, "/"), AgentUnreachable)
 
 
 async def test_peer_calls_share_tls_port(files: Path, tmp_path: Path) -> None:

@@ -127,7 +127,7 @@ def test_trailing_newline_is_stripped_from_token(monkeypatch: pytest.MonkeyPatch
     assert token_of(agents_at("http://a:2")) == "mine"
 
 
-def test_ca_file_comes_from_environment_or_config_and_applies_only_to_https(
+def test_ca_file_comes_from_environment_or_config_and_applies_only_to_tcp(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def trusted(url: str) -> object:
@@ -136,7 +136,7 @@ def test_ca_file_comes_from_environment_or_config_and_applies_only_to_https(
     assert trusted("https://h:1") is None
     (tmp_path / "fofoca").mkdir()
     (tmp_path / "fofoca" / "config.toml").write_text('ca_file = "/etc/ca.pem"\n')
-    assert (trusted("https://h:1"), trusted("http://h:1")) == ("/etc/ca.pem", None)
+    assert (trusted("https://h:1"), trusted("http://h:1"), trusted("/s")) == ("/etc/ca.pem", "/etc/ca.pem", None)
     monkeypatch.setenv("FOFOCA_CA_FILE", "/other.pem")
     assert trusted("https://h:1") == "/other.pem"
 

@@ -24,7 +24,7 @@ _other_option = TrioSocket.getsockopt
 class BlockingSocket:
     """A connected socket, with the methods that `fofoca.transport` uses. TLS is not simulated."""
 
-    def __init__(self, loop: GuestLoop, network: Network, address: AgentAddress, _ca_file: str | None) -> None:
+    def __init__(self, loop: GuestLoop, network: Network, address: AgentAddress, _security: object) -> None:
         self._loop = loop
         self._timeout_s = CONNECT_TIMEOUT_S
         self._socket = Socket(network)
