@@ -166,6 +166,10 @@ def _connect_tcp(address: AgentAddress) -> socket.socket:
     return sock
 
 
+def _has_tls(sock: socket.socket) -> bool:
+    return hasattr(sock, "context")  # `ssl` is slow to import.
+
+
 class Agents(ResponseApi):
     """An API client that sends each request to the first reachable agent of a cluster.
 
@@ -313,7 +317,7 @@ class Agents(ResponseApi):
         headers: dict[str, str],
         on_length: Callable[[int], None] = lambda _: None,
     ) -> Iterator[bytes]:
-        connection, response, label = self._send(method, path, body, read_timeout_s, headers)
+        connection, response, address = self._send(method, path, body, read_timeout_s, headers)
         try:
             if response.status >= 400:
                 raise problem_of(response.status, response.read(RESPONSE_BYTES_MAX))
@@ -321,38 +325,44 @@ class Agents(ResponseApi):
             while chunk := response.read_some(CHUNK_BYTES):
                 yield chunk
         except (OSError, BadResponse) as error:
-            raise AgentUnreachable(label, f"the connection was lost ({_describe_error(error)})") from error
+            raise AgentUnreachable(address.label, f"the connection was lost ({_describe_error(error)})") from error
         finally:
             connection.close()
 
     def _request(
         self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]
     ) -> ApiResponse[Any]:
-        connection, response, label = self._send(method, path, body, read_timeout_s, headers)
+        connection, response, address = self._send(method, path, body, read_timeout_s, headers)
+        is_reusable = False
         try:
             data = response.read(RESPONSE_BYTES_MAX)
+            # After an error, the agent may not have read the whole request.
+            is_reusable = _has_tls(connection.socket) and response.keeps_alive and response.status < 400
         except (OSError, BadResponse) as error:
-            raise AgentUnreachable(label, f"the connection was lost ({_describe_error(error)})") from error
+            raise AgentUnreachable(address.label, f"the connection was lost ({_describe_error(error)})") from error
         finally:
-            connection.close()
+            if is_reusable:
+                self._verifiers[address].idle.put(connection.socket)
+            else:
+                connection.close()
         if response.status >= 400:
             raise problem_of(response.status, data)
         return ApiResponse(response.status, response.fields, data)
 
     def _send(
         self, method: str, path: str, body: Any, read_timeout_s: float, headers: dict[str, str]
-    ) -> tuple[Connection, Response, str]:
+    ) -> tuple[Connection, Response, AgentAddress]:
         """Send a request. If the agent is still starting, try the following addresses before reporting that."""
         can_resend = body is None or isinstance(body, bytes)  # A streamed body can be read only once.
         sock, address = self._open(self.addresses)
         while True:
-            connection, response, label = self._send_to(sock, address, (method, path, body), read_timeout_s, headers)
+            connection, response = self._send_to(sock, address, (method, path, body), read_timeout_s, headers)
             if "fofoca-starting" not in response.fields or not can_resend:
-                return connection, response, label
+                return connection, response, address
             try:
                 sock, address = self._open(self._addresses_after(address))
             except (NoAgent, PermissionDenied):
-                return connection, response, label
+                return connection, response, address
             connection.close()
 
     def _addresses_after(self, address: AgentAddress) -> Sequence[AgentAddress]:
@@ -367,15 +377,17 @@ class Agents(ResponseApi):
         request: tuple[str, str, Any],
         read_timeout_s: float,
         headers: dict[str, str],
-    ) -> tuple[Connection, Response, str]:
+    ) -> tuple[Connection, Response]:
         sock.settimeout(read_timeout_s)
         connection = Connection(sock)
         headers = {**headers, **self.authorization}
         if address.host:
             headers = {"Host": address.host_field, **headers}
+        if _has_tls(sock):
+            headers["Connection"] = "keep-alive"
         try:
             connection.request(*request, headers)
-            return connection, connection.read_response(), address.label
+            return connection, connection.read_response()
         except TimeoutError as error:
             connection.close()
             raise AgentUnreachable(address.label, f"no response within {read_timeout_s:g} s") from error
@@ -390,8 +402,9 @@ class Agents(ResponseApi):
         failure: OSError | None = None
         denial: PermissionDenied | None = None
         for address in addresses:
+            idle = self._verifiers[address].idle.take() if address in self._verifiers else None
             try:
-                return _connect(address, self._secure), address
+                return idle or _connect(address, self._secure), address
             except OSError as error:
                 failure = error
             except PermissionDenied as error:  # The address may have passed to another cluster.

@@ -1,4 +1,4 @@
-"""A minimal HTTP/1.1 client that sends one request per connection.
+"""A minimal HTTP/1.1 client that sends one request at a time.
 
 The standard library's client takes longer to import than most commands run. This module formats requests, parses
 responses and finds the end of a body. The caller supplies the connected socket.
@@ -27,10 +27,10 @@ class BadResponse(Exception):
 
 
 class Connection:
-    """A connection for a single request."""
+    """One request on a socket."""
 
     def __init__(self, sock: socket) -> None:
-        self._socket = sock
+        self.socket = sock
         self._reader = _SocketReader(sock)
 
     def request(
@@ -52,13 +52,13 @@ class Connection:
         head = f"{method} {target} HTTP/1.1\r\n{header_lines}\r\n".encode("ascii")
         with suppress(BrokenPipeError, ConnectionResetError, ConnectionAbortedError):
             if isinstance(body, bytes):
-                self._socket.sendall(head + body)
+                self.socket.sendall(head + body)
                 return
-            self._socket.sendall(head)
+            self.socket.sendall(head)
             for chunk in body:
                 if chunk:
-                    self._socket.sendall(b"%x\r\n%b\r\n" % (len(chunk), chunk))
-            self._socket.sendall(b"0\r\n\r\n")
+                    self.socket.sendall(b"%x\r\n%b\r\n" % (len(chunk), chunk))
+            self.socket.sendall(b"0\r\n\r\n")
 
     def read_response(self) -> Response:
         """Read the response head and return the response with its body unread. Raises OSError or BadResponse."""
@@ -68,7 +68,7 @@ class Connection:
                 return Response(status, fields, self._reader)
 
     def close(self) -> None:
-        self._socket.close()
+        self.socket.close()
 
 
 class _SocketReader:
@@ -113,6 +113,11 @@ class Response:
         elif length:
             self._remaining = int(length)
         self._finished = status in (204, 304)
+
+    @property
+    def keeps_alive(self) -> bool:
+        """Whether the server accepts another request on the connection after this response."""
+        return self._remaining is not None and self.fields.get("connection", "").lower() != "close"
 
     def read(self, bytes_max: int) -> bytes:
         """Return the whole body. Raises BadResponse if it is larger than `bytes_max` or truncated."""

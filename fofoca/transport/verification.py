@@ -17,6 +17,7 @@ from collections.abc import Callable, Iterator
 from fofoca.errors import InvalidArgument, PermissionDenied
 from fofoca.transport import authority
 from fofoca.transport.http_connection import BadResponse, Connection
+from fofoca.transport.idle_connections import IdleConnections
 from fofoca.transport.trust import client_tls_context
 
 HANDSHAKE_TIMEOUT_S = 10.0
@@ -44,6 +45,7 @@ class Verifier:
         self._ca_file = ca_file
         self._context: ssl.SSLContext | None = None
         """The context that last verified the agent."""
+        self.idle = IdleConnections()
 
     def secure(self, connection: socket.socket) -> ssl.SSLSocket:
         """Return a verified TLS connection. It takes the place of `connection`, which must be unused.

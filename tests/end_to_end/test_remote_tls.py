@@ -92,5 +92,5 @@ def test_console_link_uses_https(fofoca: CommandLine, token: str) -> None:
 
 def test_stored_login_fails_over_to_another_node(fofoca: CommandLine, token: str, tmp_path: Path) -> None:
     remotely(fofoca, token, tmp_path, f"echo $TOKEN | fofoca login https://{N1}")
-    fofoca.ok("lab", "stop", "n1")
+    fofoca.ok("lab", "kill", "n1")
     assert "through node n2" in remotely(fofoca, token, tmp_path, "fofoca whoami").out

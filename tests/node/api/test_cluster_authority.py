@@ -5,10 +5,11 @@ The servers listen on loopback. The fixture `remote` makes both sides treat thei
 
 from __future__ import annotations
 
+import os
 import ssl
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -23,7 +24,7 @@ from starlette.types import Receive, Scope, Send
 from cluster import KeyRing
 from fofoca.api import Request
 from fofoca.errors import NoAgent, PermissionDenied
-from fofoca.transport import authority, verification
+from fofoca.transport import authority, idle_connections, verification
 from fofoca.transport.agents import Agents, is_local, parse_address
 from fofoca.transport.async_agents import AsyncAgents
 from node.api.framework import cluster_certificates, encryption, server
@@ -51,17 +52,20 @@ class Node:
     ring: KeyRing
     port: int = 0
     received: list[bytes] = field(default_factory=list)
+    client_ports: set[int] = field(default_factory=set)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         self.received.append(dict(scope["headers"]).get(b"authorization", b""))
-        await Response(b"served", 403 if scope["path"] == "/refused" else 200)(scope, receive, send)
+        self.client_ports.add(scope["client"] and scope["client"][1])
+        headers = {"connection": "close"} if scope["path"] == "/last" else None
+        await Response(b"served", 403 if scope["path"] == "/refused" else 200, headers)(scope, receive, send)
 
     @property
     def url(self) -> str:
         return f"http://127.0.0.1:{self.port}"
 
     async def plain(self, path: str, **headers: str) -> httpx.Response:
-        async with httpx.AsyncClient(verify=False, trust_env=False) as client:  # noqa: S501 (it uses no TLS)
+        async with httpx.AsyncClient(verify=False, trust_env=False) as client:
             return await client.get(self.url + path, headers=headers)
 
 
@@ -89,8 +93,9 @@ Connect = Callable[[str, str | None], Callable[[], Awaitable[bytes]]]
 
 
 @pytest.fixture(params=["blocking", "async"])
-async def connect(request: pytest.FixtureRequest) -> AsyncIterator[Connect]:
-    """Yield a function that creates a client, in the form of a function that sends it one request."""
+async def connect(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Connect]:
+    """Yield a function that creates a client, which is a function that sends a request on a new connection."""
+    monkeypatch.setattr(idle_connections, "COUNT_MAX", 0)
     pools = []
 
     def client(url: str, token: str | None) -> Callable[[], Awaitable[bytes]]:
@@ -241,7 +246,7 @@ async def test_running_client_stops_trusting_a_replaced_key(tmp_path: Path, conn
 async def test_client_requests_the_authority_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with serving(tmp_path) as node:
         agents = Agents([parse_address(node.url)], token_of(OLD))
-        await get(agents)
+        await get(agents, "/last")
         monkeypatch.delattr(Encryption, "authority_response")
         assert await get(agents.with_addresses(agents.addresses)) == b"served"
 
@@ -255,6 +260,26 @@ async def test_refusal_of_an_endless_upload_reaches_the_client(tmp_path: Path, m
             await trio.to_thread.run_sync(
                 agents.put_stream, Request("PUT", "/refused"), iter(lambda: b"x" * 9999, 0), 9
             )
+
+
+@pytest.mark.parametrize("obstacle", ["", "/last", "/refused", "time", "fork", "closed"])
+async def test_tls_connection_is_reused_only_if_that_is_safe(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, obstacle: str
+) -> None:
+    monkeypatch.setattr(idle_connections, "IDLE_S_MAX", 0 if obstacle == "time" else 100)
+    if obstacle == "closed":
+        monkeypatch.setattr(server, "KEEP_ALIVE_S", 0.2)
+    async with serving(tmp_path) as node:
+        agents = Agents([parse_address(f"https://127.0.0.1:{node.port}")], token_of(OLD))
+        with suppress(PermissionDenied):
+            await get(agents, obstacle if obstacle.startswith("/") else "/")
+        if obstacle == "fork":
+            monkeypatch.setattr(os, "getpid", lambda: 0)
+        if obstacle == "closed":
+            ((connection, _, _),) = agents._verifiers[agents.addresses[0]].idle._idle
+            await trio.lowlevel.wait_readable(connection)
+        assert await get(agents) == b"served"
+    assert len(node.client_ports) == (2 if obstacle else 1)
 
 
 # --- Certificates
