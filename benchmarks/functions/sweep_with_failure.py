@@ -89,7 +89,7 @@ def main() -> int:
     token = subprocess.check_output([fofoca, "token", "create", "sweep"], text=True).strip()
     script = """set -e; unset FOFOCA_API FOFOCA_TOKEN FOFOCA_LAB_USERS; export FOFOCA_LAB=nolab
         export XDG_CONFIG_HOME="$(mktemp -d)"; trap 'rm -r "$XDG_CONFIG_HOME"' EXIT
-        echo "$SWEEP_TOKEN" | "$0" -I -m fofoca login http://10.78.0.1:8642; "$0" -I -c "$1"
+        echo "$SWEEP_TOKEN" | "$0" -I -m fofoca login https://10.78.0.1:8642; "$0" -I -c "$1"
     """
     command = [fofoca, "lab", "exec", "n3", "--", "sh", "-c", script, python, CLIENT]
     with subprocess.Popen(
