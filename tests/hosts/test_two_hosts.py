@@ -43,6 +43,17 @@ def hosts(boot) -> list[Host]:
     return hosts
 
 
+def test_api_of_another_host_needs_tls_but_no_set_up(hosts: list[Host]) -> None:
+    first, second = hosts
+    token = first.run("fofoca token create remote 2>/dev/null").strip()
+    address = f"{first.address}:8642"
+    assert "remote (user)" in second.run(f"FOFOCA_API=http://{address} FOFOCA_TOKEN={token} fofoca whoami")
+    second.run("fofoca cluster certificate >api-ca.pem")
+    curl = f"curl --silent --max-time 30 --cacert api-ca.pem --header 'Authorization: Bearer {token}'"
+    assert '"user":"remote"' in second.run(f"{curl} https://{address}/v1/version")
+    assert "tls-needed" in second.run(f"{curl} http://{address}/v1/version")
+
+
 @pytest.fixture(scope="module")
 def shop(hosts: list[Host]) -> None:
     first = hosts[0]
