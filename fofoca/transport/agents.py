@@ -15,7 +15,7 @@ from __future__ import annotations
 import json
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, cast
 
 from fofoca.api import READ_TIMEOUT_S, Decoded, Request, target
 from fofoca.errors import AgentUnreachable, ApiProblem, InvalidArgument, NoAgent, PermissionDenied
@@ -61,6 +61,11 @@ class AgentAddress(NamedTuple):
     def host_field(self) -> str:
         """The value of the `Host` header."""
         return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
+
+VerifierKey = tuple[AgentAddress, str | None, str | None]
+"""An address, with the token and the CA file that verify it."""
+Verifiers = dict[VerifierKey, "Verifier"]
 
 
 class ApiResponse(NamedTuple, Generic[Decoded]):
@@ -166,7 +171,7 @@ def _connect_tcp(address: AgentAddress) -> socket.socket:
     return sock
 
 
-def _has_tls(sock: socket.socket) -> bool:
+def _has_tls(sock: object) -> bool:
     return hasattr(sock, "context")  # `ssl` is slow to import.
 
 
@@ -191,7 +196,8 @@ class Agents(ResponseApi):
         self._ca_file = ca_file
         self._token = token and token.strip()  # a token read from a file often ends in a newline
         self._allows_plain_text = allows_plain_text
-        self._verifiers: dict[AgentAddress, Verifier] = {}
+        self.verifiers: Verifiers = {}
+        """The state of the TLS connections, which clients can share."""
         self.risk_prompt: RiskPrompt | None = None
 
     def with_token(self, token: str) -> Agents:
@@ -201,7 +207,7 @@ class Agents(ResponseApi):
     def with_addresses(self, addresses: Iterable[AgentAddress]) -> Agents:
         """Return a client that uses the same credentials with other addresses."""
         agents = Agents(addresses, self._token, self._ca_file, self._advice)
-        agents._verifiers = self._verifiers
+        agents.verifiers = self.verifiers
         return agents
 
     @property
@@ -224,13 +230,13 @@ class Agents(ResponseApi):
         """Replace a new TCP connection with a verified TLS connection, unless it needs none."""
         if not address.tls and (self._allows_plain_text or is_local(sock.getsockname()[0], sock.getpeername()[0])):
             return sock
-        if address not in self._verifiers:
-            from fofoca.transport.verification import Verifier
+        from fofoca.transport.verification import Verifier
 
-            self._verifiers[address] = Verifier(
-                lambda: _connect_tcp(address), address.host, address.host_field, self._token, self._ca_file
-            )
-        return self._verifiers[address].secure(sock)
+        new = Verifier(lambda: _connect_tcp(address), address.host, address.host_field, self._token, self._ca_file)
+        return self.verifiers.setdefault(self._key(address), new).secure(sock)
+
+    def _key(self, address: AgentAddress) -> VerifierKey:
+        return address, self._token, self._ca_file
 
     def get(self, path: str, *, read_timeout_s: float = READ_TIMEOUT_S, **query: Any) -> ApiResponse:
         return self._request("GET", target(path, query), None, read_timeout_s, {})
@@ -342,7 +348,7 @@ class Agents(ResponseApi):
             raise AgentUnreachable(address.label, f"the connection was lost ({_describe_error(error)})") from error
         finally:
             if is_reusable:
-                self._verifiers[address].idle.put(connection.socket)
+                self.verifiers[self._key(address)].idle.put(cast(socket.socket, connection.socket))
             else:
                 connection.close()
         if response.status >= 400:
@@ -402,7 +408,8 @@ class Agents(ResponseApi):
         failure: OSError | None = None
         denial: PermissionDenied | None = None
         for address in addresses:
-            idle = self._verifiers[address].idle.take() if address in self._verifiers else None
+            verifier = self.verifiers.get(self._key(address))
+            idle = verifier.idle.take() if verifier else None
             try:
                 return idle or _connect(address, self._secure), address
             except OSError as error:
@@ -461,6 +468,8 @@ def _describe_error(error: Exception) -> str:
             "it does not use TLS, which protects your token. Ask an operator to upgrade the node to release 0.11. "
             "Until then, use a client of release 0.10, or an SSH tunnel with an address such as http://127.0.0.1:8642"
         )
+    if getattr(error, "library", "") == "SSL":
+        return f"TLS failed ({getattr(error, 'reason', '')}). Check that the address has the port of the agent's API"
     if isinstance(error, OSError) and error.strerror:
         return error.strerror.lower()
     return str(error) or type(error).__name__

@@ -26,13 +26,16 @@ from fofoca.discovery import IN_LAB as IN_LAB
 from fofoca.discovery import LAB_USERS as LAB_USERS
 from fofoca.local_lab import LabAccess, LabAddress
 from fofoca.local_system import IS_LINUX
-from fofoca.transport.agents import Agents
+from fofoca.transport.agents import Agents, Verifiers
 from node.command_support.risk_prompt import TERMINAL
 
 if TYPE_CHECKING:
     import click
 
 Function = TypeVar("Function", bound=Callable[..., Any])
+
+_verifiers: Verifiers = {}
+"""A command creates many clients, but verifies each agent only once."""
 
 
 def connection_options(function: Function) -> Function:
@@ -82,6 +85,7 @@ def agents() -> Agents:
     """Return a client for the selected cluster, with its agent addresses in order of preference."""
     selected = select_agents(_selection(), _lab(), preferences)
     selected.risk_prompt = TERMINAL
+    selected.verifiers = _verifiers
     return selected
 
 

@@ -30,6 +30,7 @@ from fofoca.transport.async_agents import AsyncAgents
 from node.api.framework import cluster_certificates, encryption, server
 from node.api.framework.cluster_certificates import ClusterCertificates
 from node.api.framework.encryption import Encryption
+from node.command_support import connect as command_connect
 from node.security.api_certificates import agent_certificate, authority_certificate
 from node.security.authorities import derive_authority, name_of
 from node.security.tokens import Tokens
@@ -262,6 +263,33 @@ async def test_refusal_of_an_endless_upload_reaches_the_client(tmp_path: Path, m
             )
 
 
+async def test_clients_of_one_command_share_a_connection_only_for_the_same_token(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(idle_connections, "IDLE_S_MAX", 100)
+    monkeypatch.setattr(command_connect, "_verifiers", {})
+    async with serving(tmp_path) as node:
+        monkeypatch.setenv("FOFOCA_API", f"https://127.0.0.1:{node.port}")
+        monkeypatch.setenv("FOFOCA_TOKEN", token_of(OLD))
+        for _ in range(2):
+            await get(command_connect.agents())
+        monkeypatch.setenv("FOFOCA_TOKEN", token_of(FOREIGN))
+        with pytest.raises(PermissionDenied):
+            await get(command_connect.agents())
+    assert len(node.client_ports) == 1
+
+
+async def test_port_of_another_protocol_is_reported() -> None:
+    async def hang_up(stream: trio.SocketStream) -> None:
+        await stream.receive_some()
+
+    async with trio.open_nursery() as nursery:
+        (listener,) = await nursery.start(partial(trio.serve_tcp, hang_up, 0, host="127.0.0.1"))
+        with pytest.raises(NoAgent, match="port of the agent's API"):
+            await get(Agents([parse_address(f"https://127.0.0.1:{listener.socket.getsockname()[1]}")], "token"))
+        nursery.cancel_scope.cancel()
+
+
 @pytest.mark.parametrize("obstacle", ["", "/last", "/refused", "time", "fork", "closed"])
 async def test_tls_connection_is_reused_only_if_that_is_safe(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, obstacle: str
@@ -276,7 +304,7 @@ async def test_tls_connection_is_reused_only_if_that_is_safe(
         if obstacle == "fork":
             monkeypatch.setattr(os, "getpid", lambda: 0)
         if obstacle == "closed":
-            ((connection, _, _),) = agents._verifiers[agents.addresses[0]].idle._idle
+            ((connection, _, _),) = next(iter(agents.verifiers.values())).idle._idle
             await trio.lowlevel.wait_readable(connection)
         assert await get(agents) == b"served"
     assert len(node.client_ports) == (2 if obstacle else 1)
