@@ -8,6 +8,7 @@ from itertools import chain
 from node.agent.features.wiring import Wiring
 from node.agent.parts import BaseParts
 from node.api.framework.login_codes import LoginCodes
+from node.config.addresses import is_loopback
 from node.config.agent import AgentConfig
 from node.ledger.managed_etcd.ha_status import HaStatusTable
 from node.network.peer_networks import KEY as NETWORK_CARD
@@ -33,7 +34,7 @@ def start(wiring: Wiring, config: AgentConfig, base: BaseParts) -> None:
     wiring.api.add(TokenRegistry, base.tokens)
     wiring.api.add(KeyRotation, base.key_rotation)
     wiring.api.add(Invitations, _invitations(config, base.gossip))
-    uses_tls = config.api.tls_cert is not None
+    uses_tls = config.api.tls_cert is not None or not is_loopback(config.node.address or config.api.host)
     login_codes = LoginCodes(base.gossip.key_ring, session_s=config.api.console_session_s, uses_tls=uses_tls)
     wiring.api.add(LoginCodes, login_codes)
     wiring.api.add(StoredSecrets, base.secrets)
