@@ -282,6 +282,7 @@ def start(name: str) -> None:
     """Restart a killed agent or node. Its disk is preserved."""
     from node.lab import control
     from node.lab import status as lab_status
+    from node.lab.errors import LabFailure
 
     if control.start(name):
         return
@@ -289,13 +290,8 @@ def start(name: str) -> None:
     if lab_status.agent_pid(node):
         print(f"{name} is not responding yet. Run `fofoca lab logs {name}` to see its log.", file=sys.stderr)
         return
-    # The host is on. Scripts that provoke a refused start rely on exit status 0.
-    print(
-        f"The agent of {name} exited. Its log ends with:", *lab_status.last_log_lines(node), sep="\n  ", file=sys.stderr
-    )
-    print(
-        f"Fix the cause, and run `fofoca lab start {name}` again. Its configuration is {node.config}.", file=sys.stderr
-    )
+    advice = f"Fix the cause, and run `fofoca lab start {name}` again. Its configuration is {node.config}."
+    raise LabFailure(f"The agent of {name} exited. {advice} Its log ends with:", lab_status.last_log_lines(node))
 
 
 @lab.command(short_help="Cut the network links between nodes.")
