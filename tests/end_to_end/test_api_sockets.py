@@ -20,11 +20,11 @@ from fofoca.routes import API
 from fofoca.transport.agents import Agents, parse_address
 from node.api.framework import server
 from node.api.framework.rpc import serve_calls
-from node.api.framework.server import ListenConfig, serve
+from node.api.framework.server import serve
 from node.base.errors import AgentUnreachable, ApiProblem, PeerRefused
 from node.peers.rpc import Peers, body_cipher
 from node.security.tokens import Tokens
-from tests.node.api.conftest import as_loader
+from tests.node.api.conftest import as_loader, listen_config
 from tests.node.peers.raw import raw
 from tests.waiting import HANG_S, fail_on_hang
 
@@ -47,10 +47,8 @@ TOKEN = Tokens(fakes.KEY).create("ana", "admin", time.time())
 @asynccontextmanager
 async def served(tmp_path: Path, connections_max: int = 50, stall_timeout_s: float = 5.0):
     node = fakes.make_cluster(1, stall_timeout_s=stall_timeout_s)["n1"]
-    listening = ListenConfig(
-        host="127.0.0.1",
-        port=0,
-        socket_path=tmp_path / "run" / "api.sock",
+    listening = listen_config(
+        tmp_path / "run" / "api.sock",
         connections_max=connections_max,
         stall_timeout_s=stall_timeout_s,
     )

@@ -53,21 +53,18 @@ log = logs.get("api")
 
 
 class ListenConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """Listening addresses and connection limits.
-
-    `encryption` is None only for a server that has no keys.
-    """
+    """Listening addresses and connection limits."""
 
     host: str
     port: int
     socket_path: Path
+    encryption: Encryption
     tasks_socket: Path | None = None
     users_socket: Path | None = None
     """The socket for this host's users, who are identified through `accounts`."""
     accounts: Accounts | None = None
     connections_max: int = 1_000
     stall_timeout_s: float = 30.0
-    encryption: Encryption | None = None
 
 
 async def serve(
@@ -209,20 +206,19 @@ class _Server:
         """Return the stream for HTTP, wrapped in TLS if the client has begun a handshake."""
         connection = stream.transport.socket
         is_handshake = stream.buffer.startswith(tls.HANDSHAKE[: len(stream.buffer)])
-        if self._encryption is None or connection.family == socket.AF_UNIX or not is_handshake:
+        if connection.family == socket.AF_UNIX or not is_handshake:
             return stream
         context = await self._encryption.context(connection.getsockname()[0])
         return BufferedStream(stream.transport, await tls.accept_tls(context, stream.transport, bytes(stream.buffer)))
 
     async def _application_for(self, stream: BufferedStream, scope: Scope) -> ASGIApp:
-        if self._encryption is not None:
-            connection = stream.transport.socket
-            if stream.stream is stream.transport and connection.family != socket.AF_UNIX:
-                local = is_local(connection.getsockname()[0], scope["client"][0])
-                if refusal := self._encryption.refusal(scope, is_local=local):
-                    return refusal
-            if scope["path"] == authority.PATH:
-                return await self._encryption.authority_response(scope)
+        connection = stream.transport.socket
+        if stream.stream is stream.transport and connection.family != socket.AF_UNIX:
+            local = is_local(connection.getsockname()[0], scope["client"][0])
+            if refusal := self._encryption.refusal(scope, is_local=local):
+                return refusal
+        if scope["path"] == authority.PATH:
+            return await self._encryption.authority_response(scope)
         return await self._load()
 
 

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import Mock
@@ -23,9 +24,12 @@ from cluster.volume_backups import BackupState
 from node.api.app import build
 from node.api.cluster.power import PowerFacts
 from node.api.framework.auth import Authenticator
+from node.api.framework.cluster_certificates import ClusterCertificates
+from node.api.framework.encryption import Encryption
 from node.api.framework.http_server import Load
 from node.api.framework.login_codes import LoginCodes
 from node.api.framework.providers import Providers
+from node.api.framework.server import ListenConfig
 from node.api.framework.services import AdmissionRules, RequestLimits, Services
 from node.base.errors import AgentUnreachable, NotFound, UnknownImage
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
@@ -697,6 +701,12 @@ def cluster() -> FakeCluster:
 @pytest.fixture
 def new_cluster() -> object:
     return make_cluster
+
+
+def listen_config(socket_path: Path, **settings: Any) -> ListenConfig:
+    """Return the settings of a server on a free loopback port."""
+    encryption = Encryption(certificates=ClusterCertificates(KeyRing(KEY), ()), version=ActiveVersion())
+    return ListenConfig(host="127.0.0.1", port=0, socket_path=socket_path, encryption=encryption, **settings)
 
 
 def as_loader(app: ASGIApp) -> Load:

@@ -13,7 +13,7 @@ from starlette.types import Receive, Scope, Send
 
 from node.api.framework import server
 from node.base.http.streams import BufferedStream
-from tests.node.api.conftest import as_loader
+from tests.node.api.conftest import as_loader, listen_config
 from tests.waiting import HANG_S, fail_on_hang
 
 
@@ -32,9 +32,7 @@ async def test_closed_connection_frees_its_slot(tmp_path: Path, monkeypatch: pyt
     monkeypatch.setattr(server, "KEEP_ALIVE_S", 10 * HANG_S)
     path = tmp_path / "socket"
     async with trio.open_nursery() as nursery:
-        await nursery.start(
-            server.serve, as_loader(hello), no_calls, server.ListenConfig(host="127.0.0.1", port=0, socket_path=path)
-        )
+        await nursery.start(server.serve, as_loader(hello), no_calls, listen_config(path))
         with fail_on_hang():
             for _ in range(6):
                 async with await trio.open_unix_socket(path) as stream:

@@ -15,7 +15,7 @@ from starlette.types import Receive, Scope, Send
 
 from node.api.framework import server
 from node.base.errors import NotFound
-from tests.node.api.conftest import as_loader
+from tests.node.api.conftest import as_loader, listen_config
 
 GET = b"GET /a%20b?c=d HTTP/1.1\r\nHost: x\r\n"
 CHUNKED = b"POST /chunks HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n"
@@ -64,7 +64,7 @@ async def exchange(path: Path, app: App, *pieces: bytes, until: bytes) -> bytes:
     response = b""
     with trio.fail_after(30):
         async with trio.open_nursery() as nursery:
-            where = server.ListenConfig(host="127.0.0.1", port=0, socket_path=path / "socket")
+            where = listen_config(path / "socket")
             await nursery.start(server.serve, as_loader(app), None, where)
             async with await trio.open_unix_socket(path / "socket") as stream:
                 for piece in pieces:
@@ -195,7 +195,7 @@ listen api
 
 @pytest.mark.skipif(shutil.which("haproxy") is None, reason="haproxy is not installed; tools/prepare-host installs it")
 async def test_default_haproxy_health_check_passes(tmp_path: Path, nursery: trio.Nursery) -> None:
-    where = server.ListenConfig(host="127.0.0.1", port=0, socket_path=tmp_path / "socket")
+    where = listen_config(tmp_path / "socket")
     await nursery.start(server.serve, as_loader(App()), None, where)
     (tmp_path / "haproxy.cfg").write_text(HAPROXY.format(directory=tmp_path))
     command = ["haproxy", "-db", "-f", tmp_path / "haproxy.cfg"]

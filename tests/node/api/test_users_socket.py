@@ -9,6 +9,7 @@ from pathlib import Path
 import trio
 
 from node.api.framework.server import ListenConfig, serve
+from tests.node.api.conftest import listen_config
 
 
 async def _nothing(*_: object) -> None:
@@ -16,10 +17,8 @@ async def _nothing(*_: object) -> None:
 
 
 def listening(directory: Path, name: str) -> ListenConfig:
-    return ListenConfig(
-        host="127.0.0.1",
-        port=0,
-        socket_path=directory / name / "api.sock",
+    return listen_config(
+        directory / name / "api.sock",
         users_socket=directory / "users" / "api.sock",
     )
 
