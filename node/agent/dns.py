@@ -251,6 +251,7 @@ def _requester(attachment: Attachment) -> Requester:
         container=attachment.name,
         gang_first_ranks=attachment.gang_first_ranks,
         gang_element=attachment.gang_element,
+        internal=attachment.internal,
     )
 
 

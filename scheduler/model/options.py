@@ -187,7 +187,7 @@ NETWORKING = (
     Option("ipv6", "networking.ipv6", FLAG, "Run only on nodes that give containers IPv6 addresses.",
            needs=("network", "ipv6"), fast=TEMPLATE),
     Option("internal", "networking.internal", FLAG, "Refuse connections from the task to hosts outside the cluster.",
-           "DNS names still resolve, and published ports stay reachable.", needs=("network", "isolation"), since=6),
+           "Only the cluster's own DNS names resolve. Published ports stay reachable.", needs=("network", "isolation"), since=6),
     Option("open", "networking.open", FLAG, "Allow connections from other users' tasks (TCP and ping).",
            "For UDP, publish a port instead. This option does not let the task connect to other users' tasks.",
            needs=("network", "isolation"), fast=TEMPLATE),

@@ -97,6 +97,17 @@ async def test_other_names_are_forwarded_over_udp_and_tcp() -> None:
             nursery.cancel_scope.cancel()
 
 
+async def test_queries_of_an_internal_task_stay_in_the_cluster() -> None:
+    with trio.fail_after(20):
+        async with trio.open_nursery() as nursery:
+            await serve_upstream(nursery)
+            requesters = {CLIENT: Requester("ann", 7001, internal=True)}
+            await nursery.start(serve, Resolver(requesters.get, lambda _: [ANN], lambda: [UPSTREAM], NO_SERVICES))
+            assert not (await query_udp(query("example.org"))).endswith(b"udp")
+            assert (await query_udp(query("task-0.job-7001.fofoca"))).endswith(socket.inet_aton("10.77.1.5"))
+            nursery.cancel_scope.cancel()
+
+
 async def test_unresponsive_upstream_server_is_skipped() -> None:
     with trio.fail_after(20):
         async with trio.open_nursery() as nursery:

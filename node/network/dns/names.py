@@ -44,7 +44,7 @@ class Requester(msgspec.Struct, frozen=True):
     """The task that sent a DNS query.
 
     `gang_size` is 0 if the task is not in a gang. Otherwise the gang runs on `gang_nodes`. `container` is the task's
-    container name on this node. `Attachment` describes the last two fields.
+    container name on this node. `Attachment` describes the last three fields.
     """
 
     owner: str
@@ -54,6 +54,7 @@ class Requester(msgspec.Struct, frozen=True):
     container: str = ""
     gang_first_ranks: tuple[int, ...] = ()
     gang_element: int | None = None
+    internal: bool = False
 
     def query_for(self, name: str) -> NameQuery | None:
         """Parse a lowercase task name, which can be relative to this task's gang."""

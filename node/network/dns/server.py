@@ -212,7 +212,7 @@ class Resolver(DnsServer):
                     return await self._resolve_local(question, requester, bytes_max)
                 response = self._resolve_instances(question, requester, bytes_max)
                 response = response or self._resolve_address(question, requester)
-                return response or await self._forward(question, message, bytes_max)
+                return response or await self._forward(question, message, requester, bytes_max)
             return None  # preempted by another query
         finally:
             self._queries.release(slot)
@@ -286,8 +286,8 @@ class Resolver(DnsServer):
                 return addresses
             await trio.sleep(POLL_S)
 
-    async def _forward(self, question: Question, message: bytes, bytes_max: int) -> bytes:
-        upstream = self._upstream()
+    async def _forward(self, question: Question, message: bytes, requester: Requester, bytes_max: int) -> bytes:
+        upstream = [] if requester.internal else self._upstream()  # A query could carry data to the outside.
         response = await self._forwarder.forward(upstream, message, tcp=bytes_max > messages.DATAGRAM_BYTES_MAX)
         code = messages.SERVER_FAILED if upstream else messages.REFUSED
         return response or messages.build_response(question, code)
