@@ -17,6 +17,8 @@ acknowledged an instance, the check is *delegated*, and the instance accepts the
 Published ports and the gateway connect from the peer's host address, which every container trusts. The fence of a
 former instance's address therefore applies to that host too, for as long as `backend_fences.py` reports a stale route.
 
+`host_access.py` extends the listings and fences to the accounts of the hosts.
+
 After each event, the caller must apply `take_changes` and store the affected peer before it sends a listing or starts
 a container.
 """
@@ -31,11 +33,15 @@ from typing import NamedTuple
 
 import msgspec
 
+from cluster import host_access
+from cluster.host_access import EVERYONE, Gateway, HostEntry, Target, Uids
+
 INTRODUCTION_INTERVAL_S = 1.0
 """A node starts at most one exchange in this time that no container has requested."""
 SETTLED_AGE_MIN_S = 2.0
 DEPARTED_MAX = 20_000
 PARSE_CACHE_SIZE = 8192
+THIS_NODE = ""
 
 
 class TaskAddresses(msgspec.Struct, frozen=True, order=True, array_like=True, gc=False):
@@ -55,6 +61,8 @@ class Listing(msgspec.Struct, frozen=True, array_like=True):
     tasks: tuple[TaskAddresses, ...]
     services: tuple[TaskAddresses, ...] | None = None
     """The instances that the receiver must guard. It is None if the sender cannot guard any."""
+    targets: tuple[Target, ...] = ()
+    """The addresses that the receiver watches, and those of open services."""
 
 
 class Admitted(msgspec.Struct, frozen=True, gc=False):
@@ -108,7 +116,7 @@ class Misrouted(msgspec.Struct, frozen=True, gc=False):
     address: str
 
 
-Entry = Admitted | Cleared | Fenced | Guarded | Retired | Delegated | Misrouted
+Entry = Admitted | Cleared | Fenced | Guarded | Retired | Delegated | Misrouted | HostEntry
 
 
 class Peer(msgspec.Struct):
@@ -136,6 +144,10 @@ class Peer(msgspec.Struct):
     """The local instances that are in a listing that the peer has acknowledged, and in all later ones."""
     host: str = ""
     """The address of the peer's host, if it is known."""
+    targets: tuple[Target, ...] = ()
+    """The addresses in the `services` and `targets` of the peer's listing."""
+    watched: frozenset[str] = frozenset()
+    """The local addresses to which the accounts of the peer's host have tried to connect."""
 
     @property
     def mark(self) -> int:
@@ -169,8 +181,11 @@ class AddressBook:
         self.peers = dict(saved)
         self.revision = 0
         """Counts the changes of local and remote tasks."""
-        self.can_guard = True
-        """Without a packet queue, this node receives no listings and cannot guard the peers' instances."""
+        self.uids: dict[str, tuple[int, ...]] = {}
+        self.unknown_owners: set[str] = set()
+        """The owners whose accounts the caller must look up and pass to `set_uids`."""
+        self._open: set[str] = set()
+        self._open_services: set[str] = set()
         self._misrouting_peers: set[str] = set()
         self._pools = pools
         self._version = max([version, *map(_latest_local_version, saved.values())])
@@ -195,13 +210,17 @@ class AddressBook:
 
     # --- Local containers
 
-    def attach(self, name: str, mark: int, tasks: tuple[TaskAddresses, ...], since_s: float) -> None:
+    def attach(
+        self, name: str, mark: int, tasks: tuple[TaskAddresses, ...], since_s: float, *, is_open: bool = False
+    ) -> None:
         """Record the tasks that share a set of local addresses. `mark` identifies their owner in the firewall."""
         owner = tasks[0].owner
         self.detach(name)
         self._local[name] = _Local(tasks, self._next_version(), since_s)
         self._local_tasks.update(tasks)
         self._update_delegations(tasks)
+        self._note_owners([owner])
+        self._open.update(tasks[0].addresses if is_open else ())
         for address in tasks[0].addresses:
             self._owner_at[address] = owner
             for node, peer in self.peers.items():
@@ -218,13 +237,19 @@ class AddressBook:
         if local:
             for address in local.tasks[0].addresses:
                 self._owner_at.pop(address, None)
+                self._open.discard(address)
+                self._open_services.discard(address)
             self._local_tasks.difference_update(local.tasks)
             self._services.difference_update(local.tasks)
             self._update_delegations(local.tasks)
 
     def mark_service(self, name: str) -> None:
-        """Have the peers guard an attached container. No other owner may have a right to connect to it."""
-        self._services.update(self._local[name].tasks)
+        """Have the peers guard an attached container. If it is open, they let all accounts connect instead."""
+        tasks = self._local[name].tasks
+        if self._open.isdisjoint(tasks[0].addresses):
+            self._services.update(tasks)
+        else:
+            self._open_services.update(tasks[0].addresses)
         self._local[name] = self._local[name]._replace(version=self._next_version(), since_s=-inf)
 
     def retire_service(self, name: str) -> list[str]:
@@ -270,9 +295,41 @@ class AddressBook:
         for former in former_owners:
             del self._marks[former]
         self._marks[owner] = mark
+        self._set_entries(THIS_NODE, {*host_access.local_entries(self._marks, self.uids)})
         for node, owners in self._owners.items():
             if not owners.isdisjoint([owner, *former_owners]):
                 self._update_entries(node)
+
+    # --- Host accounts
+
+    def set_uids(self, uids: Uids) -> bool:
+        """Record the accounts of some owners, and return whether any firewall entries depend on a change."""
+        changed = {owner for owner in uids if uids[owner] != self.uids.get(owner, ())}
+        self.uids.update(uids)
+        self.unknown_owners.difference_update(uids)
+        if changed:
+            self._set_entries(THIS_NODE, {*host_access.local_entries(self._marks, self.uids)})
+            for node, peer in self.peers.items():
+                if any(target.owner in changed for target in peer.targets):
+                    self._update_entries(node)
+        return bool(changed)
+
+    def forget_departed_owners(self) -> None:
+        remote_owners = (target.owner for peer in self.peers.values() for target in peer.targets)
+        self.set_uids(dict.fromkeys(departed := self.uids.keys() - {*self._owner_at.values(), *remote_owners}, ()))
+        self.uids = {owner: uids for owner, uids in self.uids.items() if owner not in departed}
+
+    def watch(self, node: str, address: str) -> None:
+        """Include a local address in the listings for a peer, until one of them finds it unused."""
+        if address in self._owner_at:
+            self.peers[node].watched |= {address}
+
+    def peer_to_watch(self, source: str, destination: str) -> str | None:
+        """Return the peer that must watch the destination of a held packet, if an account of this host has sent it."""
+        return None if source in self._owner_at else self._node_at(destination)
+
+    def _note_owners(self, owners: Iterable[str]) -> None:
+        self.unknown_owners.update(owner for owner in owners if owner not in self.uids)
 
     # --- Membership
 
@@ -309,7 +366,7 @@ class AddressBook:
 
     def on_peer_restarted(self, node: str) -> None:
         """Introduce the local services again, because the peer may have been rebooted or upgraded."""
-        if self._services and node in self.peers:
+        if (self._services or self._open_services) and node in self.peers:
             self.peers[node].introduced = 0
 
     def reset_disclosures(self, node: str) -> None:
@@ -325,6 +382,7 @@ class AddressBook:
     def on_polled(self, node: str, tasks: tuple[TaskAddresses, ...]) -> None:
         if node in self.peers and self.peers[node].is_polled:
             self.peers[node].services = None
+            self.peers[node].targets = ()
             self.peers[node].is_cleared = True  # A peer withdraws its delegations when it is polled.
             self._set_tasks(node, tasks)
             self._update_entries(node)
@@ -360,6 +418,7 @@ class AddressBook:
         if peer is None or request.version <= peer.recorded_since or response.pools != peer.pools:
             return False
         stored_owners = {task.owner for task in (*response.tasks, *(request.services or ()))}
+        stored_owners.update(owner for target in request.targets for owner in target.audiences)
         _drop_replaced_disclosures(peer, request.version, stored_owners)
         if response.services is not None:
             for local in self._local.values():
@@ -385,8 +444,13 @@ class AddressBook:
 
     def _disclose(self, node: str, tasks: Iterable[TaskAddresses]) -> Listing:
         services = tuple(sorted(self._services))
-        listing = Listing(self._next_version(), self._pools, tuple(tasks), services)
         peer = self.peers[node]
+        peer.watched = frozenset(address for address in peer.watched if address in self._owner_at)
+        addresses = sorted(peer.watched | self._open_services)
+        targets = tuple(Target(address, self._owner_at[address], address in self._open) for address in addresses)
+        listing = Listing(self._next_version(), self._pools, tuple(tasks), services, targets)
+        for target in targets:
+            peer.disclosed.setdefault(target.address, {}).update(dict.fromkeys(target.audiences, listing.version))
         if not peer.delegated <= self._services:
             peer.delegated &= self._services
             self._update_entries(node)
@@ -401,6 +465,8 @@ class AddressBook:
         peer = self.peers[node]
         peer.version = listing.version
         peer.services = listing.services
+        instances = (Target(address, task.owner) for task in listing.services or () for address in task.addresses)
+        peer.targets = tuple(each for each in (*instances, *listing.targets) if is_within(each.address, peer.pools))
         if listing.services is None:
             peer.delegated = frozenset()
         distinct_tasks = dict.fromkeys((*relevant_tasks, *(listing.services or ())))
@@ -420,6 +486,7 @@ class AddressBook:
             self.revision += 1
         peer.tasks = tasks
         self._owners[node] = {task.owner for task in tasks}
+        self._note_owners(target.owner for target in peer.targets)
         for task in tasks:
             self._by_job.setdefault(task.job, {}).setdefault(node, []).append(task)
 
@@ -480,11 +547,13 @@ class AddressBook:
 
     def _is_misattributed(self, peer: Peer, address: str) -> bool:
         owner = self._owner_at.get(address)
-        return owner is not None and any(disclosed != owner for disclosed in peer.disclosed[address])
+        audiences = (owner, EVERYONE) if address in self._open else (owner,)
+        return owner is not None and any(disclosed not in audiences for disclosed in peer.disclosed[address])
 
     def _update_entries(self, node: str) -> None:
         peer = self.peers[node]
-        entries: set[Entry] = set()
+        entries: set[Entry] = {*host_access.remote_entries(peer.targets, self.uids)}
+        entries.update(Gateway(_gateway(pool)) for pool in peer.pools)
         for task in peer.tasks:
             for address in task.addresses:
                 # The addresses of additional networks are not routed, and other nodes may use them too.
@@ -495,7 +564,7 @@ class AddressBook:
         for task in peer.delegated & self._local_tasks:
             routed_addresses = (address for address in task.addresses if is_within(address, self._pools))
             entries.update(Delegated(peer.mark, address) for address in routed_addresses)
-        if peer.is_cleared or (peer.is_polled and self.can_guard):
+        if peer.is_cleared or peer.is_polled:
             entries.update(Cleared(peer.mark, pool) for pool in peer.pools)
         misattributed = (address for address in peer.disclosed if self._is_misattributed(peer, address))
         for address in misattributed:
@@ -558,6 +627,11 @@ def overlap(pools: Iterable[str], others: tuple[str, ...]) -> bool:
 def is_within(address: str, pools: Iterable[str]) -> bool:
     number = _number(address)
     return any(number in _span(pool) for pool in pools)
+
+
+@lru_cache(PARSE_CACHE_SIZE)
+def _gateway(pool: str) -> str:
+    return str(ip_network(pool).network_address + 1)
 
 
 @lru_cache(PARSE_CACHE_SIZE)

@@ -206,7 +206,7 @@ class Assembly:
         gossip.subscribe(store.exchange.on_member, store.exchange.on_state)
         hosts = HostList(store, gossip, members.ever_seen)
         has_slept = self._name in hosts.power.off
-        network = await open_configured(self._config, runtime, self._directory.root, has_slept=has_slept)
+        network = await open_configured(self._config, runtime, self._directory.root, self.version, has_slept=has_slept)
         peers.describe_absence = lambda name: hosts.power.describe_absence(name) if hosts.is_dormant(name) else ""
         if not self._failover_host:
             member_events = MemberEvents(self._name, events.local.emit, hosts.power.off)

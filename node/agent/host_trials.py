@@ -81,7 +81,10 @@ def _load_rules_in_new_namespace(settings: NetworkSettings) -> None:
     if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWNET):
         raise OSError(f"cannot create a network namespace: {os.strerror(ctypes.get_errno())}")
     with tempfile.TemporaryDirectory() as directory:
-        ContainerNetwork(settings, Path(directory), Nftables()).recover(())
+        network = ContainerNetwork(settings, Path(directory), Nftables())
+        network.recover(())
+        if network.routed:
+            network.open_packet_queue().close()
 
 
 def try_volume(host: HostView, configured: Iterable[VolumeRoot] = ()) -> Finding:

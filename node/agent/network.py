@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from dataclasses import replace
 from ipaddress import IPv4Network, IPv6Network, ip_network
 from pathlib import Path
 
@@ -11,7 +13,7 @@ import trio
 
 from node.agent import dns
 from node.agent.services import read_saved_instances
-from node.base import logs
+from node.base import lab_hints, logs
 from node.base.errors import InvalidConfig
 from node.config.addresses import split_address
 from node.config.agent import AgentConfig
@@ -26,6 +28,7 @@ from node.network.hidden_addresses import reveal_address
 from node.network.host_networks import bridge_in_use
 from node.network.local_networks import DEFAULT_NETWORK, NetworkSettings
 from node.network.nftables import Nftables
+from node.network.owner_accounts import OwnerAccounts
 from node.network.peer_networks import KEY, PeerNetworks
 from node.network.pools import AddressRange
 from node.network.remote.exchanges import Exchanges
@@ -35,18 +38,20 @@ from node.network.services.service_addresses import POOL, POOL6, POOL_SIZE_MIN
 from node.peers.gossip import GossipService
 from node.peers.rpc import Peers
 from scheduler import Scheduler
+from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.service import service_key
 from scheduler.model.task import AllocationId
 
 FINAL_EXCHANGE_TIMEOUT_S = 1.0
 RETURN_CALLS_S = 0.2
 """The time in which peers can lift their own fences after the final exchange."""
+VERSION_POLL_S = 0.2
 
 log = logs.get("network")
 
 
 async def open_configured(
-    config: AgentConfig, runtime: Runtime, root: Path, *, has_slept: bool
+    config: AgentConfig, runtime: Runtime, root: Path, version: ActiveVersion, *, has_slept: bool
 ) -> ContainerNetwork | None:
     """Create the bridges and firewall rules, or return None if the runtime has no network support.
 
@@ -57,7 +62,8 @@ async def open_configured(
     directory = root / "network"
     if has_slept:
         await trio.to_thread.run_sync(_discard_service_routes, directory)
-    return await trio.to_thread.run_sync(open_network, settings_of(config), directory)
+    settings = replace(settings_of(config), checks_accounts=version.allows(11))
+    return await trio.to_thread.run_sync(open_network, settings, directory)
 
 
 def _discard_service_routes(directory: Path) -> None:
@@ -149,6 +155,23 @@ def _gateway_port(config: AgentConfig) -> tuple[int, ...]:
     return (port,)
 
 
+def _administrator_uids(config: AgentConfig) -> dict[str, int | None]:
+    """Return the owners whose commands on the host's network run as `host.admin_uid`, each with that account."""
+    is_lab = lab_hints.AGENT_VARIABLE in os.environ
+    return dict.fromkeys(("root", lab_hints.ADMINISTRATOR) if is_lab else ("root",), config.host.admin_uid)
+
+
+async def _check_accounts_after_upgrade(network: ContainerNetwork, version: ActiveVersion) -> None:
+    """Wait for cluster version 11, because release 0.10 would drop the owners' connections from this host."""
+    while not network.checks_accounts:
+        if version.allows(11):
+            try:
+                network.check_accounts()
+            except NetworkError as error:
+                log.error("cannot filter the connections of the host's accounts", why=str(error))
+        await trio.sleep(VERSION_POLL_S)
+
+
 async def join_cluster(
     network: ContainerNetwork,
     config: AgentConfig,
@@ -166,7 +189,10 @@ async def join_cluster(
         spec = machine.local_spec(AllocationId.parse(attachment.name))
         if spec is not None and spec.service is not None:
             network.mark_service(attachment, service_key(attachment.owner, spec.service.name))
-    exchanges = Exchanges(network, peers, nursery)
+    accounts = OwnerAccounts(network, _administrator_uids(config))
+    nursery.start_soon(accounts.run)
+    nursery.start_soon(_check_accounts_after_upgrade, network, machine.version)
+    exchanges = Exchanges(network, accounts, peers, nursery)
     address = gossip.address[0]
     peer_networks = PeerNetworks(network, peers, exchanges, gossip.set_state, address, boot_epoch=gossip.boot_epoch)
     await peer_networks.restore()

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import time
 
+from node.base.lab_hints import ADMINISTRATOR
 from node.lab import layout
 
-ADMINISTRATOR = "lab"
 SHORT_TOKEN_S = 3600.0
 
 

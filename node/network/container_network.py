@@ -21,7 +21,7 @@ from msgspec.structs import replace as replace_fields
 from cluster.address_book import AddressBook, TaskAddresses
 from cluster.backend_fences import Target
 from node.base import logs
-from node.network import rules
+from node.network import known_cluster, rules
 from node.network.bridges import NetworkError, has_ipv6, mac_address
 from node.network.firewall import Firewall
 from node.network.interface import NetworkSpec, host_end
@@ -92,6 +92,7 @@ class ContainerNetwork:
         self._saved_peers = SavedPeers(directory / "peers")
         peers = self._saved_peers.load()
         self.book = AddressBook(tuple(self.local_pools), time.time_ns(), peers, self.fences.stale_addresses)
+        self.book.set_uids(known_cluster.read_uids(directory))
         for attachment in attachments:
             self._enter_in_book(attachment)
         self.book.update_misrouted(peers)
@@ -106,6 +107,7 @@ class ContainerNetwork:
             saved_state_ttl_s=SAVED_STATE_TTL_S,
         )
         self.service_addresses = ServiceAddresses(ip_network(settings.services))
+        self.checks_accounts = settings.checks_accounts
         self.names = settings.names
         """Whether a DNS resolver listens on the bridges."""
         self.last_missing_s = -inf
@@ -113,6 +115,8 @@ class ContainerNetwork:
         self._subscribers: list[Callable[[], None]] = []
         self.before_start: Callable[[Allocation], None] = lambda _allocation: None
         """Called with one of a job's newly attached containers. If it raises NetworkError, they do not start."""
+        self.on_unknown_owner: Callable[[], None] = lambda: None
+        """Called when the address book has `unknown_owners`."""
 
     def subscribe(self, callback: Callable[[], None]) -> None:
         """Call `callback` whenever the attached containers change."""
@@ -121,6 +125,11 @@ class ContainerNetwork:
     def _notify_subscribers(self) -> None:
         for callback in self._subscribers:
             callback()
+        self._report_unknown_owners()
+
+    def _report_unknown_owners(self) -> None:
+        if self.book.unknown_owners:
+            self.on_unknown_owner()
 
     def make_links(self) -> None:
         """Create missing bridges and addresses, and enable forwarding.
@@ -305,6 +314,7 @@ class ContainerNetwork:
 
     def commit_peers(self, nodes: Iterable[str]) -> None:
         """Apply the address book's changes to the firewall, and store these peers. Raises NetworkError or OSError."""
+        self._report_unknown_owners()
         for node in nodes:
             self._saved_peers.store(node, self.book.peers.get(node))
         self._firewall.apply_book_changes()
@@ -319,20 +329,22 @@ class ContainerNetwork:
         held = (target for purposes in self.fences.state.held.values() for target in purposes)
         return {target for target in held if not isinstance(target, str)}.union(self.fences.reserved_ports())
 
-    def open_packet_queue(self) -> None:
-        """Open `packet_queue` and enforce fences from now on, if the kernel supports that. Idempotent."""
-        if self.packet_queue is not None:
-            return
+    def open_packet_queue(self) -> PacketQueue:
+        """Open the packet queue and enforce fences from now on. Raises NetworkError if the kernel has no queue."""
         try:
-            self._firewall.enable_fences(PacketQueue())
+            queue = PacketQueue()
+            self._firewall.enable_fences(queue)
         except (OSError, NetworkError) as error:
-            log.warning(
-                "cannot queue packets, so every container start causes work on other nodes; "
-                "install the kernel modules nfnetlink_queue and nft_queue, and restart the agent",
-                why=str(error),
-            )
-            self.book.can_guard = False
-            self._firewall.close_packet_queue()
+            raise NetworkError(
+                f"Cannot isolate users across nodes, because the kernel cannot queue packets ({error}). Install the "
+                'kernel modules nfnetlink_queue and nft_queue, or set network.mode = "nat" on all nodes.'
+            ) from error
+        return queue
+
+    def check_accounts(self) -> None:
+        """Filter the connections of the host's accounts from now on. Raises NetworkError, and can be repeated."""
+        self._firewall.check_accounts()
+        self.checks_accounts = True
 
     def take_gang_nodes(self) -> list[str]:
         """Return the nodes of the gangs that have attached a container since the last call."""
@@ -362,10 +374,6 @@ class ContainerNetwork:
     @property
     def load_count(self) -> int:
         return self._firewall.load_count
-
-    @property
-    def packet_queue(self) -> PacketQueue | None:
-        return self._firewall.packet_queue
 
     @property
     def separated(self) -> frozenset[tuple[str, str]]:
@@ -422,7 +430,8 @@ class ContainerNetwork:
             member = allocation.spec.service
             service = service_key(allocation.owner, member.name) if member is not None else ""
             for published in (*requested.publish, *self._service_ports(allocation)):
-                ports += (self._allocate_port(published, busy_ports, service),)
+                if not published.loopback:  # Release 0.10 accepted such a port for a job.
+                    ports += (self._allocate_port(published, busy_ports, service),)
             attachment = Attachment(
                 name=name,
                 owner=allocation.owner,
@@ -471,7 +480,7 @@ class ContainerNetwork:
         ids = map(AllocationId.parse, attachment.containers)
         tasks = tuple(TaskAddresses(attachment.owner, id_.job, id_.index, attachment.addresses) for id_ in ids)
         started_s = -inf if is_service else time.monotonic()
-        self.book.attach(attachment.name, attachment.owner_mark, tasks, started_s)
+        self.book.attach(attachment.name, attachment.owner_mark, tasks, started_s, is_open=attachment.open)
 
     def mark_service(self, attachment: Attachment, service: str) -> None:
         """Record that other nodes route the service with this key to a container.
@@ -483,8 +492,7 @@ class ContainerNetwork:
             purposes.update(dict.fromkeys(attachment.addresses, service))
         self.fences.hold(attachment.name, purposes)
         self._service_instances.add(attachment.name)
-        if not attachment.open:  # A guard would shut out the other users.
-            self.book.mark_service(attachment.name)
+        self.book.mark_service(attachment.name)
 
     def _remove_members(self, attachment: Attachment, names: set[str]) -> None:
         remaining = _without(attachment, names)
@@ -496,7 +504,7 @@ class ContainerNetwork:
         member = allocation.spec.service
         if member is None or self._settings.routed:
             return ()
-        return tuple(dict.fromkeys(replace_fields(port, host_port=0) for port in member.publish if not port.loopback))
+        return tuple(dict.fromkeys(replace_fields(port, host_port=0) for port in member.publish))
 
     def _traffic_class(self, requested: Networking) -> str:
         if requested.traffic_class and requested.traffic_class not in self._settings.classes:

@@ -77,6 +77,7 @@ class Firewall:
             internal_port=settings.internal_port,
             services=settings.services,
             has_fences=has_fences,
+            checks_accounts=settings.checks_accounts,
         )
         self._context = self._context_for(self._saved_cluster)
         self.load_count = 0
@@ -216,11 +217,10 @@ class Firewall:
             self._context = replace(self._context, has_fences=True)
         self.load_rules()
 
-    def close_packet_queue(self) -> None:
-        if self.packet_queue is not None:
-            self.packet_queue.close()
-        self.packet_queue = None
-        self._try_reload_rules()
+    def check_accounts(self) -> None:
+        with self._rules_lock:
+            self._context = replace(self._context, checks_accounts=True)
+        self.load_rules()
 
     def _add_queue_rule(self, queue: PacketQueue) -> None:
         try:

@@ -14,6 +14,7 @@ from typing import TypeVar
 
 import msgspec
 
+from cluster.host_access import Uids
 from node.host.durable_file import sync_directory, write_durably
 from node.network.pools import PortKey
 from node.network.remote.status import NetworkStatus
@@ -31,6 +32,7 @@ INGRESS_FILE = "ingress"
 STATUSES_FILE = "statuses"
 INSTANCES_FILE = "instances"
 DRAINING_FILE = "draining"
+UIDS_FILE = "uids"
 T = TypeVar("T")
 
 
@@ -92,6 +94,14 @@ def read_ingress(directory: Path) -> IngressAccess:
 
 def write_ingress(directory: Path, access: IngressAccess) -> None:
     _replace(directory, INGRESS_FILE, msgspec.json.encode(access))
+
+
+def read_uids(directory: Path) -> Uids:
+    return _load(directory / UIDS_FILE, dict[str, tuple[int, ...]]) or {}
+
+
+def write_uids(directory: Path, uids: Uids) -> None:
+    _replace(directory, UIDS_FILE, msgspec.json.encode({owner: ids for owner, ids in uids.items() if ids}))
 
 
 def read_statuses(directory: Path) -> dict[str, NetworkStatus]:

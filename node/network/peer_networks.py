@@ -112,13 +112,11 @@ class PeerNetworks:
             self._wake.set()
 
     def start_exchanges(self) -> None:
-        """Exchange addresses on demand instead of polling, if the kernel has a packet queue."""
-        self._network.open_packet_queue()
-        if self._network.packet_queue is not None:
-            self._exchanges.start(self._network.packet_queue)
-            # After a reboot the book is empty, but silent peers still route to the former instances.
-            for name in sorted(self._statuses.by_node):
-                self._update_peer(name)
+        """Exchange addresses with the other nodes on demand. Raises NetworkError if the kernel has no packet queue."""
+        self._exchanges.start(self._network.open_packet_queue())
+        # After a reboot the book is empty, but silent peers still route to the former instances.
+        for name in sorted(self._statuses.by_node):
+            self._update_peer(name)
         self._wake.set()
 
     async def restore(self) -> None:
@@ -180,7 +178,7 @@ class PeerNetworks:
         book = self._network.book
         status = self._statuses.by_node.get(name)
         if status is not None and status.routed and self._routed and book.accepts_pools(status.pools):
-            is_polled = not status.can_exchange or self._network.packet_queue is None
+            is_polled = not status.can_exchange
             changed = book.set_peer(name, status.pools, is_polled=is_polled)
             if book.peers[name].host != status.address:
                 book.set_host(name, status.address)
@@ -239,8 +237,7 @@ class PeerNetworks:
 
     def _publish_status(self) -> None:
         pools = tuple(self._network.local_pools)
-        can_exchange = self._network.packet_queue is not None
-        status = NetworkStatus(self._version, self._address, pools, self._routed, can_exchange=can_exchange)
+        status = NetworkStatus(self._version, self._address, pools, self._routed, can_exchange=self._routed)
         if self._polling.statuses:
             status = self._polling.with_owners(status)
         try:

@@ -6,7 +6,8 @@ exchange listings with the other node. The second run drops the packet if it sti
 UDP packets are checked even in an established flow, because such a flow can outlast the owner of an address.
 
 A packet that left before its node guarded the destination can arrive after the check was delegated. A delegation
-therefore never accepts a held packet, and a guard also applies to established connections.
+therefore never accepts a held packet, and a guard also applies to established connections. Likewise, a held packet of
+another host's account may have passed an outdated check there.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from cluster.address_book import Admitted, Cleared, Delegated, Entry, Fenced, Guarded, Misrouted, Retired
+from cluster.host_access import Account, Gateway, Opened, Reachable
 from node.network.nftables import Script
 from node.network.set_elements import Element, ElementChange, Value
 
@@ -32,16 +34,22 @@ SETS = """
   set retired6 { type mark . ipv6_addr; }
   set misrouted4 { type ipv4_addr . ipv4_addr; }
   set misrouted6 { type ipv6_addr . ipv6_addr; }
+  set peer_gateways4 { type ipv4_addr; }
+  set peer_gateways6 { type ipv6_addr; }
   set fenced4 { type mark . ipv4_addr; }
   set fenced6 { type mark . ipv6_addr; }"""
 _SET_NAMES = {Admitted: "peers", Fenced: "fenced", Retired: "retired", Delegated: "delegated"}
+_ADDRESS_SET_NAMES = {Guarded: "guarded", Opened: "opened", Gateway: "peer_gateways"}
 _HOLD = f"""
   set holding4 {{ type ipv4_addr; size 65535; flags dynamic,timeout; timeout 20s; }}
   set holding6 {{ type ipv6_addr; size 65535; flags dynamic,timeout; timeout 20s; }}
   chain {QUEUE_CHAIN} {{
+  }}
+  chain held {{
     meta mark set {HELD_MARK}
     update @holding4 {{ ip saddr {HOLD_RATE_LIMIT} }} accept
     update @holding6 {{ ip6 saddr {HOLD_RATE_LIMIT} }} accept
+    goto {QUEUE_CHAIN}
   }}"""
 
 
@@ -53,13 +61,15 @@ def _entry_rules(family: str, version: int) -> str:
     inbound = f"meta mark set {source} map @cleared{version}"
     source_admits = f"meta mark set {source} map @owner{version} meta mark . {destination} @peers{version}"
     destination_admits = f"meta mark set {destination} map @owner{version} meta mark . {source} @peers{version}"
+    is_unfenced = f"meta mark . {destination} != @fenced{version}"
     conditions = (
-        # This comes first, because the other rules overwrite the mark.
+        # These two come first, because the other rules overwrite the mark.
         f"meta mark != {HELD_MARK} {inbound} meta mark . {destination} @delegated{version}",
+        f"meta mark != {HELD_MARK} {source} @peer_gateways{version} {inbound} {is_unfenced}",
         f"{outbound} {destination} @guarded{version} {source_admits}",
         f"{outbound} {destination} != @guarded{version} meta mark . {source} != @fenced{version}",
         f"{inbound} {source} @guarded{version} meta mark . {destination} != @retired{version} {destination_admits}",
-        f"{inbound} meta mark . {destination} != @fenced{version} {destination_admits}",
+        f"{inbound} {is_unfenced} {destination_admits}",
     )
     return "\n    ".join(f"{condition} meta mark set 0 accept" for condition in conditions)
 
@@ -90,7 +100,7 @@ def _check(name: str, priority: int, verdict: str) -> str:
   }}"""
 
 
-CHAINS = _HOLD + _check("hold", -30, f"goto {QUEUE_CHAIN}") + _check("enforce", -25, "drop")
+CHAINS = _HOLD + _check("hold", -30, "goto held") + _check("enforce", -25, "drop")
 
 
 def queue_rule(table: str, number: int) -> str:
@@ -105,8 +115,13 @@ def entries_changed(table: str, removed: Collection[Entry], added: Collection[En
 
 
 def _element(entry: Entry) -> Element:
-    if isinstance(entry, Guarded):
-        return Element("inet", _set_for("guarded", entry.address), Value.address(entry.address))
+    if isinstance(entry, Guarded | Opened | Gateway):
+        return Element("inet", _set_for(_ADDRESS_SET_NAMES[type(entry)], entry.address), Value.address(entry.address))
+    if isinstance(entry, Account):
+        return Element("inet", "accounts", Value.mark(entry.mark).concatenate(Value.mark(entry.uid)))
+    if isinstance(entry, Reachable):
+        pair = Value.mark(entry.uid).concatenate(Value.address(entry.address))
+        return Element("inet", _set_for("reachable", entry.address), pair)
     if isinstance(entry, Misrouted):
         pair = Value.address(entry.host).concatenate(Value.address(entry.address))
         return Element("inet", _set_for("misrouted", entry.address), pair)

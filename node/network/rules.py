@@ -6,7 +6,7 @@ on the host are modified, and both tables are removed with the node's network.
 - The `bridge` table filters traffic between containers on one bridge. A container may use only its own addresses, must
   stay within its rate limit, and can reach only its owner's containers and open containers.
 - The `inet` table applies the same isolation between bridges and nodes. It also handles published ports, access to the
-  host, and the traffic classes of outgoing packets.
+  host, and the traffic classes of outgoing packets. `host_rules.py` adds the connections of the host's accounts.
 
 Starting or stopping a container changes only set elements, never rules. The cost of a packet or a container start is
 therefore independent of the number of containers.
@@ -26,7 +26,7 @@ import msgspec
 
 from cluster.address_book import Entry
 from node.host.preflight.firewall import FORWARDED_MARK
-from node.network import remote_rules
+from node.network import host_rules, remote_rules
 from node.network.nftables import Script
 from node.network.pools import AddressRange
 from node.network.records import Attachment, Interface
@@ -58,6 +58,11 @@ EARLY_REFUSAL = "chain refuse { type filter hook prerouting priority 0; reject; 
 ROUTED = """ip daddr @hosts4 accept
     ip6 daddr @hosts6 accept"""
 """Rules for routed mode, in which other nodes see containers' own addresses and can distinguish them from hosts."""
+FROM_HOSTS = """iifname != @bridges ip saddr @hosts4 accept
+    iifname != @bridges ip6 saddr @hosts6 accept
+    iifname != @bridges ip saddr @peer_gateways4 ip saddr @pools4 accept
+    iifname != @bridges ip6 saddr @peer_gateways6 ip6 saddr @pools6 accept"""
+"""Rules for routed mode, in which each host checks its accounts. `remote_rules.py` fences only the known pools."""
 
 
 class IngressAccess(msgspec.Struct, frozen=True):
@@ -65,6 +70,8 @@ class IngressAccess(msgspec.Struct, frozen=True):
 
     addresses: frozenset[str] = frozenset()
     is_local: bool = False
+    uid: int | None = None
+    """The account of this node's Caddy, which may connect to all containers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +95,8 @@ class RuleContext:
     """Whether the kernel can reject packets before routing."""
     has_fences: bool = False
     """Whether the chains of `remote_rules.py` apply."""
+    checks_accounts: bool = False
+    """Whether the chains of `host_rules.py` apply."""
     services: str = POOL
     """The subnet of the services' virtual addresses."""
     pools4: tuple[str, ...] = ()
@@ -172,7 +181,9 @@ def _pair_elements(pairs: Iterable[tuple[str, str]]) -> Iterator[Element]:
 
 
 def ingress_changed(table: str, access: IngressAccess) -> str:
-    lines = [f"flush set inet {table} {name}" for name in ("ingress4", "ingress6", "ingress_ports")]
+    lines = [f"flush set inet {table} {name}" for name in ("ingress4", "ingress6", "ingress_ports", "proxies")]
+    if access.uid is not None:
+        lines.append(f"add element inet {table} proxies {{ {access.uid} }}")
     for address in sorted(access.addresses):
         lines.append(f"add element inet {table} ingress{6 if ':' in address else 4} {{ {address} }}")
     if access.is_local:
@@ -311,6 +322,7 @@ INET = """
   }
   chain depart {
     type nat hook postrouting priority 100; policy accept;
+    ACCOUNT_SOURCES
     SERVICE_IP saddr @SERVICE_GATEWAYS ct status dnat oifname != @bridges masquerade
     ip saddr @pools4 ct status dnat oifname @bridges masquerade
     ip6 saddr @pools6 ct status dnat oifname @bridges masquerade
@@ -363,8 +375,7 @@ INET = """
   }
   chain to_container {
     icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
-    iifname != @bridges ip saddr @hosts4 accept
-    iifname != @bridges ip6 saddr @hosts6 accept
+    FROM_HOSTS
     meta mark set ip daddr map @owner4 meta mark . ip saddr @peers4 meta mark set 0 accept
     meta mark set ip6 daddr map @owner6 meta mark . ip6 saddr @peers6 meta mark set 0 accept
     iifname != @bridges meta mark set ip saddr map @cleared4 meta mark . ip daddr @delegated4 meta mark set 0 accept
@@ -412,7 +423,11 @@ def _inet(context: RuleContext) -> str:
     meta l4proto {{ tcp, udp }} th dport {ports} accept
     drop
   }}"""
-    chains = remote_rules.SETS + INET + (remote_rules.CHAINS if context.has_fences else "")
+    chains = remote_rules.SETS + host_rules.SETS + INET + (remote_rules.CHAINS if context.has_fences else "")
+    chains += host_rules.chains(has_queue=context.has_fences) if context.checks_accounts else ""
+    default_gateways = filter(None, (ranges[0].gateway, ranges[0].gateway6))
+    chains = chains.replace("ACCOUNT_SOURCES", host_rules.source_rules(*default_gateways))
+    chains = chains.replace("FROM_HOSTS", FROM_HOSTS if context.routed else "")
     chains = chains.replace("ROUTED", ROUTED if context.routed else "").replace("PUBLISHED", PUBLISHED)
     chains = chains.replace("FORWARDED_MARK", FORWARDED_MARK)
     version = "6" if ":" in context.services else "4"

@@ -43,4 +43,4 @@ def start_ingress(wiring: Wiring, base: BaseParts, parts: SchedulerParts, proces
     )
     wiring.host_tasks.append(controller.run)
     if base.network is not None:
-        wiring.host_tasks.append(ContainerAccess(base.peers.name, parts.ingress, base.network).run)
+        wiring.host_tasks.append(ContainerAccess(base.peers.name, parts.ingress, base.network, process).run)

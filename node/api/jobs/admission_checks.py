@@ -100,6 +100,19 @@ def _published_ports(request: Request, change: Change) -> None:
             raise InvalidValue("networking.publish", published.text, f"The ingress uses ports 80 and 443. {remedy}")
 
 
+def _loopback_ports(request: Request, change: Change) -> None:
+    """Refuse a new `:loopback` port outside a service. A node does not publish one that is already stored."""
+    stored = change.old.networking.publish if change.old is not None and change.source is not Source.DEFINITION else ()
+    for published in change.new.networking.publish:
+        if published.loopback and not request.is_service and published not in stored:
+            raise InvalidValue(
+                "networking.publish",
+                published.text,
+                "Only a service can publish a port on loopback. Remove :loopback to open the port to all hosts, or "
+                "leave the port unpublished and use `fofoca port-forward`.",
+            )
+
+
 def _home_directories(request: Request, change: Change) -> None:
     granted = change.old.files.volumes if change.old is not None else ()
     check_home_directories(request.services, request.owner, change.new, granted, is_site=request.is_site)
@@ -157,6 +170,7 @@ def _bursting(request: Request, change: Change) -> Lowered | None:
 CHECKS = (
     Check(_recipients, attrgetter("notify"), binds_operators=True),
     Check(_published_ports, attrgetter("networking.publish"), binds_operators=True),
+    Check(_loopback_ports, attrgetter("networking.publish"), binds_operators=True),
     Check(_home_directories, attrgetter("files.volumes")),
     Check(_priority, attrgetter("priority", "queueing.nice")),
     Check(_nesting, attrgetter("security.nesting")),

@@ -76,8 +76,6 @@ def ineffective_options(services: Services, spec: JobSpec) -> Iterator[JobWarnin
     """Yield a warning for each option that is valid, but will not do what it says."""
     if spec.kind is JobKind.BATCH and spec.life.restart is Restart.ON_FAILURE:
         yield JobWarning("--restart applies only to services. To retry a failed batch task, use --retries", "")
-    if spec.kind is JobKind.BATCH and any(port.loopback for port in spec.networking.publish):
-        yield JobWarning(":loopback applies only to services, so other hosts can reach this job's published port", "")
     if spec.files.artifacts and spec.is_batch_script and spec.gang is not None and spec.gang.nodes > 1:
         yield JobWarning("--artifact stores only the files on the script's first node, so gather the results there", "")
     if spec.gang is not None and spec.gang.size > LISTED_PEERS_MAX:

@@ -63,6 +63,12 @@ class CaddyProcess:
     def was_started(self) -> bool:
         return self._directory.exists()
 
+    def uid(self) -> int | None:
+        """Return the ID of Caddy's account, or None if that does not exist."""
+        with suppress(Conflict):
+            return _account(self._directory).pw_uid
+        return None
+
     def _arguments(self) -> list[str]:
         return ["caddy", "run", "--config", str(self._config)]
 

@@ -1,10 +1,11 @@
-"""Let a node's containers connect to the ingress."""
+"""Let a node's containers connect to the ingress, and its Caddy to the containers."""
 
 from __future__ import annotations
 
 import trio
 
 from node.base import logs
+from node.features.ingress.caddy_process import CaddyProcess
 from node.features.ingress.directory import IngressDirectory
 from node.network.bridges import NetworkError
 from node.network.container_network import ContainerNetwork
@@ -18,7 +19,8 @@ log = logs.get("ingress")
 class ContainerAccess:
     """Opens the ports 80 and 443 of the nodes whose Caddy runs. Elsewhere, they may belong to a host's own server."""
 
-    def __init__(self, node: str, directory: IngressDirectory, network: ContainerNetwork) -> None:
+    def __init__(self, node: str, directory: IngressDirectory, network: ContainerNetwork, caddy: CaddyProcess) -> None:
+        self._caddy = caddy
         self._node = node
         self._directory = directory
         self._network = network
@@ -31,8 +33,12 @@ class ContainerAccess:
         while True:
             self._changed = trio.Event()
             reports = self._directory.current_reports()
-            access = IngressAccess(frozenset(report.address for report in reports.values()), self._node in reports)
+            addresses = frozenset(report.address for report in reports.values())
             try:
+                # On other nodes, the account may run the host's own Caddy, which any local user can reconfigure.
+                is_selected = self._node in self._directory.settings.nodes
+                uid = await trio.to_thread.run_sync(self._caddy.uid) if is_selected else None
+                access = IngressAccess(addresses, self._node in reports, uid)
                 await trio.to_thread.run_sync(self._network.update_ingress, access)
             except (NetworkError, OSError) as error:
                 log.error("cannot update the access of containers to the ingress", why=str(error))

@@ -1,7 +1,8 @@
 """Perform the address book's exchanges with other nodes.
 
 An exchange has one of these causes: a packet that the firewall does not allow yet, a DNS query, the start of a gang,
-the reuse of an instance's address, the paced introduction of long-running containers, or the agent's shutdown.
+the reuse of an instance's address, the paced introduction of long-running containers, a peer's request to watch an
+address, or the agent's shutdown.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Iterable
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
 
 import trio
@@ -19,11 +20,14 @@ from node.base import logs
 from node.base.errors import Busy, PeerError
 from node.network.bridges import NetworkError
 from node.network.container_network import ContainerNetwork
+from node.network.owner_accounts import OwnerAccounts
 from node.network.packet_queue import HeldPacket, PacketQueue
 from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
 
 EXCHANGE: Method[Listing, Listing | int] = Method("network.exchange", msgpack(Listing), msgpack(Listing | int))
+WATCH = Method("network.watch", msgpack(str), msgpack(bool))
+"""Returns once the caller has received a listing that describes the address."""
 CALL_TIMEOUT_S = 5.0
 HOLD_S = 2.0
 """The longest delay of a packet. It is shorter than the quarantine of an address."""
@@ -32,6 +36,7 @@ TASKS_PER_S = 4000
 """With PAUSE_S, this limits the rate of exchanges with one peer, which forbidden packets also cause."""
 RETRY_S = 0.5
 CONCURRENT_CALLS_MAX = 128
+WATCHES_PER_PEER_MAX = 8
 
 log = logs.get("network")
 
@@ -46,12 +51,14 @@ class _Link:
     """The completion of the latest exchange, until the pause after it is over."""
     updated_s: float = -inf
     has_failed: bool = False
+    watch_calls: trio.Semaphore = field(default_factory=lambda: trio.Semaphore(WATCHES_PER_PEER_MAX))
 
 
 class Exchanges:
     """Runs one exchange at a time with each peer, and combines the requests that arrive meanwhile."""
 
-    def __init__(self, network: ContainerNetwork, peers: Peers, nursery: trio.Nursery) -> None:
+    def __init__(self, network: ContainerNetwork, accounts: OwnerAccounts, peers: Peers, nursery: trio.Nursery) -> None:
+        self._accounts = accounts
         self._network = network
         self._book = network.book
         self._peers = peers
@@ -59,10 +66,15 @@ class Exchanges:
         self._links: dict[str, _Link] = {}
         self._calls = trio.Semaphore(CONCURRENT_CALLS_MAX)
         self._containers_changed = trio.Event()
+        self._watches: dict[str, trio.Event] = {}
+        """The completion of the running request to watch each address."""
+        self._is_started = False
         network.subscribe(self._on_containers_changed)
         peers.register(EXCHANGE, self._on_request)
+        peers.register(WATCH, self._on_watch)
 
     def start(self, queue: PacketQueue) -> None:
+        self._is_started = True
         self._nursery.start_soon(self._serve_queue, queue)
         self._nursery.start_soon(self._introduce)
 
@@ -110,17 +122,45 @@ class Exchanges:
 
     async def _hold(self, queue: PacketQueue, packet: HeldPacket) -> None:
         with trio.move_on_after(HOLD_S):
-            node = self._blocking_partner(packet)
-            link = self._links.get(node) if node else None
-            if link is not None and link.current_done is not None:
-                await link.current_done.wait()
-                node = self._blocking_partner(packet)
-            if node:
-                await self._schedule(node).wait()
+            if node := self._book.peer_to_watch(packet.source, packet.destination):
+                await self._watch(node, packet.destination)
+            else:
+                await self._exchange_for(packet)
         try:
             queue.release(packet)
         except OSError as error:
-            log.warning("cannot release a container's packet", why=str(error))
+            log.warning("cannot release a held packet", why=str(error))
+
+    async def _exchange_for(self, packet: HeldPacket) -> None:
+        node = self._blocking_partner(packet)
+        link = self._links.get(node) if node else None
+        if link is not None and link.current_done is not None:
+            await link.current_done.wait()
+            node = self._blocking_partner(packet)
+        if node:
+            await self._schedule(node).wait()
+
+    async def _watch(self, node: str, address: str) -> None:
+        if address in self._watches:
+            await self._watches[address].wait()
+            return
+        self._watches[address] = trio.Event()
+        try:
+            async with self._links.setdefault(node, _Link()).watch_calls:
+                await self._peers.call(node, WATCH, address, CALL_TIMEOUT_S)
+            await self._accounts.wait_for_lookups()
+        except (PeerError, Busy) as error:
+            log.debug("cannot request the owner of an address", node=node, address=address, why=str(error))
+        finally:
+            self._watches.pop(address).set()
+
+    async def _on_watch(self, sender: str, address: str) -> bool:
+        """Begin the exchange on this node, because only that lifts the fences before the held packet arrives."""
+        if not (self._is_started and self.partners([sender])):
+            raise Busy(f"This node does not exchange task addresses with {sender} yet.")
+        self._book.watch(sender, address)
+        await self._schedule(sender).wait()
+        return True
 
     def _blocking_partner(self, packet: HeldPacket) -> str | None:
         node = self._book.blocking_peer(packet.source, packet.destination)
@@ -166,7 +206,7 @@ class Exchanges:
         return has_succeeded
 
     async def _on_request(self, sender: str, request: Listing) -> Listing | int:
-        if self._network.packet_queue is None:
+        if not self._is_started:
             raise Busy("This node does not exchange task addresses yet.")
         if not self._book.accepts_pools(request.pools):
             raise Busy(f"The address pool of {sender} overlaps this node's.")

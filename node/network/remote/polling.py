@@ -1,4 +1,4 @@
-"""Follow the tasks of nodes that cannot exchange listings, because they have no packet queue.
+"""Follow the tasks of nodes that cannot exchange listings, because they run release 0.10 without a packet queue.
 
 While there is such a node, every node gossips a version and short digests of its containers' owners. When they change,
 a node that shares an owner requests that owner's tasks. A digest collision only causes an unnecessary request.
@@ -64,9 +64,8 @@ class Polling:
         return not failed
 
     async def _fetch(self, node: str, version: int, owners: frozenset[str], failed: list[str]) -> None:
-        must_end_delegation = not self._book.can_guard and node not in self._fetched
         try:
-            tasks = await self._peers.call(node, TASKS, owners, CALL_TIMEOUT_S) if owners or must_end_delegation else []
+            tasks = await self._peers.call(node, TASKS, owners, CALL_TIMEOUT_S) if owners else []
             if node in self.statuses:
                 self._book.on_polled(node, tuple(tasks))
                 self._network.commit_peers([])

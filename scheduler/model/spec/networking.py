@@ -57,7 +57,7 @@ class Publish(Part, frozen=True):
     local: bool = False
     """For a service, whether only nodes that run an instance publish the port. This preserves the client addresses."""
     loopback: bool = False
-    """For a service, whether the port is published only on the nodes' loopback addresses."""
+    """Whether the port is published only on the nodes' loopback addresses. Only a service can have this."""
 
     @property
     def text(self) -> str:
