@@ -8,9 +8,12 @@ import pytest
 from msgspec.structs import replace
 
 from cluster.address_book import AddressBook, Admitted, Cleared, Delegated, Fenced, Guarded, Retired, TaskAddresses
+from cluster.host_access import Account, Gateway, Opened, Reachable
 
 POOLS = {"a": ("10.0.1.0/24",), "b": ("10.0.2.0/24",)}
 OWNERS = ("ana", "ben", "cem")
+UIDS = {"ana": 1001, "ben": 3_000_000_000, "eve": 1003}
+"""The accounts of both hosts. The owner cem has only a token, and eve has no containers."""
 
 
 class Node:
@@ -21,36 +24,46 @@ class Node:
         self.peer = peer
         self.containers = {}
         self.services = set()
+        self.open = set()
         self.marks = {}
         self.restart(0, {})
 
     def restart(self, version, saved):
         self.book = AddressBook(POOLS[self.name], version, copy.deepcopy(saved))
         self.firewall = set()
-        for address, owner in self.containers.items():
-            self.book.attach(address, self.marks[owner], (TaskAddresses(owner, 1, 0, (address,)),), 0.0)
+        for address in self.containers:
+            self.attach(address)
         for address in self.services:
             self.book.mark_service(address)
         self.meet()
 
+    def attach(self, address):
+        owner = self.containers[address]
+        tasks = (TaskAddresses(owner, 1, 0, (address,)),)
+        self.book.attach(address, self.marks[owner], tasks, 0.0, is_open=address in self.open)
+
     def meet(self):
         self.book.set_peer(self.peer, POOLS[self.peer], is_polled=False)
 
-    def replace_container(self, slot, owner, *, is_service=False):
+    def replace_container(self, slot, owner, *, is_service=False, is_open=False):
         address = POOLS[self.name][0].replace("0/24", str(slot))
         self.containers.pop(address, None)
         self.services.discard(address)
+        self.open.discard(address)
         self.book.detach(address)
         self.marks = {user: mark for user, mark in self.marks.items() if user in self.containers.values()}
         if owner is not None:
-            mark = self.marks.setdefault(owner, min({1, 2, 3, 4} - set(self.marks.values())))
+            self.marks.setdefault(owner, min({1, 2, 3, 4} - set(self.marks.values())))
             self.containers[address] = owner
-            self.book.attach(address, mark, (TaskAddresses(owner, 1, 0, (address,)),), 0.0)
+            if is_open:
+                self.open.add(address)
+            self.attach(address)
             if is_service:
                 self.services.add(address)
                 self.book.mark_service(address)
 
     def commit(self):
+        self.book.set_uids({owner: (UIDS[owner],) if owner in UIDS else () for owner in self.book.unknown_owners})
         removed, added = self.book.take_changes()
         assert removed <= self.firewall
         self.firewall = self.firewall - removed | added
@@ -82,6 +95,18 @@ def paths(nodes):
             yield is_same_owner, sender.lets_out(source, destination) and receiver.lets_in(source, destination)
 
 
+def account_paths(nodes):
+    """Yield for each account and container whether the account may connect, and whether its packets pass."""
+    for sender, receiver in itertools.permutations(nodes):
+        is_trusted = Gateway(POOLS[sender.name][0].replace("0/24", "1")) in receiver.firewall
+        is_trusted = is_trusted and receiver.has(Cleared, POOLS[sender.name][0])
+        for (user, uid), (address, owner) in itertools.product(UIDS.items(), receiver.containers.items()):
+            yield user == owner, Account(receiver.marks[owner], uid) in receiver.firewall
+            leaves = Reachable(uid, address) in sender.firewall or Opened(address) in sender.firewall
+            enters = is_trusted and (receiver.has(Delegated, address) or not receiver.has(Fenced, address))
+            yield user == owner or address in receiver.open, leaves and enters
+
+
 def exchange(caller, callee):
     request = caller.book.request(callee.name)
     return caller.book.on_response(callee.name, request, callee.book.on_request(caller.name, request))
@@ -95,9 +120,14 @@ def test_owners_stay_isolated_and_one_exchange_each_way_connects_them(seed):
     responses = []
     for step in range(1, 1000):
         node, other = rng.sample(nodes, 2)
-        match rng.choices(["container", "request", "deliver", "respond", "restart", "forget"], [8, 8, 8, 8, 1, 1])[0]:
+        weights = {"container": 8, "watch": 8, "request": 8, "deliver": 8, "respond": 8, "restart": 1, "forget": 1}
+        match rng.choices([*weights], [*weights.values()])[0]:
             case "container":
-                node.replace_container(rng.randrange(2, 5), rng.choice([*OWNERS, None]), is_service=rng.random() < 0.5)
+                kind = {"is_service": rng.random() < 0.5, "is_open": rng.random() < 0.2}
+                node.replace_container(rng.randrange(2, 5), rng.choice([*OWNERS, None]), **kind)
+            case "watch":
+                node.book.watch(other.name, POOLS[node.name][0].replace("0/24", str(rng.randrange(2, 5))))
+                node.book.forget_departed_owners()
             case "request":
                 requests.append((node, other, node.book.request(other.name)))
             case "deliver" if requests:
@@ -113,10 +143,13 @@ def test_owners_stay_isolated_and_one_exchange_each_way_connects_them(seed):
             case "forget":
                 node.book.forget(other.name)
                 node.meet()
-        assert (False, True) not in set(paths(nodes)), step
+        assert (False, True) not in {*paths(nodes), *account_paths(nodes)}, step
+    for node in nodes:
+        for address in node.containers:
+            node.book.watch(node.peer, address)
     assert exchange(*nodes)
     assert exchange(*reversed(nodes))
-    assert all(is_same_owner == passes for is_same_owner, passes in paths(nodes))
+    assert all(is_allowed == passes for is_allowed, passes in (*paths(nodes), *account_paths(nodes)))
 
 
 def test_node_whose_clock_was_set_back_succeeds_at_its_second_request():
@@ -189,3 +222,49 @@ def test_nothing_is_delegated_to_a_peer_of_release_0_7():
     assert server.book.on_response("b", request, replace(client.book.on_request("a", request), services=None))
     server.commit()
     assert not server.has(Delegated, "10.0.1.2")
+
+
+def test_accounts_reach_services_without_asking_and_other_containers_only_while_watched():
+    server = Node("a", "b")
+    client = Node("b", "a")
+    server.replace_container(2, "ana", is_service=True)
+    server.replace_container(3, "cem", is_service=True, is_open=True)
+    server.replace_container(4, "ben")
+
+    def granted():
+        assert exchange(server, client)
+        client.commit()
+        return {entry for entry in client.firewall if isinstance(entry, Reachable | Opened)}
+
+    services = {Reachable(UIDS["ana"], "10.0.1.2"), Opened("10.0.1.3")}
+    assert granted() == services
+    server.book.watch("b", "10.0.1.4")
+    assert granted() == {*services, Reachable(UIDS["ben"], "10.0.1.4")}
+    server.replace_container(4, None)
+    assert granted() == services
+    server.replace_container(4, "ben")
+    assert granted() == services
+
+
+def test_open_service_is_introduced_again_to_a_restarted_peer():
+    node = Node("a", "b")
+    node.replace_container(2, "ana", is_service=True, is_open=True)
+    assert exchange(node, Node("b", "a"))
+    node.book.on_peer_restarted("b")
+    assert node.book.next_introduction(0.0) == "b"
+
+
+def test_only_owners_with_containers_keep_their_accounts():
+    server = Node("a", "b")
+    client = Node("b", "a")
+    server.replace_container(2, "ana", is_service=True)
+    client.replace_container(2, "ben")
+    assert exchange(server, client)
+    client.commit()
+    client.book.forget_departed_owners()
+    assert client.book.uids.keys() == {"ana", "ben"}
+    client.replace_container(2, None)
+    client.book.forget_departed_owners()
+    client.commit()
+    assert client.book.uids.keys() == {"ana"}
+    assert not any(isinstance(entry, Account) for entry in client.firewall)

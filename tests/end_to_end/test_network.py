@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -12,6 +13,7 @@ import pytest
 from node.lab import layout
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.end_to_end.network_owners import NETWORK_MARKS, SERVE, SMALL, Owners
+from tests.end_to_end.slurm.accounts import temporary_account
 
 pytestmark = NETWORK_MARKS
 
@@ -71,6 +73,28 @@ def test_published_port_is_reachable_from_hosts_and_other_owners(owners: Owners,
     assert owners.outcome("bob", "n2", connect("10.78.0.1", 8099)) == 0
     assert owners.outcome("bob", "n1", connect("10.78.0.1", 8099)) == 0
     assert owners.host("n2", "busybox", "nc", "-w", "1", "10.78.0.1", "8098").stdout == ""
+
+
+def test_accounts_and_their_jobs_reach_only_their_own_containers(owners: Owners) -> None:
+    with temporary_account(f"ffnet{os.getpid()}") as name:
+        token = owners.lab.ok("token", "create", name).out.strip()
+        user = CommandLine(owners.lab.lab, {"FOFOCA_TOKEN": token})
+        serve = ("--constraint", "node=n1", "--", "nc", "-ll", "-p", "80", "-e", "echo", "served")
+        job, foreign_job = (
+            int(user.ok("submit", *SMALL, *serve).out),
+            owners.in_lab("submit", *SMALL, *serve, user="ann"),
+        )
+        own = eventually("it runs", lambda: json.loads(user.ok("job", job, "--json").out)["tasks"][0]["addresses"])[0]
+        foreign = owners.wait_until_running(foreign_job)["addresses"]
+        assert isinstance(foreign, list)
+        line = f"until busybox nc {own} 80 </dev/null; do sleep 0.1; done; busybox nc {foreign[0]} 80 </dev/null 2>&1"
+        session = ("runuser", "-u", name, "--", "sh", "-c")
+        outputs = [owners.host(node, *session, line).stdout for node in ("n1", "n2")]
+        run = 'cd; fofoca run -q --constraint node=n2 -- sh -c "$0"'
+        outputs.append(owners.lab("lab", "exec", "n2", "--", *session, run, line).out)
+        user.ok("cancel", job)
+        owners.command("cancel", str(foreign_job), user="ann")
+    assert outputs == [f"served\nnc: can't connect to remote host ({foreign[0]}): Connection refused\n"] * 3
 
 
 def wait_until_served(owners: Owners, node: str, port: int) -> None:

@@ -8,12 +8,14 @@ from unittest.mock import patch
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from node.images.exchange import HAS, SOURCES_MAX
-from node.network import container_network
+from node.network import container_network, owner_accounts, peer_networks
+from node.network.remote.status import decode_status
 from node.peers.rpc import Peers
 from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
-from tests.simulation.edges.firewall import Queue, send_packet
+from tests.simulation.edges.firewall import UIDS, Queue, gateway_of, send_as_account, send_packet
 from tests.simulation.edges.process import Unreachable, current_host
 from tests.simulation.support.networked_jobs import start, submit
 from tests.simulation.task_network import address, resolve
@@ -35,8 +37,22 @@ async def reaches(cluster, one, other):
     return await send_packet(cluster.hosts[one.host], address(one), cluster.hosts[other.host], address(other))
 
 
+async def account_reaches(cluster, user, node, run):
+    return await send_as_account(cluster.hosts[node], user, cluster.hosts[run.host], address(run))
+
+
+def account_paths(cluster):
+    running = [run for run in cluster.runs() if run.ended_unix_s is None]
+    return [*itertools.product(UIDS, cluster.hosts, running)]
+
+
 async def check_isolation(cluster):
     while True:
+        for user, node, run in account_paths(cluster):
+            host = cluster.hosts[node]
+            if user != run.allocation.owner and host.is_powered and host.firewall.lets_account_out(user, address(run)):
+                enters = node == run.host or cluster.hosts[run.host].firewall.lets_in(gateway_of(host), address(run))
+                assert not enters, (user, node, run)
         for one, other in remote_pairs(cluster):
             if one.allocation.owner != other.allocation.owner:
                 packet = address(one), address(other)
@@ -67,12 +83,16 @@ async def test_users_stay_isolated_while_addresses_are_reused_under_faults(clust
                 await trio.sleep(1)
                 for pair in rng.choices(remote_pairs(cluster), k=4):
                     nursery.start_soon(reaches, cluster, *pair)
+                for path in rng.choices(account_paths(cluster), k=12):
+                    nursery.start_soon(account_reaches, cluster, *path)
             cluster.heal()
         await trio.sleep(40)
         nursery.cancel_scope.cancel()
     assert len({(address(run), run.allocation.owner) for run in cluster.runs()}) > 20
     for one, other in remote_pairs(cluster):
         assert await reaches(cluster, one, other) == (one.allocation.owner == other.allocation.owner)
+    for user, node, run in account_paths(cluster):
+        assert await account_reaches(cluster, user, node, run) == (user == run.allocation.owner)
 
 
 @simulated
@@ -120,14 +140,13 @@ async def test_task_names_resolve_on_demand_only_for_the_owner_and_without_the_h
 
 
 @simulated
-async def test_node_without_a_packet_queue_is_polled(cluster):
-    def open_queue():
-        if current_host().name == "n2":
-            raise OSError("The kernel has no queue.")
-        return Queue()
+async def test_released_node_without_a_packet_queue_is_polled(cluster, monkeypatch):
+    def decode(content):
+        status = decode_status(content)
+        return replace(status, can_exchange=cluster.hosts["n2"].address not in (status.address, current_host().address))
 
-    with patch.object(container_network, "PacketQueue", open_queue):
-        await cluster.start([HostSpec()] * 3)
+    monkeypatch.setattr(peer_networks, "decode_status", decode)
+    await cluster.start([HostSpec()] * 3)
     for node, user in itertools.product(cluster.hosts, USERS[:2]):
         await start(cluster, user, node)
     await trio.sleep(2)
@@ -174,14 +193,11 @@ async def test_retained_route_does_not_reach_the_next_owner_of_its_address(clust
     assert server.firewall.lets_host_in(router_address, reused)
 
 
-@pytest.mark.parametrize("has_queue", [True, False])
 @pytest.mark.parametrize("fault", ["crash", "power_cut"])
 @simulated
-async def test_delegated_service_stays_isolated_after_its_guard_restarts(cluster, fault, has_queue):
+async def test_delegated_service_stays_isolated_after_its_guard_restarts(cluster, fault):
     def open_queue():
         cluster.hosts["n1"].freeze()  # n2 has received n1's status, but has not published its own.
-        if not has_queue:
-            raise OSError("The kernel has no queue.")
         return Queue()
 
     await cluster.start([HostSpec()] * 3)
@@ -225,6 +241,43 @@ async def test_isolated_service_stays_separated_while_its_agent_is_down(cluster)
     await trio.sleep(15)
     outsider = await start(cluster, "ana", "n2", home="n2")
     assert cluster.hosts["n2"].firewall.separates(address(outsider), address(instance))
+
+
+@simulated
+async def test_first_packet_of_the_owners_account_passes_on_every_node(cluster):
+    await cluster.start([HostSpec()] * 2)
+    await trio.sleep(20)
+    server = await start(cluster, "ana", "n2")
+    for user, node in itertools.product(("ana", "ben"), cluster.hosts):
+        with trio.fail_after(0.2):
+            assert await account_reaches(cluster, user, node, server) == (user == "ana")
+
+
+@simulated
+async def test_accounts_keep_their_access_without_agents_and_during_a_slow_lookup(cluster):
+    await cluster.start([HostSpec()] * 2)
+    instance = await start_service(cluster, "n1")
+    await trio.sleep(20)
+    for host in cluster.hosts.values():
+        host.crash()
+    with patch.object(owner_accounts.OwnerAccounts, "run", lambda _: trio.sleep_forever()):
+        for _ in ("stopped", "restarted"):
+            for user, node in itertools.product(("ana", "ben"), cluster.hosts):
+                assert await account_reaches(cluster, user, node, instance) == (user == "ana")
+            for host in cluster.hosts.values():
+                host.crash()
+                host.start()
+            await trio.sleep(15)
+
+
+@simulated
+async def test_account_that_passes_to_another_user_loses_its_access(cluster):
+    await cluster.start([HostSpec()] * 2)
+    instance = await start_service(cluster, "n1")
+    with patch.dict(UIDS, ana=2100, eve=UIDS["ana"]):
+        await trio.sleep(owner_accounts.REFRESH_S + 1)
+        for user, node in itertools.product(("ana", "eve"), cluster.hosts):
+            assert await account_reaches(cluster, user, node, instance) == (user == "ana")
 
 
 def test_calls_per_job_do_not_grow_with_the_cluster(monkeypatch):

@@ -6,11 +6,11 @@ import subprocess
 import pytest
 
 from node.agent.host_trials import run_trials, try_etcd, try_network_rules, try_volume
-from node.config.agent import AgentConfig
+from node.config.agent import AgentConfig, from_tables
 from node.config.sections import FilesSection
 from node.host.mounts import mount_calls
 from node.host.preflight.host_view import HostView
-from node.network import rules
+from node.network import packet_queue, rules
 
 
 def test_etcd_that_cannot_run_is_a_warning(tmp_path, monkeypatch):
@@ -30,6 +30,17 @@ def test_rules_are_loaded_without_changing_the_host(monkeypatch):
     assert b"trial_marker" not in subprocess.check_output(["nft", "list", "tables"])
     monkeypatch.setattr(rules, "all_rules", lambda *_: "syntax of a later release")
     assert try_network_rules(AgentConfig()).severity == "error"
+
+
+@pytest.mark.root
+@pytest.mark.parametrize(("mode", "severity"), [("routed", "error"), ("nat", "ok")])
+def test_only_routed_mode_needs_a_packet_queue(monkeypatch, mode, severity):
+    config = from_tables({"network": {"mode": mode}})
+    assert try_network_rules(config).severity == "ok"
+    monkeypatch.setattr(packet_queue, "NETFILTER", 30)  # The kernel has no such protocol.
+    finding = try_network_rules(config)
+    assert finding.severity == severity
+    assert ("nfnetlink_queue" in finding.found) == (mode == "routed")
 
 
 @pytest.mark.root

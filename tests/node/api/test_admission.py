@@ -176,11 +176,12 @@ async def test_option_without_effect_gets_a_warning(cluster, fields, warned):
     assert [warning.split()[0] for warning in accepted.get("warnings", [])] == warned
 
 
-async def test_loopback_port_of_a_batch_job_gets_a_warning(cluster):
+async def test_loopback_port_of_a_job_is_refused(cluster):
     fields = {"networking": {"publish": [{"port": 80, "loopback": True}]}}
     async with cluster["n1"].client() as client:
-        accepted = (await client.post("/v1/jobs?strict=1", json={"argv": ["true"], **fields})).json()
-    assert any(warning.startswith(":loopback") for warning in accepted["warnings"])
+        response = await client.post("/v1/jobs", json={"argv": ["true"], **fields})
+    assert response.status_code == 400
+    assert "Only a service can publish a port on loopback" in response.text
 
 
 @pytest.mark.parametrize("nodes", [1, 2])

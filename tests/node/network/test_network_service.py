@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from node.network.bridges import NetworkError
@@ -190,3 +191,10 @@ def test_containers_attached_together_get_the_same_networks_as_single_ones(tmp_p
     together = ContainerNetwork(settings, tmp_path / "together", Tables())
     single = ContainerNetwork(settings, tmp_path / "single", Tables())
     assert together.attach_all(tasks, 100_000) == [single.attach(task, 100_000) for task in tasks]
+
+
+def test_stored_loopback_port_of_a_job_is_not_published(tmp_path: Path) -> None:
+    spec = msgspec.structs.replace(SPEC, networking=Networking(publish=(Publish(80, loopback=True), Publish(81))))
+    node = network(tmp_path, Tables())
+    node.attach(allocation(0, spec), 100_000)
+    assert node.endpoint_of("1001.0.1").ports == (("tcp", 2000, 81),)

@@ -26,6 +26,9 @@ if TYPE_CHECKING:
     from tests.simulation.host import Host
 
 SETS = ("owner4", "peers4", "cleared4", "fenced4", "guarded4", "retired4", "delegated4", "separated4", "misrouted4")
+SETS += ("accounts", "open4", "reachable4", "opened4", "peer_gateways4")
+UIDS = {"ana": 2001, "ben": 3_000_000_000, "eve": 2003}
+"""The users who have an account on every host."""
 _COMMAND = re.compile(rf"^(add|delete) element inet \w+ ({'|'.join(SETS)}) {{ (.+?)(?: : (\d+))? }}$", re.MULTILINE)
 _SERVICE_CHAIN = re.compile(r"^(?:flush chain|add rule) inet \w+ addresses_(\w+)(.*)$", re.MULTILINE)
 _PORT_CHAIN = re.compile(r"^(?:flush chain|add rule) inet \w+ services_tcp_+(\d+)(.*)$", re.MULTILINE)
@@ -45,6 +48,7 @@ class Firewall:
         self.queue: Queue | None = None
         self._sets: dict[str, dict[str, str]] = {name: {} for name in SETS}
         self._has_fences = False
+        self._checks_accounts = False
 
     def run(self, script: Script) -> None:
         current_process()
@@ -58,6 +62,7 @@ class Firewall:
         if "delete table bridge" in script:
             self._sets = {name: {} for name in SETS}
             self._has_fences = "chain enforce" in script
+            self._checks_accounts = "chain account_enforce" in script
             self.backends = {}
             self.service_ports = {}
             self.task_ports = {}
@@ -102,6 +107,13 @@ class Firewall:
         """Return whether another host can connect, as it does for published ports and the gateway."""
         return f"{host} . {destination}" not in self._sets["misrouted4"]
 
+    def lets_account_out(self, user: str, destination: str) -> bool:
+        uid = UIDS[user]
+        is_local_owner = f"{self._sets['owner4'].get(destination)} . {uid}" in self._sets["accounts"]
+        is_open = destination in self._sets["open4"] or destination in self._sets["opened4"]
+        is_remote_owner = f"{uid} . {destination}" in self._sets["reachable4"]
+        return not self._checks_accounts or is_local_owner or is_remote_owner or is_open
+
     def lets_out(self, source: str, destination: str) -> bool:
         if self._has_fences and destination in self._sets["guarded4"]:
             return self._cleared_mark(destination) is not None and self._admits(source, destination)
@@ -109,7 +121,8 @@ class Firewall:
 
     def lets_in(self, source: str, destination: str) -> bool:
         is_delegated = f"{self._cleared_mark(source)} . {destination}" in self._sets["delegated4"]
-        return is_delegated or self._lets_held_packet_in(source, destination)
+        is_checked = source in self._sets["peer_gateways4"] and self._is_unfenced(destination, source)
+        return is_delegated or is_checked or self._lets_held_packet_in(source, destination)
 
     def _lets_held_packet_in(self, source: str, destination: str) -> bool:
         if f"{self._cleared_mark(source)} . {destination}" in self._sets["retired4"]:
@@ -177,7 +190,22 @@ async def send_packet(sender: Host, source: str, receiver: Host, destination: st
     return await receiver.firewall.passes(receiver.firewall.lets_in, source, destination)
 
 
+async def send_as_account(sender: Host, user: str, receiver: Host, destination: str) -> bool:
+    """Return whether the packet of a host's account reaches a container."""
+    firewall = sender.firewall
+    if sender is receiver:
+        return firewall.lets_account_out(user, destination)
+    if not await firewall.passes(lambda *_: firewall.lets_account_out(user, destination), sender.address, destination):
+        return False
+    return await receiver.firewall.passes(receiver.firewall.lets_in, gateway_of(sender), destination)
+
+
+def gateway_of(host: Host) -> str:
+    return str(ip_network(host.config.runtime.address_pool)[1])
+
+
 SUBSTITUTES = {
+    "node.network.owner_accounts:uid_of": lambda name: UIDS.get(name),
     "node.network.nftables:Nftables": lambda: current_host().firewall,
     "node.network.packet_queue:PacketQueue": Queue,
     "node.network.routes:apply": lambda lines: current_host().firewall.change_routes(lines),
