@@ -66,7 +66,7 @@ class HostSection(
         "Whether jobs of local accounts can use this host's network (`--network host`), for example for MPI or "
         "InfiniBand.",
         unset="true if `isolation` is `login`",
-        trade_off="Such jobs are not isolated from each other or from services on this host's loopback interface.",
+        trade_off="Everyone can connect to the ports of such jobs, and they can connect to this host's own services.",
     )
     writable: tuple[str, ...] | None = setting(
         None,
