@@ -188,7 +188,7 @@ NETWORKING = (
            needs=("network", "ipv6"), fast=TEMPLATE),
     Option("internal", "networking.internal", FLAG, "Refuse connections from the task to hosts outside the cluster.",
            "DNS names still resolve, and published ports stay reachable.", needs=("network", "isolation"), since=6),
-    Option("open", "networking.open", FLAG, "Allow connections from other users' tasks (TCP and ping).",
+    Option("open", "networking.open", FLAG, "Allow connections from other users' tasks and accounts (TCP and ping).",
            "For UDP, publish a port instead. This option does not let the task connect to other users' tasks.",
            needs=("network", "isolation"), fast=TEMPLATE),
 )  # fmt: skip

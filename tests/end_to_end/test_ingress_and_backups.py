@@ -5,6 +5,7 @@ The tests share one highly available lab, and the last one destroys a host.
 
 from __future__ import annotations
 
+import json
 import shutil
 import time
 from collections.abc import Iterator
@@ -115,6 +116,15 @@ def test_container_reaches_the_web_ports_of_ingress_nodes_only(lab: CommandLine,
             assert lab.ok("run", *SMALL, "--constraint", f"node={node}", "--", "sh", "-c", script).out == "1\n2\n"
     finally:
         stop(own_server)
+
+
+def test_caddys_account_reaches_containers_from_ingress_nodes_only(lab: CommandLine) -> None:
+    deploy(lab, "private", "private.example:8000", "hello")
+    address = json.loads(lab.ok("service", "show", "private", "--json").out)["address"]
+    fetch = ("setpriv", "--reuid=caddy", "busybox", "wget", "-qO-", f"http://{address}:8000")
+    eventually("Caddy's account connects", lambda: lab("lab", "exec", "n1", "--", *fetch).out == "hello\n")
+    assert "refused" in lab("lab", "exec", "n3", "--", *fetch).err
+    lab.ok("service", "rm", "private")
 
 
 def test_host_name_belongs_to_one_user_within_the_allowed_domains(lab: CommandLine) -> None:

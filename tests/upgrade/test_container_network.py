@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import subprocess
 
 import pytest
 
 from scheduler.model.cluster_version import CURRENT
 from tests.end_to_end.command_line import eventually
+from tests.end_to_end.slurm.accounts import temporary_account
 from tests.upgrade import released
 from tests.upgrade.checks import NEEDS_LXC
 from tests.upgrade.mixed_lab import MixedLab
@@ -34,8 +36,25 @@ def check_connections(lab: MixedLab, servers: dict[str, int]) -> None:
     eventually("the clients succeed", lambda: all(lab.job("n1", job)["state"] == "succeeded" for job in clients))
 
 
+def served_connections(lab: MixedLab, account: str, servers: dict[str, int]) -> int:
+    """Connect as an account from every node to every server, and count the responses."""
+    line = ""
+    for job in servers.values():
+        address = eventually("the server runs", lambda job=job: lab.job("n1", job)["tasks"][0]["addresses"])[0]
+        line += f"busybox nc -w 5 {address} 80 </dev/null; "
+    prefixes = (["ip", "netns", "exec", f"fofoca-{lab.fofoca.lab}-{node}", "runuser", "-u", account] for node in NODES)
+    runs = (subprocess.run([*prefix, "--", "sh", "-c", line], capture_output=True, check=False) for prefix in prefixes)
+    return sum(run.stdout.count(b"served") for run in runs)
+
+
+@pytest.fixture
+def account():
+    with temporary_account(f"ffup{os.getpid()}") as name:
+        yield name
+
+
 @pytest.mark.parametrize("released_code", [released.PREVIOUS], indirect=True, ids=["previous"])
-def test_owners_stay_connected_and_isolated_during_an_upgrade(released_code, tmp_path):
+def test_owners_stay_connected_and_isolated_during_an_upgrade(released_code, tmp_path, account):
     lab = MixedLab(f"net{os.getpid() % 10_000}", released_code, tmp_path, NODES)
 
     def is_upgraded(node: str) -> bool:
@@ -43,12 +62,16 @@ def test_owners_stay_connected_and_isolated_during_an_upgrade(released_code, tmp
 
     try:
         lab.up()
+        token = lab.old_fofoca.ok("token", "create", account).out.strip()
+        accounts_servers = {node: submit(lab, token, node, SERVE) for node in NODES}
         servers = {node: submit(lab, lab.ana, node, SERVE) for node in NODES}
         check_connections(lab, servers)
         lab.run_present_on(frozenset({"n1"}))
         check_connections(lab, servers)
+        assert served_connections(lab, account, accounts_servers) == 4
         lab.run_present_on(frozenset(NODES))
         eventually("the version rises", lambda: all(map(is_upgraded, NODES)), 120)
         check_connections(lab, servers)
+        assert [served_connections(lab, account, jobs) for jobs in (accounts_servers, servers)] == [4, 0]
     finally:
         lab.fofoca("lab", "down", timeout_s=120)

@@ -12,6 +12,7 @@ import pytest
 from node.api.app import ROUTES
 from node.api.jobs import admission, admission_checks
 from node.api.jobs.admission import Work, admit
+from node.api.jobs.admission_checks import Request
 from node.base.errors import InvalidValue
 from node.host.mounts.volumes import SHARED_HOMES
 from node.security.tokens import Principal, Role
@@ -20,10 +21,12 @@ from scheduler.model.cluster_version import ActiveVersion, VersionTooLow
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import Constraint, JobSpec, Operator
 from scheduler.model.resources import Resources
-from scheduler.model.settings import Partition
+from scheduler.model.settings import Partition, Policy
 from scheduler.model.spec.files import HOMES, Files, Volume
+from scheduler.model.spec.networking import Networking, Publish
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.spec.user import HostUser
+from scheduler.settings.change import repetition
 from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.resubmission import as_submitted
 from scheduler.settings.store import ClusterSettings
@@ -176,12 +179,21 @@ async def test_option_without_effect_gets_a_warning(cluster, fields, warned):
     assert [warning.split()[0] for warning in accepted.get("warnings", [])] == warned
 
 
-async def test_loopback_port_of_a_job_is_refused(cluster):
-    fields = {"networking": {"publish": [{"port": 80, "loopback": True}]}}
+@pytest.mark.parametrize(
+    ("method", "path", "times"), [("POST", "/v1/jobs", {}), ("PUT", "/v1/schedules/report", {"every": "0 0 1 7 *"})]
+)
+async def test_loopback_port_of_a_job_is_refused(cluster, method, path, times):
+    fields = times | {"networking": {"publish": [{"port": 80, "loopback": True}]}}
     async with cluster["n1"].client() as client:
-        response = await client.post("/v1/jobs", json={"argv": ["true"], **fields})
+        response = await client.request(method, path, json={"argv": ["true"], **fields})
     assert response.status_code == 400
     assert "Only a service can publish a port on loopback" in response.text
+
+
+def test_stored_job_with_a_loopback_port_is_admitted_again():
+    spec = JobSpec(name="web", argv=("true",), networking=Networking(publish=(Publish(80, loopback=True),)))
+    request = Request(None, Policy(), "ana", True, False, False, is_service=False, is_site=False)
+    admission_checks._loopback_ports(request, repetition(spec, grows=True))
 
 
 @pytest.mark.parametrize("nodes", [1, 2])

@@ -407,7 +407,7 @@ class SiteDirectory:
     def _reachable(self, site: Site) -> Site:
         """Return the site with its port published, if other nodes cannot reach containers by their own addresses."""
         networking = site.spec.networking
-        if not self._published or any(port.port == site.port and not port.loopback for port in networking.publish):
+        if not self._published or any(port.port == site.port for port in networking.publish):
             return site
         networking = msgspec.structs.replace(networking, publish=(*networking.publish, Publish(site.port)))
         return msgspec.structs.replace(site, spec=msgspec.structs.replace(site.spec, networking=networking))
