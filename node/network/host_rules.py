@@ -58,10 +58,11 @@ def _selection(name: str, priority: int, local_verdict: str) -> str:
     meta l4proto igmp accept
     ct original SERVICE_IP daddr SERVICE_POOL goto {name}_address
     ct status dnat accept
-    oifname "lo" accept
     goto {name}_address
   }}
   chain {name}_address {{
+    ip daddr @gateways4 accept
+    ip6 daddr @gateways6 accept
     ip daddr @own4 {local_verdict}
     ip6 daddr @own6 {local_verdict}
     ip daddr @peer_gateways4 accept

@@ -58,11 +58,6 @@ EARLY_REFUSAL = "chain refuse { type filter hook prerouting priority 0; reject; 
 ROUTED = """ip daddr @hosts4 accept
     ip6 daddr @hosts6 accept"""
 """Rules for routed mode, in which other nodes see containers' own addresses and can distinguish them from hosts."""
-FROM_HOSTS = """iifname != @bridges ip saddr @hosts4 accept
-    iifname != @bridges ip6 saddr @hosts6 accept
-    iifname != @bridges ip saddr @peer_gateways4 ip saddr @pools4 accept
-    iifname != @bridges ip6 saddr @peer_gateways6 ip6 saddr @pools6 accept"""
-"""Rules for routed mode, in which each host checks its accounts. `remote_rules.py` fences only the known pools."""
 
 
 class IngressAccess(msgspec.Struct, frozen=True):
@@ -427,7 +422,7 @@ def _inet(context: RuleContext) -> str:
     chains += host_rules.chains(has_queue=context.has_fences) if context.checks_accounts else ""
     default_gateways = filter(None, (ranges[0].gateway, ranges[0].gateway6))
     chains = chains.replace("ACCOUNT_SOURCES", host_rules.source_rules(*default_gateways))
-    chains = chains.replace("FROM_HOSTS", FROM_HOSTS if context.routed else "")
+    chains = chains.replace("FROM_HOSTS", "\n    ".join(_other_host_rules(context)))
     chains = chains.replace("ROUTED", ROUTED if context.routed else "").replace("PUBLISHED", PUBLISHED)
     chains = chains.replace("FORWARDED_MARK", FORWARDED_MARK)
     version = "6" if ":" in context.services else "4"
@@ -447,6 +442,18 @@ def _inet(context: RuleContext) -> str:
     chains = chains.replace("NAMES_PORT", str(context.dns_port))
     syn_timeouts = SYN_TIMEOUTS if context.has_syn_timeout else ""
     return f"table inet {context.table} {{{OWNERS}{syn_timeouts}{sets}{to_host}{chains}\n}}\n{cluster_changed(context)}"
+
+
+def _other_host_rules(context: RuleContext) -> Iterator[str]:
+    """Yield rules that trust the other hosts. These check their accounts only for the default networks in routed mode.
+
+    `remote_rules.py` fences a peer's gateway address only once its pool is in the set.
+    """
+    for pool in filter(None, context.ranges[0] if context.routed else ()):
+        family, version = ("ip6", 6) if pool.version == 6 else ("ip", 4)
+        selector = f"iifname != @bridges {family} daddr {pool} {family} saddr"
+        yield f"{selector} @hosts{version} accept"
+        yield f"{selector} @peer_gateways{version} {family} saddr @pools{version} accept"
 
 
 def _dns_redirect_rules(context: RuleContext) -> Iterator[str]:

@@ -191,7 +191,7 @@ async def test_loopback_port_of_a_job_is_refused(cluster, method, path, times):
 
 
 def test_stored_job_with_a_loopback_port_is_admitted_again():
-    spec = JobSpec(name="web", argv=("true",), networking=Networking(publish=(Publish(80, loopback=True),)))
+    spec = JobSpec("web", ("true",), Resources(1, 1), networking=Networking(publish=(Publish(80, loopback=True),)))
     request = Request(None, Policy(), "ana", True, False, False, is_service=False, is_site=False)
     admission_checks._loopback_ports(request, repetition(spec, grows=True))
 

@@ -143,7 +143,7 @@ for address in (*LOCAL, *REMOTE, *SERVICES):
 """,
     "hosts_stay_reachable_and_can_reply_to_containers": """
 hosts = listen("node1", TCP), listen("node2", TCP)
-assert all(reaches(BEN, address) for address in ("10.77.1.1", "10.77.2.1", "fd77:2::1", "10.78.0.2"))
+assert all(reaches(BEN, address) for address in ("127.0.0.1", "10.77.1.1", "fd77:1::1", "10.77.2.1", "fd77:2::1", "10.78.0.2"))
 resolver, client = socket_of(BEN, "", UDP), socket_of(0, "", UDP, "task1")
 resolver.bind(("10.77.1.1", 53))
 client.sendto(b"query", resolver.getsockname())
@@ -196,6 +196,11 @@ assert servers["task2", UDP].recv(20) == b"current"
 add(1, Reachable(ANA, REMOTE[0]))
 load(2, pools4=("10.77.2.0/24",))
 assert is_dropped(ANA, REMOTE[0])
+""",
+    "other_hosts_do_not_reach_an_additional_network": """
+load(1, pools4=("10.77.1.0/24",))
+load(2, ranges=(AddressRange.parse("10.77.9.0/24"), AddressRange.parse("10.77.2.0/24")))
+assert is_dropped(BEN, REMOTE[0])
 """,
     "connections_from_before_the_filter_continue": """
 load(1, checks_accounts=False)
