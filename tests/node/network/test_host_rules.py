@@ -143,7 +143,8 @@ for address in (*LOCAL, *REMOTE, *SERVICES):
 """,
     "hosts_stay_reachable_and_can_reply_to_containers": """
 hosts = listen("node1", TCP), listen("node2", TCP)
-assert all(reaches(BEN, address) for address in ("127.0.0.1", "10.77.1.1", "fd77:1::1", "10.77.2.1", "fd77:2::1", "10.78.0.2"))
+assert all(reaches(BEN, address) for address in ("127.0.0.1", "10.77.1.1", "fd77:1::1"))
+assert all(reaches(BEN, address) for address in ("10.77.2.1", "fd77:2::1", "10.78.0.2"))
 resolver, client = socket_of(BEN, "", UDP), socket_of(0, "", UDP, "task1")
 resolver.bind(("10.77.1.1", 53))
 client.sendto(b"query", resolver.getsockname())
