@@ -449,7 +449,9 @@ def _other_host_rules(context: RuleContext) -> Iterator[str]:
 
     `remote_rules.py` fences a peer's gateway address only once its pool is in the set.
     """
-    for pool in filter(None, context.ranges[0] if context.routed else ()):
+    if not context.routed:
+        return
+    for pool in filter(None, (context.ranges[0].network, context.ranges[0].network6)):
         family, version = ("ip6", 6) if pool.version == 6 else ("ip", 4)
         selector = f"iifname != @bridges {family} daddr {pool} {family} saddr"
         yield f"{selector} @hosts{version} accept"
