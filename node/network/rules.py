@@ -6,7 +6,7 @@ on the host are modified, and both tables are removed with the node's network.
 - The `bridge` table filters traffic between containers on one bridge. A container may use only its own addresses, must
   stay within its rate limit, and can reach only its owner's containers and open containers.
 - The `inet` table applies the same isolation between bridges and nodes. It also handles published ports, access to the
-  host, and the traffic classes of outgoing packets.
+  host, and the traffic classes of outgoing packets. `host_rules.py` adds the connections of the host's accounts.
 
 Starting or stopping a container changes only set elements, never rules. The cost of a packet or a container start is
 therefore independent of the number of containers.
@@ -26,7 +26,7 @@ import msgspec
 
 from cluster.address_book import Entry
 from node.host.preflight.firewall import FORWARDED_MARK
-from node.network import remote_rules
+from node.network import host_rules, remote_rules
 from node.network.nftables import Script
 from node.network.pools import AddressRange
 from node.network.records import Attachment, Interface
@@ -65,6 +65,8 @@ class IngressAccess(msgspec.Struct, frozen=True):
 
     addresses: frozenset[str] = frozenset()
     is_local: bool = False
+    uid: int | None = None
+    """The account of this node's Caddy, which may connect to all containers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,6 +90,8 @@ class RuleContext:
     """Whether the kernel can reject packets before routing."""
     has_fences: bool = False
     """Whether the chains of `remote_rules.py` apply."""
+    checks_accounts: bool = False
+    """Whether the chains of `host_rules.py` apply."""
     services: str = POOL
     """The subnet of the services' virtual addresses."""
     pools4: tuple[str, ...] = ()
@@ -172,7 +176,9 @@ def _pair_elements(pairs: Iterable[tuple[str, str]]) -> Iterator[Element]:
 
 
 def ingress_changed(table: str, access: IngressAccess) -> str:
-    lines = [f"flush set inet {table} {name}" for name in ("ingress4", "ingress6", "ingress_ports")]
+    lines = [f"flush set inet {table} {name}" for name in ("ingress4", "ingress6", "ingress_ports", "proxies")]
+    if access.uid is not None:
+        lines.append(f"add element inet {table} proxies {{ {access.uid} }}")
     for address in sorted(access.addresses):
         lines.append(f"add element inet {table} ingress{6 if ':' in address else 4} {{ {address} }}")
     if access.is_local:
@@ -311,6 +317,7 @@ INET = """
   }
   chain depart {
     type nat hook postrouting priority 100; policy accept;
+    ACCOUNT_SOURCES
     SERVICE_IP saddr @SERVICE_GATEWAYS ct status dnat oifname != @bridges masquerade
     ip saddr @pools4 ct status dnat oifname @bridges masquerade
     ip6 saddr @pools6 ct status dnat oifname @bridges masquerade
@@ -363,8 +370,7 @@ INET = """
   }
   chain to_container {
     icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
-    iifname != @bridges ip saddr @hosts4 accept
-    iifname != @bridges ip6 saddr @hosts6 accept
+    FROM_HOSTS
     meta mark set ip daddr map @owner4 meta mark . ip saddr @peers4 meta mark set 0 accept
     meta mark set ip6 daddr map @owner6 meta mark . ip6 saddr @peers6 meta mark set 0 accept
     iifname != @bridges meta mark set ip saddr map @cleared4 meta mark . ip daddr @delegated4 meta mark set 0 accept
@@ -412,7 +418,11 @@ def _inet(context: RuleContext) -> str:
     meta l4proto {{ tcp, udp }} th dport {ports} accept
     drop
   }}"""
-    chains = remote_rules.SETS + INET + (remote_rules.CHAINS if context.has_fences else "")
+    chains = remote_rules.SETS + host_rules.SETS + INET + (remote_rules.CHAINS if context.has_fences else "")
+    chains += host_rules.chains(has_queue=context.has_fences) if context.checks_accounts else ""
+    default_gateways = filter(None, (ranges[0].gateway, ranges[0].gateway6))
+    chains = chains.replace("ACCOUNT_SOURCES", host_rules.source_rules(*default_gateways))
+    chains = chains.replace("FROM_HOSTS", "\n    ".join(_other_host_rules(context)))
     chains = chains.replace("ROUTED", ROUTED if context.routed else "").replace("PUBLISHED", PUBLISHED)
     chains = chains.replace("FORWARDED_MARK", FORWARDED_MARK)
     version = "6" if ":" in context.services else "4"
@@ -432,6 +442,20 @@ def _inet(context: RuleContext) -> str:
     chains = chains.replace("NAMES_PORT", str(context.dns_port))
     syn_timeouts = SYN_TIMEOUTS if context.has_syn_timeout else ""
     return f"table inet {context.table} {{{OWNERS}{syn_timeouts}{sets}{to_host}{chains}\n}}\n{cluster_changed(context)}"
+
+
+def _other_host_rules(context: RuleContext) -> Iterator[str]:
+    """Yield rules that trust the other hosts. These check their accounts only for the default networks in routed mode.
+
+    `remote_rules.py` fences a peer's gateway address only once its pool is in the set.
+    """
+    if not context.routed:
+        return
+    for pool in filter(None, (context.ranges[0].network, context.ranges[0].network6)):
+        family, version = ("ip6", 6) if pool.version == 6 else ("ip", 4)
+        selector = f"iifname != @bridges {family} daddr {pool} {family} saddr"
+        yield f"{selector} @hosts{version} accept"
+        yield f"{selector} @peer_gateways{version} {family} saddr @pools{version} accept"
 
 
 def _dns_redirect_rules(context: RuleContext) -> Iterator[str]:
