@@ -449,8 +449,12 @@ def _other_host_rules(context: RuleContext) -> Iterator[str]:
 
     `remote_rules.py` fences a peer's gateway address only once its pool is in the set.
     """
-    for pool in filter(None, context.ranges[0] if context.routed else ()):
-        family, version = ("ip6", 6) if pool.version == 6 else ("ip", 4)
+    if not context.routed:
+        return
+    default = context.ranges[0]
+    for family, version, pool in (("ip", 4, default.network), ("ip6", 6, default.network6)):
+        if pool is None:
+            continue
         selector = f"iifname != @bridges {family} daddr {pool} {family} saddr"
         yield f"{selector} @hosts{version} accept"
         yield f"{selector} @peer_gateways{version} {family} saddr @pools{version} accept"
