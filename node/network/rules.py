@@ -451,8 +451,10 @@ def _other_host_rules(context: RuleContext) -> Iterator[str]:
     """
     if not context.routed:
         return
-    for pool in filter(None, (context.ranges[0].network, context.ranges[0].network6)):
-        family, version = ("ip6", 6) if pool.version == 6 else ("ip", 4)
+    default = context.ranges[0]
+    for family, version, pool in (("ip", 4, default.network), ("ip6", 6, default.network6)):
+        if pool is None:
+            continue
         selector = f"iifname != @bridges {family} daddr {pool} {family} saddr"
         yield f"{selector} @hosts{version} accept"
         yield f"{selector} @peer_gateways{version} {family} saddr @pools{version} accept"
