@@ -28,7 +28,7 @@ from node.network.hidden_addresses import reveal_address
 from node.network.host_networks import bridge_in_use
 from node.network.local_networks import DEFAULT_NETWORK, NetworkSettings
 from node.network.nftables import Nftables
-from node.network.owner_accounts import OwnerAccounts
+from node.network.owner_accounts import OwnerAccounts, uid_of
 from node.network.peer_networks import KEY, PeerNetworks
 from node.network.pools import AddressRange
 from node.network.remote.exchanges import Exchanges
@@ -62,8 +62,19 @@ async def open_configured(
     directory = root / "network"
     if has_slept:
         await trio.to_thread.run_sync(_discard_service_routes, directory)
-    settings = replace(settings_of(config), checks_accounts=version.allows(11))
+    settings = replace(settings_of(config), checks_accounts=version.allows(11), proxy_uids=proxy_uids(config))
     return await trio.to_thread.run_sync(open_network, settings, directory)
+
+
+def proxy_uids(config: AgentConfig) -> tuple[int, ...]:
+    """Return the IDs of `network.proxy_accounts`. Raises InvalidConfig."""
+    uids = []
+    for name in config.network.proxy_accounts:
+        uid = uid_of(name)
+        if uid is None:
+            raise InvalidConfig("network.proxy_accounts", name, "This host has no such account. Create or remove it.")
+        uids.append(uid)
+    return tuple(uids)
 
 
 def _discard_service_routes(directory: Path) -> None:

@@ -283,6 +283,12 @@ class NetworkSection(
         "names.",
         choices=("nat", "routed"),
     )
+    proxy_accounts: tuple[str, ...] = setting(
+        (),
+        'The accounts of this host that may connect to all containers, as root may, such as ["www-data"].',
+        trade_off="Every program of these accounts reaches all users' unpublished ports.",
+        unset="none",
+    )
     address_pool6: str = setting(
         "",
         "Network (CIDR) for containers' IPv6 addresses, such as fd77:0:0:1::/64. The bridge gets the first address.",

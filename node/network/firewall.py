@@ -64,6 +64,7 @@ class Firewall:
         self.draining = known_cluster.read_draining(directory)
         """The backends that have established UDP flows, but receive no new ones."""
         self._ingress = known_cluster.read_ingress(directory)
+        self._proxy_uids = settings.proxy_uids
         self._saved_cluster, self.routes, self._addresses = known_cluster.read(directory)
         self.routed_addresses = _routed_addresses(self.routes, self._addresses)
         self._saved_until_s = time.monotonic() + saved_state_ttl_s
@@ -114,7 +115,7 @@ class Firewall:
             self.load_count += 1
             routes = self.routes
             text = rules.all_rules(self._context, containers, self._book.entries(), routes, self._addresses)
-            text += f"\n{rules.ingress_changed(self.table, self._ingress)}"
+            text += f"\n{rules.ingress_changed(self.table, self._ingress, self._proxy_uids)}"
             self._replace_tables(f"{text}\n{rules.separation_changed(self.table, frozenset(), self.separated)}")
             self._book.take_changes()
             self._needs_reload = False
@@ -276,7 +277,7 @@ class Firewall:
         """Let containers connect to the ingress on exactly these nodes. Raises NetworkError or OSError."""
         with self._rules_lock:
             if access != self._ingress:
-                self._rule_loader.run(rules.ingress_changed(self.table, access))
+                self._rule_loader.run(rules.ingress_changed(self.table, access, self._proxy_uids))
                 self._ingress = access
                 known_cluster.write_ingress(self._directory, access)
 

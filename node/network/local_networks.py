@@ -43,6 +43,8 @@ class NetworkSettings:
     """A port on the gateway addresses that all local containers may reach, or 0 for none."""
     services: str = POOL
     """The subnet of the services' virtual addresses."""
+    proxy_uids: tuple[int, ...] = ()
+    """The host accounts that may connect to all containers."""
     checks_accounts: bool = True
     """Whether the connections of the host's accounts are filtered from the start. It is false during an upgrade."""
 

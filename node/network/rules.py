@@ -175,10 +175,9 @@ def _pair_elements(pairs: Iterable[tuple[str, str]]) -> Iterator[Element]:
             yield Element(family, set_name, key)
 
 
-def ingress_changed(table: str, access: IngressAccess) -> str:
+def ingress_changed(table: str, access: IngressAccess, proxy_uids: Iterable[int]) -> str:
     lines = [f"flush set inet {table} {name}" for name in ("ingress4", "ingress6", "ingress_ports", "proxies")]
-    if access.uid is not None:
-        lines.append(f"add element inet {table} proxies {{ {access.uid} }}")
+    lines += [f"add element inet {table} proxies {{ {uid} }}" for uid in filter(None, (access.uid, *proxy_uids))]
     for address in sorted(access.addresses):
         lines.append(f"add element inet {table} ingress{6 if ':' in address else 4} {{ {address} }}")
     if access.is_local:

@@ -154,8 +154,13 @@ assert client.recv(20) == b"query"
     "caddy_reaches_services_only_while_it_is_the_ingress": """
 for uid in (BEN, None):
     enter("node1")
-    Nftables().run(ingress_changed("fofoca", IngressAccess(uid=uid)))
+    Nftables().run(ingress_changed("fofoca", IngressAccess(uid=uid), ()))
     assert [reaches(BEN, address) for address in SERVICES] == [uid is not None] * 2
+""",
+    "listed_proxy_reaches_services": """
+enter("node1")
+Nftables().run(ingress_changed("fofoca", IngressAccess(), (BEN,)))
+assert all(reaches(BEN, address) for address in SERVICES)
 """,
     "fence_stops_an_outdated_target_but_not_root": """
 add(1, *(Reachable(ANA, address) for address in REMOTE))
