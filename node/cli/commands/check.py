@@ -43,13 +43,15 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
     """Check that this host can run containers. Print each problem, its effect, and the command that fixes it.
 
     The check covers the data directory, user IDs and etcd in the agent's configuration. It starts one test container,
-    tries the network rules, a volume mount and the etcd program, and leaves nothing behind.
+    tries the network rules, a volume mount and the etcd program, and leaves nothing behind. During an upgrade, it also
+    lists the new defaults that affect this host.
 
     An error prevents containers from running. A warning will cause problems eventually. A note is informational. The
     exit code is 1 if there is an error.
     """
     require_linux("`fofoca node check`")
     from node.agent.host_trials import run_trials
+    from node.agent.new_defaults import check_new_defaults
     from node.config.agent import AgentConfig
     from node.host.devices.device_check import check_devices
     from node.host.preflight import checks, sysctls
@@ -61,6 +63,7 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
     findings = [*check_containers(host), *check_firewall(host), *sysctls.check_sysctls(host)]
     findings += run_trials(host, settings or AgentConfig())
     if settings:
+        findings += check_new_defaults(settings)
         findings += _check_etcd_members(settings.ledger)
         findings += check_devices(settings.resources.extra, find=settings.resources.cpu_milli is None)
     else:

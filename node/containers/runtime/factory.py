@@ -42,6 +42,11 @@ def lxc_problems() -> list[str]:
     return problems
 
 
+def uses_lxc(kind: str) -> bool:
+    """Return whether a value of `runtime.kind` selects LXC. It does not depend on what the host has installed."""
+    return kind == "lxc" or (kind == "auto" and os.geteuid() == 0)
+
+
 def has_run_containers(root: Path) -> bool:
     """Return whether the LXC runtime has been opened in a directory."""
     return (root / SHARED_FILTER).exists()
@@ -52,18 +57,16 @@ async def open_runtime(
 ) -> Runtime:
     """Open a runtime whose files are below `root`, which no other agent may use. Call `recover` next.
 
-    "auto" selects LXC for root, and plain processes for other users. `devices` lists the device rules that individual
-    containers may be granted.
+    `devices` lists the device rules that individual containers may be granted.
 
     Raises UnavailableError if the runtime cannot be used.
     """
-    uses_lxc = kind == "lxc" or (kind == "auto" and os.geteuid() == 0)
-    if uses_lxc and (problems := lxc_problems()):
+    if uses_lxc(kind) and (problems := lxc_problems()):
         raise UnavailableError(
             f"Cannot run LXC containers on this host: {'; '.join(problems)}. "
             'To run tasks as plain processes without isolation, set runtime.kind = "process".'
         )
-    return await trio.to_thread.run_sync(_open, uses_lxc, root, cgroup_root, devices)
+    return await trio.to_thread.run_sync(_open, uses_lxc(kind), root, cgroup_root, devices)
 
 
 def _open(lxc: bool, root: Path, cgroup_root: str, devices: Sequence[str]) -> Runtime:
