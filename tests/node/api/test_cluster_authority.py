@@ -12,6 +12,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import count
 from pathlib import Path
 
 import httpx
@@ -151,7 +152,9 @@ async def test_address_need_not_be_in_the_certificate(tmp_path: Path, connect: C
 
 
 @pytest.mark.usefixtures("remote")
-@pytest.mark.parametrize("token", [token_of(FOREIGN), token_of(OLD)[:-3], "fof1.A.B", "password", "é.é.é", None])
+@pytest.mark.parametrize(
+    "token", [token_of(FOREIGN), token_of(OLD)[:-3], "fof1.A.B", "password", "é.é.é", None], ids=count()
+)
 async def test_nothing_is_sent_unless_the_cluster_signed_the_token(
     tmp_path: Path, connect: Connect, token: str | None
 ) -> None:
