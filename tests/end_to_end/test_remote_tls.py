@@ -17,19 +17,19 @@ CAPTURE = """
 import socket, subprocess, sys
 link = socket.socket(socket.AF_PACKET, socket.SOCK_RAW, socket.htons(3))
 link.settimeout(0.1)
-command = subprocess.Popen(sys.argv[2:])
+command = subprocess.Popen(sys.argv[3:])
 with open(sys.argv[1], "wb") as file:
     while True:
         try:
             packet = link.recv(1 << 17)
         except TimeoutError:
             packet = b""
-        if socket.inet_aton("10.78.0.1") in packet[26:34]:
+        if socket.inet_aton(sys.argv[2]) in packet[26:34]:
             file.write(packet)
         if not packet and command.poll() is not None:
             sys.exit(command.returncode)
 """
-"""Runs a command, and writes the packets that its node exchanges with n1 to a file."""
+"""Takes a file, an IP address and a command. It runs the command, and writes the packets to and from that address."""
 CLIENTS = """
 import anyio, fofoca
 async def main():
@@ -50,7 +50,7 @@ def remotely(fofoca: CommandLine, token: str, home: Path, script: str) -> Comman
     """Run a script on n2 as on a machine without a lab, and capture its link in `home`."""
     variables = f"HOME={home} XDG_CONFIG_HOME={home} TOKEN={token} PYTHON={sys.executable}"
     prelude = f"unset FOFOCA_API FOFOCA_TOKEN FOFOCA_LAB_USERS; export FOFOCA_LAB=nolab {variables}"
-    capture = (sys.executable, "-c", CAPTURE, home / "capture")
+    capture = (sys.executable, "-c", CAPTURE, home / "capture", N1.partition(":")[0])
     result = fofoca("lab", "exec", "n2", "--", *capture, "sh", "-ec", f"{prelude}\n{script}", timeout_s=120)
     assert result.code == 0, result
     return result

@@ -5,14 +5,19 @@ The tests share the hosts and run in the order of this file.
 
 from __future__ import annotations
 
+import json
 import re
+import shlex
 import subprocess
+import time
 
 import pytest
 
+from node.security.tokens import Tokens
 from tests.downloads import BUILDER
+from tests.end_to_end.test_remote_tls import CAPTURE
 from tests.hosts.conftest import SITE
-from tests.hosts.machines import Host, on_each
+from tests.hosts.machines import USER, Host, on_each
 from tests.hosts.own_state import changes
 from tests.hosts.usage import PAGE, output_of, sbatch, type_from_guide
 
@@ -43,15 +48,65 @@ def hosts(boot) -> list[Host]:
     return hosts
 
 
-def test_api_of_another_host_needs_tls_but_no_set_up(hosts: list[Host]) -> None:
+def captured(host: Host, peer: Host, script: str) -> tuple[str, str]:
+    """Run a script, and return its output and the packets between the two hosts."""
+    host.write("capture.py", CAPTURE)
+    output = host.run(f"python3 capture.py packets {peer.address} sh -ec {shlex.quote(script)} 2>&1")
+    return output, host.run("cat packets")
+
+
+def test_link_carries_no_token_or_secret_without_any_set_up(hosts: list[Host]) -> None:
     first, second = hosts
-    token = first.run("fofoca token create remote 2>/dev/null").strip()
+    token = first.run("fofoca token create remote").strip()
+    code = first.run("fofoca console").strip().rpartition("#code=")[2]
     address = f"{first.address}:8642"
-    assert "remote (user)" in second.run(f"FOFOCA_API=http://{address} FOFOCA_TOKEN={token} fofoca whoami")
-    second.run("fofoca cluster certificate >api-ca.pem")
-    curl = f"curl --silent --max-time 30 --cacert api-ca.pem --header 'Authorization: Bearer {token}'"
-    assert '"user":"remote"' in second.run(f"{curl} https://{address}/v1/version")
-    assert "tls-needed" in second.run(f"{curl} http://{address}/v1/version")
+    script = f"""
+        export XDG_CONFIG_HOME=$PWD/remote
+        echo {token} | fofoca login http://{address}
+        echo horse-battery | fofoca secret create password -
+        {RUN} --constraint node=n1 -- echo horse-battery
+        fofoca cluster certificate >api-ca.pem
+        curl -sS --cacert api-ca.pem --json '{{"code": "{code}"}}' https://{address}/console/session | tee session
+        session=$(python3 -c 'import json; print(json.load(open("session"))["token"])')
+        curl -sS --cacert api-ca.pem --oauth2-bearer $session https://{address}/v1/version
+        curl -sS --oauth2-bearer exposed http://{address}/v1/version
+    """
+    output, packets = captured(second, first, script)
+    assert all(text in output for text in ("as remote", "horse-battery", '"role":"admin"', "tls-needed")), output
+    session = json.loads(second.run("cat session"))["token"]
+    assert "Bearer exposed" in packets
+    assert [text for text in (token[-20:], session[-20:], code, "horse-battery") if text in packets] == []
+
+
+def test_token_is_not_sent_to_another_cluster(hosts: list[Host]) -> None:
+    first, second = hosts
+    token = Tokens(bytes(32)).create("remote", "user", time.time())
+    refused = second.attempt(f"FOFOCA_API={first.address}:8642 FOFOCA_TOKEN={token} fofoca whoami")
+    assert refused.returncode != 0
+    assert "The token was not sent" in refused.stderr
+
+
+def test_second_user_reaches_only_published_ports(hosts: list[Host]) -> None:
+    first = hosts[0]
+    on_each(hosts, lambda host: host.run("useradd --create-home --uid 1500 ben"))
+    serve = "echo private >/tmp/index.html; httpd -p 8001 -h /tmp; exec httpd -f -p 8000 -h /tmp"
+    options = "--image busybox --cpu 100m --memory 32M --publish 8090:8001 --health-tcp 8000"
+    first.run(f"fofoca service deploy notes {options} -- sh -c '{serve}'", user=USER)
+    try:
+        service = json.loads(first.run("fofoca service show notes --json", user=USER))
+        addresses = (service["address"], service["instances"][0]["addresses"][0])
+        urls = (f"{first.address}:8090", *(f"{address}:8000" for address in addresses))
+        fetch = "; ".join(f"timeout 10 busybox wget -qO- {url} || echo refused" for url in urls)
+        as_token_user = f"FOFOCA_TOKEN={first.run('fofoca token create ben').strip()}"
+        for host in hosts:
+            job = f"--quiet --constraint node={host.name} -- sh -c '{fetch}'"
+            assert host.run(fetch, user=USER).split() == ["private"] * 3
+            assert host.run(f"fofoca run --memory 64M {job}", user=USER).split() == ["private"] * 3
+            for script in (fetch, f"fofoca run --memory 64M {job}", f"{as_token_user} {RUN} {job}"):
+                output = host.run(f"runuser -l ben -c {shlex.quote(script)}")
+                assert output.split() == ["private", "refused", "refused"], script
+    finally:
+        first.run("fofoca service rm notes", user=USER)
 
 
 @pytest.fixture(scope="module")
