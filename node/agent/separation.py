@@ -1,22 +1,22 @@
-"""Compute the pairs of addresses that the firewall keeps apart on this node (see scheduler/services/segments.py)."""
+"""Collect the addresses that the firewall keeps apart on this node (see scheduler/services/segments.py)."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
-from itertools import product
 
 from node.network.container_network import ContainerNetwork
+from node.network.separation_rules import Members
 from scheduler.model.job import JobSpec
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.scheduler import Scheduler
-from scheduler.services.segments import are_separated, is_restricted
+from scheduler.services.segments import CLOSED, Access, access_of, is_restricted
 
 _Member = tuple[JobSpec, Iterable[str]]
 """The spec and the addresses of a container or a service."""
 
 
 class Separation:
-    """Maintains the blocked (source, destination) pairs, of which at least one address is a local container's.
+    """Maintains the access of the local containers, and of the services of their owners.
 
     The containers come from the network's own records, so the way in which a task was started does not matter.
     """
@@ -40,31 +40,25 @@ class Separation:
         return self._owners
 
     def update(self) -> None:
-        """Replace all pairs. The instances of all services must be known. Raises NetworkError on failure."""
-        pairs = frozenset(pair for owner in self._restricted_owners() for pair in self._pairs(owner))
-        self._network.update_separation(pairs)
+        """Replace all members. The instances of all services must be known. Raises NetworkError on failure."""
+        self._apply({key: access for owner in self._restricted_owners() for key, access in self._members(owner).items()})
 
     def _separate_new(self, allocation: Allocation) -> None:
-        """Add the pairs of new containers. None is removed, because a restarted agent may still lack instances."""
+        """Add or replace the owner's members. None is removed, because a restarted agent may still lack instances."""
         owners = self._restricted_owners()
         if is_restricted(allocation.spec):
             owners.add(allocation.owner)
         if allocation.owner in owners:
-            self._network.update_separation(self._network.separated.union(self._pairs(allocation.owner)))
+            self._apply(self._network.separated | self._members(allocation.owner))
 
-    def _pairs(self, owner: str) -> Iterator[tuple[str, str]]:
-        local_members = _merge_equivalent(self._containers(owner))
-        if not local_members:
-            return
-        all_members = _merge_equivalent([*local_members, *self._services(owner)])
-        for (spec, addresses), (other_spec, other_addresses) in product(local_members, all_members):
-            if not are_separated(spec, other_spec):
-                continue
-            for address, other_address in product(addresses, other_addresses):
-                is_same_ip_version = (":" in address) == (":" in other_address)
-                if address != other_address and is_same_ip_version:
-                    yield address, other_address
-                    yield other_address, address
+    def _apply(self, members: Members) -> None:
+        self._network.update_separation(members, save_as_pairs=not self._machine.version.allows(11))
+
+    def _members(self, owner: str) -> Members:
+        """Return an owner's members. A local container overrides an outdated announcement of its address."""
+        local = _by_address(self._containers(owner))
+        accesses = _by_address(self._services(owner)) | local if local else {}
+        return {(owner, address): access for address, access in accesses.items()}
 
     def _containers(self, owner: str) -> Iterator[_Member]:
         for attachment in self._network.attachments().values():
@@ -87,11 +81,12 @@ class Separation:
                     yield service.spec_of(instance.version) or current_spec, instance.addresses
 
 
-def _merge_equivalent(members: Iterable[_Member]) -> list[_Member]:
-    """Merge members with the same rules, so that the many containers of an array need only one comparison."""
-    groups: dict[object, tuple[JobSpec, set[str]]] = {}
+def _by_address(members: Iterable[_Member]) -> dict[str, Access]:
+    """Return the access of each address. An address with conflicting specs is closed, since either may be outdated."""
+    accesses: dict[str, Access] = {}
     for spec, addresses in members:
-        key = spec.project, spec.networking.segments, spec.networking.isolated
-        _, merged = groups.setdefault(key, (spec, set()))
-        merged.update(addresses)
-    return list(groups.values())
+        access = access_of(spec)
+        for address in addresses:
+            if accesses.setdefault(address, access) != access:
+                accesses[address] = CLOSED
+    return accesses

@@ -32,6 +32,7 @@ from node.network.packet_queue import PacketQueue
 from node.network.pools import QUARANTINE_S, AddressPool, AddressRange, PortKey, PortPool
 from node.network.records import Attachment, AttachmentRecords, Interface, PublishedPort
 from node.network.saved_peers import SavedPeers
+from node.network.separation_rules import Members
 from node.network.services.saved_fences import SavedFences, port_purpose
 from node.network.services.service_addresses import AddressRoutes, ServiceAddresses
 from node.network.services.service_ports import Backend, Routes
@@ -359,8 +360,8 @@ class ContainerNetwork:
     def has_draining_backends(self) -> bool:
         return bool(self._firewall.draining)
 
-    def update_separation(self, pairs: frozenset[tuple[str, str]]) -> None:
-        self._firewall.update_separation(pairs)
+    def update_separation(self, members: Members, *, save_as_pairs: bool) -> None:
+        self._firewall.update_separation(members, save_as_pairs=save_as_pairs)
 
     def update_ingress(self, access: rules.IngressAccess) -> None:
         self._firewall.update_ingress(access)
@@ -376,8 +377,8 @@ class ContainerNetwork:
         return self._firewall.load_count
 
     @property
-    def separated(self) -> frozenset[tuple[str, str]]:
-        return self._firewall.separated
+    def separated(self) -> Members:
+        return self._firewall.separation.members
 
     @property
     def routed(self) -> bool:

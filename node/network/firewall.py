@@ -23,6 +23,7 @@ from node.network.netlink import DUMP, NETFILTER, attributes, query_netlink
 from node.network.nftables import Nftables, Script, can_extend_tables
 from node.network.packet_queue import PacketQueue
 from node.network.records import Attachment, AttachmentRecords
+from node.network.separation_rules import Members, SeparationSets
 from node.network.services.service_addresses import AddressRoutes
 from node.network.services.service_ports import SYN_TIMEOUTS, Backend, Routes, udp_backends
 from node.network.services.udp_flows import move_flows
@@ -60,7 +61,7 @@ class Firewall:
         self._rules_lock = threading.Lock()
         self._needs_reload = False
         self.packet_queue: PacketQueue | None = None
-        self.separated = known_cluster.read_separation(directory)
+        self.separation = SeparationSets(known_cluster.read_separation(directory))
         self.draining = known_cluster.read_draining(directory)
         """The backends that have established UDP flows, but receive no new ones."""
         self._ingress = known_cluster.read_ingress(directory)
@@ -115,7 +116,7 @@ class Firewall:
             routes = self.routes
             text = rules.all_rules(self._context, containers, self._book.entries(), routes, self._addresses)
             text += f"\n{rules.ingress_changed(self.table, self._ingress)}"
-            self._replace_tables(f"{text}\n{rules.separation_changed(self.table, frozenset(), self.separated)}")
+            self._replace_tables(f"{text}\n{self.separation.change_from(SeparationSets({}), self.table)}")
             self._book.take_changes()
             self._needs_reload = False
             if self.packet_queue is not None:
@@ -260,15 +261,16 @@ class Firewall:
         except OSError as error:
             log.warning("cannot save service routes or delete stale UDP flows", why=str(error))
 
-    def update_separation(self, pairs: frozenset[tuple[str, str]]) -> None:
-        """Block exactly these (source, destination) pairs of one owner's containers. Raises NetworkError on failure."""
-        if pairs == self.separated:
+    def update_separation(self, members: Members, *, save_as_pairs: bool) -> None:
+        """Separate exactly these addresses. Raises NetworkError on failure."""
+        if members == self.separation.members:
             return
         with self._rules_lock:
-            self._rule_loader.run(rules.separation_changed(self._context.table, self.separated, pairs))
-            self.separated = pairs
+            separation = SeparationSets(members, self.separation)
+            self._rule_loader.run(separation.change_from(self.separation, self.table))
+            self.separation = separation
         try:
-            known_cluster.write_separation(self._directory, pairs)
+            known_cluster.write_separation(self._directory, members, as_pairs=save_as_pairs)
         except OSError as error:
             log.warning("cannot save the separation of networks", why=str(error))
 

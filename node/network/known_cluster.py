@@ -19,9 +19,11 @@ from node.host.durable_file import sync_directory, write_durably
 from node.network.pools import PortKey
 from node.network.remote.status import NetworkStatus
 from node.network.rules import IngressAccess
+from node.network.separation_rules import Members, Pairs, from_pairs, to_pairs
 from node.network.services.service_addresses import AddressRoutes
 from node.network.services.service_ports import Backend, Routes, ServiceRoute
 from scheduler.model.messages import NodeInstances
+from scheduler.services.segments import Access
 
 FILE = "cluster"
 ROUTES_FILE = "services"
@@ -79,13 +81,14 @@ def write_draining(directory: Path, backends: frozenset[Backend]) -> None:
     _replace(directory, DRAINING_FILE, msgspec.json.encode(backends))
 
 
-def read_separation(directory: Path) -> frozenset[tuple[str, str]]:
-    return _load(directory / SEPARATION_FILE, frozenset[tuple[str, str]]) or frozenset()
+def read_separation(directory: Path) -> Members:
+    path = directory / SEPARATION_FILE
+    return dict(_load(path, list[tuple[tuple[str, str], Access]]) or ()) or from_pairs(_load(path, Pairs) or Pairs())
 
 
-def write_separation(directory: Path, pairs: frozenset[tuple[str, str]]) -> None:
-    """Save the pairs of addresses that Compose networks keep apart. Raises OSError on failure."""
-    _replace(directory, SEPARATION_FILE, msgspec.json.encode(pairs))
+def write_separation(directory: Path, members: Members, *, as_pairs: bool) -> None:
+    """Save the access of the separated addresses. Release 0.10 can read only pairs. Raises OSError on failure."""
+    _replace(directory, SEPARATION_FILE, msgspec.json.encode([*(to_pairs(members) if as_pairs else members.items())]))
 
 
 def read_ingress(directory: Path) -> IngressAccess:

@@ -26,7 +26,7 @@ import msgspec
 
 from cluster.address_book import Entry
 from node.host.preflight.firewall import FORWARDED_MARK
-from node.network import host_rules, remote_rules
+from node.network import host_rules, remote_rules, separation_rules
 from node.network.nftables import Script
 from node.network.pools import AddressRange
 from node.network.records import Attachment, Interface
@@ -162,19 +162,6 @@ def services_changed(
     return "\n".join([port_script, *address_commands])
 
 
-def separation_changed(table: str, before: frozenset[tuple[str, str]], after: frozenset[tuple[str, str]]) -> Script:
-    """Return a script that updates the pairs of addresses between which Compose networks allow no connection."""
-    return ElementChange(table, deleted=[*_pair_elements(before - after)], added=[*_pair_elements(after - before)])
-
-
-def _pair_elements(pairs: Iterable[tuple[str, str]]) -> Iterator[Element]:
-    for source, destination in sorted(pairs):
-        set_name = "separated6" if ":" in source else "separated4"
-        key = Value.address(source).concatenate(Value.address(destination))
-        for family in FAMILIES:
-            yield Element(family, set_name, key)
-
-
 def ingress_changed(table: str, access: IngressAccess) -> str:
     lines = [f"flush set inet {table} {name}" for name in ("ingress4", "ingress6", "ingress_ports", "proxies")]
     if access.uid is not None:
@@ -203,8 +190,6 @@ OWNERS = """
   map owner6 { type ipv6_addr : mark; }
   set peers4 { type mark . ipv4_addr; }
   set peers6 { type mark . ipv6_addr; }
-  set separated4 { type ipv4_addr . ipv4_addr; }
-  set separated6 { type ipv6_addr . ipv6_addr; }
   set open4 { type ipv4_addr; }
   set open6 { type ipv6_addr; }"""
 BRIDGE = """
@@ -232,8 +217,7 @@ BRIDGE = """
     ether type arp accept
     meta mark PUBLISHED accept
     icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert } accept
-    ip saddr . ip daddr @separated4 drop
-    ip6 saddr . ip6 daddr @separated6 drop
+    jump check_projects
     meta mark set ip saddr map @owner4 meta mark . ip daddr @peers4 meta mark set 0 accept
     meta mark set ip6 saddr map @owner6 meta mark . ip6 daddr @peers6 meta mark set 0 accept
     ip daddr @open4 meta l4proto { tcp, icmp } accept
@@ -282,8 +266,7 @@ INET = """
   }
   chain separate {
     type filter hook prerouting priority -110; policy accept;
-    ct state new ip saddr . ip daddr @separated4 drop
-    ct state new ip6 saddr . ip6 daddr @separated6 drop
+    ct state new jump check_projects
     ct direction original ip saddr . ip daddr @misrouted4 drop
     ct direction original ip6 saddr . ip6 daddr @misrouted6 drop
   }
@@ -383,7 +366,7 @@ INET = """
 
 def _bridge(context: RuleContext) -> str:
     bridge = BRIDGE.replace("PUBLISHED", PUBLISHED)
-    return f"table bridge {context.table} {{{OWNERS}{bridge}\n}}"
+    return f"table bridge {context.table} {{{OWNERS}{separation_rules.CHAINS}{bridge}\n}}"
 
 
 def _inet(context: RuleContext) -> str:
@@ -418,7 +401,8 @@ def _inet(context: RuleContext) -> str:
     meta l4proto {{ tcp, udp }} th dport {ports} accept
     drop
   }}"""
-    chains = remote_rules.SETS + host_rules.SETS + INET + (remote_rules.CHAINS if context.has_fences else "")
+    chains = remote_rules.SETS + host_rules.SETS + separation_rules.CHAINS + INET
+    chains += remote_rules.CHAINS if context.has_fences else ""
     chains += host_rules.chains(has_queue=context.has_fences) if context.checks_accounts else ""
     default_gateways = filter(None, (ranges[0].gateway, ranges[0].gateway6))
     chains = chains.replace("ACCOUNT_SOURCES", host_rules.source_rules(*default_gateways))

@@ -44,6 +44,10 @@ class Value(NamedTuple):
         return cls(str(mark), struct.pack("=I", mark))
 
     @classmethod
+    def priority(cls, priority: int) -> Value:
+        return cls(f"{priority >> 16:x}:{priority & 0xFFFF:x}", struct.pack("=I", priority))
+
+    @classmethod
     def interface(cls, name: str) -> Value:
         return cls(f'"{name}"', struct.pack("16s", name.encode()))
 

@@ -18,6 +18,7 @@ from cluster.address_book import is_within
 from node.network.host_networks import AGENTS_PROTOCOL, HostRoute
 from node.network.nftables import Script
 from node.network.packet_queue import HeldPacket
+from node.network.separation_rules import GROUPS_MAX
 from node.network.set_elements import ElementChange
 from tests.simulation.edges.clock import Waiter
 from tests.simulation.edges.process import current_host, current_process
@@ -25,14 +26,28 @@ from tests.simulation.edges.process import current_host, current_process
 if TYPE_CHECKING:
     from tests.simulation.host import Host
 
-SETS = ("owner4", "peers4", "cleared4", "fenced4", "guarded4", "retired4", "delegated4", "separated4", "misrouted4")
+SETS = ("owner4", "peers4", "cleared4", "fenced4", "guarded4", "retired4", "delegated4", "misrouted4")
 SETS += ("accounts", "open4", "reachable4", "opened4", "peer_gateways4")
+SETS += tuple(f"{name}{version}" for name in ("first_group", "next_group", "admitted", "refused") for version in "46")
 UIDS = {"ana": 2001, "ben": 3_000_000_000, "eve": 2003}
 """The users who have an account on every host."""
-_COMMAND = re.compile(rf"^(add|delete) element inet \w+ ({'|'.join(SETS)}) {{ (.+?)(?: : (\d+))? }}$", re.MULTILINE)
+_COMMAND = re.compile(rf"^(add|delete) element inet \w+ ({'|'.join(SETS)}) {{ (.+?)(?: : ([\w:]+))? }}$", re.MULTILINE)
 _SERVICE_CHAIN = re.compile(r"^(?:flush chain|add rule) inet \w+ addresses_(\w+)(.*)$", re.MULTILINE)
 _PORT_CHAIN = re.compile(r"^(?:flush chain|add rule) inet \w+ services_tcp_+(\d+)(.*)$", re.MULTILINE)
 _TASK_PORT = re.compile(r"^(add|delete) element inet \w+ published4 { tcp \. (\d+) : ([\d.]+)", re.MULTILINE)
+
+
+def separates(sets: dict[str, dict[str, str]], source: str, destination: str) -> bool:
+    """Return whether the chains of `separation_rules.py` drop a packet, given the elements of each set as text."""
+    version = 6 if ":" in source else 4
+    group = sets[f"first_group{version}"].get(source, "0:0")
+    for _ in range(GROUPS_MAX):
+        if f"{group} . {destination}" in sets[f"refused{version}"]:
+            return True
+        if group == "0:0" or f"{group} . {destination}" in sets[f"admitted{version}"]:
+            return False
+        group = sets[f"next_group{version}"][f"{group} . {source}"]
+    return group != "0:0"
 
 
 class Firewall:
@@ -101,7 +116,7 @@ class Firewall:
             self._sets[name].pop(key, None)
 
     def separates(self, source: str, destination: str) -> bool:
-        return f"{source} . {destination}" in self._sets["separated4"]
+        return separates(self._sets, source, destination)
 
     def lets_host_in(self, host: str, destination: str) -> bool:
         """Return whether another host can connect, as it does for published ports and the gateway."""
