@@ -162,10 +162,9 @@ def services_changed(
     return "\n".join([port_script, *address_commands])
 
 
-def ingress_changed(table: str, access: IngressAccess) -> str:
+def ingress_changed(table: str, access: IngressAccess, proxy_uids: Iterable[int]) -> str:
     lines = [f"flush set inet {table} {name}" for name in ("ingress4", "ingress6", "ingress_ports", "proxies")]
-    if access.uid is not None:
-        lines.append(f"add element inet {table} proxies {{ {access.uid} }}")
+    lines += [f"add element inet {table} proxies {{ {uid} }}" for uid in filter(None, (access.uid, *proxy_uids))]
     for address in sorted(access.addresses):
         lines.append(f"add element inet {table} ingress{6 if ':' in address else 4} {{ {address} }}")
     if access.is_local:
@@ -435,8 +434,10 @@ def _other_host_rules(context: RuleContext) -> Iterator[str]:
     """
     if not context.routed:
         return
-    for pool in filter(None, (context.ranges[0].network, context.ranges[0].network6)):
-        family, version = ("ip6", 6) if pool.version == 6 else ("ip", 4)
+    default = context.ranges[0]
+    for family, version, pool in (("ip", 4, default.network), ("ip6", 6, default.network6)):
+        if pool is None:
+            continue
         selector = f"iifname != @bridges {family} daddr {pool} {family} saddr"
         yield f"{selector} @hosts{version} accept"
         yield f"{selector} @peer_gateways{version} {family} saddr @pools{version} accept"
