@@ -41,7 +41,9 @@ class Separation:
 
     def update(self) -> None:
         """Replace all members. The instances of all services must be known. Raises NetworkError on failure."""
-        self._apply({key: access for owner in self._restricted_owners() for key, access in self._members(owner).items()})
+        self._apply(
+            {key: access for owner in self._restricted_owners() for key, access in self._members(owner).items()}
+        )
 
     def _separate_new(self, allocation: Allocation) -> None:
         """Add or replace the owner's members. None is removed, because a restarted agent may still lack instances."""
