@@ -17,6 +17,14 @@ from tests.upgrade.mixed_lab import MixedLab
 pytestmark = [pytest.mark.slow, NEEDS_LXC]
 NODES = ("n1", "n2")
 SERVE = "nc -ll -p 80 -e echo served"
+PROJECT = f"""
+name: shop
+x-fofoca: {{isolate: true}}
+x-server: &server {{image: busybox, command: {SERVE}, mem_limit: 32m, cpus: 0.1, stop_grace_period: 0s}}
+services:
+  near: {{<<: *server, deploy: {{placement: {{constraints: ["node.hostname == n1"]}}}}}}
+  far: {{<<: *server, deploy: {{placement: {{constraints: ["node.hostname == n2"]}}}}}}
+"""
 
 
 def submit(lab: MixedLab, token: str, node: str, script: str) -> int:
@@ -73,5 +81,34 @@ def test_owners_stay_connected_and_isolated_during_an_upgrade(released_code, tmp
         eventually("the version rises", lambda: all(map(is_upgraded, NODES)), 120)
         check_connections(lab, servers)
         assert [served_connections(lab, account, jobs) for jobs in (accounts_servers, servers)] == [4, 0]
+    finally:
+        lab.fofoca("lab", "down", timeout_s=120)
+
+
+@pytest.mark.parametrize("released_code", [released.PREVIOUS], indirect=True, ids=["previous"])
+def test_isolated_project_stays_closed_during_an_upgrade_and_a_rollback(released_code, tmp_path):
+    lab = MixedLab(f"sep{os.getpid() % 10_000}", released_code, tmp_path, NODES)
+    file = tmp_path / "compose.yaml"
+    file.write_text(PROJECT)
+    outsiders = []
+
+    def check_and_add_outsider() -> None:
+        """The outsider tries to connect ten times per second, and exits once it succeeds."""
+        inside = f"for target in {targets}; do nc -w 1 $target 80 </dev/null | grep served || exit 1; done"
+        command = ("compose", "-f", file, "exec", "-T", "near", "sh", "-c", inside)
+        eventually("the project reaches itself", lambda: lab.old_fofoca(*command).code == 0)
+        attempts = f"for target in {targets}; do nc -w 1 $target 80 </dev/null >>/tmp/reached & done"
+        outsiders.append(submit(lab, lab.lab.token, "n1", f"until [ -s /tmp/reached ]; do {attempts}; sleep 0.1; done"))
+        eventually("no outsider exits", lambda: all(lab.job("n1", job)["state"] == "running" for job in outsiders))
+
+    try:
+        lab.up()
+        lab.old_fofoca.ok("compose", "-f", file, "up")
+        services = [lab.client("n1").get(f"/v1/services/shop-{name}").json() for name in ("near", "far")]
+        targets = " ".join(f"{service['address']} {service['instances'][0]['addresses'][0]}" for service in services)
+        check_and_add_outsider()
+        for upgraded in ({"n1"}, set()):
+            lab.run_present_on(frozenset(upgraded))
+            check_and_add_outsider()
     finally:
         lab.fofoca("lab", "down", timeout_s=120)
