@@ -254,5 +254,11 @@ def _key_file() -> Path:
     lab_key_file = layout.key_path()
     if os.access(lab_key_file, os.R_OK):
         return lab_key_file
-    config = find_local_config()
-    return load_local_config(config).key_file if config else DEFAULT_KEY_FILE
+    if config := find_local_config():
+        return load_local_config(config).key_file
+    if not os.access(DEFAULT_KEY_FILE, os.R_OK):
+        raise CommandError(
+            "Cannot find the cluster key. Run this command as root on a node, or name the key file with --key. An "
+            "agent without cluster.key_file has cluster.key in its data directory."
+        )
+    return DEFAULT_KEY_FILE

@@ -8,6 +8,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from node.security.keys import create_key, read_keys
 from node.security.tokens import Role, Tokens
 
@@ -42,6 +44,18 @@ def test_token_can_be_created_for_every_role(fofoca: Callable[..., Any], tmp_pat
             assert (claims.name, claims.role) == ("ana", role)
     for user_args in ((), ("ana", "--user", "ben")):
         assert fofoca("token", "create", *user_args, "--key", str(tmp_path / "key")).code == 2
+
+
+def test_token_is_signed_with_the_key_that_the_hosts_agent_generated(
+    fofoca: Callable[..., Any], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.cli.local_config.DEFAULT_CONFIG_PATH", tmp_path / "agent.toml")
+    monkeypatch.setattr("node.cli.commands.access.DEFAULT_KEY_FILE", tmp_path / "missing.key")
+    assert "name the key file with --key" in fofoca("token", "create", "ana").err
+    (tmp_path / "agent.toml").write_text(f'[node]\ndata_dir = "{tmp_path}"\n')
+    create_key(tmp_path / "cluster.key")
+    token = fofoca("token", "create", "ana").out.strip()
+    assert Tokens(read_keys(tmp_path / "cluster.key").primary).read(token, time.time()).name == "ana"
 
 
 def test_add_requires_exactly_one_of_file_and_new(fofoca: Callable[..., Any], agent: Any) -> None:
