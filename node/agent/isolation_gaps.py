@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from math import inf
 from typing import NamedTuple
 
+from fofoca.discovery import IN_LAB
 from node.base import lab_hints, logs
 from node.config.agent import AgentConfig
 from node.host.cgroups.devices import can_load_filter
@@ -86,7 +87,7 @@ def check_gaps(host: HostView, config: AgentConfig, apparmor_error: str) -> Iter
 def _is_accepted(gap: Gap, config: AgentConfig) -> bool:
     accepted = config.security.accept_missing
     if accepted is None:
-        return lab_hints.AGENT_VARIABLE in os.environ
+        return lab_hints.AGENT_VARIABLE in os.environ or IN_LAB in os.environ  # The latter is for `node check`.
     return gap.name in accepted
 
 

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from fofoca.discovery import IN_LAB
 from node.agent import isolation_gaps
 from node.agent.host_trials import run_trials
 from node.agent.isolation_gaps import GapWatch, check_gaps
@@ -115,8 +116,11 @@ def test_gap_can_open_and_close_while_the_agent_runs(tmp_path: Path, monkeypatch
     assert watch.fault() == ""
 
 
-def test_lab_accepts_all_gaps_unless_it_lists_some(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv(lab_hints.AGENT_VARIABLE, "1")
+@pytest.mark.parametrize("variable", [lab_hints.AGENT_VARIABLE, IN_LAB])
+def test_lab_accepts_all_gaps_unless_it_lists_some(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    monkeypatch.setenv(variable, "1")
     host = host_with(tmp_path, SWAP | SUB_IDS)
     assert fault(host, LOGIN) == ""
     assert "private-ids" in fault(host, accepting("swap-limit"))
