@@ -144,7 +144,7 @@ LOCAL = {
     "": "agent completion console login logout",
     "app": "check",
     "key": "create",
-    "lab": "console create cut demo down exec heal kill logs ls rm show start up",
+    "lab": "add-node console create cut demo down exec heal kill logs ls rm show start up",
     "node": "check repair restore",
     "sim": "compare gossip overcommit run rush site size sweep world",
     "sim model": "lublin services",

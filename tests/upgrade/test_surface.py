@@ -79,9 +79,12 @@ def incompatibilities(name: str, then: dict[str, Any], now: dict[str, Any]) -> I
 
 def test_every_released_name_exists_and_accepts_same_input(before: Surface, now: Surface) -> None:
     assert len(before) > 1000
-    assert [name for name in before if name not in now] == []
+    removed = {"answered JobDocument.warnings"}  # It was present only if a node ignored the job's image.
+    assert {name for name in before if name not in now} <= removed
     assert [
-        f"{name}: {change}" for name, then in before.items() for change in incompatibilities(name, then, now[name])
+        f"{name}: {change}"
+        for name in before.keys() - removed
+        for change in incompatibilities(name, before[name], now[name])
     ] == []
 
 

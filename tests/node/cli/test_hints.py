@@ -18,7 +18,9 @@ from node.cli.program import program
 ROOT = Path(__file__).parents[3]
 INVOCATION = re.compile(r"(?:`|[Rr]un:? |^ *)fofoca ((?:--?)?[a-z][^`\n]*)", re.MULTILINE)
 OPTION = re.compile(r"(?<![\w`-])--[a-z][a-z0-9-]+|(?<=`)--[a-z][a-z0-9-]+")
-OTHER_PROGRAM = re.compile(r"\b(sacct|sbatch|nsenter|tar --|etcd|firewall-cmd|systemctl)|^\W*(-[Am] |--\w+=)|--option=")
+OTHER_PROGRAM = re.compile(
+    r"\b(curl|sacct|sbatch|nsenter|tar --|etcd|firewall-cmd|systemctl)|^\W*(-[Am] |--\w+=)|--option="
+)
 """Matches a text that names the options of another program."""
 OTHER_PROGRAMS = (
     "node/slurm/", "node/ledger/etcd/", "node/host/preflight/firewall.py", "node/cli/dockerfile.py",

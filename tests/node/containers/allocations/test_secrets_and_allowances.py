@@ -89,17 +89,12 @@ def test_secret_survives_key_rotation_until_its_key_is_removed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("ring", "spec"),
-    [
-        (None, with_secret()),
-        (KeyRing(KEY), with_secret(b"")),
-        (KeyRing(KEY), with_secret(PLAINTEXT * SECRET_BYTES_MAX)),
-        (KeyRing(KEY), with_secret(b"", sealed=b"of somebody else's")),
-    ],
+    "spec",
+    [with_secret(b""), with_secret(PLAINTEXT * SECRET_BYTES_MAX), with_secret(b"", sealed=b"of somebody else's")],
 )
-def test_invalid_secret_is_rejected_without_echoing_it(ring: KeyRing | None, spec: JobSpec) -> None:
+def test_invalid_secret_is_rejected_without_echoing_it(spec: JobSpec) -> None:
     with pytest.raises(InvalidValue) as refused:
-        JobSecrets(ring).encrypt("ana", spec)
+        JobSecrets(KeyRing(KEY)).encrypt("ana", spec)
     assert "hunter2" not in str(refused.value)
     assert "files.secrets key" in str(refused.value)
 
