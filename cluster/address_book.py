@@ -17,6 +17,9 @@ acknowledged an instance, the check is *delegated*, and the instance accepts the
 Published ports and the gateway connect from the peer's host address, which every container trusts. The fence of a
 former instance's address therefore applies to that host too, for as long as `backend_fences.py` reports a stale route.
 
+A listing also has the *scopes* of the tasks in projects. The node that checks a packet's owner separates the owner's
+projects by them. An address that passes to another scope is fenced as if it had passed to another owner.
+
 `host_access.py` extends the listings and fences to the accounts of the hosts.
 
 After each event, the caller must apply `take_changes` and store the affected peer before it sends a listing or starts
@@ -53,6 +56,17 @@ class TaskAddresses(msgspec.Struct, frozen=True, order=True, array_like=True, gc
     addresses: tuple[str, ...]
 
 
+class Scope(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The fields of a task's spec that decide which of its owner's tasks it is separated from."""
+
+    project: str = ""
+    segments: tuple[str, ...] = ()
+    is_isolated: bool = False
+
+
+PLAIN = Scope()
+
+
 class Listing(msgspec.Struct, frozen=True, array_like=True):
     """A node's tasks. A request has all of them, and a response has those of the request's owners."""
 
@@ -63,6 +77,8 @@ class Listing(msgspec.Struct, frozen=True, array_like=True):
     """The instances that the receiver must guard. It is None if the sender cannot guard any."""
     targets: tuple[Target, ...] = ()
     """The addresses that the receiver watches, and those of open services."""
+    scopes: dict[str, Scope] | None = None
+    """The scopes of the listed addresses that are not PLAIN. It is None if the sender runs release 0.10."""
 
 
 class Admitted(msgspec.Struct, frozen=True, gc=False):
@@ -148,6 +164,10 @@ class Peer(msgspec.Struct):
     """The addresses in the `services` and `targets` of the peer's listing."""
     watched: frozenset[str] = frozenset()
     """The local addresses to which the accounts of the peer's host have tried to connect."""
+    scopes: dict[str, Scope] | None = None
+    """The `scopes` of the addresses in `tasks`."""
+    disclosed_scopes: dict[str, dict[Scope, int]] = {}
+    """The scopes with which each address is in `disclosed`, with their latest versions. It is absent if only PLAIN."""
 
     @property
     def mark(self) -> int:
@@ -193,6 +213,12 @@ class AddressBook:
         self._local_tasks: set[TaskAddresses] = set()
         self._services: set[TaskAddresses] = set()
         self._owner_at: dict[str, str] = {}
+        self._scope_at: dict[str, Scope] = {}
+        """The scopes of the local addresses that are not PLAIN."""
+        self._project_owners: set[str] = set()
+        """Includes every owner who has a local or listed task that is not PLAIN."""
+        self.has_scope_changes = False
+        """Whether the result of `take_scopes` may differ from its previous one."""
         self._marks: dict[str, int] = {}
         self._by_job: dict[int, dict[str, list[TaskAddresses]]] = {}
         self._owners: dict[str, set[str]] = {}
@@ -211,7 +237,14 @@ class AddressBook:
     # --- Local containers
 
     def attach(
-        self, name: str, mark: int, tasks: tuple[TaskAddresses, ...], since_s: float, *, is_open: bool = False
+        self,
+        name: str,
+        mark: int,
+        tasks: tuple[TaskAddresses, ...],
+        since_s: float,
+        *,
+        is_open: bool = False,
+        scope: Scope = PLAIN,
     ) -> None:
         """Record the tasks that share a set of local addresses. `mark` identifies their owner in the firewall."""
         owner = tasks[0].owner
@@ -221,6 +254,10 @@ class AddressBook:
         self._update_delegations(tasks)
         self._note_owners([owner])
         self._open.update(tasks[0].addresses if is_open else ())
+        if scope != PLAIN:
+            self._scope_at.update(dict.fromkeys(tasks[0].addresses, scope))
+            self._project_owners.add(owner)
+        self.has_scope_changes |= owner in self._project_owners
         for address in tasks[0].addresses:
             self._owner_at[address] = owner
             for node, peer in self.peers.items():
@@ -228,6 +265,8 @@ class AddressBook:
                     self._set_entries(node, self._entries[node] | _fence(peer, address))
                     if address in peer.disclosed_services:
                         self._misrouting_peers.add(node)
+                elif address in peer.disclosed and self._has_outdated_scope(peer, address):
+                    self._set_entries(node, self._entries[node] | _container_fence(peer, address))
         if self._marks.get(owner) != mark:
             self._assign_mark(owner, mark)
 
@@ -237,8 +276,10 @@ class AddressBook:
         if local:
             for address in local.tasks[0].addresses:
                 self._owner_at.pop(address, None)
+                self._scope_at.pop(address, None)
                 self._open.discard(address)
                 self._open_services.discard(address)
+            self.has_scope_changes |= local.tasks[0].owner in self._project_owners
             self._local_tasks.difference_update(local.tasks)
             self._services.difference_update(local.tasks)
             self._update_delegations(local.tasks)
@@ -375,6 +416,7 @@ class AddressBook:
         peer.recorded_since = self._version
         peer.is_cleared = False
         peer.disclosed = {}
+        peer.disclosed_scopes = {}
         peer.delegated = frozenset()
         peer.introduced = 0
         self._update_entries(node)
@@ -383,6 +425,7 @@ class AddressBook:
         if node in self.peers and self.peers[node].is_polled:
             self.peers[node].services = None
             self.peers[node].targets = ()
+            self.peers[node].scopes = None
             self.peers[node].is_cleared = True  # A peer withdraws its delegations when it is polled.
             self._set_tasks(node, tasks)
             self._update_entries(node)
@@ -442,13 +485,21 @@ class AddressBook:
         due = (node for node, peer in self.peers.items() if peer.introduced < version and not peer.is_polled)
         return min(due, key=lambda node: self._requested.get(node, -inf), default=None)
 
+    def peers_without_scopes(self) -> list[str]:
+        """Return the peers with which addresses were last exchanged while one of the nodes ran release 0.10."""
+        return [node for node, peer in self.peers.items() if peer.scopes is None and (peer.tasks or peer.disclosed)]
+
     def _disclose(self, node: str, tasks: Iterable[TaskAddresses]) -> Listing:
+        tasks = tuple(tasks)
         services = tuple(sorted(self._services))
         peer = self.peers[node]
         peer.watched = frozenset(address for address in peer.watched if address in self._owner_at)
         addresses = sorted(peer.watched | self._open_services)
         targets = tuple(Target(address, self._owner_at[address], address in self._open) for address in addresses)
-        listing = Listing(self._next_version(), self._pools, tuple(tasks), services, targets)
+        version = self._next_version()
+        listed = (address for task in (*tasks, *services) for address in task.addresses)
+        scopes = self._disclose_scopes(peer, (*addresses, *listed), version)
+        listing = Listing(version, self._pools, tasks, services, targets, scopes)
         for target in targets:
             peer.disclosed.setdefault(target.address, {}).update(dict.fromkeys(target.audiences, listing.version))
         if not peer.delegated <= self._services:
@@ -461,6 +512,17 @@ class AddressBook:
             peer.disclosed_services.update(dict.fromkeys(task.addresses, listing.version))
         return listing
 
+    def _disclose_scopes(self, peer: Peer, addresses: Iterable[str], version: int) -> dict[str, Scope]:
+        """Record and return the scopes of a listing. Call this before its addresses are added to `peer.disclosed`."""
+        scopes = {}
+        for address in addresses:
+            if address in self._scope_at:
+                scopes[address] = self._scope_at[address]
+            if address in scopes or address in peer.disclosed_scopes:
+                scope = scopes.get(address, PLAIN)
+                peer.disclosed_scopes[address] = _disclosed_scopes(peer, address) | {scope: version}
+        return scopes
+
     def _store_listing(self, node: str, listing: Listing, relevant_tasks: Iterable[TaskAddresses]) -> None:
         peer = self.peers[node]
         peer.version = listing.version
@@ -470,6 +532,9 @@ class AddressBook:
         if listing.services is None:
             peer.delegated = frozenset()
         distinct_tasks = dict.fromkeys((*relevant_tasks, *(listing.services or ())))
+        peer.scopes = None
+        if (scopes := listing.scopes) is not None:
+            peer.scopes = {each: scopes[each] for task in distinct_tasks for each in task.addresses if each in scopes}
         self._set_tasks(node, tuple(distinct_tasks))
 
     def _next_version(self) -> int:
@@ -485,7 +550,10 @@ class AddressBook:
         if tasks != peer.tasks:
             self.revision += 1
         peer.tasks = tasks
+        former_owners = self._owners.get(node, ())
         self._owners[node] = {task.owner for task in tasks}
+        self._project_owners.update(_project_owners(peer))
+        self.has_scope_changes |= not self._project_owners.isdisjoint((*former_owners, *self._owners[node]))
         self._note_owners(target.owner for target in peer.targets)
         for task in tasks:
             self._by_job.setdefault(task.job, {}).setdefault(node, []).append(task)
@@ -511,8 +579,11 @@ class AddressBook:
         """Return a job's tasks by node, according to the latest listings."""
         return self._by_job.get(job, {})
 
-    def blocking_peer(self, source: str, destination: str) -> str | None:
-        """Return the peer with which an exchange could allow a held packet. No delegation applies to it."""
+    def blocking_peer(self, source: str, destination: str, *, is_separated: bool = False) -> str | None:
+        """Return the peer with which an exchange could allow a held packet. No delegation applies to it.
+
+        `is_separated` is the verdict of the two addresses' scopes, of which the remote one may be outdated.
+        """
         is_outbound = source in self._owner_at
         local, remote = (source, destination) if is_outbound else (destination, source)
         node = self._node_at(remote)
@@ -525,7 +596,7 @@ class AddressBook:
         is_allowed = is_admitted if Guarded(remote) in entries else Fenced(peer.mark, local) not in entries
         if not is_outbound:
             is_allowed = is_allowed and is_admitted and Retired(peer.mark, local) not in entries
-        return None if peer.is_cleared and is_allowed else node
+        return None if peer.is_cleared and is_allowed and not is_separated else node
 
     def _node_at(self, address: str) -> str | None:
         for node, peer in self.peers.items():
@@ -544,6 +615,29 @@ class AddressBook:
         self._removed = set()
         self._added = set()
         return changes
+
+    def take_scopes(self) -> dict[tuple[str, str], Scope]:
+        """Return the scope of each known (owner, address), for the owners who have both projects and local tasks."""
+        self.has_scope_changes = False
+        self._project_owners = {self._owner_at[address] for address in self._scope_at}
+        self._project_owners.update(*map(_project_owners, self.peers.values()))
+        owners = self._project_owners & self.local_owners()
+        local = ((owner, address) for address, owner in self._owner_at.items() if owner in owners)
+        scopes = {(owner, address): self._scope_at.get(address, PLAIN) for owner, address in local}
+        for node, peer in self.peers.items():
+            if peer.scopes is None or owners.isdisjoint(self._owners.get(node, ())):
+                continue
+            for task in peer.tasks:
+                for address in task.addresses:
+                    if task.owner in owners and is_within(address, peer.pools):
+                        scopes[task.owner, address] = peer.scopes.get(address, PLAIN)
+        return scopes
+
+    def _has_outdated_scope(self, peer: Peer, address: str) -> bool:
+        """Return whether a peer that checks scopes may have another one for a disclosed address that is in use."""
+        if peer.scopes is None or address not in self._owner_at:
+            return False
+        return _disclosed_scopes(peer, address).keys() != {self._scope_at.get(address, PLAIN)}
 
     def _is_misattributed(self, peer: Peer, address: str) -> bool:
         owner = self._owner_at.get(address)
@@ -566,9 +660,11 @@ class AddressBook:
             entries.update(Delegated(peer.mark, address) for address in routed_addresses)
         if peer.is_cleared or peer.is_polled:
             entries.update(Cleared(peer.mark, pool) for pool in peer.pools)
-        misattributed = (address for address in peer.disclosed if self._is_misattributed(peer, address))
-        for address in misattributed:
-            entries |= _fence(peer, address)
+        for address in peer.disclosed:
+            if self._is_misattributed(peer, address):
+                entries |= _fence(peer, address)
+            elif self._has_outdated_scope(peer, address):
+                entries |= _container_fence(peer, address)
         for address in self.misrouted_addresses(node):
             entries |= _host_fence(peer, address)
         self._set_entries(node, entries)
@@ -586,10 +682,14 @@ class AddressBook:
 
 
 def _fence(peer: Peer, address: str) -> set[Entry]:
+    entries = _container_fence(peer, address)
+    return entries | _host_fence(peer, address) if address in peer.disclosed_services else entries
+
+
+def _container_fence(peer: Peer, address: str) -> set[Entry]:
     entries: set[Entry] = {Fenced(peer.mark, address)}
     if address in peer.disclosed_services:
         entries.add(Retired(peer.mark, address))
-        entries |= _host_fence(peer, address)
     return entries
 
 
@@ -608,6 +708,23 @@ def _drop_replaced_disclosures(peer: Peer, acknowledged: int, common_owners: set
                 del owners[owner]
         if not owners:
             del peer.disclosed[address]
+    for address, scopes in list(peer.disclosed_scopes.items()):
+        peer.disclosed_scopes[address] = {
+            scope: version for scope, version in scopes.items() if version >= acknowledged
+        }
+        if address not in peer.disclosed or peer.disclosed_scopes[address].keys() <= {PLAIN}:
+            del peer.disclosed_scopes[address]
+
+
+def _disclosed_scopes(peer: Peer, address: str) -> dict[Scope, int]:
+    if address in peer.disclosed_scopes:
+        return peer.disclosed_scopes[address]
+    return {PLAIN: max(peer.disclosed[address].values())} if address in peer.disclosed else {}
+
+
+def _project_owners(peer: Peer) -> set[str]:
+    scopes = peer.scopes
+    return {task.owner for task in peer.tasks if not scopes.keys().isdisjoint(task.addresses)} if scopes else set()
 
 
 def _latest_local_version(peer: Peer) -> int:

@@ -196,9 +196,12 @@ async def join_cluster(
     Call the returned function before a planned stop. It prepares the connections and names of all running containers.
     """
     machine.retain_instances(await trio.to_thread.run_sync(read_saved_instances, network, config.data_dir))
-    for attachment in network.attachments().values():
-        spec = machine.local_spec(AllocationId.parse(attachment.name))
-        if spec is not None and spec.service is not None:
+    for attachment in [*network.attachments().values()]:
+        spec = machine.local_spec(AllocationId.parse(attachment.containers[0]))
+        if spec is None:
+            continue
+        network.restore_scope(attachment, spec)
+        if spec.service is not None:
             network.mark_service(attachment, service_key(attachment.owner, spec.service.name))
     accounts = OwnerAccounts(network, _administrator_uids(config))
     nursery.start_soon(accounts.run)

@@ -32,11 +32,12 @@ from node.network.packet_queue import PacketQueue
 from node.network.pools import QUARANTINE_S, AddressPool, AddressRange, PortKey, PortPool
 from node.network.records import Attachment, AttachmentRecords, Interface, PublishedPort
 from node.network.saved_peers import SavedPeers
-from node.network.separation_rules import Members
+from node.network.separation_rules import Members, scope_of
 from node.network.services.saved_fences import SavedFences, port_purpose
 from node.network.services.service_addresses import AddressRoutes, ServiceAddresses
 from node.network.services.service_ports import Backend, Routes
 from scheduler.model.gang_members import first_ranks, gang_element
+from scheduler.model.job import JobSpec
 from scheduler.model.service import service_key
 from scheduler.model.spec.networking import HOST_NETWORK, SHARED, Networking, Publish
 from scheduler.model.task import NO_ENDPOINT, Allocation, AllocationId, Endpoint
@@ -320,6 +321,12 @@ class ContainerNetwork:
             self._saved_peers.store(node, self.book.peers.get(node))
         self._firewall.apply_book_changes()
 
+    def blocking_peer(self, source: str, destination: str) -> str | None:
+        """Return the peer with which an exchange could allow a held packet."""
+        local = self.owner_at(source) or self.owner_at(destination)
+        is_separated = local is not None and self._firewall.listed.refuses(local.owner, source, destination)
+        return self.book.blocking_peer(source, destination, is_separated=is_separated)
+
     def update_fences(self, nodes: Iterable[str]) -> None:
         """Apply these hosts' confirmations to the firewall. Raises NetworkError on failure."""
         self.book.update_misrouted(nodes)
@@ -448,6 +455,7 @@ class ContainerNetwork:
                 gang_first_ranks=first_ranks(allocation),
                 gang_element=gang_element(allocation),
                 internal=requested.internal,
+                scope=scope_of(allocation.spec),
             )
             self._records.put(attachment)
             is_fenced = not self.fences.state.fences.keys().isdisjoint(attachment.addresses)
@@ -481,7 +489,16 @@ class ContainerNetwork:
         ids = map(AllocationId.parse, attachment.containers)
         tasks = tuple(TaskAddresses(attachment.owner, id_.job, id_.index, attachment.addresses) for id_ in ids)
         started_s = -inf if is_service else time.monotonic()
-        self.book.attach(attachment.name, attachment.owner_mark, tasks, started_s, is_open=attachment.open)
+        self.book.attach(
+            attachment.name, attachment.owner_mark, tasks, started_s, is_open=attachment.open, scope=attachment.scope
+        )
+
+    def restore_scope(self, attachment: Attachment, spec: JobSpec) -> None:
+        """Add the scope to a record of release 0.10. Call this before `mark_service` and before any exchange."""
+        if attachment.scope != (scope := scope_of(spec)):
+            attachment = replace_fields(attachment, scope=scope)
+            self._records.shrink(attachment)
+            self._enter_in_book(attachment)
 
     def mark_service(self, attachment: Attachment, service: str) -> None:
         """Record that other nodes route the service with this key to a container.

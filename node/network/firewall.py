@@ -23,11 +23,11 @@ from node.network.netlink import DUMP, NETFILTER, attributes, query_netlink
 from node.network.nftables import Nftables, Script, can_extend_tables
 from node.network.packet_queue import PacketQueue
 from node.network.records import Attachment, AttachmentRecords
-from node.network.separation_rules import Members, SeparationSets
+from node.network.separation_rules import LISTED, Members, SeparationSets, from_scopes
 from node.network.services.service_addresses import AddressRoutes
 from node.network.services.service_ports import SYN_TIMEOUTS, Backend, Routes, udp_backends
 from node.network.services.udp_flows import move_flows
-from node.network.set_elements import FAMILY_NUMBERS
+from node.network.set_elements import FAMILY_NUMBERS, ElementChange
 
 log = logs.get("network")
 
@@ -62,6 +62,8 @@ class Firewall:
         self._needs_reload = False
         self.packet_queue: PacketQueue | None = None
         self.separation = SeparationSets(known_cluster.read_separation(directory))
+        self.listed = SeparationSets({})
+        """The separation of the tasks in the address book. It is empty unless packets are routed between nodes."""
         self.draining = known_cluster.read_draining(directory)
         """The backends that have established UDP flows, but receive no new ones."""
         self._ingress = known_cluster.read_ingress(directory)
@@ -117,6 +119,9 @@ class Firewall:
             routes = self.routes
             text = rules.all_rules(self._context, containers, self._book.entries(), routes, self._addresses)
             text += f"\n{rules.ingress_changed(self.table, self._ingress, self._proxy_uids)}"
+            self._needs_reload = True  # If the kernel refuses the rules, it does not have the new `listed`.
+            self.listed = SeparationSets({})
+            text += f"\n{self._update_listed()}"
             self._replace_tables(f"{text}\n{self.separation.change_from(SeparationSets({}), self.table)}")
             self._book.take_changes()
             self._needs_reload = False
@@ -200,14 +205,21 @@ class Firewall:
     def apply_book_changes(self) -> None:
         """Update the rules for other nodes' containers. Raises NetworkError on failure."""
         removed, added = self._book.take_changes()
-        if removed or added:
+        script = remote_rules.entries_changed(self.table, removed, added)
+        listed = self._update_listed() if self._book.has_scope_changes else ElementChange(self.table)
+        if removed or added or listed.deleted or listed.added:
             try:
-                self._rule_loader.run(remote_rules.entries_changed(self.table, removed, added))
+                self._rule_loader.run(_in_one_transaction(script, listed))
             except NetworkError as error:
                 log.warning("cannot update the rules for other nodes' containers, reloading all rules", why=str(error))
                 self._needs_reload = True
         if self._needs_reload:
             self.load_rules()
+
+    def _update_listed(self) -> ElementChange:
+        previous = self.listed
+        self.listed = SeparationSets(from_scopes(self._book.take_scopes()) if self._context.routed else {}, previous)
+        return self.listed.change_from(previous, self.table, LISTED)
 
     def enable_fences(self, queue: PacketQueue) -> None:
         """Enforce fences with this packet queue. Raises NetworkError on failure."""
@@ -295,6 +307,12 @@ class Firewall:
             attachment = self._records.find_by_address(address)
             if attachment is not None:
                 enable_hairpin(attachment.interfaces[0].host_end)
+
+
+def _in_one_transaction(script: Script, change: ElementChange) -> Script:
+    if isinstance(script, str):
+        return f"{script}\n{change}"
+    return ElementChange(change.table, [*script.deleted, *change.deleted], [*script.added, *change.added])
 
 
 def _routed_addresses(routes: Routes, addresses: AddressRoutes) -> set[str]:

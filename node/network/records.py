@@ -19,6 +19,7 @@ from pathlib import Path
 
 import msgspec
 
+from cluster.address_book import PLAIN, Scope
 from node.base import logs
 from node.host.durable_file import closing_fd
 from node.host.set_aside import set_aside_if_damaged
@@ -84,6 +85,7 @@ class Attachment(msgspec.Struct, frozen=True):
     """The first rank on each of `gang_nodes`. Empty unless the gang is flexible."""
     gang_element: int | None = None
     """The array index of a gang in an array."""
+    scope: Scope = PLAIN
 
     @property
     def containers(self) -> tuple[str, ...]:
@@ -152,7 +154,7 @@ class AttachmentRecords:
         return self.attachments.get(self._names_by_address.get(address, ""))
 
     def shrink(self, attachment: Attachment) -> None:
-        """Store a record from which members or ports were removed.
+        """Store a record from which members or ports were removed, or to which its scope was added.
 
         Write errors are ignored, since recovery repairs the record.
         """

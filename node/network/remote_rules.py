@@ -3,6 +3,9 @@
 The same check runs twice. The first run sends a packet that fails it to the packet queue, so that the agent can
 exchange listings with the other node. The second run drops the packet if it still fails.
 
+Whichever node checks a packet's owner also separates the owner's projects: the receiver unless it has delegated the
+check, and the sender if it guards the destination.
+
 UDP packets are checked even in an established flow, because such a flow can outlast the owner of an address.
 
 A packet that left before its node guarded the destination can arrive after the check was delegated. A delegation
@@ -16,6 +19,7 @@ from collections.abc import Collection
 
 from cluster.address_book import Admitted, Cleared, Delegated, Entry, Fenced, Guarded, Misrouted, Retired
 from cluster.host_access import Account, Gateway, Opened, Reachable
+from node.network import separation_rules
 from node.network.nftables import Script
 from node.network.set_elements import Element, ElementChange, Value
 
@@ -53,7 +57,7 @@ _HOLD = f"""
   }}"""
 
 
-def _entry_rules(family: str, version: int) -> str:
+def _entry_rules(name: str, family: str, version: int) -> str:
     """Return the rules that accept the packets that the entries allow, as in `AddressBook.blocking_peer`."""
     source = f"{family} saddr"
     destination = f"{family} daddr"
@@ -62,20 +66,27 @@ def _entry_rules(family: str, version: int) -> str:
     source_admits = f"meta mark set {source} map @owner{version} meta mark . {destination} @peers{version}"
     destination_admits = f"meta mark set {destination} map @owner{version} meta mark . {source} @peers{version}"
     is_unfenced = f"meta mark . {destination} != @fenced{version}"
-    conditions = (
-        # These two come first, because the other rules overwrite the mark.
+    # These come first, because the other rules overwrite the mark.
+    checked_by_sender = (
         f"meta mark != {HELD_MARK} {inbound} meta mark . {destination} @delegated{version}",
         f"meta mark != {HELD_MARK} {source} @peer_gateways{version} {inbound} {is_unfenced}",
+    )
+    project_checks = (
+        f"{source} != @own{version} jump {name}_projects",
+        f"{destination} @guarded{version} jump {name}_projects",
+    )
+    checked_here = (
         f"{outbound} {destination} @guarded{version} {source_admits}",
         f"{outbound} {destination} != @guarded{version} meta mark . {source} != @fenced{version}",
         f"{inbound} {source} @guarded{version} meta mark . {destination} != @retired{version} {destination_admits}",
         f"{inbound} {is_unfenced} {destination_admits}",
     )
-    return "\n    ".join(f"{condition} meta mark set 0 accept" for condition in conditions)
+    accept = "{} meta mark set 0 accept".format
+    return "\n    ".join((*map(accept, checked_by_sender), *project_checks, *map(accept, checked_here)))
 
 
 def _check(name: str, priority: int, verdict: str) -> str:
-    return f"""
+    return f"""{separation_rules.chains(name, separation_rules.LISTED, verdict)}
   chain {name} {{
     type filter hook forward priority {priority}; policy accept;
     ip daddr @guarded4 iifname @bridges ct direction original goto {name}_flow
@@ -92,8 +103,8 @@ def _check(name: str, priority: int, verdict: str) -> str:
     goto {name}_owner
   }}
   chain {name}_owner {{
-    {_entry_rules("ip", 4)}
-    {_entry_rules("ip6", 6)}
+    {_entry_rules(name, "ip", 4)}
+    {_entry_rules(name, "ip6", 6)}
     ip daddr @open4 meta l4proto {{ tcp, icmp }} meta mark set 0 accept
     ip6 daddr @open6 meta l4proto {{ tcp, icmpv6 }} meta mark set 0 accept
     {verdict}

@@ -400,7 +400,8 @@ def _inet(context: RuleContext) -> str:
     meta l4proto {{ tcp, udp }} th dport {ports} accept
     drop
   }}"""
-    chains = remote_rules.SETS + host_rules.SETS + separation_rules.CHAINS + INET
+    chains = remote_rules.SETS + host_rules.SETS + separation_rules.sets(separation_rules.LISTED)
+    chains += separation_rules.CHAINS + INET
     chains += remote_rules.CHAINS if context.has_fences else ""
     chains += host_rules.chains(has_queue=context.has_fences) if context.checks_accounts else ""
     default_gateways = filter(None, (ranges[0].gateway, ranges[0].gateway6))

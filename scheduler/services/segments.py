@@ -38,11 +38,11 @@ CLOSED = Access(("isolated",), admitted=frozenset(), refused=frozenset({"isolate
 
 
 def access_of(spec: JobSpec) -> Access:
-    return _access(spec.project, spec.networking.segments, is_isolated=bool(spec.networking.isolated))
+    return access_for(spec.project, spec.networking.segments, is_isolated=bool(spec.networking.isolated))
 
 
 @lru_cache(ACCESS_CACHE_SIZE)
-def _access(project: str, segments: tuple[str, ...], *, is_isolated: bool) -> Access:
+def access_for(project: str, segments: tuple[str, ...], *, is_isolated: bool) -> Access:
     groups = [f"segment {name}" for name in dict.fromkeys(segments)]
     admitted = set(groups)
     refused = set(CLOSED.refused if is_isolated else CLOSED.groups)

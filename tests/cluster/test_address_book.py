@@ -7,11 +7,24 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from cluster.address_book import AddressBook, Admitted, Cleared, Delegated, Fenced, Guarded, Retired, TaskAddresses
+from cluster.address_book import (
+    PLAIN,
+    AddressBook,
+    Admitted,
+    Cleared,
+    Delegated,
+    Fenced,
+    Guarded,
+    Retired,
+    Scope,
+    TaskAddresses,
+)
 from cluster.host_access import Account, Gateway, Opened, Reachable
 
 POOLS = {"a": ("10.0.1.0/24",), "b": ("10.0.2.0/24",)}
 OWNERS = ("ana", "ben", "cem")
+SHOP = Scope("shop")
+SCOPES = [PLAIN, SHOP, Scope("blog")]
 UIDS = {"ana": 1001, "ben": 3_000_000_000, "eve": 1003}
 """The accounts of both hosts. The owner cem has only a token, and eve has no containers."""
 
@@ -26,11 +39,14 @@ class Node:
         self.services = set()
         self.open = set()
         self.marks = {}
+        self.scopes = {}
+        self.listed = {}
         self.restart(0, {})
 
     def restart(self, version, saved):
         self.book = AddressBook(POOLS[self.name], version, copy.deepcopy(saved))
         self.firewall = set()
+        self.listed = {}
         for address in self.containers:
             self.attach(address)
         for address in self.services:
@@ -39,13 +55,16 @@ class Node:
 
     def attach(self, address):
         owner = self.containers[address]
-        tasks = (TaskAddresses(owner, 1, 0, (address,)),)
-        self.book.attach(address, self.marks[owner], tasks, 0.0, is_open=address in self.open)
+        job = 1 + SCOPES.index(self.scopes[address])  # A job has only one scope.
+        tasks = (TaskAddresses(owner, job, 0, (address,)),)
+        self.book.attach(
+            address, self.marks[owner], tasks, 0.0, is_open=address in self.open, scope=self.scopes[address]
+        )
 
     def meet(self):
         self.book.set_peer(self.peer, POOLS[self.peer], is_polled=False)
 
-    def replace_container(self, slot, owner, *, is_service=False, is_open=False):
+    def replace_container(self, slot, owner, *, is_service=False, is_open=False, scope=PLAIN):
         address = POOLS[self.name][0].replace("0/24", str(slot))
         self.containers.pop(address, None)
         self.services.discard(address)
@@ -55,6 +74,7 @@ class Node:
         if owner is not None:
             self.marks.setdefault(owner, min({1, 2, 3, 4} - set(self.marks.values())))
             self.containers[address] = owner
+            self.scopes[address] = scope
             if is_open:
                 self.open.add(address)
             self.attach(address)
@@ -68,12 +88,16 @@ class Node:
         assert removed <= self.firewall
         self.firewall = self.firewall - removed | added
         assert self.firewall == set(self.book.entries())
+        if self.book.has_scope_changes:
+            self.listed = self.book.take_scopes()
 
     def has(self, kind, value):
         return kind(self.book.peers[self.peer].mark, value) in self.firewall
 
     def admits(self, local, remote):
-        return Admitted(self.marks[self.containers[local]], remote) in self.firewall
+        owner = self.containers[local]
+        is_same_scope = self.listed.get((owner, local)) == self.listed.get((owner, remote))
+        return is_same_scope and Admitted(self.marks[owner], remote) in self.firewall
 
     def lets_out(self, local, remote):
         is_allowed = self.admits(local, remote) if Guarded(remote) in self.firewall else not self.has(Fenced, local)
@@ -86,13 +110,14 @@ class Node:
 
 
 def paths(nodes):
-    """Yield for each pair of containers whether they have the same owner, and whether packets pass."""
+    """Yield for each pair of containers whether they have the same owner and scope, and whether packets pass."""
     for node in nodes:
         node.commit()
     for sender, receiver in itertools.permutations(nodes):
         for source, destination in itertools.product(sender.containers, receiver.containers):
             is_same_owner = sender.containers[source] == receiver.containers[destination]
-            yield is_same_owner, sender.lets_out(source, destination) and receiver.lets_in(source, destination)
+            is_allowed = is_same_owner and sender.scopes[source] == receiver.scopes[destination]
+            yield is_allowed, sender.lets_out(source, destination) and receiver.lets_in(source, destination)
 
 
 def account_paths(nodes):
@@ -112,8 +137,9 @@ def exchange(caller, callee):
     return caller.book.on_response(callee.name, request, callee.book.on_request(caller.name, request))
 
 
+@pytest.mark.parametrize("scopes", [[PLAIN], SCOPES], ids=["plain", "projects"])
 @pytest.mark.parametrize("seed", range(8))
-def test_owners_stay_isolated_and_one_exchange_each_way_connects_them(seed):
+def test_owners_stay_isolated_and_one_exchange_each_way_connects_them(seed, scopes):
     rng = random.Random(seed)
     nodes = [Node("a", "b"), Node("b", "a")]
     requests = []
@@ -123,7 +149,7 @@ def test_owners_stay_isolated_and_one_exchange_each_way_connects_them(seed):
         weights = {"container": 8, "watch": 8, "request": 8, "deliver": 8, "respond": 8, "restart": 1, "forget": 1}
         match rng.choices([*weights], [*weights.values()])[0]:
             case "container":
-                kind = {"is_service": rng.random() < 0.5, "is_open": rng.random() < 0.2}
+                kind = {"is_service": rng.random() < 0.5, "is_open": rng.random() < 0.2, "scope": rng.choice(scopes)}
                 node.replace_container(rng.randrange(2, 5), rng.choice([*OWNERS, None]), **kind)
             case "watch":
                 node.book.watch(other.name, POOLS[node.name][0].replace("0/24", str(rng.randrange(2, 5))))
@@ -150,6 +176,34 @@ def test_owners_stay_isolated_and_one_exchange_each_way_connects_them(seed):
     assert exchange(*nodes)
     assert exchange(*reversed(nodes))
     assert all(is_allowed == passes for is_allowed, passes in (*paths(nodes), *account_paths(nodes)))
+
+
+def test_only_owners_with_projects_have_scopes():
+    one, other = Node("a", "b"), Node("b", "a")
+    one.replace_container(2, "ana", scope=SHOP)
+    other.replace_container(2, "ana")
+    for node in (one, other):
+        node.replace_container(3, "ben")
+    assert exchange(one, other)
+    assert one.book.peers["b"].disclosed_scopes.keys() == {"10.0.1.2"}
+    assert other.book.take_scopes() == {("ana", "10.0.1.2"): SHOP, ("ana", "10.0.2.2"): PLAIN}
+    other.replace_container(3, "ben")
+    assert not other.book.has_scope_changes
+    one.replace_container(2, "ana")
+    assert exchange(one, other)
+    assert one.book.peers["b"].disclosed_scopes == other.book.take_scopes() == {}
+
+
+def test_tasks_of_release_0_10_have_no_scope_and_cause_no_fence():
+    new, old = Node("a", "b"), Node("b", "a")
+    new.replace_container(2, "ana")
+    old.replace_container(2, "ana")
+    request = new.book.request("b")
+    assert new.book.on_response("b", request, replace(old.book.on_request("a", request), scopes=None))
+    new.replace_container(2, "ana", scope=SHOP)
+    assert new.book.is_open("b")
+    assert new.book.take_scopes() == {("ana", "10.0.1.2"): SHOP}
+    assert (new.book.peers_without_scopes(), old.book.peers_without_scopes()) == (["b"], [])
 
 
 def test_node_whose_clock_was_set_back_succeeds_at_its_second_request():

@@ -2,7 +2,7 @@
 
 An exchange has one of these causes: a packet that the firewall does not allow yet, a DNS query, the start of a gang,
 the reuse of an instance's address, the paced introduction of long-running containers, a peer's request to watch an
-address, or the agent's shutdown.
+address, a saved listing without scopes, or the agent's shutdown.
 """
 
 from __future__ import annotations
@@ -77,6 +77,8 @@ class Exchanges:
         self._is_started = True
         self._nursery.start_soon(self._serve_queue, queue)
         self._nursery.start_soon(self._introduce)
+        for node in self.partners(self._book.peers_without_scopes()):
+            self._schedule(node)
 
     def forget(self, node: str) -> None:
         self._links.pop(node, None)
@@ -163,7 +165,7 @@ class Exchanges:
         return True
 
     def _blocking_partner(self, packet: HeldPacket) -> str | None:
-        node = self._book.blocking_peer(packet.source, packet.destination)
+        node = self._network.blocking_peer(packet.source, packet.destination)
         return node if node and self.partners([node]) else None
 
     # --- Calls

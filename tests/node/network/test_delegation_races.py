@@ -1,4 +1,4 @@
-"""Packets that left before their node guarded a service instance must not reach it. The kernel evaluates the rules."""
+"""Packets must not pass by a state that changed while they were in transit. The kernel evaluates the rules."""
 
 import shutil
 import subprocess
@@ -24,7 +24,7 @@ exec "$@"
 """Creates a local container on side 1, and another node's container on side 2."""
 NODE = """
 import ctypes, socket, trio
-from cluster.address_book import Admitted, Cleared, Delegated, Guarded
+from cluster.address_book import Admitted, Cleared, Delegated, Guarded, Scope
 from node.network.nftables import Nftables
 from node.network.packet_queue import PacketQueue
 from node.network.pools import AddressRange
@@ -32,6 +32,7 @@ from node.network.records import Attachment, Interface
 from node.network.remote_rules import QUEUE_CHAIN, entries_changed, queue_rule
 from node.network.rules import RuleContext, all_rules
 from node.network.bridges import RulesRefused
+from node.network.separation_rules import LISTED, SeparationSets, from_scopes
 
 def socket_on(side, kind):
     with open("/proc/self/ns/net") as own, open(f"/run/netns/side{side}") as other:
@@ -49,18 +50,47 @@ tables = Nftables()
 tables.run(all_rules(context, [container], [Cleared(7, pools[1])]))
 add = lambda entry: tables.run(entries_changed("fofoca", (), [entry]))
 """
-HELD_PACKET = """
+QUEUE = """
 queue = PacketQueue()
 try:
     tables.run(queue_rule("fofoca", queue.number))
 except RulesRefused:
     queue.add_xtables_rule("fofoca", QUEUE_CHAIN)
 server, client = socket_on(1, socket.SOCK_DGRAM), socket_on(2, socket.SOCK_DGRAM)
+"""
+HELD_PACKET = """
 client.sendto(b"unguarded", server.getsockname())
 packet = trio.run(queue.receive)
 add(Delegated(7, "10.77.1.2"))
 queue.release(packet)
 client.sendto(b"guarded", server.getsockname())
+print(server.recv(20).decode())
+"""
+PROJECTS = """
+listed = SeparationSets({})
+
+def list_remote_task(project):
+    global listed
+    scopes = {("ana", "10.77.1.2"): Scope("shop", (), True), ("ana", "10.77.2.2"): Scope(project, (), True)}
+    previous, listed = listed, SeparationSets(from_scopes(scopes), listed)
+    tables.run(listed.change_from(previous, "fofoca", LISTED))
+
+def send_held_packets(sender, receiver):
+    for project in ("blog", "shop"):
+        sender.sendto(project.encode(), receiver.getsockname())
+        packet = trio.run(queue.receive)
+        list_remote_task(project)
+        add(Admitted(100_000, "10.77.2.2"))
+        queue.release(packet)
+    print(receiver.recv(20).decode())
+
+send_held_packets(client, server)
+add(Guarded("10.77.2.2"))
+list_remote_task("blog")
+send_held_packets(server, client)
+add(Delegated(7, "10.77.1.2"))
+list_remote_task("blog")
+client.sendto(b"delegated", server.getsockname())
 print(server.recv(20).decode())
 """
 ESTABLISHED = """
@@ -89,7 +119,11 @@ def output_of(scenario):
 
 
 def test_held_packet_is_not_accepted_by_a_later_delegation():
-    assert output_of(HELD_PACKET) == ["guarded"]
+    assert output_of(QUEUE + HELD_PACKET) == ["guarded"]
+
+
+def test_packet_between_projects_is_held_and_then_judged_by_the_new_listing():
+    assert output_of(QUEUE + PROJECTS) == ["shop", "shop", "delegated"]
 
 
 def test_guard_applies_to_a_connection_that_began_before_it():

@@ -96,7 +96,7 @@ def test_enabling_forwarding_preserves_router_advertised_routes() -> None:
 
 SOURCE = f"""
 from node.network.pools import AddressRange
-from node.network.records import Attachment, Interface, PublishedPort
+from node.network.records import Attachment, Interface, PublishedPort, Scope
 from node.network.rules import RuleContext, add_attachments, all_rules, remove_attachments
 INTERFACE = {INTERFACE!r}
 PORT = {PORT!r}
