@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
@@ -93,3 +93,19 @@ def test_isolated_project_is_closed_to_every_start_path(
             job = submit(failing_if_connected(targets, wait_s), **path.fields)
             lab("job", "wait", job)
             assert counts(job).get("succeeded") == path.tasks, path.name
+
+    check_batch_tasks_on_two_nodes(lab, file, submit)
+
+
+def check_batch_tasks_on_two_nodes(lab: CommandLine, file: Path, submit: Callable[..., int]) -> None:
+    """Tasks of `compose run` on n1 and a plain job on n2 connect only to servers of their own kind."""
+    serve = "httpd -f -p 80"
+    in_project = {"project": "shop", "networking": {"segments": ["shop_default"]}}
+    jobs = [submit(serve, constraints=["node=n2"], **fields) for fields in ({}, in_project)]
+    plain, member = (
+        eventually("the server runs", lambda job=job: lab.job(job)["tasks"][0]["addresses"])[0] for job in jobs
+    )
+    script = f"until nc {member} 80 -e echo; do sleep 0.1; done; {connect(f'{plain} {member}', 0.5)}"
+    assert lab.ok("compose", "-f", file, "run", "-T", "near", "sh", "-c", script).out.split() == [member]
+    script = f"nc {plain} 80 -e echo && {failing_if_connected(member, 0.5)}"
+    lab.ok("job", "wait", submit(script))

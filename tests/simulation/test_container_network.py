@@ -3,24 +3,30 @@
 import itertools
 import random
 from collections import Counter
-from contextlib import suppress
+from contextlib import nullcontext, suppress
+from functools import partial
 from unittest.mock import patch
 
 import pytest
 import trio
 from msgspec.structs import replace
 
+from cluster.address_book import PLAIN, AddressBook
 from node.images.exchange import HAS, SOURCES_MAX
 from node.network import container_network, owner_accounts, peer_networks
 from node.network.remote.status import decode_status
 from node.peers.rpc import Peers
+from scheduler.services.segments import are_separated
 from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
 from tests.simulation.edges.firewall import UIDS, Queue, gateway_of, send_as_account, send_packet
 from tests.simulation.edges.process import Unreachable, current_host
 from tests.simulation.support.networked_jobs import start, submit
 from tests.simulation.task_network import address, resolve
+from tests.start_paths import START_PATHS
 
 USERS = ("ana", "ben", "cem")
+SHOP = {"project": "shop", "networking": {"segments": ["shop_default"]}}
+BLOG = {"project": "blog", "networking": {"segments": ["blog_default"]}}
 
 
 def with_five_addresses(count):
@@ -35,6 +41,17 @@ def remote_pairs(cluster):
 
 async def reaches(cluster, one, other):
     return await send_packet(cluster.hosts[one.host], address(one), cluster.hosts[other.host], address(other))
+
+
+def may_connect(one, other):
+    is_same_owner = one.allocation.owner == other.allocation.owner
+    return is_same_owner and not are_separated(one.allocation.spec, other.allocation.spec)
+
+
+async def check_first_packets(cluster):
+    for one, other in remote_pairs(cluster):
+        is_reached = await reaches(cluster, one, other)
+        assert is_reached == may_connect(one, other) or one.ended_unix_s or other.ended_unix_s, (one, other)
 
 
 async def account_reaches(cluster, user, node, run):
@@ -54,20 +71,22 @@ async def check_isolation(cluster):
                 enters = node == run.host or cluster.hosts[run.host].firewall.lets_in(gateway_of(host), address(run))
                 assert not enters, (user, node, run)
         for one, other in remote_pairs(cluster):
-            if one.allocation.owner != other.allocation.owner:
+            if not may_connect(one, other):
                 packet = address(one), address(other)
-                leaves = cluster.hosts[one.host].firewall.lets_out(*packet)
-                assert not (leaves and cluster.hosts[other.host].firewall.lets_in(*packet)), (one, other)
+                sender, receiver = cluster.hosts[one.host].firewall, cluster.hosts[other.host].firewall
+                is_separated = sender.separates(*packet) or receiver.separates(*packet)
+                assert is_separated or not (sender.lets_out(*packet) and receiver.lets_in(*packet)), (one, other)
         await trio.sleep(0.25)
 
 
-@pytest.mark.parametrize("seed", [1])
+@pytest.mark.parametrize(("seed", "projects"), [(1, [{}]), (2, [{}, SHOP, BLOG])], ids=["users", "projects"])
 @simulated
-async def test_users_stay_isolated_while_addresses_are_reused_under_faults(cluster, seed):
+async def test_users_stay_isolated_while_addresses_are_reused_under_faults(cluster, seed, projects):
     rng = random.Random(seed)
+    next_project = itertools.cycle(projects).__next__
     await cluster.start(with_five_addresses(3))
     for node, user in itertools.product(cluster.hosts, USERS[:2]):
-        await start(cluster, user, node, home=node)
+        await start(cluster, user, node, home=node, **next_project())
     async with trio.open_nursery() as nursery:
         nursery.start_soon(check_isolation, cluster)
         for fault in rng.sample(["partition", "partition", "crash", "stop", "power_cut"], 5):
@@ -79,7 +98,7 @@ async def test_users_stay_isolated_while_addresses_are_reused_under_faults(clust
                     getattr(cluster.hosts[victim], fault)()
                 node = rng.choice(sorted(cluster.hosts))
                 with suppress(Unreachable):
-                    await submit(cluster, rng.choice(USERS), node, seconds=2, home=node)
+                    await submit(cluster, rng.choice(USERS), node, seconds=2, home=node, **next_project())
                 await trio.sleep(1)
                 for pair in rng.choices(remote_pairs(cluster), k=4):
                     nursery.start_soon(reaches, cluster, *pair)
@@ -89,8 +108,7 @@ async def test_users_stay_isolated_while_addresses_are_reused_under_faults(clust
         await trio.sleep(40)
         nursery.cancel_scope.cancel()
     assert len({(address(run), run.allocation.owner) for run in cluster.runs()}) > 20
-    for one, other in remote_pairs(cluster):
-        assert await reaches(cluster, one, other) == (one.allocation.owner == other.allocation.owner)
+    await check_first_packets(cluster)
     for user, node, run in account_paths(cluster):
         assert await account_reaches(cluster, user, node, run) == (user == run.allocation.owner)
 
@@ -241,6 +259,67 @@ async def test_isolated_service_stays_separated_while_its_agent_is_down(cluster)
     await trio.sleep(15)
     outsider = await start(cluster, "ana", "n2", home="n2")
     assert cluster.hosts["n2"].firewall.separates(address(outsider), address(instance))
+
+
+@pytest.mark.parametrize("path", [path for path in START_PATHS if path.has_address], ids=lambda path: path.name)
+@simulated
+async def test_batch_tasks_of_a_project_reach_only_their_project_on_other_nodes(cluster, path):
+    await cluster.start([HostSpec()] * 2)
+    await start(cluster, "ana", "n2", seconds=1)  # A node without the image receives no range.
+    await trio.sleep(10)
+    for project in ({}, SHOP, BLOG):
+        await start(cluster, "ana", "n1", **project)
+    networking = SHOP["networking"] | path.fields.get("networking", {})
+    await start(cluster, "ana", "n2", seconds=path.run_s, **SHOP | path.fields | {"networking": networking})
+    assert remote_pairs(cluster)
+    await check_first_packets(cluster)
+
+
+@pytest.mark.parametrize(("former", "successor"), [(SHOP, {}), ({}, SHOP), (BLOG, SHOP)])
+@simulated
+async def test_address_that_passes_to_another_project_fails_closed(cluster, former, successor):
+    await cluster.start(with_five_addresses(2))
+    instance = await start_service(cluster, "n1", **successor)
+    neighbour = await start(cluster, "ana", "n1", **former)
+    for _ in range(5):
+        await start(cluster, "ana", "n2", seconds=10, **former)
+    await trio.sleep(40)
+    cluster.hosts["n1"].crash()
+    task = await start(cluster, "ana", "n2", home="n2", **successor)
+    assert not await reaches(cluster, task, neighbour)
+    assert not await reaches(cluster, neighbour, task)
+    assert await reaches(cluster, task, instance)
+    cluster.hosts["n1"].start()
+    await trio.sleep(15)
+    await check_first_packets(cluster)
+
+
+async def save_peer(host, peer):
+    host.base.network.commit_peers([peer])
+
+
+@pytest.mark.parametrize("is_upgrade", [False, True])
+@simulated
+async def test_restarted_agents_separate_batch_tasks(cluster, is_upgrade, monkeypatch):
+    await cluster.start([HostSpec()] * 2)
+    with patch.object(container_network, "scope_of", lambda _: PLAIN) if is_upgrade else nullcontext():
+        for node, project in itertools.product(cluster.hosts, ({}, SHOP)):
+            await start(cluster, "ana", node, **project)
+    await trio.sleep(10)
+    monkeypatch.setattr(AddressBook, "next_introduction", lambda *_: None)
+    async with trio.open_nursery() as nursery:
+        if is_upgrade:
+            for node, peer in itertools.permutations(cluster.hosts):
+                cluster.hosts[node].base.network.book.peers[peer].scopes = None
+                await cluster.hosts[node].call(partial(save_peer, cluster.hosts[node], peer))
+        else:
+            nursery.start_soon(check_isolation, cluster)
+        for host in cluster.hosts.values():
+            host.crash()
+            host.start()
+        await trio.sleep(15)
+        await check_first_packets(cluster)
+        nursery.cancel_scope.cancel()
 
 
 @simulated

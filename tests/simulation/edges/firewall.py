@@ -28,7 +28,9 @@ if TYPE_CHECKING:
 
 SETS = ("owner4", "peers4", "cleared4", "fenced4", "guarded4", "retired4", "delegated4", "misrouted4")
 SETS += ("accounts", "open4", "reachable4", "opened4", "peer_gateways4")
-SETS += tuple(f"{name}{version}" for name in ("first_group", "next_group", "admitted", "refused") for version in "46")
+SETS += tuple(
+    map("".join, itertools.product(("", "listed_"), ("first_group", "next_group", "admitted", "refused"), "46"))
+)
 UIDS = {"ana": 2001, "ben": 3_000_000_000, "eve": 2003}
 """The users who have an account on every host."""
 _COMMAND = re.compile(rf"^(add|delete) element inet \w+ ({'|'.join(SETS)}) {{ (.+?)(?: : ([\w:]+))? }}$", re.MULTILINE)
@@ -37,16 +39,16 @@ _PORT_CHAIN = re.compile(r"^(?:flush chain|add rule) inet \w+ services_tcp_+(\d+
 _TASK_PORT = re.compile(r"^(add|delete) element inet \w+ published4 { tcp \. (\d+) : ([\d.]+)", re.MULTILINE)
 
 
-def separates(sets: dict[str, dict[str, str]], source: str, destination: str) -> bool:
+def separates(sets: dict[str, dict[str, str]], source: str, destination: str, prefix: str = "") -> bool:
     """Return whether the chains of `separation_rules.py` drop a packet, given the elements of each set as text."""
     version = 6 if ":" in source else 4
-    group = sets[f"first_group{version}"].get(source, "0:0")
+    group = sets[f"{prefix}first_group{version}"].get(source, "0:0")
     for _ in range(GROUPS_MAX):
-        if f"{group} . {destination}" in sets[f"refused{version}"]:
+        if f"{group} . {destination}" in sets[f"{prefix}refused{version}"]:
             return True
-        if group == "0:0" or f"{group} . {destination}" in sets[f"admitted{version}"]:
+        if group == "0:0" or f"{group} . {destination}" in sets[f"{prefix}admitted{version}"]:
             return False
-        group = sets[f"next_group{version}"][f"{group} . {source}"]
+        group = sets[f"{prefix}next_group{version}"][f"{group} . {source}"]
     return group != "0:0"
 
 
@@ -130,6 +132,11 @@ class Firewall:
         return not self._checks_accounts or is_local_owner or is_remote_owner or is_open
 
     def lets_out(self, source: str, destination: str) -> bool:
+        if destination in self._sets["guarded4"] and separates(self._sets, source, destination, "listed_"):
+            return False
+        return self._lets_owner_out(source, destination)
+
+    def _lets_owner_out(self, source: str, destination: str) -> bool:
         if self._has_fences and destination in self._sets["guarded4"]:
             return self._cleared_mark(destination) is not None and self._admits(source, destination)
         return self._is_unfenced(source, destination)
@@ -142,7 +149,9 @@ class Firewall:
     def _lets_held_packet_in(self, source: str, destination: str) -> bool:
         if f"{self._cleared_mark(source)} . {destination}" in self._sets["retired4"]:
             return False
-        return self.lets_out(destination, source) and self._admits(destination, source)
+        if separates(self._sets, source, destination, "listed_"):
+            return False
+        return self._lets_owner_out(destination, source) and self._admits(destination, source)
 
     def _cleared_mark(self, remote: str) -> str | None:
         return next((mark for pool, mark in self._sets["cleared4"].items() if is_within(remote, [pool])), None)
@@ -200,7 +209,11 @@ class Queue:
 
 async def send_packet(sender: Host, source: str, receiver: Host, destination: str) -> bool:
     """Return whether a packet passes both firewalls. Partitions do not stop it, since they may affect only agents."""
+    if sender.firewall.separates(source, destination):
+        return False
     if not await sender.firewall.passes(sender.firewall.lets_out, source, destination):
+        return False
+    if receiver.firewall.separates(source, destination):
         return False
     return await receiver.firewall.passes(receiver.firewall.lets_in, source, destination)
 
