@@ -88,7 +88,7 @@ def test_token_is_not_sent_to_another_cluster(hosts: list[Host]) -> None:
 
 def test_second_user_reaches_only_published_ports(hosts: list[Host]) -> None:
     first = hosts[0]
-    on_each(hosts, lambda host: host.run("useradd --create-home --uid 1500 ben"))
+    on_each(hosts, lambda host: host.run("useradd --create-home --home-dir /srv/ben --uid 1500 ben"))
     serve = "echo private >/tmp/index.html; httpd -p 8001 -h /tmp; exec httpd -f -p 8000 -h /tmp"
     options = "--image busybox --cpu 100m --memory 32M --publish 8090:8001 --health-tcp 8000"
     first.run(f"fofoca service deploy notes {options} -- sh -c '{serve}'", user=USER)
