@@ -270,6 +270,7 @@ def test_list_and_search_select_the_same_jobs_from_every_source(shell):
     for has_failed_home in (False, True):
         if has_failed_home:
             shell.cluster.hosts["n3"].power_cut()
+            shell.advance(3)  # If the host had etcd's leader, its jobs are reported as missing until the election.
         jobs = api.list_jobs().json()
         assert len(jobs) == 30
         assert {job["state"] for job in jobs} == {"pending", "running", "succeeded", "cancelled"}
