@@ -31,6 +31,13 @@ CPU_MILLI = 1000
 START_TIMEOUT_S = 120.0
 MAX_OUTPUT_CHARS = 3000
 """The maximum number of characters to show from each response and log."""
+FOR_ALL_USERS = """
+import runpy
+from node.agent import plain_processes
+plain_processes.restriction = lambda *_: ""
+runpy.run_module("node.cli", run_name="__main__")
+"""
+"""An agent that admits regular users although the tests run as root, whose files another account could not use."""
 
 
 class AgentProcess:
@@ -39,6 +46,7 @@ class AgentProcess:
     def __init__(self, config: Path, data: Path, url: str) -> None:
         self.token = ""
         self.environment: dict[str, str] = {}
+        self.program = ("-m", "node.cli")
         self.config = config
         self.data = data
         self.url = url
@@ -47,7 +55,7 @@ class AgentProcess:
     def start(self) -> None:
         with (self.config.with_suffix(".log")).open("ab") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "node.cli", "agent", "--config", str(self.config)],
+                [sys.executable, *self.program, "agent", "--config", str(self.config)],
                 stderr=log, env={**os.environ, **self.environment},
             )  # fmt: skip
 
@@ -184,6 +192,10 @@ class Agents:
 
     def __getitem__(self, name: str) -> AgentProcess:
         return self.nodes[name]
+
+    def admit_all_users(self) -> None:
+        for node in self.nodes.values():
+            node.program = ("-c", FOR_ALL_USERS)
 
     def start(self) -> None:
         for node in self.nodes.values():

@@ -140,6 +140,7 @@ def visit(browser: Browser, view: str) -> None:
 @contextmanager
 def busy_site(directory: Path, backlog: int) -> Iterator[BusySite]:
     agents = Agents(directory, len(RESOURCES), PARTITIONS, resources=RESOURCES, fails_fast=False)
+    agents.admit_all_users()
     try:
         agents.start()
         site = BusySite(agents)

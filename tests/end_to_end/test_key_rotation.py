@@ -96,7 +96,7 @@ def test_key_is_rotated_while_jobs_run_and_node_is_down(cluster: Agents, tmp_pat
             with pytest.raises(urllib.error.HTTPError, match="401"):
                 node.get("/v1/version")
             keys = read_keys(node.config.with_suffix(".key"))
-            node.token = Tokens(keys.primary).create("tests", "admin", time.time())
+            node.token = Tokens(keys.primary).create("root", "admin", time.time())
             assert node.get("/v1/keys")["nodes"][0]["ids"] == [new]
         cluster.round_up()
         count = len(jobs.ids)

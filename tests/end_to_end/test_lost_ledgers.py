@@ -30,6 +30,7 @@ pytestmark = [pytest.mark.slow]
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
     """n1 runs all tasks, and n2 is the home node that loses its ledger."""
     agents = Agents(tmp_path_factory.mktemp("lost"), 2, {"n1": "work"})
+    agents.admit_all_users()
     try:
         agents.start()
         yield agents

@@ -41,4 +41,4 @@ def test_agent_with_trusted_certificate_still_works(agents, tmp_path, monkeypatc
     monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "api.pem"))
     agent.start()
     eventually("the agent is ready", lambda: " ready" in agent.log())
-    assert whoami(agent) == "tests"
+    assert whoami(agent) == "root"
