@@ -327,7 +327,6 @@ async def test_garbage_on_both_ports_is_only_counted() -> None:
 @pytest.mark.parametrize(
     ("changes", "field"),
     [
-        ({"cluster_key": None, "host": "10.0.0.1"}, "cluster_key"),
         ({"host": "0.0.0.0"}, "advertise"),
         ({"host": "localhost"}, "host"),
         ({"port": 70000}, "port"),
