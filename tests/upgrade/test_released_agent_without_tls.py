@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.parametrize("released_code", [releas
 
 @pytest.fixture
 def agents(tmp_path, released_code):
-    agents = Agents(tmp_path, 1, encrypted=True)
+    agents = Agents(tmp_path, 1)
     agents["n1"].environment = released.environment(released_code)
     yield agents
     agents.end()
