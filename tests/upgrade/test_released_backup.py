@@ -38,6 +38,7 @@ def test_backup_of_a_released_client_restores_all_jobs(agent, released_code, tmp
     old_fofoca.ok("cluster", "restore", "--check", *arguments)
 
     restored = Agents(tmp_path, 1)
+    restored["n1"].token = agent.token  # The backup has the key.
     CommandLine("").ok("cluster", "restore", *arguments, "--keep-config", "--config", restored["n1"].config)
     try:
         restored.start()
