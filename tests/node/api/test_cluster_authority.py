@@ -73,11 +73,11 @@ class Node:
 
 @asynccontextmanager
 async def serving(
-    directory: Path, key: bytes = OLD, version: ActiveVersion | None = None, *, has_tls: bool = True, **options: bool
+    directory: Path, key: bytes = OLD, version: ActiveVersion | None = None, **options: bool
 ) -> AsyncIterator[Node]:
     node = Node(KeyRing(key))
     certificates = ClusterCertificates(node.ring, ("n1", "n1.example", "not a name", "192.0.2.1", ""))
-    settings = Encryption(certificates=certificates, version=version or ActiveVersion(), **options) if has_tls else None
+    settings = Encryption(certificates=certificates, version=version or ActiveVersion(), **options)
     where = server.ListenConfig(host="127.0.0.1", port=0, socket_path=directory / "s", encryption=settings)
     async with trio.open_nursery() as nursery:
         node.port = await nursery.start(server.serve, as_loader(node), calls, where)
@@ -199,15 +199,18 @@ async def test_proof_covers_the_certificates_and_hides_the_mac(tmp_path: Path) -
 
 
 @pytest.mark.usefixtures("remote")
-async def test_client_never_falls_back_to_plain_text(tmp_path: Path, connect: Connect) -> None:
-    async with serving(tmp_path, has_tls=False) as node:
+async def test_client_never_falls_back_to_plain_text(
+    tmp_path: Path, connect: Connect, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("node.api.framework.tls.HANDSHAKE", b"no TLS")  # as in release 0.10
+    async with serving(tmp_path) as node:
         with pytest.raises(NoAgent, match=r"does not use TLS.*upgrade the node"):
             await connect(node.url, token_of(OLD))()
     assert node.received == []
 
 
 async def test_local_connection_needs_no_tls(tmp_path: Path, connect: Connect) -> None:
-    async with serving(tmp_path, has_tls=False) as node:
+    async with serving(tmp_path) as node:
         assert await connect(f"localhost:{node.port}", "token")() == b"served"
         agents = Agents([parse_address(f"localhost:{node.port}")], "token")
         assert await trio.to_thread.run_sync(agents.probe, agents.addresses[0]) == ("127.0.0.1", None)

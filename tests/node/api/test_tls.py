@@ -60,9 +60,9 @@ async def calls(stream: BufferedStream, _: Callable[[], AbstractContextManager[o
 
 
 @asynccontextmanager
-async def api(files: Path, socket_path: Path, secure: bool = True) -> AsyncIterator[int]:
+async def api(files: Path, socket_path: Path) -> AsyncIterator[int]:
     context = server_context(str(files / "api.pem"), str(files / "api.key"))
-    encryption = Encryption(certificates=context, version=ActiveVersion(10)) if secure else None
+    encryption = Encryption(certificates=context, version=ActiveVersion(10))
     async with trio.open_nursery() as nursery:
         where = ListenConfig(host="127.0.0.1", port=0, socket_path=socket_path, encryption=encryption)
         yield await nursery.start(serve, as_loader(counting), calls, where)
@@ -89,7 +89,7 @@ async def test_https_with_trusted_certificate_carries_large_bodies(files: Path, 
         assert (await trio.to_thread.run_sync(local.get, "/")).body == b"0"
 
 
-async def test_tls_errors_explain_cause_and_fix(files: Path, tmp_path: Path) -> None:
+async def test_tls_errors_explain_cause_and_fix(files: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with api(files, tmp_path / "s") as port:
         secure = f"https://127.0.0.1:{port}"
         plain = f"http://127.0.0.1:{port}"
@@ -100,7 +100,8 @@ async def test_tls_errors_explain_cause_and_fix(files: Path, tmp_path: Path) -> 
         assert "https://" in await error_message(lambda: agents(plain).get("/metrics"), ApiProblem)
         assert "ca-file" in await error_message(lambda: agents(secure, files / "none.pem").get("/"), InvalidArgument)
         assert "ca-file" in await error_message(lambda: agents(secure, files / "api.key").get("/"), InvalidArgument)
-    async with api(files, tmp_path / "s", secure=False) as port:
+    monkeypatch.setattr("node.api.framework.tls.HANDSHAKE", b"no TLS")  # as in release 0.10
+    async with api(files, tmp_path / "s") as port:
         why = await error_message(
             lambda: agents(f"https://127.0.0.1:{port}", files / "api.pem").get("/"), AgentUnreachable
         )

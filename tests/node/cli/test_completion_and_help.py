@@ -140,7 +140,7 @@ keys.create keys.add keys.use keys.remove agent app.check node.restore node.repa
 slurm.import node.sleep node.wake node.reboot
 ingress.create ingress.rm ingress.certificate.create ingress.certificate.rm ingress.certificate.show
 volume.restore volume.backup.rm volume.backup.storage
-volume.backup.verify
+volume.backup.verify cluster.certificate
 cluster.remove site.restart volume.rm volume.export volume.import volume.move
 container.create container.start container.stop container.attach container.move container.snapshot
 container.restore container.rm container.copy compose.build compose.rollback operation.cancel operation.logs
