@@ -223,7 +223,7 @@ def _load_file(context: click.Context, _: click.Parameter, paths: tuple[str, ...
 @click.option("--named-volume", "named_volumes", multiple=True, hidden=True, help="KEY=NAME[:external], from Compose.")
 @click.option("--content", "contents", multiple=True, hidden=True, help="TARGET=PATH to mount read-only, from Compose.")
 @click.option("--segment", "segments", multiple=True, hidden=True, help="A network of a Compose file.")
-@click.option("--isolated", is_flag=True, hidden=True, help="Isolate the project, from Compose.")
+@click.option("--isolated", type=bool, hidden=True, help="Isolate the project, from Compose.")
 @click.option("--secret-access", multiple=True, hidden=True, help="NAME:[UID]:[GID]:all|owner, from Compose.")
 @click.option("--anew", is_flag=True, help="Inherit only --replicas and --at-once from the previous version.")
 @click.option("--plan", is_flag=True, help="Show what would happen to each instance, without changing anything.")

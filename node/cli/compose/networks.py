@@ -18,7 +18,7 @@ def networks(file: ComposeFile) -> Table:
     is_internal = all(parse_bool(network.get("internal") or "false") for network in declared.values())
     return {
         "segment": [_segment(key, network, file) for key, network in declared.items()],
-        "isolated": True,  # An agent of release 0.10 isolates a project only on request.
+        "isolated": "true",  # An agent of release 0.10 isolates a project only on request.
         "internal": True if is_internal and not file.declared.get("network_mode") else None,
     }
 
