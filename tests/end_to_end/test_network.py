@@ -129,7 +129,9 @@ def test_container_cannot_reach_hosts(owners: Owners, target: str) -> None:
     address, port = target.split()
     url = f"http://{address}:{port}/v1/version"
     if port == "8642" and address != "10.77.1.1":
-        assert "HTTP/1.1 400" in owners.host("n1", "busybox", "wget", "-O", "-", url).stderr, "hosts reach each other"
+        status = 401 if address == "10.78.0.1" else 400  # Another host refuses plain HTTP before it asks for a token.
+        answer = owners.host("n1", "busybox", "wget", "-O", "-", url).stderr
+        assert f"HTTP/1.1 {status}" in answer, "hosts reach each other"
     assert owners.outcome("ann", "n1", f"nc -w 1 {target} </dev/null && exit 0; exit 9") == 9
 
 

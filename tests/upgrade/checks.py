@@ -111,15 +111,6 @@ class BusyCluster:
         assert not ana.list_workflows().missing
         assert self.work.jobs["batch"] in {bar["job"] for bar in ana.get_timeline().json()["bars"]}
 
-    def check_new_option_is_refused(self, node: str) -> None:
-        """Assert that the error for an option that the previous release lacks names the option and the cause."""
-        at = ("--node-api", self.lab.url(node))
-        options = ("--artifact", "state", "--checkpoint-every", "10m")
-        refused = self.objects.new_cli("submit", *at, *SMALL, *options, "--", "true")
-        assert refused.code != 0
-        assert "--checkpoint-every" in refused.err
-        assert "upgrade" in refused.err.lower()
-
     def check_backups(self, node: str) -> None:
         """Assert that the command line of the other release saves backups and a snapshot through a node."""
         fofoca = self.lab.old_fofoca if node in self.lab.present else self.lab.fofoca

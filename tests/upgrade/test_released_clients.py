@@ -74,7 +74,7 @@ def check_reading_commands(cluster: FullCluster, code: Path) -> None:
 
 
 def check_backups(cluster: FullCluster, code: Path) -> None:
-    """Assert that only the current code restores the release's backups, and that they have every feature."""
+    """Assert that the release's backups restore with every feature, and that the release never restores a part."""
     directory = cluster.directory / code.name[:7]
     assert list(directory.glob("images/*.tar"))
     assert list(directory.glob(f"files/*/{cluster.ids['upload']}"))
@@ -83,12 +83,15 @@ def check_backups(cluster: FullCluster, code: Path) -> None:
         (directory / scope / "n1").mkdir(parents=True)
         host = Agents(directory / scope, 1)["n1"]
         words = (scope, "restore", directory / f"{scope}.backup", "--config", host.config, *options)
-        refusal = CommandLine("", released.environment(code))(*words)
-        refusals = LATER_REFUSALS if code.name in released.COMMITS[7:] else REFUSALS
-        assert refusals[scope] in refusal.err
-        assert not (host.data / "ledger.db").exists()
+        release = CommandLine("", released.environment(code))
+        if code.name == released.PREVIOUS and scope == "cluster":  # The current version adds no row or field.
+            release.ok(*words)
+        else:
+            refusals = LATER_REFUSALS if code.name in released.COMMITS[7:] else REFUSALS
+            assert refusals[scope] in release(*words).err
+            assert not (host.data / "ledger.db").exists()
+            CommandLine("").ok(*words)
 
-        CommandLine("").ok(*words)
         unused = full_cluster.unused_features(read_backup(host.data / "ledger.db").rows)
         assert not unused, f"The backup lacks {sorted(unused)}. If they are new, see full_cluster.py."
 

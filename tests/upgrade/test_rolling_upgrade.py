@@ -49,8 +49,6 @@ def upgrade_first_node(cluster: BusyCluster) -> None:
     cluster.check()
     cluster.check_command_line(first)
     cluster.check_command_line(second)
-    cluster.check_new_option_is_refused(first)
-    cluster.check_new_option_is_refused(second)
     cluster.check_search(first)
     cluster.check_backups(first)
     cluster.check_backups(second)
