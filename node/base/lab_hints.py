@@ -13,8 +13,6 @@ NETWORK_VARIABLE = "FOFOCA_LAB_NETWORK"
 """Set to `SEALED` or `ONLINE` for the agents of a lab whose nodes have network namespaces."""
 SHARED_FILES_VARIABLE = "FOFOCA_LAB_SHARED_FILES"
 """Set for the agents of a lab with containers and `--shared-files`."""
-ADMINISTRATOR = "lab"
-"""The user of the token that a lab's owner gets."""
 SEALED = "sealed"
 ONLINE = "online"
 
