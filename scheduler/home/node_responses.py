@@ -139,7 +139,7 @@ class NodeResponses(HomeComponent):
                 continue
             if not job.is_current(id_, node) or job.spec.on_lost is OnLost.FAIL:
                 continue
-            may_continue = id_.index in job.resumed and job.spec.on_lost is OnLost.REQUEUE
+            may_continue = id_.index in job.resumed and job.spec.on_lost.may_resume
             if may_continue and job.is_only_member(id_.index) and batch_grace.is_unreachable(node):
                 # The request only repeats one from before this agent's restart, so the attempt is probably running.
                 self._restarts.attempt_lost(fx, job, id_.index, "the node did not respond")

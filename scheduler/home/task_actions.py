@@ -417,7 +417,7 @@ def _starting_terms(job: Job, index: int) -> AttemptTerms | None:
 
 def _is_durable(job: Job, step: Transition, *, is_recorded: bool) -> bool:
     if step is Transition.REFUSE:
-        return is_recorded or job.spec.gang is not None or job.spec.on_lost is not OnLost.REQUEUE
+        return is_recorded or job.spec.gang is not None or not job.spec.on_lost.may_resume
     return step not in (Transition.ADMIT, Transition.START)
 
 

@@ -54,9 +54,15 @@ class JobKind(enum.StrEnum):
 class OnLost(enum.StrEnum):
     """The action to take when a task's node fails."""
 
-    REQUEUE = "requeue"
+    AUTO = "auto"  # Requeue. If the task writes lasting files, wait until the lost attempt is frozen.
+    REQUEUE = "requeue"  # Requeue, even if the lost attempt can still write.
     FAIL = "fail"
-    SINGLE = "single"  # Requeue after the lost attempt's lease has expired.
+    SINGLE = "single"  # Requeue after the lost attempt has been stopped.
+
+    @property
+    def may_resume(self) -> bool:
+        """Whether a lost attempt is retried, and can continue instead if its node returns first."""
+        return self in (OnLost.AUTO, OnLost.REQUEUE)
 
 
 class State(enum.StrEnum):
@@ -204,7 +210,7 @@ class JobParts(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, kw_onl
     time_limit_s: float | None = None
     stop_grace_s: float = 5.0
     attempts_max: int = 3
-    on_lost: OnLost = OnLost.REQUEUE
+    on_lost: OnLost = OnLost.AUTO
     pids_max: int = DEFAULT_PIDS_MAX
     network: str = "bridge"
     limits: Limits = Limits()
@@ -285,6 +291,22 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
     def has_image(self) -> bool:
         """Whether the job runs in an image, rather than with the programs of its node."""
         return self.image not in ("", HOST_IMAGE)
+
+    @property
+    def writes_lasting_files(self) -> bool:
+        """Whether a task can write files that outlive it: a directory of the host, a volume or a home."""
+        uses_host_files = self.image == HOST_IMAGE or (not self.image and self.script is not None)
+        return uses_host_files or self.files.has_writable_volume
+
+    @property
+    def is_sole_writer(self) -> bool:
+        """Whether a task's next container may start only once the earlier one can no longer write.
+
+        Failures, updates, moves, schedules and requeues all follow this rule.
+        """
+        if self.on_lost is OnLost.SINGLE:
+            return True
+        return self.on_lost is not OnLost.REQUEUE and self.writes_lasting_files
 
     @property
     def is_batch_script(self) -> bool:

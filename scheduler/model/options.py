@@ -84,10 +84,12 @@ GENERAL = (
            "Run a task again with twice the memory, up to this size, if it runs out of memory.",
            "Each task of an array grows separately, within your limits. These attempts do not use up `retries`.",
            default="no such retries", since=9, fast=TEMPLATE),
-    Option("on-lost", "on_lost", choice("requeue", "fail", "single"),
-        "Action to take when a task's node fails. requeue: run the task again. fail: do not retry. "
+    Option("on-lost", "on_lost", choice("auto", "requeue", "fail", "single"),
+        "Action to take when a task's node fails. auto: run the task again once the lost attempt can no longer write. "
+        "requeue: run it again without waiting. fail: do not retry. "
         "single: run it again only after the lost attempt has certainly stopped.",
-           "With `single`, an attempt is stopped when its lease expires, so two attempts never run at the same time."),
+           "With `requeue`, two attempts can write the same files at once. With `single`, an attempt is stopped when "
+           "its home node is unreachable for a minute, even if it writes no files."),
     Option("pids", "pids_max", number(1), "Maximum number of processes in a task.", "Threads count as processes.",
            live=True, compose="pids_limit", docker="pids-limit", fast=TEMPLATE),
     Option("network", "network", choice("bridge", "shared", "host", "none", "auto"),

@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from scheduler.model.condition import HealthState
-from scheduler.model.job import JobKind, JobSpec, OnLost, State
+from scheduler.model.job import JobKind, JobSpec, State
 from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.life import Restart
 from scheduler.model.spec.networking import HOST_NETWORK, PORTS_MAX
@@ -351,10 +351,10 @@ def check_service(name: str, spec: JobSpec, replicas: int, at_once: int) -> None
     )
     check_no_time_limit(spec)
     require(
-        spec.on_lost is OnLost.REQUEUE,
+        spec.on_lost.may_resume,
         "on_lost",
         spec.on_lost.value,
-        "A service is always requeued. Use 'requeue', or omit the option.",
+        "A service is always requeued. Use 'auto' or 'requeue'.",
     )
     require(
         spec.life.restart is Restart.ALWAYS,

@@ -15,7 +15,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable
 from typing import NamedTuple
 
-from scheduler.model.job import JobKind, JobSpec, OnLost
+from scheduler.model.job import JobKind, JobSpec
 
 OOM_SCORE_MAX = 1000
 """The scale of the OOM score, which is in thousandths of total memory.
@@ -46,7 +46,7 @@ class EvictionCandidate(NamedTuple):
 
 def is_evictable(spec: JobSpec) -> bool:
     """Return whether a node may evict a job's tasks although they stay within their requests."""
-    is_restartable = spec.kind is JobKind.BATCH and spec.gang is None and spec.on_lost is OnLost.REQUEUE
+    is_restartable = spec.kind is JobKind.BATCH and spec.gang is None and spec.on_lost.may_resume
     return is_restartable and not spec.limits.guaranteed
 
 

@@ -373,7 +373,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     tmp_bytes: int = 0
     switches_max: int = 0
     switches_wait_s: int = 0
-    on_lost: str = "requeue"
+    on_lost: str = "auto"
     project: str = ""
     workflow: str = ""
     original_job: int = 0

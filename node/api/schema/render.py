@@ -125,7 +125,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
     return AskedDocument(
         kind=spec.kind,
         # exactly the default, so that it is omitted
-        on_lost="requeue" if spec.on_lost is OnLost.REQUEUE else spec.on_lost,
+        on_lost="auto" if spec.on_lost is OnLost.AUTO else spec.on_lost,
         command=tuple(word[:WORD_LENGTH_MAX] for word in spec.words[:WORDS_MAX]),
         image=spec.image,
         **_request_fields(spec.request),

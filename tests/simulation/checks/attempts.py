@@ -170,7 +170,7 @@ def lost_tasks_restart_after_the_grace_period(evidence: Evidence):
         was_running = runs and runs[0].started_unix_s < outage.start_unix_s <= end_of(runs[0])
         if not was_running or runs[0].host not in outage.fault.victims or job.home in outage.fault.victims:
             continue
-        if job.spec.on_lost is OnLost.REQUEUE and job.spec.attempts_max > 1 and not later:
+        if job.spec.on_lost.may_resume and job.spec.attempts_max > 1 and not later:
             delay_s = runs[1].started_unix_s - outage.start_unix_s if runs[1:] else math.inf
             text = f"{runs[0].name} is replaced after {delay_s:.1f} s"
             yield verdict(LOST_GRACE_S <= delay_s <= REPLACEMENT_S_MAX, outage.start_unix_s, text)

@@ -211,7 +211,7 @@ def test_stored_site_follows_the_catalogue(shell: Shell) -> None:
     catalogue.replace_apps({"blog": replace(catalogue.get("blog"), single_writer=True)})
     shell.advance(15)
     shell.ok("site", "restart", KEY)
-    assert [run.allocation.spec.on_lost for run in containers(shell)] == ["requeue", "single", "single"]
+    assert [run.allocation.spec.on_lost for run in containers(shell)] == ["auto", "single", "single"]
 
 
 @with_shell

@@ -132,7 +132,7 @@ def _spec(request: SiteRequest, chosen: ChosenApp) -> JobSpec:
         env=tuple(sorted(env.items())),
         kind=JobKind.SERVICE,
         attempts_max=ATTEMPTS_MAX,
-        on_lost=OnLost.SINGLE if app.single_writer else OnLost.REQUEUE,
+        on_lost=OnLost.SINGLE if app.single_writer else OnLost.AUTO,
         pids_max=app.pids,
         files=_files(request, chosen),
         networking=Networking(hostname=host_name(request.backend)),
