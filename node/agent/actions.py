@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any
 
 from node.agent.notify.notifier import Notifier
 from node.base import logs
 from node.containers.allocations.monitoring.memory_watch import MemoryWatch
 from node.containers.allocations.runner import AllocationRunner
+from node.containers.allocations.write_leases import set_write_lease
+from node.containers.runtime.write_leases import WriteLeaseFiles
 from node.driver.cluster_objects import ClusterObjects
 from node.driver.home_service import HomeService
 from node.driver.host_list import HostList
@@ -24,6 +26,7 @@ from scheduler.model.actions import (
     CapMemory,
     ClaimRun,
     DropIntervention,
+    DropWriteLease,
     FreezeContainer,
     JobChanged,
     OrphansChanged,
@@ -39,6 +42,7 @@ from scheduler.model.actions import (
     Send,
     ServiceChanged,
     SetCpuWeight,
+    SetWriteLease,
     ShareObjects,
     ShortenRange,
     SignalContainer,
@@ -50,6 +54,7 @@ from scheduler.model.actions import (
     TimelinesChanged,
     UpdateContainer,
 )
+from scheduler.model.events import Event
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.notice import Notice
 from scheduler.model.timeline import Timeline
@@ -77,6 +82,8 @@ class ActionHandlers:
     hosts: HostList
     run_claims: RunClaims
     interventions: InterventionFile
+    write_leases: WriteLeaseFiles
+    post: Callable[[Event], None]
     prefetch: Callable[[str], None]
     """Fetches the images that the service with this key needs next."""
 
@@ -116,6 +123,8 @@ class ActionHandlers:
             RunCommand: lambda action: runner.run_command(action.id),
             RequestYield: lambda action: runner.request_yield(action.id),
             RenewLease: lambda action: runner.renew(action.id, action.until_s),
+            SetWriteLease: partial(set_write_lease, self.write_leases, self.post),
+            DropWriteLease: lambda action: self.write_leases.remove(action.home),
             UpdateContainer: lambda action: runner.change(action.allocation, action.revision),
             FreezeContainer: runner.freezer.perform,
             ThawContainer: runner.freezer.perform,

@@ -82,10 +82,12 @@ from scheduler.executor.draining import DRAIN_KEY
 from scheduler.home.job_ids import last_sequence
 from scheduler.model.actions import Delete, Put
 from scheduler.model.encoding import Encoder
-from scheduler.model.events import HomeHeldUntil, SetAccepting
+from scheduler.model.events import AgentLeaving, HomeHeldUntil, SetAccepting, WriteLeasesFound
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.task import Allocation
 
+LEASE_VOTES_S = 0.05
+"""The time in which the votes on write leases usually reach another node."""
 STOP_TIMEOUT_S = 2.0
 FINAL_RESPONSE_GRACE_S = 1.0
 """Time that a failover agent gets to finish its open requests once it is no longer needed."""
@@ -141,7 +143,7 @@ async def _post_held_until(record: HomeRecord, driver: SchedulerDriver) -> None:
 
     Ownership can expire only when the ledger is in etcd.
     """
-    posted_s = inf
+    posted_s = -inf
     while True:
         until_s = record.held_until_s
         if until_s != posted_s:
@@ -390,6 +392,8 @@ class Agent:
         # over, and so on forever. Nothing else uses the scheduler yet.
         driver.enqueue(await trio.to_thread.run_sync(scheduler.restore, trio.current_time(), time.time(), rows))
         await trio.to_thread.run_sync(_free_usage_rows, rows)
+        for first_event in (WriteLeasesFound(base.runtime.write_leases.recover()), HomeHeldUntil(record.held_until_s)):
+            driver.enqueue(scheduler.handle(trio.current_time(), first_event))
         # Post these first, or a home node could query the ranges and get the response that they are unknown.
         for event in ranges:
             driver.post(event)
@@ -529,8 +533,15 @@ class Agent:
         )
 
     async def _leave_cluster(self, parts: SchedulerParts, gossip: GossipService) -> None:
+        parts.driver.post(AgentLeaving())
         with trio.move_on_after(STOP_TIMEOUT_S):
             await parts.usage_copies.flush()
+        with trio.move_on_after(STOP_TIMEOUT_S):
+            await parts.driver.flush()
+            if parts.driver.machine.has_votes():
+                await trio.sleep(LEASE_VOTES_S)
+            while not parts.driver.machine.write_leases_outlast_restart(trio.current_time()):  # noqa: ASYNC110
+                await trio.sleep(LEASE_VOTES_S)
         with trio.move_on_after(STOP_TIMEOUT_S):
             await parts.driver.flush()
             # A failover agent does not leave: its home node stays failed until it returns or is removed. A node that

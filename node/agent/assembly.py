@@ -436,6 +436,8 @@ class Assembly:
             hosts=base.hosts,
             run_claims=RunClaims(base.store, driver, nursery),
             interventions=InterventionFile(self._directory.interventions),
+            write_leases=base.runtime.write_leases,
+            post=driver.post,
         )
         meter = self.containers.meter(base, hooks.startup_fault, hourly_usage, runner.conditions)
         nursery.start_soon(self.containers.follow_devices, base, services.devices, meter)

@@ -16,6 +16,7 @@ These protect the node and its services, and wait for at most `STALL_S`:
 
 - Memory caps, CPU weights and swapping. They follow from measurements, and the ledger does not store them.
 - Announcing service instances, acknowledging that, and changing routes. The ledger does not store these either.
+- Renewing write leases, and the usual votes on them. Tasks would otherwise be frozen during an outage of etcd.
 - Stopping or signalling a container, unless its start still waits. Either the requester has committed the decision, or
   this node made it. In the second case the host stores the reason first, as an `Intervention`. After a restart, an
   evicted task would otherwise count as failed, or even as succeeded.
@@ -38,6 +39,7 @@ from scheduler.model.actions import (
     Change,
     Delete,
     DropIntervention,
+    DropWriteLease,
     FreezeContainer,
     Intervention,
     Outcome,
@@ -49,6 +51,7 @@ from scheduler.model.actions import (
     Send,
     ServiceChanged,
     SetCpuWeight,
+    SetWriteLease,
     SignalContainer,
     StartContainer,
     StopContainer,
@@ -58,7 +61,7 @@ from scheduler.model.actions import (
 from scheduler.model.codec import split_items
 from scheduler.model.condition import NODE_PRESSURE
 from scheduler.model.encoding import Encoder
-from scheduler.model.messages import NodeInstances, NodeInstancesAck
+from scheduler.model.messages import NodeInstances, NodeInstancesAck, Renewal, RenewalRequest, RevocationAck
 from scheduler.model.notice import NoticeKind
 from scheduler.model.task import AllocationId
 
@@ -69,7 +72,7 @@ MESSAGE_BYTES_MAX = 16 << 20
 NOTICES_MAX = 50_000
 """The limits for a merged outcome."""
 
-_UNSTORED_ITEMS = (NodeInstances, NodeInstancesAck)
+_UNSTORED_ITEMS = (NodeInstances, NodeInstancesAck, RenewalRequest, Renewal, RevocationAck)
 _MEASURED_NOTICES = (NoticeKind.NODE_UNFIT, NoticeKind.NODE_FIT, NoticeKind.TASK_SQUEEZED, NoticeKind.TASK_EASED)
 
 
@@ -117,6 +120,8 @@ class CommitOrder:
     def _needs_commit(self, action: Action) -> bool:
         match action:
             case CapMemory() | SetCpuWeight() | SwapOut() | ServiceChanged() | ThawContainer():
+                return False
+            case SetWriteLease() | DropWriteLease():
                 return False
             case StopContainer() | SignalContainer():
                 return action.id in self._waiting_starts

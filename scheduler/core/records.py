@@ -22,6 +22,8 @@ meta         archived           Spans. The lowest and highest ID of the jobs tha
 meta         archived-keys.N    The hashed idempotency keys of one batch of archived jobs.
 meta         epoch              The highest epoch in which this node was the queue leader.
 meta         home.NUMBER        KnownHome. The node that has, or had, this node number.
+meta         lease.NODE         LeaseRecord. The witnesses of a node's write lease for this home's tasks.
+meta         vote.NODE/HOME     Present while a write lease may use a long vote of this node (executor/witness.py).
 meta         meter.ALLOCATION   Meter. The usage of a live attempt that has already been counted.
 meta         moment.OWNER/NAME  Vote. The latest scheduled time for which this node granted a vote.
 meta         range.ID           RangeRecord. Unstarted array tasks that are bound to a node for a second or two.
@@ -60,6 +62,8 @@ HOME = "home."
 VOTE = "moment."
 METER = "meter."
 RANGE = "range."
+WRITE_LEASE = "lease."
+LONG_VOTE = "vote."
 MAY_LACK_COMMITS = "may_lack_commits"
 LEARNED = "learnt"
 SETTINGS = "settings"

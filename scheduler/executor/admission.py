@@ -56,6 +56,7 @@ class Admission(NodePart):
         self._fence: OrderedDict[tuple[int, int], int] = OrderedDict()
         self.is_second_writer: Callable[[Admit], bool] = lambda _request: False
         """Returns whether a service instance must wait for another instance that writes to the same files."""
+        self.precedes_revocation: Callable[[str, Admit], bool] = lambda _home, _request: False
 
     def decide(self, fx: Effects, home: str, request: Admit, id_: AllocationId) -> Refusal | None:
         """Return the reason to refuse an attempt, or None if it may start.
@@ -95,6 +96,8 @@ class Admission(NodePart):
             return Refusal(NODE_RESTARTED, request.boot_epoch, self._boot_epoch)
         if request.epoch and request.epoch < self._reporter.epoch:
             return Refusal(OLDER_LEADER, request.epoch, self._reporter.epoch)
+        if self.precedes_revocation(home, request):
+            return Refusal("the request was delayed, and its tasks may have been replaced")
         if self._reporter.measured is None:
             return Refusal("the node is starting")
         if not self._reporter.accepting:

@@ -47,6 +47,8 @@ from scheduler.executor.status_reports import StatusReports
 from scheduler.executor.task_health import restarts_when_unhealthy
 from scheduler.executor.task_ranges import NodeRanges
 from scheduler.executor.updates import ContainerUpdates
+from scheduler.executor.witness import Witness
+from scheduler.executor.write_leases import WriteLeaseHolder
 from scheduler.model.actions import RemoveContainer, RunCommand, StartContainer, StopContainer
 from scheduler.model.condition import HealthState
 from scheduler.model.config import RESULT_RETENTION_S, SETTLE_S, expected_run_s
@@ -124,7 +126,9 @@ class Executor(Component):
         node = NodeShared(shared, self.capacity, self.reporter, self.holds, self._allocations)
         self.gang_reservations = GangReservations(node)
         self.admission = Admission(node, self.gang_reservations)
-        self.ranges = NodeRanges(node, self.admission, self._adopt)
+        self.ranges = NodeRanges(
+            node, self.admission, self._adopt, lambda fx, home: self.write_leases.acquire(fx, home)
+        )
         self.updates = ContainerUpdates(node, lambda id_: id_ in self.sleeping_sites)
         self.drain_state: DrainState = DrainState(node)
         self.freezer: PreemptionFreezer = PreemptionFreezer(
@@ -142,6 +146,9 @@ class Executor(Component):
         self._cpu_reports = CpuReports(node)
         self._statuses = StatusReports(node, self.freezer)
         self.leases = LeaseHolder(shared)
+        self.write_leases: WriteLeaseHolder = WriteLeaseHolder(node, self._statuses, self.ranges.writing_for)
+        self.admission.precedes_revocation = self.write_leases.is_outdated
+        self.witness = Witness(shared)
         self.instances = InstanceAnnouncer(shared, self._allocations, service_peers)
         self._timers.handle(result_expiry=self.on_result_expired)
         self._timers.handle(orphan=self.on_orphan_timer, unclaimed=self.on_timelines)
@@ -186,6 +193,7 @@ class Executor(Component):
     def restore(self, fx: Effects, rows: Rows) -> None:
         """Restore the allocations from the ledger. The agent reports the state of their containers afterwards."""
         self.learning.restore(rows)
+        self.witness.restore(fx, rows)
         self.ranges.started_s = fx.now
         for record in self._rows.restore(fx, rows):
             local = LocalAllocation(
@@ -268,7 +276,7 @@ class Executor(Component):
             if self.gang_reservations.release(home, request.id):
                 self._send_report(fx, home)
             self.admission.raise_fence(request.id)
-            fx.send(home, Gone((request.id,)))
+            self._send_gone(fx, home, [request.id])
         elif not self._belongs_to(home, local):
             return
         elif local.result is not None:
@@ -293,9 +301,12 @@ class Executor(Component):
             elif local.result is not None and self._belongs_to(home, local):
                 self._results.send(home, id_)
         if gone:
-            if self._config.is_failover_agent:  # The report shows that the host may still run these tasks.
-                self.reporter.send_to(fx, home)
-            fx.send(home, Gone(tuple(gone)))
+            self._send_gone(fx, home, gone)
+
+    def _send_gone(self, fx: Effects, home: str, ids: list[AllocationId]) -> None:
+        if self._config.is_failover_agent:  # The report shows that the host may still run these tasks.
+            self.reporter.send_to(fx, home)
+        fx.send(home, Gone(tuple(ids)))
 
     def on_ended_ack(self, fx: Effects, home: str, ack: EndedAck) -> None:
         """Discard the results that the home node has written to its ledger."""
@@ -465,11 +476,16 @@ class Executor(Component):
     def on_up(self, fx: Effects, name: str) -> None:
         """Resend results and allocation status to a node that is reachable again."""
         self.leases.on_up(fx, name)
+        self.write_leases.on_up(fx, name)
         self.drain_state.on_up(name)
         self._results.resend_all(name)
         self.ranges.on_up(name)
         self.reporter.leader_updates.on_up(name)
         self._statuses.send_now(fx, name)
+
+    def on_agent_leaving(self, fx: Effects) -> None:
+        self.write_leases.on_agent_leaving(fx)
+        self.witness.on_agent_leaving(fx)
 
     def on_home_unreachable(self, fx: Effects, name: str) -> None:
         """Drop the capacity holds and preemption requests that depend on a home node that has become unreachable."""
@@ -600,6 +616,8 @@ class Executor(Component):
         self.site_watch.track(fx.now, local.allocation)
         self._current[(id_.job, id_.index)] = max(id_, self._current.get((id_.job, id_.index), id_))
         self._statuses.add(local.allocation.home, id_)
+        if spec.has_write_lease:
+            self.write_leases.acquire(fx, local.allocation.home)
 
     def _untrack(self, local: LocalAllocation) -> None:
         id_ = local.allocation.id

@@ -74,13 +74,20 @@ class _LocalRange:
 class NodeRanges(NodePart):
     """The ranges of one node.
 
-    `adopt` turns a long-running task into an allocation.
+    `adopt` turns a long-running task into an allocation, and `acquire_lease` holds the write lease of a home node.
     """
 
-    def __init__(self, node: NodeShared, admission: Admission, adopt: Callable[[Effects, Allocation], None]) -> None:
+    def __init__(
+        self,
+        node: NodeShared,
+        admission: Admission,
+        adopt: Callable[[Effects, Allocation], None],
+        acquire_lease: Callable[[Effects, str], None],
+    ) -> None:
         super().__init__(node)
         self._admission = admission
         self._adopt = adopt
+        self._acquire_lease = acquire_lease
         self._ranges: dict[RangeId, _LocalRange] = {}
         self._closed: OrderedDict[RangeId, str] = OrderedDict()
         self.started_s = 0.0
@@ -114,6 +121,11 @@ class NodeRanges(NodePart):
             if id_.index in local_range.unreported or id_.index in local_range.unacknowledged:
                 return task_range.allocation(id_.index)
         return None
+
+    def writing_for(self, home: str) -> list[RangeId]:
+        """Return a home node's running ranges that need its write lease."""
+        running = (local.task_range for local in self._ranges.values() if local.slots and local.home == home)
+        return [task_range.id for task_range in running if task_range and task_range.spec.has_write_lease]
 
     def on_bind(self, fx: Effects, home: str, bind: BindRange) -> None:
         """Accept a task range from its home node, or refuse it, and send the range's status in response.
@@ -243,6 +255,8 @@ class NodeRanges(NodePart):
         self._ranges[bind.id] = _LocalRange(
             home, task_range, slots, size(bind.positions), sent_s=fx.now, unreported=dict.fromkeys(task_range.indices())
         )
+        if request.spec.has_write_lease:
+            self._acquire_lease(fx, home)
         fx.act(StartRange(task_range))
 
     def _overlap(self, task_range: TaskRange) -> Refusal | None:
@@ -264,6 +278,8 @@ class NodeRanges(NodePart):
     def _send_status(self, fx: Effects, home: str, id_: RangeId) -> None:
         local_range = self._ranges.get(id_)
         if local_range is None:
+            if self._config.is_failover_agent:  # The report shows that the host may still run the range.
+                self._reporter.send_to(fx, home)
             fx.send(home, RangeRefused(id_, self._closed[id_], fx.now - self.started_s))
         elif local_range.home == home:
             fx.send(home, RangeStatus(RangeProgress(id_, local_range.slots), local_range.keep))

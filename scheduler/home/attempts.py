@@ -18,6 +18,7 @@ from scheduler.home.home_only_fields import with_short_array, without_home_only_
 from scheduler.home.job_ids import JobIds
 from scheduler.home.jobs import UNATTEMPTED, Job
 from scheduler.home.lifecycle import Phase, phase_of
+from scheduler.home.write_leases import WriteLeases
 from scheduler.model.allocated import GPU, has_all_gpus
 from scheduler.model.config import QUICK_RETRY_S, expected_run_s
 from scheduler.model.evictions import evicted_peak_bytes
@@ -60,10 +61,11 @@ _GangSizes = tuple[tuple[int, ...], tuple[int, ...]]
 class Attempts(Component):
     """The home's live attempts, indexed by node. This class only reads `jobs`."""
 
-    def __init__(self, shared: Shared, jobs: Mapping[int, Job], job_ids: JobIds) -> None:
+    def __init__(self, shared: Shared, jobs: Mapping[int, Job], job_ids: JobIds, write_leases: WriteLeases) -> None:
         super().__init__(shared)
         self._jobs = jobs
         self._job_ids = job_ids
+        self._write_leases = write_leases
         self._by_node: dict[str, dict[AllocationId, None]] = {}
         self._overdue: dict[str, frozenset[AllocationId]] = {}
         self._options: dict[AllocationId, AdmitOptions] = {}
@@ -139,7 +141,7 @@ class Attempts(Component):
         """The time that a live node has to respond to a request."""
         return max(self._config.lost_grace_s, RESPONSE_RETRIES * self._config.retry_s)
 
-    def make_admit_request(self, job: Job, tasks: Tasks, boot_epoch: int, options: AdmitOptions) -> Admit:
+    def make_admit_request(self, job: Job, node: str, tasks: Tasks, boot_epoch: int, options: AdmitOptions) -> Admit:
         epoch, directive_id, rank, reserve_s, gang_nodes, expects_headroom = options
         layout: Layout = ()
         member = tasks[0][0] if tasks else 0
@@ -182,6 +184,7 @@ class Attempts(Component):
             gang_tasks=tuple(share.tasks for share in layout),
             gang_gpus=gang_gpus,
             grant=job.task(member).grant if tasks else None,
+            lease_epoch=self._write_leases.epoch_for_admission(node) if spec.has_write_lease else 0,
         )
 
     def _gang_sizes(self, job: Job, member: int, nodes: tuple[str, ...]) -> _GangSizes:
@@ -332,7 +335,7 @@ class Attempts(Component):
             job = self._jobs[job_id]
             for start in range(0, len(tasks), BATCH_MAX):
                 batch = tuple(tasks[start : start + BATCH_MAX])
-                fx.send(node, self.make_admit_request(job, batch, boot_epoch, options))
+                fx.send(node, self.make_admit_request(job, node, batch, boot_epoch, options))
 
     def _send_stops(self, fx: Effects, node: str, ids: list[AllocationId]) -> None:
         for id_ in ids:

@@ -38,6 +38,8 @@ class BoundRange:
     """The job's record at the time when the range was bound."""
     request: BindRange | None = None
     """The bind request, until the node has responded."""
+    loss: str = ""
+    """The reason to retry the range's tasks once its unreachable node can no longer write."""
     last_contact_s: float = -inf
     check_due_s: float = inf
     started: int = 0

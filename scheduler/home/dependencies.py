@@ -10,11 +10,14 @@ The semantics are Slurm's. The functions are pure, and `job_watch.py` exchanges 
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from scheduler.home.jobs import Job
-from scheduler.model.job import State
+from scheduler.model.job import JobSpec, State
+from scheduler.model.job_id import home_number
 from scheduler.model.spec.queueing import After, Dependency
 
 NEVER_SATISFIED = "a dependency can never be satisfied:"
@@ -58,6 +61,17 @@ class JobProgress:
 
 def has_exited(job: Job) -> bool:
     return job.finished and not job.stopping
+
+
+def after_exits(spec: JobSpec, ids: Iterable[int], local_job: Callable[[int], Job | None], number: int) -> JobSpec:
+    """Return a spec that waits for the exits of these jobs. `number` is the number of the node that submits it."""
+
+    def may_run(id_: int) -> bool:
+        job = local_job(id_)
+        return home_number(id_) != number if job is None else not has_exited(job)
+
+    awaited = (Dependency(After.ANY, id_) for id_ in dict.fromkeys(ids) if may_run(id_))
+    return replace(spec, queueing=replace(spec.queueing, after=(*spec.queueing.after, *awaited)))
 
 
 def progress_of(job: Job) -> JobProgress:

@@ -78,7 +78,7 @@ class Gangs(HomeComponent):
         self._missing_attempts = MissingAttempts(actions)
         self._placements: dict[GangKey, _GangPlacement] = {}
         self._timeouts: dict[int, int] = {}
-        self._exiting: dict[GangKey, tuple[set[AllocationId], float]] = {}
+        self._exiting: dict[GangKey, tuple[dict[AllocationId, str], float]] = {}
         """For each requeued gang, the members that are still stopping, and the earliest time of its restart."""
         self._timers.handle(gang_timeout=self.on_gang_timeout)
 
@@ -271,12 +271,17 @@ class Gangs(HomeComponent):
 
     def member_exited(self, fx: Effects, job: Job, id_: AllocationId) -> None:
         """Queue a requeued gang once the last member of its previous attempt has exited."""
-        exiting, restart_s = self._exiting.get(_key(job, id_.index), (set(), 0.0))
+        exiting, restart_s = self._exiting.get(_key(job, id_.index), ({}, 0.0))
         if id_ in exiting:
-            exiting.remove(id_)
+            del exiting[id_]
             if not exiting:
                 for index in filter(job.is_delayed, job.members(id_.index)):
                     self._timers.set(("retry", (job.id, index)), max(fx.now, restart_s))
+
+    def may_still_write(self, fx: Effects, job: Job, index: int) -> bool:
+        """Return whether a member of a requeued gang's previous attempt can still write."""
+        exiting, _ = self._exiting.get(_key(job, index), ({}, 0.0))
+        return self._task_actions.may_still_write(fx, job, exiting)
 
     def on_cancelled(self, job: Job, chosen: Ranges) -> None:
         """Drop the state of the gangs at the array positions `chosen`, or of all gangs if that is empty."""
@@ -325,7 +330,8 @@ class Gangs(HomeComponent):
         # After a restart of the home, a member that has not reported yet is only known to be requested.
         has_run = may_have_run or any(result is not None and result.started_unix_s for result in results.values())
         has_run = has_run or any(phase_of(job.tasks[member]) is Phase.RUNNING for member in live)
-        exiting = set()
+        is_writer = job.spec.has_write_lease and (state is None or state.starting)
+        exiting = {}
         for index in live:
             record = job.tasks[index]
             id_ = AllocationId(job.id, index, record.attempt)
@@ -334,8 +340,10 @@ class Gangs(HomeComponent):
             if job.is_missing(id_, record.node):
                 continue  # The gang's only member may continue if its host returns.
             self._attempts.stop(record.node, id_)
-            if has_run and index not in results and self._view.alive(record.node):
-                exiting.add(id_)
+            is_stopping = has_run and index not in results and self._view.alive(record.node)
+            has_no_exit = results.get(index) is None
+            if is_stopping or (is_writer and has_no_exit and self._write_leases.may_write(fx, record.node)):
+                exiting[id_] = record.node
         if exiting:
             self._exiting[key] = exiting, fx.now + pause_s
             pause_s = max(pause_s, job.spec.stop_grace_s + self._attempts.response_timeout_s)  # if a node fails too

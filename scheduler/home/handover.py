@@ -8,7 +8,7 @@ causes a short gap.
 
 These jobs are stopped before they move:
 
-- `single` jobs, whose attempts must never overlap.
+- Jobs whose attempts must never overlap (`JobSpec.is_sole_writer`).
 - Jobs with licences, because no spare licence may be available.
 - Gangs, whose members start together.
 - Service instances that write to volumes.
@@ -31,7 +31,7 @@ from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.unfit_nodes import EXCLUDED_MAX
 from scheduler.model.condition import NO_CONDITION, HealthState
-from scheduler.model.job import Constraint, JobKind, OnLost
+from scheduler.model.job import Constraint, JobKind
 from scheduler.model.task import AllocationId
 from scheduler.placement.image_locality import image_prefixes
 
@@ -123,7 +123,7 @@ class Handovers(HomeComponent):
     def _can_overlap(job: Job, index: int) -> bool:
         record = job.tasks[index]
         spec = job.spec
-        if spec.kind is not JobKind.SERVICE or spec.on_lost is OnLost.SINGLE:
+        if spec.kind is not JobKind.SERVICE or spec.is_sole_writer:
             return False
         if spec.gang is not None or spec.queueing.licences:
             return False

@@ -67,6 +67,7 @@ from scheduler.home.updates import JobUpdates
 from scheduler.home.usage import UsageCounters
 from scheduler.home.user_holds import check_range_count
 from scheduler.home.volume_moves import VolumeMoves
+from scheduler.home.write_leases import WriteLeases
 from scheduler.model.errors import JobBusy, UnknownJob
 from scheduler.model.events import (
     BeginTimeline,
@@ -84,6 +85,7 @@ from scheduler.model.messages import (
     PlaceTasks,
     SingletonQuery,
     SingletonResponse,
+    TermsRequest,
     WatchedJobStatus,
 )
 from scheduler.model.notice import NoticeKind
@@ -92,6 +94,7 @@ from scheduler.model.reasons import MISSED_DEADLINE
 from scheduler.model.service import check_no_time_limit
 from scheduler.model.task import AllocationId
 from scheduler.model.validate import validate
+from scheduler.model.write_lease import POLL_S
 from scheduler.settings.exclusive_jobs import ExclusiveJobs
 from scheduler.settings.job_policy import check_volumes
 from scheduler.settings.quotas import has_budgets
@@ -122,8 +125,9 @@ class Home(Component):
         self.quotas = QuotaReporter(shared, self.usage, self.meters, exclusive)
         self.known_homes = KnownHomes(shared)
         self.eligibility = Eligibility(shared, jobs, self.known_homes, self._may_run)
-        self.attempts = Attempts(shared, jobs, self.job_ids)
         self.leases = LeaseGranter(shared)
+        self.write_leases = WriteLeases(shared, lambda: self.leases.home_until_s)
+        self.attempts = Attempts(shared, jobs, self.job_ids, self.write_leases)
         actions = self._task_actions = TaskActions(
             shared=shared,
             jobs=jobs,
@@ -131,6 +135,7 @@ class Home(Component):
             attempts=self.attempts,
             job_ids=self.job_ids,
             leases=self.leases,
+            write_leases=self.write_leases,
             meters=self.meters,
             on_final=lambda job, index: self.handovers.task_changed(job, index),
             may_keep_running=lambda node, id_: self.handovers.may_keep_running(node, id_),
@@ -181,7 +186,7 @@ class Home(Component):
         self._timers.handle(recalled=lambda _fx: self._jobs.discard_recalled())
         self._timers.handle(retry=self.on_retry_timer, eligibility=self.on_eligibility_timer)
         self._timers.handle(unfit_nodes=self.on_unfit_nodes_timer, singletons=self.on_singletons_timer)
-        self._timers.handle(charges=self.send_charges, stopped=self._on_stopped)
+        self._timers.handle(charges=self.send_charges, stopped=self._on_stop_timer)
 
     # --- Interface for the other components
 
@@ -211,6 +216,7 @@ class Home(Component):
         dropped jobs.
         """
         self.known_homes.restore(fx, rows)
+        self.write_leases.restore(rows)
         self._timers.set(("charges", None), fx.now + self._config.usage_interval_s)
         self._jobs.archived = archived.read_spans(rows)
         self.intake.restore(fx, rows, unix_s)
@@ -363,6 +369,14 @@ class Home(Component):
             fx, node, request, lambda id_: id_.job in jobs and jobs[id_.job].is_current(id_, node)
         )
 
+    def on_terms_request(self, fx: Effects, node: str, request: TermsRequest) -> None:
+        """Respond to a node's request for its write lease. The tasks of a lost ledger cannot have been replaced."""
+        jobs = self._jobs
+        own = (id_ for id_ in request.ids if self.job_ids.has_issued(id_.job))
+        are_current = all(id_.job in jobs and jobs[id_.job].is_current(id_, node) for id_ in own)
+        are_bound = all(id_.job in jobs and id_ in jobs[id_.job].ranges for id_ in request.ranges)
+        self.write_leases.on_terms_request(fx, node, request, are_current=are_current and are_bound)
+
     def on_dependency_message(
         self, fx: Effects, home: str, item: WatchedJobStatus | SingletonQuery | SingletonResponse
     ) -> None:
@@ -377,6 +391,11 @@ class Home(Component):
     def on_singletons_timer(self, fx: Effects) -> None:
         for job in self.eligibility.singletons.on_timer(fx):
             self._on_reviewed(fx, self.eligibility.review(fx, job))
+
+    def _on_stop_timer(self, fx: Effects, job_id: int) -> None:
+        job = self._jobs.get(job_id)
+        if job is None or not self._task_actions.awaits_cancelled(fx, job):
+            self._on_stopped(fx, job_id)
 
     def _on_stopped(self, fx: Effects, job_id: int) -> None:
         job = self._jobs.get(job_id)
@@ -541,7 +560,8 @@ class Home(Component):
         job_id, index = task
         job = self._jobs.get(job_id)
         if job is not None and job.is_delayed(index):
-            self._task_actions.retry_later(fx, job, index, pause_s=0.0)
+            is_too_early = job.spec.gang is not None and self.gangs.may_still_write(fx, job, index)
+            self._task_actions.retry_later(fx, job, index, pause_s=POLL_S if is_too_early else 0.0)
             self._changed[job_id] = None
 
     def send_charges(self, fx: Effects) -> None:

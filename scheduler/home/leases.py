@@ -22,11 +22,8 @@ from math import inf
 from scheduler.core.effects import Effects
 from scheduler.model.messages import LeaseGrant, LeaseRequest
 from scheduler.model.task import AllocationId
+from scheduler.model.write_lease import CLOCK_DRIFT_FACTOR, ENFORCEMENT_S
 from scheduler.settings.shared import Component, Shared
-
-CLOCK_DRIFT_FACTOR = 1.02
-"""The allowance for drift between two monotonic clocks. Real oscillators are accurate to about 0.01 percent."""
-KILL_MARGIN_S = 2.0
 
 
 class LeaseGranter(Component):
@@ -89,7 +86,7 @@ class LeaseGranter(Component):
 
     def all_expired_at_s(self, granted_s: float, stop_grace_s: float) -> float:
         """Return the time by which any attempt with a lease granted at or before `granted_s` has certainly stopped."""
-        return granted_s + self._config.lease_s * CLOCK_DRIFT_FACTOR + stop_grace_s + KILL_MARGIN_S
+        return granted_s + self._config.lease_s * CLOCK_DRIFT_FACTOR + stop_grace_s + ENFORCEMENT_S
 
     def attempt_ended(self, id_: AllocationId) -> None:
         self._granted.pop(id_, None)

@@ -50,7 +50,9 @@ class NodeLosses(HomeComponent):
         Return "" if it is available.
         """
         status = UNAVAILABLE_REASONS.get(self._view.membership(node))
-        expiry_s = self._lease_expiry_s(job, node) if job.spec.on_lost is OnLost.SINGLE else None
+        expiry_s = self._lease_expiry_s(job, node) if job.spec.is_sole_writer else None
+        if expiry_s is not None and job.spec.has_write_lease:
+            return f"{status or 'has failed'}; {self._write_leases.describe_wait(node)}"
         if expiry_s is not None:
             wait = f" in {max(0.0, expiry_s - now):.0f} s" if now < inf else ""
             if job.record.held:
@@ -85,8 +87,10 @@ class NodeLosses(HomeComponent):
     def _on_lease_expired(self, fx: Effects, id_: AllocationId) -> None:
         """Retry a task from a failed node, or mark it as lost, now that its lease has expired.
 
-        The expiry guarantees that the old attempt is no longer running.
+        The expiry of a `single` lease guarantees that the old attempt has stopped. A write lease is checked again.
         """
         job = self._jobs.get(id_.job)
         if job is not None and id_.index in job.live and job.tasks[id_.index].attempt == id_.attempt:
-            self._restarts.attempt_lost(fx, job, id_.index, job.tasks[id_.index].reason)
+            record = job.tasks[id_.index]
+            reason = f"node {record.node} failed" if job.spec.has_write_lease else record.reason
+            self._restarts.attempt_lost(fx, job, id_.index, reason)

@@ -139,6 +139,8 @@ class NodeResponses(HomeComponent):
                 continue
             if not job.is_current(id_, node) or job.spec.on_lost is OnLost.FAIL:
                 continue
+            if self._task_actions.awaits_silent_node(fx, job, node):
+                continue
             may_continue = id_.index in job.resumed and job.spec.on_lost.may_resume
             if may_continue and job.is_only_member(id_.index) and batch_grace.is_unreachable(node):
                 # The request only repeats one from before this agent's restart, so the attempt is probably running.
@@ -231,7 +233,7 @@ class NodeResponses(HomeComponent):
                 continue
             if is_current and phase_of(job.tasks[id_.index]) is not Phase.REQUESTED:
                 self._restarts.attempt_lost(fx, job, id_.index, reason)
-            elif not (is_unreachable and job.spec.on_lost is OnLost.SINGLE):  # That one can run until its lease ends.
+            elif not (is_unreachable and job.spec.is_sole_writer):  # That one can run until its lease ends.
                 self._task_actions.on_exited(fx, job, id_)
                 self._gangs.member_exited(fx, job, id_)
 

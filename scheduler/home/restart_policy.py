@@ -27,6 +27,7 @@ from scheduler.model.formatting import format_size
 from scheduler.model.job import JobKind, JobSpec, OnLost
 from scheduler.model.resize import resized
 from scheduler.model.task import AllocationId, Result, TaskRecord
+from scheduler.model.write_lease import POLL_S
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.requirements import requirements
 from scheduler.settings.job_limits import exceeded_quotas
@@ -240,6 +241,8 @@ class RestartPolicy(HomeComponent):
         Pass `result` if the attempt exited but the restart rules treat the exit as a loss.
         """
         if result is None:
+            if self._awaits_freeze(fx, job, index):
+                return
             # This is a failure, unless the attempt was being rescheduled anyway or was just stopped with its gang.
             if index in job.live and not job.tasks[index].leaving:
                 job.note_failure(index, reason, self._wall.unix_s(fx.now))
@@ -262,7 +265,21 @@ class RestartPolicy(HomeComponent):
         if job.spec.on_lost is OnLost.FAIL and index in job.resumed:
             self.attempt_lost(fx, job, index, reason)
             return True
-        return self.may_still_run(fx, job, index, reason)
+        return self._awaits_freeze(fx, job, index) or self.may_still_run(fx, job, index, reason)
+
+    def _awaits_freeze(self, fx: Effects, job: Job, index: int) -> bool:
+        """Return whether an attempt on an unreachable host can still write, and if so check it again shortly.
+
+        The attempt stays live meanwhile, so it continues if the host returns.
+        """
+        record = job.tasks[index]
+        is_writer = job.spec.has_write_lease and index in job.live
+        if not is_writer or not self._task_actions.batch_grace.is_unreachable(record.node):
+            return False
+        if not self._write_leases.may_write(fx, record.node):
+            return False
+        self._timers.set(("lease_expiry", AllocationId(job.id, index, record.attempt)), fx.now + POLL_S)
+        return True
 
     def may_still_run(self, fx: Effects, job: Job, index: int, reason: str) -> bool:
         """Revoke the lease of a lost attempt, and return whether the attempt may still be running.

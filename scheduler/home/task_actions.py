@@ -27,6 +27,7 @@ from scheduler.home.lifecycle import Transition, advance, reinstated, with_late_
 from scheduler.home.meters import Meters
 from scheduler.home.notices import notify_step, placed_notice, started_notice
 from scheduler.home.task_eligibility import eligible_time_in_range, take_eligible_time
+from scheduler.home.write_leases import WriteLeases
 from scheduler.model.allocated import grant_on, task_request, task_spec
 from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.job import OnLost, State
@@ -34,6 +35,7 @@ from scheduler.model.messages import Stop
 from scheduler.model.resources import NOTHING
 from scheduler.model.task import AllocationId, PreviousAttempt, Result, TaskRecord
 from scheduler.model.task_range import FIRST_ATTEMPT
+from scheduler.model.write_lease import POLL_S
 from scheduler.placement.node import Membership
 from scheduler.placement.requirements import failover_host
 from scheduler.settings.inherited import with_terms
@@ -68,6 +70,7 @@ class TaskActions(Component):
         attempts: Attempts,
         job_ids: JobIds,
         leases: LeaseGranter,
+        write_leases: WriteLeases,
         meters: Meters,
         *,
         on_final: Callable[[Job, int], None],
@@ -81,6 +84,7 @@ class TaskActions(Component):
         self._changed = mark_changed
         self._job_ids = job_ids
         self._leases = leases
+        self.write_leases = write_leases
         self._meters = meters
         self._on_final = on_final
         """Called for each task that reaches a final state."""
@@ -186,6 +190,20 @@ class TaskActions(Component):
         if is_failover_agent or (status is not None and failover_host(status.report)):
             return f"node {node} failed"
         return f"node {node} restarted and does not have the task"
+
+    def awaits_silent_node(self, fx: Effects, job: Job, node: str) -> bool:
+        """Return whether a job's request that a node has not responded to may have started a task that can write.
+
+        A revocation would also freeze the tasks that a live node is already running, so these take precedence.
+        """
+        if not job.spec.has_write_lease:
+            return False
+        attempts = ((self.jobs[id_.job], id_.index) for id_ in self.attempts.on_node(node))
+        is_busy = any(
+            other.spec.has_write_lease and (other.tasks[index].admitted or index in other.resumed)
+            for other, index in attempts
+        )
+        return self.write_leases.may_write(fx, node, is_unresponsive=not is_busy)
 
     def mark_changed(self, fx: Effects, job: Job) -> None:
         self._changed[job.id] = None
@@ -326,7 +344,7 @@ class TaskActions(Component):
     def resume_stops(self, fx: Effects, job: Job) -> None:
         """After a restart, wait again for the recently cancelled tasks whose nodes have not reported an exit."""
         until_s = self._stopped_by_s(job, min(fx.now, self._wall.to_monotonic(job.ended_unix_s)))
-        if until_s <= fx.now:
+        if until_s <= fx.now and not job.spec.has_write_lease:
             return
         for index, record in job.unpacked.items():
             if record.state is State.CANCELLED and record.node and record.result is None:
@@ -343,6 +361,24 @@ class TaskActions(Component):
         job.stopping = job.stopping or set()
         job.stopping.add(index)
         self._timers.set(("stopped", job.id), until_s)
+
+    def awaits_cancelled(self, fx: Effects, job: Job) -> bool:
+        """Return whether a job's cancelled tasks can still write, and if so check them again shortly."""
+        records = {index: job.task(index) for index in job.stopping or ()}
+        stopping = {AllocationId(job.id, index, record.attempt): record.node for index, record in records.items()}
+        if not self.may_still_write(fx, job, stopping):
+            return False
+        self._timers.set(("stopped", job.id), fx.now + POLL_S)
+        return True
+
+    def may_still_write(self, fx: Effects, job: Job, stopping: Mapping[AllocationId, str]) -> bool:
+        """Return whether any of a job's attempts, whose nodes have not reported their exits, can still write."""
+        if not job.spec.has_write_lease:
+            return False
+        writers = [(node, id_) for id_, node in stopping.items() if self.write_leases.may_write(fx, node)]
+        for node, id_ in writers:  # The request was dropped if the node has failed meanwhile.
+            self.attempts.stop(node, id_)
+        return bool(writers)
 
     def on_exited(self, fx: Effects, job: Job, id_: AllocationId) -> None:
         """Stop waiting for a cancelled attempt, because it has exited or its node does not have it."""
@@ -404,6 +440,7 @@ class HomeComponent(Component):
         self._task_actions = actions
         self._jobs = actions.jobs
         self._attempts = actions.attempts
+        self._write_leases = actions.write_leases
 
 
 def _starting_terms(job: Job, index: int) -> AttemptTerms | None:

@@ -141,7 +141,7 @@ class HomeRanges(HomeComponent):
         )
         if self._may_extend(job, fx.now):
             self._extended[id_] = bound
-        request = self._attempts.make_admit_request(job, (), bound.boot_epoch, options)
+        request = self._attempts.make_admit_request(job, node, (), bound.boot_epoch, options)
         if job.streaks is not None:
             failures_max = job.streaks.range_failures_max(job.succeeded_count)
         else:
@@ -200,6 +200,7 @@ class HomeRanges(HomeComponent):
         if bound.request is not None:
             self._bind_times.add(fx.now, fx.now - bound.bound_s)
         bound.request = None
+        bound.loss = ""
         bound.last_contact_s = fx.now
         bound.slots = min(bound.slots, progress.slots)
         if status.keep <= bound.keep:
@@ -273,6 +274,10 @@ class HomeRanges(HomeComponent):
 
     def _on_range_lost(self, fx: Effects, bound: BoundRange, reason: str) -> None:
         job = self._jobs[bound.id.job]
+        is_unreachable = self._task_actions.batch_grace.is_unreachable(bound.node)
+        if job.spec.has_write_lease and is_unreachable and self._write_leases.may_write(fx, bound.node):
+            bound.loss = reason
+            return
         self._retry_unknown(fx, job, bound, tuple(bound.left), reason)
         self._settle(fx, job, bound)
 
@@ -332,14 +337,18 @@ class HomeRanges(HomeComponent):
         """
         bound = self._bound[id_]
         delay_s = max(self._bind_times.longest_s(fx.now), LONGEST_FACTOR * (fx.now - bound.check_due_s))
-        if not self._attempts.owes_response(bound.node, never_responded=bound.request is not None):
+        job = self._jobs[id_.job]
+        if bound.loss and self._task_actions.batch_grace.is_unreachable(bound.node):
+            self._on_range_lost(fx, bound, bound.loss)
+        elif not self._attempts.owes_response(bound.node, never_responded=bound.request is not None):
             bound.last_contact_s = fx.now
         elif fx.now > bound.last_contact_s + self._attempts.response_timeout_s + delay_s:
-            self._jobs[id_.job].range_sizer.no_range_nodes |= {bound.node}
-            self._on_range_lost(fx, bound, f"node {bound.node} did not respond")
-            return
-        self._requests.send(bound.node, id_)
-        self._schedule_check(fx.now, bound)
+            job.range_sizer.no_range_nodes |= {bound.node}
+            if not self._task_actions.awaits_silent_node(fx, job, bound.node):
+                self._on_range_lost(fx, bound, f"node {bound.node} did not respond")
+        if id_ in self._bound:
+            self._requests.send(bound.node, id_)
+            self._schedule_check(fx.now, bound)
 
     def flush(self, fx: Effects) -> None:
         self._requests.flush(fx)

@@ -13,6 +13,7 @@ from scheduler.model.run_claim import RunClaim
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.model.task_range import RangeId, TaskRange
 from scheduler.model.timeline import Timeline
+from scheduler.model.write_lease import HeldLease
 
 # --- Ledger changes
 
@@ -82,6 +83,20 @@ class RenewLease(Action, frozen=True, gc=False):
 
     id: AllocationId
     until_s: float
+
+
+class SetWriteLease(Action, frozen=True, gc=False):
+    """Store a write lease for the supervisors and the next agent, before any later action is executed."""
+
+    lease: HeldLease
+    is_confirmed: bool = False
+    """Whether an expired lease may become valid. Otherwise the driver responds to that with `WriteLeasesFound`."""
+
+
+class DropWriteLease(Action, frozen=True, gc=False):
+    """Remove the write lease for a home node's tasks."""
+
+    home: str
 
 
 class UpdateContainer(Action, frozen=True, gc=False):

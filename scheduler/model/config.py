@@ -128,6 +128,8 @@ class SchedulerConfig:
 
     A lower value restarts it elsewhere sooner, and a higher value tolerates longer network partitions.
     """
+    write_lease_s: float = 30.0
+    """How long a task that writes lasting files runs without the votes of other hosts. All nodes must use one value."""
     containers_max: int = 1_000
     """The maximum number of containers on this node, as limited by its address pool."""
     sites_max: int = 10_000

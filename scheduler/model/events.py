@@ -32,6 +32,7 @@ from scheduler.model.task import NO_ENDPOINT, AllocationId, Endpoint, Result
 from scheduler.model.task_range import RangeProgress
 from scheduler.model.timeline import Timeline
 from scheduler.model.usage import UsageDay
+from scheduler.model.write_lease import HeldLease
 
 
 class Event(msgspec.Struct, frozen=True, gc=False):
@@ -495,6 +496,16 @@ class HomeHeldUntil(Event, frozen=True, gc=False):
     """
 
     until_s: float
+
+
+class WriteLeasesFound(Event, frozen=True, gc=False):
+    """Write leases as the supervisors see them. This must be the first event after a restart."""
+
+    leases: tuple[HeldLease, ...]
+
+
+class AgentLeaving(Event, frozen=True, gc=False):
+    """The agent is about to stop, and its containers continue."""
 
 
 class SetAccepting(Event, frozen=True, gc=False):

@@ -293,10 +293,13 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
         return self.image not in ("", HOST_IMAGE)
 
     @property
+    def uses_host_files(self) -> bool:
+        return self.image == HOST_IMAGE or (not self.image and self.script is not None)
+
+    @property
     def writes_lasting_files(self) -> bool:
         """Whether a task can write files that outlive it: a directory of the host, a volume or a home."""
-        uses_host_files = self.image == HOST_IMAGE or (not self.image and self.script is not None)
-        return uses_host_files or self.files.has_writable_volume
+        return self.uses_host_files or self.files.has_writable_volume
 
     @property
     def is_sole_writer(self) -> bool:
@@ -307,6 +310,11 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
         if self.on_lost is OnLost.SINGLE:
             return True
         return self.on_lost is not OnLost.REQUEUE and self.writes_lasting_files
+
+    @property
+    def has_write_lease(self) -> bool:
+        """Whether the tasks are frozen while they may be replaced (see `write_lease.py`). `single` stops them."""
+        return self.on_lost is not OnLost.SINGLE and self.is_sole_writer
 
     @property
     def is_batch_script(self) -> bool:

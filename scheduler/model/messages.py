@@ -25,6 +25,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.service import FinalExit, Instances
 from scheduler.model.task import NO_ENDPOINT, AllocationId, Endpoint, Result
 from scheduler.model.task_range import Indices, RangeId, RangeProgress
+from scheduler.model.write_lease import LeaseTerms
 
 BATCH_MAX = 1000
 LICENCE_RELEASES_MAX = 64
@@ -89,6 +90,8 @@ class Admit(Item, frozen=True, tag="admit"):
     """See `Allocation.gang_gpus`."""
     grant: Resources | None = None
     """See `TaskRecord.grant`."""
+    lease_epoch: int = 0
+    """The number of times that the home has revoked the node's write lease."""
 
 
 class StartCommand(Item, frozen=True, tag="start command"):
@@ -506,6 +509,82 @@ class LeaseGrant(Item, frozen=True, tag="lease"):
     boot_epoch: int
     clock_s: float
     lease_s: float
+
+
+class TermsRequest(Item, frozen=True, tag="lease terms?"):
+    """Node to home: send the terms of the write lease. `clock_s` is as in `LeaseRequest`."""
+
+    boot_epoch: int
+    clock_s: float
+    oldest_serial: int
+    """The node no longer uses any terms with a lower serial."""
+    epoch: int = 0
+    is_release: bool = False
+    voted_until_s: float = -inf
+    """The expiry of the votes that the node has for an expired lease. It resumes `ids` and `ranges` if confirmed."""
+    ids: tuple[AllocationId, ...] = ()
+    ranges: tuple[RangeId, ...] = ()
+
+    def to_confirm(self, until_s: float, ids: tuple[AllocationId, ...], ranges: tuple[RangeId, ...]) -> TermsRequest:
+        return msgspec.structs.replace(self, voted_until_s=until_s, ids=ids, ranges=ranges)
+
+
+class TermsResponse(Item, frozen=True, tag="lease terms"):
+    """Home to node: the response to the `TermsRequest` with this `boot_epoch` and `clock_s`."""
+
+    boot_epoch: int
+    clock_s: float
+    terms: LeaseTerms
+    epoch: int
+    confirmed_until_s: float
+    """The request's `voted_until_s` if none of its attempts has been replaced, and otherwise -inf."""
+
+
+class RenewalRequest(Item, frozen=True, tag="renewal?"):
+    """Node to witness: vote to renew the write lease for the tasks of `home`. `clock_s` is as in `LeaseRequest`."""
+
+    home: Text
+    boot_epoch: int
+    clock_s: float
+    relied_s: float
+    """For how much longer the node uses the witness's earlier votes."""
+    is_expired: bool
+    is_leaving: bool
+    """Whether the node's agent is about to stop."""
+
+
+class Renewal(Item, frozen=True, tag="renewal"):
+    """Witness to node: a vote that lasts `lease_s` from the time of the request."""
+
+    home: Text
+    boot_epoch: int
+    clock_s: float
+    lease_s: float
+
+
+class LongRenewal(Item, frozen=True, tag="long vote"):
+    """Witness to node: a `Renewal` that outlasts an agent's restart. The witness commits it before it sends it."""
+
+    home: Text
+    boot_epoch: int
+    clock_s: float
+    lease_s: float
+
+
+class Revocation(Item, frozen=True, tag="revocation"):
+    """Home to witness: stop voting on the write lease of `node`. `clock_s` is on the home's clock."""
+
+    node: Text
+    boot_epoch: int
+    clock_s: float
+
+
+class RevocationAck(Item, frozen=True, tag="revocation!"):
+    """Witness to home: the witness refuses to vote, and its earlier votes have expired."""
+
+    node: Text
+    boot_epoch: int
+    clock_s: float
 
 
 class Evict(Item, frozen=True, tag="evict"):

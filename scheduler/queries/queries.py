@@ -283,6 +283,13 @@ class Queries(LedgerQueries, WorkloadQueries):
             (entry.name, entry.value) for entry in self._parts.settings.settings.entries() if entry.value is not None
         )
 
+    def has_votes(self) -> bool:
+        """Return whether this node is a witness of any write lease."""
+        return self._parts.executor.witness.has_votes
+
+    def write_leases_outlast_restart(self, now: float) -> bool:
+        return self._parts.executor.write_leases.outlast_restart(now)
+
     def is_stopping(self, id_: AllocationId) -> bool:
         """Return whether a local allocation has begun to stop."""
         local = self._parts.executor.individual_allocations().get(id_)

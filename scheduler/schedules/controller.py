@@ -19,6 +19,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import takewhile
 from math import ceil, inf
 
 import msgspec
@@ -28,6 +29,7 @@ from scheduler.core.clock import format_time
 from scheduler.core.effects import Effects
 from scheduler.core.records import META, VOTE, Rows
 from scheduler.executor.executor import Executor
+from scheduler.home.dependencies import after_exits
 from scheduler.home.jobs import Job
 from scheduler.model.actions import ClaimRun
 from scheduler.model.errors import SchedulerError
@@ -46,7 +48,6 @@ from scheduler.model.schedule import (
     run_key,
 )
 from scheduler.model.service import Service, service_key
-from scheduler.model.spec.queueing import After, Dependency
 from scheduler.placement.node import Membership, Node
 from scheduler.schedules.clock_jumps import AHEAD_S, is_ahead, rewind
 from scheduler.schedules.times import ScheduleTimes
@@ -249,9 +250,11 @@ class ScheduleController(Component):
                 return Run(unix_s, why=f"job {pending_job} is still pending")
             if schedule.overlap is Overlap.SKIP:
                 return Run(unix_s, why=f"job {running[-1]} is still running")
-            after = (*spec.queueing.after, *(Dependency(After.ANY, job_id) for job_id in running))
-            spec = replace(spec, queueing=replace(spec.queueing, after=after))
+        awaited = [] if schedule.overlap is Overlap.REPLACE else running
         try:
+            if self.job_of(schedule, spec).is_sole_writer:
+                awaited = [*running, *_possible_writers(schedule)]
+            spec = after_exits(spec, awaited, self._jobs.get, self._number)
             return self._submit(fx, schedule, spec, unix_s)
         except SchedulerError as error:
             return Run(unix_s, why=str(error))
@@ -548,3 +551,9 @@ def in_service_environment(spec: JobSpec, service: Service) -> JobSpec:
         script=spec.script or (None if source.is_batch_script else source.script),
         literal_labels=spec.literal_labels or source.literal_labels,
     )
+
+
+def _possible_writers(schedule: Schedule) -> list[int]:
+    """Return the jobs of the runs since the last one that exited by itself. A cancelled run may not have stopped."""
+    newest_first = sorted((run for run in schedule.runs if run.job), key=lambda run: run.unix_s, reverse=True)
+    return [run.job for run in takewhile(lambda run: run.state not in (State.SUCCEEDED, State.FAILED), newest_first)]

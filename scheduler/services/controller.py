@@ -86,7 +86,7 @@ class ServiceController(Component):
         self.table = InstanceTable(shared)
         self.observer = ServiceObserver(shared, self.table, jobs)
         self.moves = InstanceMoves(shared, jobs, self.definitions, self._adopt, self._stop)
-        self._starter = InstanceStarter(shared, jobs)
+        self._starter = InstanceStarter(shared, jobs, self.table)
         self._monitor = UpdateMonitor(shared, self.definitions)
         self._progress: dict[str, ServiceProgress] = {}
         self._dirty: dict[str, bool] = {}
@@ -299,12 +299,12 @@ class ServiceController(Component):
         for job in local:
             # Only the controller starts instances.
             must_not_start = not is_controller and phase_of(job.task(0)) is Phase.WAITING
-            if must_not_start and not self._may_return(service, job):
+            if must_not_start and not self._may_return(fx, service, job):
                 self._jobs.cancel_unfinished(fx, job.id)
             elif not job.finished:
                 awaits_ledger = update_ledger_wait(service, job, self._view, fx.now)
                 self._set_parked(fx, job, must_not_start or awaits_ledger)
-                if awaits_ledger:
+                if awaits_ledger or (must_not_start and job.spec.is_sole_writer):
                     self._timers.set(("service", key), fx.now + RECONCILE_INTERVAL_S)
         if is_controller:
             self._spread_restarts(fx.now, service, local)
@@ -328,12 +328,24 @@ class ServiceController(Component):
         for job in local:
             self._set_restart_node(job, chosen.get(job.id, ""))
 
-    def _may_return(self, service: Service, job: Job) -> bool:
+    def _may_return(self, fx: Effects, service: Service, job: Job) -> bool:
         """Return whether an instance may still run on an unreachable host, and no other instance has replaced it."""
         if not job.missing or not self._view.removed.isdisjoint((self._me, job.task(0).previous[-1].node)):
             return False
+        if job.spec.is_sole_writer and service.replicas == 1 and self._can_be_replaced(fx, service):
+            return False  # The controller's next instance waits until this job has finished.
         others = {instance.id.job for _, instance in self.table.of_service(service.key)} - {job.id}
         return len(others) < service.replicas
+
+    def _can_be_replaced(self, fx: Effects, service: Service) -> bool:
+        return service.spec_of(service.version) is not None and bool(self._eligible_nodes(fx, service))
+
+    def _eligible_nodes(self, fx: Effects, service: Service) -> set[str]:
+        """Return the usable nodes on which an instance of the desired version could run if they were idle."""
+        spec = self._starter.as_placed(service.owner, instance_spec(service, service.version))
+        required = self._job_policy.constraints(spec, fx.now)
+        awake = (node.name for node in self._view.nodes() if node.usable)
+        return {name for name in awake if self._view.is_feasible_on(name, spec.request, required)}
 
     def _follow_node_count(self, fx: Effects, service: Service) -> bool:
         """Give a global service one replica for each eligible node. Return whether its definition changed."""
@@ -343,10 +355,7 @@ class ServiceController(Component):
         self._timers.set(("service", service.key), fx.now + RECOUNT_INTERVAL_S)
         if self.table.may_be_incomplete(fx.now):
             return False
-        spec = self._starter.as_placed(service.owner, instance_spec(service, service.version))
-        required = self._job_policy.constraints(spec, fx.now)
-        awake = (node.name for node in self._view.nodes() if node.usable)
-        eligible = {name for name in awake if self._view.is_feasible_on(name, spec.request, required)}
+        eligible = self._eligible_nodes(fx, service)
         instances = self.observer.instances(service, self.local_jobs(service.key), fx.now)
         occupied = {instance.node for instance in instances if not instance.leaving}
         eligible |= {name for name in occupied if is_temporarily_unavailable(self._view, name)}

@@ -60,7 +60,7 @@ def instance_spec(
     apart = set(apart)
     if is_alone:
         apart.add(version)
-    is_counted = spec.files.has_writable_volume or is_alone or placement.per_node > 1 or is_concurrent
+    is_counted = spec.writes_lasting_files or is_alone or placement.per_node > 1 or is_concurrent
     siblings = (f"label:{service_label}/{version}",) if is_concurrent else ()
     labels = [*placement.labels, service_label]
     if is_counted:
@@ -118,12 +118,14 @@ def fits_in_place_of(spec: JobSpec, former: JobSpec | None) -> bool:
 
 
 def share_files(first: JobSpec, second: JobSpec | None) -> bool:
-    """Return whether two specifications share files in a volume that at least one of them writes to.
+    """Return whether two specifications share files, in a volume or on the host, that at least one of them writes to.
 
     `second` is None for a version that is no longer stored.
     """
     if second is None:
-        return first.files.has_writable_volume
+        return first.files.has_writable_volume or first.is_sole_writer
+    if first.is_sole_writer and first.uses_host_files and second.uses_host_files:
+        return True
     return any(
         mine.name == theirs.name and overlap(mine.folder, theirs.folder) and not (mine.read_only and theirs.read_only)
         for mine in first.files.volumes

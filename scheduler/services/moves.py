@@ -42,6 +42,8 @@ def move_obstacle(spec: JobSpec) -> str:
         return "a global service runs on every node"
     if spec.files.has_writable_volume or spec.files.personal_volumes or spec.deploy.private_paths:
         return "it has data in a volume"
+    if spec.is_sole_writer:
+        return "it can write to the host's files"
     if spec.deploy.stop_first:
         return "its update order is stop-first"
     if spec.deploy.no_restart:

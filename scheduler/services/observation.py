@@ -127,7 +127,9 @@ class ServiceObserver(Component):
         if instance.home not in self._view.removed or not self._view.alive(instance.home):
             return False
         spec = service.spec_of(instance.version)
-        return spec is not None and not (spec.files.has_writable_volume or spec.deploy.private_paths)
+        return spec is not None and not (
+            spec.is_sole_writer or spec.files.has_writable_volume or spec.deploy.private_paths
+        )
 
     def _ready(self, announced: Iterable[tuple[str, Instance]], version: int, now: float) -> set[int]:
         """Return the IDs of the jobs whose container is ready and has completed any warm-up.

@@ -8,6 +8,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.rollout import (
     RolloutInstance,
 )
+from scheduler.home.dependencies import after_exits
 from scheduler.home.job_constraints import with_memory_need
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import SubmitJob
@@ -22,6 +23,7 @@ from scheduler.services.instance_spec import (
     must_wait_for,
     spread_over,
 )
+from scheduler.services.instances import InstanceTable
 from scheduler.services.progress import (
     ServiceProgress,
     conflicting_versions,
@@ -35,8 +37,9 @@ START_BACKOFF_S = 5.0
 
 
 class InstanceStarter(Component):
-    def __init__(self, shared: Shared, jobs: HomeJobs) -> None:
+    def __init__(self, shared: Shared, jobs: HomeJobs, table: InstanceTable) -> None:
         super().__init__(shared)
+        self._table = table
         self._jobs = jobs
 
     def as_placed(self, owner: str, spec: JobSpec) -> JobSpec:
@@ -73,6 +76,8 @@ class InstanceStarter(Component):
             apart = conflicting_versions(service, existing)
             is_concurrent = is_replacement and max(count, service.at_once) > 1
             job_spec = instance_spec(service, service.version, constraints, apart, is_concurrent=is_concurrent)
+            if predecessors := self._predecessors(service, spec):
+                job_spec = after_exits(job_spec, predecessors, self._jobs.get, self._number)
             unix_s = self._wall.unix_s(fx.now)
             if fits_in_place and is_replacement:  # No other job may take the capacity that was freed for it.
                 job_spec = replace(job_spec, priority=PRIORITY_MAX)
@@ -88,6 +93,17 @@ class InstanceStarter(Component):
             nodes.append(job.task(0).node if job is not None else "")
             if unplaced is None and job is not None and is_unplaced(job):
                 unplaced = job
+
+    def _predecessors(self, service: Service, spec: JobSpec) -> list[int]:
+        """Return the jobs of a sole writer's instances on failed hosts. Only their homes can revoke their leases."""
+        if service.replicas > 1 or not spec.is_sole_writer:
+            return []
+        responding = {instance.id for _, instance in self._table.of_service(service.key)}
+        return [
+            instance.id.job
+            for node, instance in self._table.last_known(service.key)
+            if instance.id not in responding and node not in self._view.removed
+        ]
 
     def _volume_affinity(
         self, vacated_nodes: list[str], service: Service, constraints: list[Constraint]

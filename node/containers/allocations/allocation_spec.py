@@ -26,6 +26,8 @@ async def allocation_spec(services: RunnerServices, allocation: Allocation, imag
         user_base=await user_base(services, allocation),
         cluster=services.cluster,
     )
+    if allocation.spec.has_write_lease:
+        spec = replace(spec, write_lease=services.runtime.write_leases.path(allocation.home))
     if owner_ids := await volume_owner(services, allocation):
         spec = replace(spec, volume_owner=owner_ids, volume_user=spec.user)
     spec = await services.host.add(spec, allocation)

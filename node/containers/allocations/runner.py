@@ -512,7 +512,9 @@ class AllocationRunner:
                 else:
                     address = addresses[0] if addresses else LOOPBACK
                     user = live.allocation.spec.user
-                    await self._health.watch(id, check, address, user.uid if user and address == LOOPBACK else None)
+                    host_uid = user.uid if user and address == LOOPBACK else None
+                    lease_home = live.allocation.home if live.allocation.spec.has_write_lease else ""
+                    await self._health.watch(id, check, address, host_uid, lease_home)
         except Exception as bug:
             log.exception("health checks stopped after an internal error", allocation=str(id), why=str(bug))
 

@@ -39,6 +39,7 @@ def supervisor_options(spec: ContainerSpec) -> list[tuple[str, object]]:
         ("log_bytes", spec.log_bytes_max),
         ("terminal", int(spec.terminal)),
         ("stdin_open", int(spec.stdin_open)),
+        ("write_lease", spec.write_lease),
     ]
 
 

@@ -12,7 +12,16 @@ from dataclasses import fields, replace
 from node.containers.runtime.spec import ContainerSpec, FileMounts, Privileges
 
 _APPLIED_AS_THE_USER = ("argv", "env", "workdir", "script", "session")
-_CHOSEN_BY_THE_NODE = ("name", "hostname", "user_base", "host_folders", "host_network", "reuse", "labels")
+_CHOSEN_BY_THE_NODE = (
+    "name",
+    "hostname",
+    "user_base",
+    "host_folders",
+    "host_network",
+    "reuse",
+    "labels",
+    "write_lease",
+)
 _LIMITS = ("memory_bytes", "cpu_milli", "cpu_limit_milli", "pids_max", "oom_score", "limits", "log_bytes_max")
 _SIGNALS = ("time_limit_s", "stop_grace_s", "stop_signal", "warn_signal", "warn_s", "warn_alone", "warn_steps")
 _FREE = {*_APPLIED_AS_THE_USER, *_CHOSEN_BY_THE_NODE, *_LIMITS, *_SIGNALS, "stdin_open", "files", "privileges"}

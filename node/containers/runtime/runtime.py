@@ -55,6 +55,7 @@ from node.containers.runtime.spec import (
 from node.containers.runtime.start_failure import start_error_for
 from node.containers.runtime.updates import LimitUpdates
 from node.containers.runtime.workers import Workers
+from node.containers.runtime.write_leases import WriteLeaseFiles
 
 KILL_TIMEOUT_S = 10.0
 SUPERVISOR_EXIT_TIMEOUT_S = 5.0
@@ -91,6 +92,7 @@ class Runtime(ABC):
         self._root.mkdir(mode=0o711, parents=True, exist_ok=True)
         self._last_seen_unix_s = self._root.stat().st_mtime
         """The last time at which the previous agent saw containers running. See `Meter.usage`."""
+        self.write_leases = WriteLeaseFiles(root / "run" / "write-leases")
         self._spares = DirectoryPool(self._root)
 
     @property

@@ -211,6 +211,8 @@ class ContainerSpec:
     time_limit_s: float | None = None
     stop_grace_s: float = 10.0
     """The time between the stop signal and SIGKILL when the time limit or the lease expires."""
+    write_lease: str = ""
+    """The file of a write lease (see write_leases.py), or "". The container is frozen while that lease is expired."""
     stop_signal: str = "TERM"
     """The signal's name without the SIG prefix."""
     warn_signal: str = ""

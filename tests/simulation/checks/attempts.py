@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Iterator
-from itertools import pairwise
+from collections.abc import Iterable, Iterator
+from itertools import combinations, pairwise
 
 from scheduler.model.job import JobKind, OnLost
 from sim.checks.guarantees import Attempt, attempt_errors
@@ -56,6 +56,24 @@ def attempts_follow_on_lost(evidence: Evidence):
         if len(runs) > 1:
             attempts = [Attempt(run.attempt, run.started_unix_s, end_of(run)) for run in runs]
             yield verdict_of(attempt_errors(attempts, on_lost), runs[-1].started_unix_s, f"{job}.{index}:")
+
+
+def overlapping_writers(runs: Iterable[Run], key=lambda run: (run.job, run.index)) -> Iterator[str]:
+    """Describe each pair of runs with the same key of which the earlier one could write after the later one's start."""
+    groups = defaultdict(list)
+    for run in sorted(runs, key=lambda run: run.started_unix_s):
+        groups[key(run)].append(run)
+    for group in groups.values():
+        for old, new in combinations(group, 2):
+            if old.writing_periods and old.writing_periods[-1][1] > new.started_unix_s:
+                yield f"{old} could write during {old.writing_periods}, beside {new}"
+
+
+@check
+def attempts_never_write_at_once(evidence: Evidence):
+    writers = [run for run in evidence.all_runs if run.allocation and run.allocation.spec.is_sole_writer]
+    if writers:
+        yield verdict_of(overlapping_writers(writers), writers[-1].started_unix_s, "two writers:")
 
 
 @check_of(*(name for name in BATCHES if name != "preemption"))

@@ -92,6 +92,8 @@ class SimulatedRange(RangeDirectory):
     async def _work(self, worker: int, tasks: int) -> None:
         is_in_range = True
         while is_in_range:
+            until_s = self._directives["until_ms"] / 1000 - trio.current_time() + self._runtime.host.clock.monotonic()
+            await self._runtime.await_write_lease(self._common, until_s)
             is_expired = trio.current_time() * 1000 >= self._directives["until_ms"]
             is_failing = 0 < self._directives.get("failures_max", 0) <= self._failures.get(worker, 0)
             record = b"" if is_expired or is_failing else os.read(tasks, self._task_bytes)

@@ -15,6 +15,7 @@ import math
 import os
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from itertools import batched
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -83,6 +84,23 @@ class Run:
 
     def is_frozen(self, unix_s: float) -> bool:
         return any(start_unix_s <= unix_s < end_unix_s for start_unix_s, end_unix_s in self.freezes)
+
+    @property
+    def pauses(self) -> list[tuple[float, float]]:
+        """The start and end of each period in which the container was frozen because its write lease had expired."""
+        self._poll()
+        unix_at = self._workloads.clock.unix_at
+        return [
+            (unix_at(start_s), end_s if end_s == math.inf else unix_at(end_s))
+            for start_s, end_s in self._container.pauses
+        ]
+
+    @property
+    def writing_periods(self) -> list[tuple[float, float]]:
+        """The start and end of each period in which the container could write."""
+        end_unix_s = math.inf if self.ended_unix_s is None else self.ended_unix_s
+        times = [self.started_unix_s, *(unix_s for pause in self.pauses for unix_s in pause), end_unix_s]
+        return [(start, min(end, end_unix_s)) for start, end in batched(times, 2, strict=True) if start < end_unix_s]
 
     def __repr__(self) -> str:
         return f"Run({self.name} on {self.host}, {self.started_unix_s} to {self.ended_unix_s})"
@@ -176,6 +194,7 @@ class Workloads(FakeHost):
         for container in self.running():
             container.plan(self.clock.now_s, Exit(error="its supervisor exited without recording the exit"))
         self.range_workers.clear()
+        self.write_leases.clear()
         self.sessions.clear()
 
 

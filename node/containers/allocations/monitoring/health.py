@@ -15,6 +15,7 @@ from node.base import logs
 from node.containers.allocations.monitoring.conditions import Conditions
 from node.containers.allocations.monitoring.host_ports import foreign_port_failure
 from node.containers.allocations.monitoring.probes import probe
+from node.containers.allocations.write_leases import is_expired
 from node.containers.runtime.runtime import Runtime
 from node.containers.runtime.spec import Feature
 from scheduler.executor.task_health import TaskHealth
@@ -52,13 +53,19 @@ class HealthChecker:
         self._conditions = conditions
         self._limiter = trio.CapacityLimiter(CHECKS_AT_ONCE_MAX)
 
-    async def watch(self, id: AllocationId, health: Health, address: str, host_uid: int | None = None) -> None:
-        """Check a task until cancelled. `host_uid` is the account of a task on the host's network."""
+    async def watch(
+        self, id: AllocationId, health: Health, address: str, host_uid: int | None = None, lease_home: str = ""
+    ) -> None:
+        """Check a task until cancelled.
+
+        `host_uid` is the account of a task on the host's network.
+        `lease_home` is the home node of a task with a write lease.
+        """
         task = TaskHealth(health, trio.current_time())
         self._report(id, task)
         while True:
             await trio.sleep_until(task.next_s)
-            if self._runtime.freezer.is_frozen(str(id)):
+            if self._is_frozen(id, lease_home):
                 await trio.sleep(FROZEN_POLL_S)
                 task.resume(trio.current_time())
                 continue
@@ -69,10 +76,15 @@ class HealthChecker:
                     port = health.tcp if health.http is None else health.http.port
                     failure = await trio.to_thread.run_sync(foreign_port_failure, port, host_uid)
                 failure = failure or await self._run_probe(self._runtime, str(id), address, health)
-            if self._runtime.freezer.is_frozen(str(id)):  # frozen during the check, so discard the result
+            if self._is_frozen(id, lease_home):  # frozen during the check, so discard the result
                 continue
             if task.on_result(started_s, trio.current_time(), failure):
                 self._report(id, task)
+
+    def _is_frozen(self, id: AllocationId, lease_home: str) -> bool:
+        if lease_home and is_expired(self._runtime.write_leases, lease_home):
+            return True
+        return self._runtime.freezer.is_frozen(str(id))
 
     async def watch_start(self, id: AllocationId) -> None:
         """Keep an instance without a health check in the starting state until its command has run for WARM_UP_S."""

@@ -469,6 +469,7 @@ NEUTRAL_TASK_FIELDS: dict[str, Any] = {
     "labels": (),
     "time_limit_s": None,
     "stop_grace_s": 0.0,
+    "write_lease": "",
     "stop_signal": "TERM",
     "warn_signal": "",
     "warn_s": 0.0,

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import get_args
 
 import trio
+from msgspec import structs
 
 from node.containers.runtime.directives import signal_number
 from node.containers.runtime.errors import (
@@ -45,10 +46,13 @@ from node.containers.runtime.protocol import (
     Usage,
 )
 from node.containers.runtime.spec import ContainerSpec, Feature, name_taken_error, with_limits
+from scheduler.model.write_lease import HeldLease
 from scheduler.placement.requirements import MISSING_LIMITS
 
 ALL_FEATURES: frozenset[Feature] = frozenset(get_args(Feature))
 KILLED = 137
+
+FIRST_LEASE_S = 20.0
 
 
 @dataclass
@@ -63,6 +67,12 @@ class _Container:
     limit_at_s: float = math.inf
     warning_at_s: float = math.inf
     frozen: bool = False
+    write_expiry_s: float = math.inf
+    pauses: list[tuple[float, float]] = field(default_factory=list)
+    """The start and end of each period in which the container was frozen because of its write lease."""
+    deferred_s: tuple[float, ...] = ()
+    """During such a period, the planned times of the exit, the time limit and the warning."""
+    is_stopping: bool = False
     changed: trio.Event = field(default_factory=trio.Event)
 
     def plan(self, at_s: float, ending: Exit) -> None:
@@ -81,7 +91,18 @@ class _Container:
     @property
     def next_event_s(self) -> float:
         """The time of the supervisor's next action. A frozen command handles its warning only after the thaw."""
-        return min(self.lease_s, self.limit_at_s, math.inf if self.frozen else self.warning_at_s)
+        return min(self.lease_s, self.write_expiry_s, self.limit_at_s, math.inf if self.frozen else self.warning_at_s)
+
+    def pause(self, at_s: float) -> None:
+        self.pauses.append((at_s, math.inf))
+        self.deferred_s = self.ends_at_s, self.limit_at_s, self.warning_at_s
+        self.ends_at_s = self.limit_at_s = self.warning_at_s = math.inf
+
+    def resume(self, now_s: float) -> None:
+        start_s, _ = self.pauses[-1]
+        self.pauses[-1] = start_s, now_s
+        self.ends_at_s, self.limit_at_s, self.warning_at_s = (at_s + now_s - start_s for at_s in self.deferred_s)
+        self.deferred_s = ()
 
     def wake(self) -> None:
         self.changed.set()
@@ -94,8 +115,49 @@ class FakeHost:
     def __init__(self, start_delay_s: float = 0.0) -> None:
         self.containers: dict[str, _Container] = {}
         self.start_delay_s = start_delay_s
+        self.write_leases: dict[str, HeldLease] = {}
         self.log: list[tuple[str, str]] = []
         """The runtime's operations in order, as (operation, container name)."""
+
+
+class FakeWriteLeases:
+    """Takes the place of `WriteLeaseFiles`. A lease's path is the name of its home node."""
+
+    def __init__(self, runtime: FakeRuntime, clock: Callable[[], float]) -> None:
+        self._runtime = runtime
+        self._leases = runtime.host.write_leases
+        self._clock = clock
+
+    def path(self, home: str) -> str:
+        return home
+
+    def expiry_s(self, home: str) -> float:
+        return self._leases[home].until_s if home in self._leases else -math.inf
+
+    def recover(self) -> tuple[HeldLease, ...]:
+        return tuple(map(self.read, self._leases))
+
+    def read(self, home: str) -> HeldLease | None:
+        if home not in self._leases:
+            return None
+        return structs.replace(self._leases[home], until_s=self.expiry_s(home) - self._clock() + trio.current_time())
+
+    def write(self, lease: HeldLease) -> None:
+        now_s = self._clock()
+        until_s = lease.until_s - trio.current_time() + now_s
+        self._leases[lease.home] = structs.replace(lease, until_s=until_s)
+        for container in self._runtime.host.containers.values():
+            is_affected = container.spec.write_lease == lease.home and container.started_s is not None
+            if is_affected and self._runtime._poll_exit(container) is None:
+                if container.deferred_s and until_s > now_s:
+                    container.resume(now_s)
+                if not container.deferred_s:
+                    container.write_expiry_s = max(now_s, until_s)
+                container.wake()
+
+    def remove(self, home: str) -> None:
+        self.write(HeldLease(home, -math.inf))
+        del self._leases[home]
 
 
 class FakeRuntime:
@@ -103,6 +165,7 @@ class FakeRuntime:
         self.host = host or FakeHost()
         self._clock = clock
         self._usage_sum = UsageSum()
+        self.write_leases = FakeWriteLeases(self, clock)
         self.output = self.meter = self.access = self.freezer = self.limits = self
 
     @property
@@ -134,8 +197,13 @@ class FakeRuntime:
     async def start(self, spec: ContainerSpec) -> int:
         container = self._get_container(spec.name)
         await trio.sleep(self.host.start_delay_s)
+        if not await self.await_write_lease(spec, self._clock() + FIRST_LEASE_S):
+            container.exit = Exit(error="it has no write lease", ended_unix_s=self._clock(), node_fault=True)
+            raise StartError(spec.name, container.exit.error)
         self.host.log.append(("start", spec.name))
         now_s = self._clock()
+        if spec.write_lease:
+            container.write_expiry_s = self.write_leases.expiry_s(spec.write_lease)
         if spec.argv[0] == "missing":
             reason = f"cannot run {spec.argv[0]}: No such file or directory"
             container.exit = Exit(error=reason, ended_unix_s=now_s)
@@ -144,6 +212,13 @@ class FakeRuntime:
         self._run(container, now_s)
         container.set_time_limit(now_s)
         return 0
+
+    async def await_write_lease(self, spec: ContainerSpec, until_s: float) -> bool:
+        while spec.write_lease and self.write_leases.expiry_s(spec.write_lease) <= self._clock():
+            if self._clock() >= until_s:
+                return False
+            await trio.sleep(0.01)
+        return True
 
     def _run(self, container: _Container, now_s: float) -> None:
         word, *rest = container.spec.argv
@@ -162,6 +237,9 @@ class FakeRuntime:
             container.plan(now_s, Exit(exit_code=KILLED, signal=9, oom_killed=True))
 
     def _plan_stop(self, container: _Container, at_s: float, base_exit: Exit, grace_s: float | None = None) -> None:
+        container.is_stopping = True
+        if container.deferred_s:
+            grace_s = 0
         if grace_s != 0 and self._plan_signal(container, container.spec.stop_signal, at_s, base_exit):
             return
         if container.spec.argv[0] in ("stubborn", "traps"):
@@ -274,6 +352,12 @@ class FakeRuntime:
         if at_s == container.lease_s:
             container.lease_s = math.inf
             self._plan_stop(container, at_s, Exit(lease_expired=True))
+        elif at_s == container.write_expiry_s:
+            container.write_expiry_s = math.inf
+            if container.is_stopping:
+                self._plan_stop(container, at_s, container.ending, grace_s=0)
+            else:
+                container.pause(at_s)
         elif at_s == container.limit_at_s:
             container.limit_at_s = math.inf
             self._plan_stop(container, at_s, Exit(timed_out=True))

@@ -56,8 +56,9 @@
 #include "supervise_state.h"
 #include "supervise_template.h"
 #include "supervise_usage.h"
+#include "supervise_write_lease.h"
 
-enum { BUSY_RETRIES = 100, SIGNAL_MAX = 64, READER_POLL_MS = 20 };
+enum { BUSY_RETRIES = 100, SIGNAL_MAX = 64, READER_POLL_MS = 20, FIRST_LEASE_MS = 20000 };
 
 static void execute(char **command, int out, int err, int report, int made) {
     sigset_t none;
@@ -375,6 +376,10 @@ int main(int count, char **arguments) {
     }
     prepare();
     load_container();
+    if (!self.error[0] && !await_write_lease(now_ms(CLOCK_BOOTTIME) + FIRST_LEASE_MS)) {
+        fail("its node could not reach the job's home node and most other hosts");
+        self.node_fault = 1;
+    }
     if (!self.error[0] && config.guest) {
         join();
         start_guest("", 0);

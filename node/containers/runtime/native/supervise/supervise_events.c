@@ -18,6 +18,7 @@
 #include "supervise_range.h"
 #include "supervise_state.h"
 #include "supervise_usage.h"
+#include "supervise_write_lease.h"
 
 enum { KILL_RETRY_MS = 300, KILL_TRIES = 10, SIGNAL_RETRY_MS = 10 };
 
@@ -25,6 +26,11 @@ void set_deadline(long long at) {
     struct itimerspec when = {.it_value = {at / 1000, at % 1000 * 1000000}};
     self.deadline = at;
     timerfd_settime(self.timer, TFD_TIMER_ABSTIME, &when, NULL);
+}
+
+/* Return the earlier of two deadlines, of which 0 means none. */
+static long long earlier(long long first, long long second) {
+    return first && (!second || first < second) ? first : second;
 }
 
 void kill_all(void) {
@@ -70,7 +76,8 @@ static void send_stop(void) {
         self.only_init_left = 1;
         kill_all();
     } else {
-        set_deadline((self.stop_sent && !self.ignores_stop) || soon > self.stop_at ? self.stop_at : soon);
+        long long at = (self.stop_sent && !self.ignores_stop) || soon > self.stop_at ? self.stop_at : soon;
+        set_deadline(earlier(at, self.write_check_at));
     }
 }
 
@@ -81,7 +88,7 @@ static void warn(long long now) {
 
 /* The limit counts from the command's start, and 0 means no limit. As in Slurm, the warning is sent only once. */
 static void set_time_limit(long long limit_ms) {
-    self.limit_at = limit_ms > 0 ? self.started_at + limit_ms : 0;
+    self.limit_at = limit_ms > 0 ? self.started_at + self.paused_ms + limit_ms : 0;
     if (!self.limit_at || !config.warn_signal || self.warned) {
         self.warn_at = 0;
     } else {
@@ -153,10 +160,12 @@ static void begin_stop(long long grace_ms) {
     if (self.phase == RUNNING) {
         write_stop_notice();
     }
-    if (self.phase == STARTING || grace_ms <= 0) {
+    /* A program that shuts down cleanly writes its files, which its successor may already be using. */
+    if (self.phase == STARTING || grace_ms <= 0 || !may_write(now_ms(CLOCK_BOOTTIME))) {
         kill_all();
         return;
     }
+    end_pause();
     if (self.phase == STOPPING && self.stop_at <= at) {
         return;
     }
@@ -172,26 +181,12 @@ static long long lease_deadline(void) {
 
 /* Set the timer to the earliest pending deadline. Used in the RUNNING phase. */
 static void schedule_timer(void) {
-    long long lease = lease_deadline(), at = self.limit_at;
-    if (self.check_at && (!at || self.check_at < at)) {
-        at = self.check_at;
+    long long lease = lease_deadline(), at = self.write_check_at;
+    long long others[] = {self.limit_at, self.check_at, self.warn_at, self.find_at, self.rest_at, self.sample_at};
+    for (size_t i = 0; !self.paused_at && i < sizeof others / sizeof *others; i++) {
+        at = earlier(at, others[i]);
     }
-    if (self.warn_at && (!at || self.warn_at < at)) {
-        at = self.warn_at;
-    }
-    if (self.find_at && (!at || self.find_at < at)) {
-        at = self.find_at;
-    }
-    if (self.rest_at && (!at || self.rest_at < at)) {
-        at = self.rest_at;
-    }
-    if (self.sample_at && (!at || self.sample_at < at)) {
-        at = self.sample_at;
-    }
-    if (lease >= 0 && (!at || lease < at)) {
-        at = lease ? lease : 1;
-    }
-    set_deadline(at);
+    set_deadline(lease < 0 ? at : earlier(at, lease ? lease : 1));
 }
 
 void on_deadline(void) {
@@ -210,12 +205,19 @@ void on_deadline(void) {
     if (self.phase == STARTING) {
         fail("starting the container took longer than %lld ms", config.start_timeout_ms);
     }
-    if (self.phase == STOPPING && now < self.stop_at) {
+    if (self.phase == STOPPING && now < self.stop_at && may_write(now)) {
         send_stop();
         return;
     }
     if (self.phase != RUNNING) {
         kill_all();
+        return;
+    }
+    if (self.write_check_at && now >= self.write_check_at) {
+        follow_write_lease(now);
+    }
+    if (self.paused_at) {
+        schedule_timer();
         return;
     }
     if (self.check_at && now >= self.check_at && is_lxc_stuck()) {

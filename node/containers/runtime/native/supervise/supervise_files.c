@@ -141,6 +141,7 @@ static void apply_setting(const char *key, const char *value) {
         {"library", 0, config.library},
         {"monitor", 0, config.monitor},
         {"home", 0, config.home},
+        {"write_lease", 0, config.write_lease},
     };
 
     if (!strcmp(key, "limit") && config.limit_count < LIMITS_MAX) {

@@ -11,6 +11,7 @@
 #include "supervise_pids.h"
 #include "supervise_state.h"
 #include "supervise_steps.h"
+#include "supervise_write_lease.h"
 
 enum { FREEZE_TRIES = 100, FREEZE_WAIT_US = 1000 };
 
@@ -197,6 +198,9 @@ int signal_inside(int number) {
     }
     if (!killed) {
         reached += signal_payload(number, ALL);
+    }
+    if (number == SIGKILL) {
+        end_pause();
     }
     thaw(); /* thaw last, so that no new child misses the signal */
     return reached;

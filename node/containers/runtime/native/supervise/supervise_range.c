@@ -20,6 +20,7 @@
 #include "supervise_state.h"
 #include "supervise_template.h"
 #include "supervise_usage.h"
+#include "supervise_write_lease.h"
 
 struct range_worker range;
 
@@ -105,7 +106,7 @@ static int read_task(void) {
     int size = config.task_bytes;
     lock_start(F_WRLCK);
     range_template.own_file_count = 0;
-    if (size > TASK_BYTES || now_ms(CLOCK_BOOTTIME) >= config.until_ms) {
+    if (size > TASK_BYTES || !await_write_lease(config.until_ms) || now_ms(CLOCK_BOOTTIME) >= config.until_ms) {
         return 0;
     }
     if (read(range.tasks, range.task, size) != size || range.task[size - 1] != '.') {

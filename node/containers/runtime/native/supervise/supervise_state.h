@@ -48,6 +48,7 @@ struct config {
      * `node_number` is 0 if it needs no low IDs. */
     long long pid_max, node_number;
     char pid_file[TEXT_MAX];
+    char write_lease[TEXT_MAX]; /* the file for supervise_write_lease.c, if the task has such a lease */
     /* For join.c. */
     char steps[TEXT_MAX], library[TEXT_MAX], monitor[TEXT_MAX], home[TEXT_MAX], limits[LIMITS_MAX][TEXT_MAX];
     int cgroup_count, limit_count, group_count;
@@ -77,6 +78,8 @@ struct task_state {
     int launch_failed; /* see launch_report.h */
     long long find_at, find_slowly_at, rest_at, deadline, start_by, check_at, started_at, limit_at, warn_at, stop_at,
         long_running_at, sample_at, ooms, reported_kills, started_unix_ms;
+    /* For supervise_write_lease.c: the next check, the start of the present freeze, and the sum of earlier ones. */
+    long long write_check_at, paused_at, paused_ms;
     struct memory_samples memory;
     long long largest_process;            /* in a warm container, the task's largest RSS */
     long long reaped_cpu_ns, reaped_peak; /* usage of all reaped children; the fallback without cgroups */
