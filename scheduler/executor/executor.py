@@ -560,6 +560,8 @@ class Executor(Component):
             and matches_request(self._allocations[older].allocation, home, request)
         ):
             self._stop(fx, self._allocations[older], "a newer attempt of this task exists")
+            if request.spec.is_sole_writer:
+                refusal = refusal or Refusal("the task's previous attempt is still stopping")
         if refusal is None:
             self.holds.on_started(id_.job, id_.attempt)
             self.preemption.on_admitted(request.spec)

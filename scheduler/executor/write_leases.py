@@ -144,7 +144,8 @@ class WriteLeaseHolder(NodePart):
                 self._release(fx, lease)
                 return
             lease.used_s = fx.now
-        if not self._cluster_version.allows(11):
+        has_no_home = home in self._view.removed - self._view.handing_over and not self._view.alive(home)
+        if has_no_home or not self._cluster_version.allows(11):
             lease.inherited_s = inf
             self._store(fx, lease, inf, is_confirmed=True)
         else:

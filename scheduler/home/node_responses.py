@@ -233,7 +233,7 @@ class NodeResponses(HomeComponent):
                 continue
             if is_current and phase_of(job.tasks[id_.index]) is not Phase.REQUESTED:
                 self._restarts.attempt_lost(fx, job, id_.index, reason)
-            elif not (is_unreachable and job.spec.is_sole_writer):  # That one can run until its lease ends.
+            elif not (is_unreachable and job.spec.is_sole_writer):  # The host may still run it.
                 self._task_actions.on_exited(fx, job, id_)
                 self._gangs.member_exited(fx, job, id_)
 

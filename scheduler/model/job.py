@@ -313,8 +313,13 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
 
     @property
     def has_write_lease(self) -> bool:
-        """Whether the tasks are frozen while they may be replaced (see `write_lease.py`). `single` stops them."""
-        return self.on_lost is not OnLost.SINGLE and self.is_sole_writer
+        """Whether the tasks are frozen while they may be replaced on another node (see `write_lease.py`).
+
+        `single` stops them instead. A user volume needs no lease, because only its own node can write to it.
+        """
+        if self.on_lost in (OnLost.SINGLE, OnLost.REQUEUE):
+            return False
+        return self.uses_host_files or self.files.writes_host_volume
 
     @property
     def is_batch_script(self) -> bool:

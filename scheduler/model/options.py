@@ -89,7 +89,7 @@ GENERAL = (
         "requeue: run it again without waiting. fail: do not retry. "
         "single: run it again only after the lost attempt has certainly stopped.",
            "With `requeue`, two attempts can write the same files at once. With `single`, an attempt is stopped when "
-           "its home node is unreachable for a minute, even if it writes no files."),
+           "its home node is unreachable for a minute, even if it writes no files.", fast=TEMPLATE),
     Option("pids", "pids_max", number(1), "Maximum number of processes in a task.", "Threads count as processes.",
            live=True, compose="pids_limit", docker="pids-limit", fast=TEMPLATE),
     Option("network", "network", choice("bridge", "shared", "host", "none", "auto"),

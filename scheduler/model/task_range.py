@@ -120,6 +120,7 @@ def can_use_ranges(spec: JobSpec) -> bool:
     return not (
         option_preventing(RANGE, spec)
         or spec.limit.memory_bytes > spec.request.memory_bytes  # A task must not exceed the memory of its slot.
+        or not spec.on_lost.may_resume
         or spec.files.personal_volumes
         or (spec.is_batch_script and not spec.image and spec.user is None)  # A plain process needs a script file.
     )

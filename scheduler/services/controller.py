@@ -304,7 +304,7 @@ class ServiceController(Component):
             elif not job.finished:
                 awaits_ledger = update_ledger_wait(service, job, self._view, fx.now)
                 self._set_parked(fx, job, must_not_start or awaits_ledger)
-                if awaits_ledger or (must_not_start and job.spec.is_sole_writer):
+                if awaits_ledger or (must_not_start and job.spec.has_write_lease):
                     self._timers.set(("service", key), fx.now + RECONCILE_INTERVAL_S)
         if is_controller:
             self._spread_restarts(fx.now, service, local)
@@ -332,7 +332,7 @@ class ServiceController(Component):
         """Return whether an instance may still run on an unreachable host, and no other instance has replaced it."""
         if not job.missing or not self._view.removed.isdisjoint((self._me, job.task(0).previous[-1].node)):
             return False
-        if job.spec.is_sole_writer and service.replicas == 1 and self._can_be_replaced(fx, service):
+        if job.spec.has_write_lease and service.replicas == 1 and self._can_be_replaced(fx, service):
             return False  # The controller's next instance waits until this job has finished.
         others = {instance.id.job for _, instance in self.table.of_service(service.key)} - {job.id}
         return len(others) < service.replicas

@@ -96,7 +96,7 @@ class InstanceStarter(Component):
 
     def _predecessors(self, service: Service, spec: JobSpec) -> list[int]:
         """Return the jobs of a sole writer's instances on failed hosts. Only their homes can revoke their leases."""
-        if service.replicas > 1 or not spec.is_sole_writer:
+        if service.replicas > 1 or not spec.has_write_lease:
             return []
         responding = {instance.id for _, instance in self._table.of_service(service.key)}
         return [

@@ -8,6 +8,7 @@ produces a `Violation`. The simulation continues afterwards, so one seed reveals
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import msgspec
@@ -86,6 +87,7 @@ class Checkers:
         self._newest: dict[tuple[int, int], int] = {}
         self._results: dict[AllocationId, Result | None] = {}
         self.started: dict[AllocationId, str] = {}
+        self._last_writers: dict[tuple[int, int], AllocationId] = {}
         self._load: defaultdict[str, Resources] = defaultdict(Resources)
         self._requests: dict[AllocationId, Resources] = {}
         self._epochs: dict[int, tuple[str, int]] = {}
@@ -364,6 +366,10 @@ class Checkers:
         self.started[id_] = node
         if allocation.spec.on_lost is OnLost.SINGLE:
             self._starting_single(id_)
+        elif allocation.spec.has_write_lease:
+            self._last_writers[id_.job, id_.index] = max(id_, self._last_writers.get((id_.job, id_.index), id_))
+            for host in self._world.hosts.values():
+                self.check_writers(host.name, host.runtime.writers())
         if self._homes.get(id_.job) != allocation.home:
             self.report_violation(
                 "a home is the only writer of its jobs",
@@ -435,6 +441,12 @@ class Checkers:
     def _check_capacity(self, node: str) -> None:
         for error in capacity_errors(self._load[node], self._world.permitted(node) + WHOLE):
             self.report_violation("nodes never exceed their capacity", f"{node} {error}")
+
+    def check_writers(self, node: str, writers: Iterable[AllocationId]) -> None:
+        for id_ in writers:
+            latest = self._last_writers.get((id_.job, id_.index), id_)
+            if id_ < latest and id_.job not in self.rolled_back:
+                self.report_violation("a task has one writer", f"{id_} can write on {node} after the start of {latest}")
 
     def _starting_single(self, id_: AllocationId) -> None:
         home = self._homes.get(id_.job)

@@ -235,6 +235,7 @@ def _config(rng: random.Random, features: FaultKinds) -> SchedulerConfig:
         retry_max_s=4.0,
         restart_max_s=5.0,
         lease_s=rng.choice((2.0, 20.0)),
+        write_lease_s=6.0,
         orphan_grace_s=10.0,
         window=2 if features.small_windows else 1000,
         order_batch=3 if features.small_windows else 1000,

@@ -23,10 +23,12 @@ from scheduler.model.actions import (
     Action,
     Change,
     ClaimRun,
+    DropWriteLease,
     Outcome,
     Publish,
     RemoveRange,
     Send,
+    SetWriteLease,
     ShareObjects,
     ShortenRange,
     StartRange,
@@ -43,6 +45,7 @@ from scheduler.model.events import (
     RunClaimsEnabled,
     Timer,
     VolumesMoved,
+    WriteLeasesFound,
 )
 from scheduler.model.resources import Resources
 from scheduler.model.task import Allocation, AllocationId, Result
@@ -168,7 +171,7 @@ class Host:
                 self.disk[ALLOCATIONS].setdefault(str(id_), UNCONVERTED.encode(AllocationRecord(container.allocation)))
         rows = {table: dict(entries) for table, entries in self.disk.items()}
         self._enqueue(self.agent.restore(self.clock(), self.unix(), rows))
-        for event in range_events:
+        for event in (WriteLeasesFound(tuple(self.runtime.write_leases.values())), *range_events):
             self._enqueue(self._handle(self.agent, self.clock(), event))
         if self.world.plan.features.protected:
             self.post(RunClaimsEnabled(enabled=True))
@@ -402,6 +405,8 @@ class Host:
                 self.world.checks.published(self.name, self.boot_epoch, key, value)
             case ClaimRun(claim):
                 self.world.failovers.claim_run(self, claim)
+            case SetWriteLease() | DropWriteLease():
+                self.runtime.change_write_lease(action)
             case StartRange(work):
                 self.workers.start(work)
             case ShortenRange(id_, keep):

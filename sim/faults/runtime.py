@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Protocol
 
@@ -9,10 +10,12 @@ from msgspec.structs import replace
 
 from scheduler.model.actions import (
     Action,
+    DropWriteLease,
     FreezeContainer,
     RemoveContainer,
     RenewLease,
     RunCommand,
+    SetWriteLease,
     StartContainer,
     StopContainer,
     ThawContainer,
@@ -29,6 +32,7 @@ from scheduler.model.events import (
     Event,
 )
 from scheduler.model.task import Allocation, AllocationId, Result
+from scheduler.model.write_lease import HeldLease
 from sim.faults.interfaces import WorldView
 from sim.kernel import Handle
 
@@ -85,6 +89,7 @@ class Runtime:
         self._kernel = host.world.kernel
         self.exited: set[AllocationId] = set()
         """The containers whose exit the running agent has seen, and that it has not removed yet."""
+        self.write_leases: dict[str, HeldLease] = {}
 
     def report_all(self) -> None:
         """Report the existing containers to an agent that has started."""
@@ -96,7 +101,16 @@ class Runtime:
             elif container.awaits_gang:
                 self._await_gang(id_)
 
+    def writers(self) -> Iterator[AllocationId]:
+        """Yield the containers with a valid write lease. The others would be frozen."""
+        for id_, container in self._host.containers.items():
+            lease = self.write_leases.get(container.allocation.home)
+            is_valid = lease is not None and lease.until_s > self._host.clock()
+            if is_valid and container.result is None and container.allocation.spec.has_write_lease:
+                yield id_
+
     def lose_power(self) -> None:
+        self.write_leases.clear()
         for id_, container in list(self._host.containers.items()):
             if container.result is None:
                 for timer in (container.timer, container.lease):
@@ -129,6 +143,13 @@ class Runtime:
                 if container is not None:
                     self._host.world.checks.removing(self._host.name, id_, container.result)
                     del self._host.containers[id_]
+
+    def change_write_lease(self, action: SetWriteLease | DropWriteLease) -> None:
+        if isinstance(action, DropWriteLease):
+            self.write_leases.pop(action.home, None)
+        else:
+            self.write_leases[action.lease.home] = action.lease
+            self._host.world.checks.check_writers(self._host.name, self.writers())
 
     def _start(self, allocation: Allocation) -> None:
         existing = self._host.containers.get(allocation.id)

@@ -11,11 +11,12 @@ import trio
 from tests.simulation.checks.attempts import overlapping_writers
 from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
 from tests.simulation.edges import guard
-from tests.simulation.support.persistent_data import send
+from tests.simulation.support.persistent_data import WITH_QUOTA, send
 
 FILES = {"volumes": [{"name": "shared", "target": "/data"}]}
 WRITER = {"image": IMAGE, "argv": ["serve"], "cpu_milli": 100, "files": FILES}
 REPLACEMENT_S_MAX = 45
+ACCEPTED = {}
 
 
 @pytest.fixture
@@ -234,9 +235,40 @@ async def test_isolated_home_explains_the_wait_and_replaces_the_task_of_a_remove
     assert len(cluster.runs()) == 1
     assert "too few hosts are reachable" in str(await send(cluster, "GET", f"jobs/{job}/explain"))
 
-    await send(cluster, "DELETE", "nodes/n2", user=None, headers={"x-fofoca-accept-risks": "running-writers"})
+    await send(cluster, "DELETE", "nodes/n2", user=None, headers=ACCEPTED)
     await trio.sleep(20)
     assert [run.host for run in in_order(cluster)] == ["n2", "n1"]
+
+
+@simulated
+async def test_frozen_service_continues_once_its_home_node_is_removed(cluster, host):
+    await cluster.start([host] * 2)
+    node, home = await deploy(cluster, is_on_controller=False)
+    cluster.hosts[home].power_cut()
+    await trio.sleep(60)
+
+    await send(cluster, "DELETE", f"nodes/{home}", node=node, user=None, headers=ACCEPTED)
+    await trio.sleep(20)
+
+    (run,) = cluster.runs()
+    assert (len(run.pauses), run.writing_periods[-1][1]) == (1, float("inf"))
+
+
+@simulated
+async def test_task_with_a_user_volume_is_never_frozen_and_exits_before_its_next_attempt(cluster):
+    await cluster.start([WITH_QUOTA] * 2)
+    files = {"volumes": [{"name": "data", "target": "/data"}]}
+    job = await submit(cluster, "n2", files=files, argv=["stubborn"])
+
+    isolate(cluster, "n2")
+    await trio.sleep(60)
+    await send(cluster, "PATCH", f"jobs/{job}", {"priority": -1})  # The lost attempt cannot continue after a change.
+    cluster.heal()
+    await trio.sleep(60)
+
+    first, _ = in_order(cluster)
+    assert not first.pauses
+    assert_one_writer(cluster)
 
 
 @simulated

@@ -189,6 +189,10 @@ class Files(Part, frozen=True):
         return any(not volume.read_only for volume in self.volumes)
 
     @property
+    def writes_host_volume(self) -> bool:
+        return any(not volume.read_only and volume.name != PERSONAL_VOLUMES_ROOT for volume in self.volumes)
+
+    @property
     def root_volume(self) -> str:
         """The name of the user volume that holds the writable layer of the root file system, or ""."""
         for volume in self.volumes:

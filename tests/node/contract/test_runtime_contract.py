@@ -53,6 +53,7 @@ from node.network.bridges import ensure_bridge, remove_interface
 from node.network.interface import NetworkSpec
 from scheduler.model.spec.files import Scratch, Tmpfs
 from scheduler.model.spec.limits import Rlimit
+from scheduler.model.write_lease import HeldLease
 from tests.conftest import shared_directory
 from tests.node.containers.runtime.fake_runtime import FakeHost, FakeRuntime
 from tests.sanitizers import SanitizedProgram, with_traps
@@ -569,6 +570,58 @@ async def test_renewed_lease_keeps_container_running(backend: Backend) -> None:
     with fail_on_hang():
         exit_status = await runtime.wait("1.1.1")
     assert (exit_status.exit_code, exit_status.lease_expired) == (5, False)
+
+
+def lease_for(runtime: Runtime, seconds: float) -> str:
+    """Set the write lease of the home node n1, and return its path."""
+    runtime.write_leases.recover()
+    runtime.write_leases.write(HeldLease("n1", trio.current_time() + seconds))
+    return runtime.write_leases.path("n1")
+
+
+async def test_command_starts_only_with_a_write_lease(backend: Backend) -> None:
+    runtime = backend.open()
+    spec = backend.spec("1.1.1", backend.writes("ran"), write_lease=lease_for(runtime, -1))
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(start_container, runtime, spec)
+        await trio.sleep(0.5)
+        assert not runtime.output.read_log("1.1.1", "stdout", 0, 100).data
+        lease_for(runtime, 60)
+    with fail_on_hang():
+        assert (await runtime.wait("1.1.1")).exit_code == 0
+
+
+async def test_expired_write_lease_freezes_the_task_and_its_time_limit(backend: Backend) -> None:
+    runtime = backend.open()
+    argv = backend._command(("sleep", "1.5"), "for i in 1 2 3 4 5; do sleep 0.3; done")
+    await start_container(runtime, backend.spec("1.1.1", argv, write_lease=lease_for(runtime, 1), time_limit_s=3))
+    with trio.move_on_after(3.5) as frozen:
+        await runtime.wait("1.1.1")
+    assert frozen.cancelled_caught
+
+    lease_for(runtime, 60)
+    with fail_on_hang():
+        exit_status = await runtime.wait("1.1.1")
+    assert (exit_status.exit_code, exit_status.timed_out) == (0, False)
+
+
+async def test_task_without_its_write_lease_gets_no_grace_period(backend: Backend) -> None:
+    runtime = backend.open()
+    spec = backend.spec("1.1.1", backend.traps("USR1", 7), stop_signal="USR1", write_lease=lease_for(runtime, 1))
+    await start_container(runtime, spec)
+    await trio.sleep(1.2)
+    await runtime.stop("1.1.1", 60)
+    with fail_on_hang():
+        assert (await runtime.wait("1.1.1")).exit_code == 137
+
+
+async def test_grace_period_ends_with_the_write_lease(backend: Backend) -> None:
+    runtime = backend.open()
+    await start_container(runtime, backend.spec("1.1.1", backend.ignores_sigterm(), write_lease=lease_for(runtime, 2)))
+    await until(lambda: runtime.output.read_log("1.1.1", "stdout", 0, 100).data)
+    await runtime.stop("1.1.1", 3600)
+    with fail_on_hang():
+        assert (await runtime.wait("1.1.1")).exit_code == 137
 
 
 async def test_output_is_read_by_offset(backend: Backend) -> None:
