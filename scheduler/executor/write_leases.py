@@ -11,11 +11,12 @@ from dataclasses import dataclass, field
 from math import inf
 
 from scheduler.core.effects import Effects
-from scheduler.executor.part import NodePart, NodeShared
+from scheduler.executor.part import NodePart, NodeShared, emit_task_event
 from scheduler.executor.status_reports import StatusReports
 from scheduler.model.actions import DropWriteLease, SetWriteLease
 from scheduler.model.events import WriteLeasesFound
 from scheduler.model.messages import Admit, LongRenewal, Renewal, RenewalRequest, TermsRequest, TermsResponse
+from scheduler.model.notice import NoticeKind
 from scheduler.model.task import AllocationId
 from scheduler.model.task_range import RangeId
 from scheduler.model.write_lease import POLL_S, HeldLease, LeaseTerms
@@ -44,6 +45,8 @@ class _Lease:
     """The time of the latest request for votes."""
     terms_s: float = -inf
     """The time of the request to which `terms` responded."""
+    is_frozen: bool = False
+    """Whether an event has reported the lease's expiry."""
 
     @property
     def voted_until_s(self) -> float:
@@ -139,11 +142,12 @@ class WriteLeaseHolder(NodePart):
 
     def _on_timer(self, fx: Effects, home: str) -> None:
         lease = self._leases[home]
-        if fx.now > lease.used_s + IDLE_S:
+        if self._is_leaving or fx.now > lease.used_s + IDLE_S:
             if not self._writers(home) and not self._ranges_of(home):
                 self._release(fx, lease)
                 return
             lease.used_s = fx.now
+        self._report_freeze(fx, lease)
         has_no_home = home in self._view.removed - self._view.handing_over and not self._view.alive(home)
         if has_no_home or not self._cluster_version.allows(11):
             lease.inherited_s = inf
@@ -168,9 +172,22 @@ class WriteLeaseHolder(NodePart):
 
     def _store(self, fx: Effects, lease: _Lease, until_s: float, *, is_confirmed: bool = False) -> None:
         lease.until_s = until_s
+        self._report_freeze(fx, lease)
         fx.act(
             SetWriteLease(HeldLease(lease.home, until_s, lease.terms, lease.oldest_serial, lease.epoch), is_confirmed)
         )
+
+    def _report_freeze(self, fx: Effects, lease: _Lease) -> None:
+        is_frozen = -inf < lease.until_s <= fx.now
+        if is_frozen == lease.is_frozen:
+            return
+        lease.is_frozen = is_frozen
+        if is_frozen:
+            kind, text = NoticeKind.TASK_FROZEN, f"frozen: {self._me} could not renew the task's write lease"
+        else:
+            kind, text = NoticeKind.TASK_THAWED, f"resumed: {self._me} has the task's write lease again"
+        for id_ in self._writers(lease.home):
+            emit_task_event(fx, self._me, self._allocations[id_], kind, text)
 
     def _request_votes(self, fx: Effects, lease: _Lease) -> None:
         lease.requested_s = fx.now

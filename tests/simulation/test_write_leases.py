@@ -127,6 +127,9 @@ async def test_frozen_task_continues_if_it_was_not_replaced(cluster, host, fault
     (run,) = cluster.runs()
     assert len(run.pauses) == 1
     assert (await send(cluster, "GET", f"jobs/{job}"))["state"] == "succeeded"
+    events = str(await send(cluster, "GET", "events", params={"job": job}))
+    assert "could not renew the task's write lease" in events
+    assert "has the task's write lease again" in events
 
 
 @simulated

@@ -27,12 +27,9 @@ def set_write_lease(files: WriteLeaseFiles, post: Callable[[WriteLeasesFound], N
     The scheduler's clock stops while the host is suspended, so it can consider an expired lease valid.
     """
     lease = action.lease
-    if lease.until_s > trio.current_time() and is_expired(files, lease.home):
-        if not action.is_confirmed:
-            post(WriteLeasesFound((files.read(lease.home) or HeldLease(lease.home, -inf),)))
-            return
-        if (stored := files.read(lease.home)) is not None and stored.oldest_serial:
-            log.warning("resuming the tasks that were frozen because their write lease had expired", home=lease.home)
+    if lease.until_s > trio.current_time() and not action.is_confirmed and is_expired(files, lease.home):
+        post(WriteLeasesFound((files.read(lease.home) or HeldLease(lease.home, -inf),)))
+        return
     try:
         files.write(lease)
     except OSError as error:
