@@ -117,6 +117,15 @@ def refused_jobs_never_run(evidence: Evidence):
             yield verdict(not has_run, exchange.sent_unix_s, f"a job ran after {exchange}")
 
 
+@check_of("pauses")
+def timed_out_changes_do_not_act_later(evidence: Evidence):
+    for change in evidence.history.unrefused("DELETE /v1/jobs/{id}"):
+        for report in evidence.history.successes("GET /v1/jobs/{id}"):
+            if not change.succeeded and report.request.arguments == change.request.arguments:
+                text = f"the job is {report.document['state']} after {change}"
+                yield verdict(report.document["state"] != "cancelled", report.sent_unix_s, text)
+
+
 def _is_forbidden(evidence: Evidence, request: Exchange, field: str, allowing: object, default: object) -> bool:
     """Return whether a field of the policy certainly restricted a request."""
     forbidden_unix_s = math.inf if default == allowing else 0.0

@@ -40,6 +40,7 @@ FIXED_SEEDS = {
     preemption.workers: 1,
     failures.restarts: 1,
     failures.outages: 3,
+    failures.pauses: 1,
     failures.crashes: 2,
     failures.storage: 2,
     failures.memory: 1,

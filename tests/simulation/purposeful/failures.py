@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from tests.simulation.edges.tripwire import STEPS, SYNC
 from tests.simulation.purposeful.script import GIB, LEADER, Script
-from tests.simulation.workload.faults import BROKEN_NODE, POWER_CUT
+from tests.simulation.workload.faults import BROKEN_NODE, FROZEN_AGENT, POWER_CUT
 
 
 def restarts(script: Script) -> None:
@@ -79,6 +79,19 @@ def outages(script: Script) -> None:
     script.sleep(130)
     script.cancel(*endless)
     script.wait_until_idle()
+
+
+def pauses(script: Script) -> None:
+    """Cancel a job through another node while its home node is paused for longer than the request's timeout."""
+    script.ha = script.variant(False, True)
+    home, other, executor = script.shuffled(script.nodes)
+    script.copy_image()
+    job = script.submit("sleep 40", home=home, on=executor)
+    script.sleep(3)
+    script.fault(FROZEN_AGENT, home, script.choose(11, 18))
+    script.send("DELETE /v1/jobs/{id}", job, node=other)
+    script.wait_until_idle()
+    script.send("GET /v1/jobs/{id}", job)
 
 
 def _change_objects(script: Script, node: str, number: int) -> None:
