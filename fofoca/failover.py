@@ -119,6 +119,8 @@ class Failover:
     def _retry(
         self, attempt: Callable[[AgentAddress], Operation[Result]], repeatable: bool, until: float | None
     ) -> Operation[Result]:
+        """Repeat an attempt. If all attempts fail and one has an unknown outcome, raise that attempt's error."""
+        unconfirmed: OutcomeUnknown | None = None
         deadline: float | None = None
         pause_s = PAUSE_S
         failures = 0
@@ -132,6 +134,8 @@ class Failover:
             except (AgentUnreachable, Unavailable, OutcomeUnknown) as error:
                 self._demote(address)
                 failures += 1
+                if isinstance(error, OutcomeUnknown):
+                    unconfirmed = error
                 if is_sent and not repeatable and not isinstance(error, NoAgent):
                     raise
                 if deadline is None:
@@ -141,7 +145,13 @@ class Failover:
                 is_hopeless = not self._names or (isinstance(error, ApiProblem) and error.status == DISK_FULL)
                 is_late = self.clock() >= (deadline if until is None else min(deadline, until))
                 if tried_all and (is_hopeless or is_late):
+                    if unconfirmed is None:
+                        raise
+                    raise unconfirmed from None
+            except ApiProblem:
+                if unconfirmed is None:
                     raise
+                raise unconfirmed from None
             if tried_all:
                 yield Sleep(pause_s)
                 pause_s = min(PAUSE_S_MAX, pause_s * 2)

@@ -10,7 +10,7 @@ import click
 
 from fofoca.api import Request
 from fofoca.transport.agents import Agents
-from node.base.errors import ApiProblem
+from node.base.errors import ApiProblem, is_outcome_unknown
 from node.base.plain_text import printable
 from node.cli.arguments import JobTasks
 from node.command_support.exit_codes import TASK_FAILED
@@ -25,8 +25,8 @@ def for_each(targets: Iterable[T], action: Callable[[T], object]) -> None:
     """Call `action` on each target and report failures. `action` returns False if it has already reported that there
     was nothing to do.
 
-    An authentication error aborts at once. Otherwise the exit code is that of the first error that is not a conflict,
-    or 1 if targets were only in the wrong state.
+    An authentication error aborts at once. Otherwise the exit code is that of an unknown outcome, then that of the
+    first error that is not a conflict, or 1 if targets were only in the wrong state.
     """
     first_problem: ApiProblem | None = None
     failed = False
@@ -38,6 +38,9 @@ def for_each(targets: Iterable[T], action: Callable[[T], object]) -> None:
             if problem.status == UNAUTHORIZED:
                 raise
             is_wrong_state = problem.status == CONFLICT and problem.code != "limit-exceeded"
+            if first_problem is not None and is_outcome_unknown(problem):
+                print(f"fofoca: {printable(str(first_problem))}", file=sys.stderr)
+                first_problem = None
             if first_problem is None and not is_wrong_state:
                 first_problem = problem
             else:

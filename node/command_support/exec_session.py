@@ -23,7 +23,7 @@ RETRY_S = 0.2
 RETRY_S_MAX = 2.0
 RETRY_TIMEOUT_S = 30
 Result = TypeVar("Result")
-UNREACHABLE_STATUSES = (502, 503)
+UNREACHABLE_STATUSES = (502, 503, 504)
 """HTTP statuses that mean that the agent, or the agent it forwards to, is temporarily unreachable."""
 
 
