@@ -21,7 +21,7 @@ from fofoca.documents import EventDocument, JobDocument, TaskDocument, WaitingDo
 from fofoca.routes import API, DocumentApi
 from fofoca.transport.http_connection import BadResponse, Connection
 from fofoca.transport.json_body import encode_body
-from node.base.errors import AgentUnreachable, ApiProblem, NoAgent, NodeError
+from node.base.errors import AgentUnreachable, ApiProblem, NoAgent, NodeError, is_outcome_unknown
 from node.command_support.task_pages import TASKS_PER_PAGE, tasks_from
 
 if TYPE_CHECKING:
@@ -165,25 +165,31 @@ class AgentClient(DocumentApi):
     def change_each(self, action: Action, selectors: Sequence[str], *, reruns: bool) -> Iterator[tuple[str, JobResult]]:
         """Cancel, hold or release jobs, and yield each selector with its result.
 
-        Raises ClusterUnreachable if a home node stays unreachable, after all other results.
+        Raises ClusterUnreachable if a home node stays unreachable, and ApiProblem if it has not confirmed a change.
+        Both follow all other results.
         """
         from node.command_support.job_actions import change_jobs
 
         until_s = monotonic() + RETRY_FOR_S
+        unconfirmed = None
         while selectors:
             unreachable: dict[str, ApiProblem] = {}
             results = change_jobs(self._send_request, action, selectors, reruns=reruns)
             for selector, result in zip(selectors, results, strict=True):
                 if isinstance(result, ApiProblem) and result.type == HOME_UNREACHABLE:
                     unreachable[selector] = result
+                elif isinstance(result, ApiProblem) and is_outcome_unknown(result):
+                    unconfirmed = result
                 else:
                     yield selector, result
             selectors = list(unreachable)
             if selectors and monotonic() > until_s:
                 count_note = f" ({len(selectors):,} jobs)" if len(selectors) > 1 else ""
-                raise ClusterUnreachable(f"{unreachable[selectors[0]]}{count_note}")
+                raise unconfirmed or ClusterUnreachable(f"{unreachable[selectors[0]]}{count_note}")
             if selectors:
                 sleep(PAUSE_S)
+        if unconfirmed is not None:
+            raise unconfirmed
 
     def _send_request(self, request: Request[Any]) -> Any:
         return self.request(request.method, request.target, request.body)
