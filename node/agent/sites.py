@@ -78,6 +78,7 @@ class NodeSites:
             driver.machine.alive_nodes,
             nursery,
             homes=homes.states,
+            record=record,
             candidates=driver.machine.site_controllers,
             published=published,
         )

@@ -219,7 +219,7 @@ class PeerUnreachable(PeerError):
 
 
 class PeerNotContacted(PeerUnreachable):
-    """A node accepted no connection, so the call was not executed."""
+    """A call was not executed, because the node accepted no connection or received the call too late."""
 
 
 class HostUnreachable(PeerUnreachable):
@@ -263,7 +263,7 @@ class OutcomeUnknown(NodeError):
 
 
 class PeerOutcomeUnknown(PeerUnreachable, OutcomeUnknown):
-    """Another node could not confirm a write. As after any PeerUnreachable, the call may have been executed."""
+    """Another node did not confirm a change, which may or may not have taken effect."""
 
     error_code = OutcomeUnknown.error_code
 

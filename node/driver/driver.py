@@ -27,6 +27,7 @@ from node.base import logs
 from node.base.errors import LedgerUnreachable, NodeError, OutcomeUnknown
 from node.driver.timings import Timings
 from node.ledger.protocol import Ledger
+from node.peers.changes import stop_if_late
 from scheduler import Scheduler
 from scheduler.core.commit_order import STALL_S, CommitOrder, is_only_cleanup, merge_outcomes
 from scheduler.core.records import JOBS
@@ -192,6 +193,7 @@ class SchedulerDriver:
             if key:
                 (answer,) = await self.change_objects({key: lambda: event}, ())
                 return answer
+        await stop_if_late()
         is_submission = isinstance(event, SubmitJob | SubmitJobs)
         write_error = self._write_error()
         if isinstance(write_error, LedgerUnreachable):

@@ -57,18 +57,22 @@ class ConnectionPool:
         """
         fields = f"{TICKET_HEADER}: {ticket}\r\n" if ticket else ""
         head = f"POST {RPC_PATH} HTTP/1.1\r\nhost: {address}\r\n{fields}content-length: {len(body)}\r\n\r\n"
+        error_type: type[AgentUnreachable] = NoAgent
         try:
             with trio.fail_after(timeout_s):
                 async with self._slots:
-                    return await self._exchange(address, head.encode("ascii") + body, response_bytes_max)
+                    self._close_expired()
+                    connection = self._idle.take(address) or await _connect(address)
+                    error_type = AgentUnreachable
+                    return await self._exchange(connection, address, head.encode("ascii") + body, response_bytes_max)
         except trio.TooSlowError:
-            raise AgentUnreachable(address, "timed out") from None
+            raise error_type(address, "timed out") from None
         except (OSError, trio.BrokenResourceError, trio.ClosedResourceError, Malformed, ValueError) as error:
-            raise AgentUnreachable(address, str(error) or type(error).__name__) from error
+            raise error_type(address, str(error) or type(error).__name__) from error
 
-    async def _exchange(self, address: str, request: bytes, response_bytes_max: int) -> tuple[int, bytes]:
-        self._close_expired()
-        connection = self._idle.take(address) or await _connect(address)
+    async def _exchange(
+        self, connection: _Connection, address: str, request: bytes, response_bytes_max: int
+    ) -> tuple[int, bytes]:
         try:
             status, response = await connection.exchange(request, response_bytes_max)
         except BaseException:  # Also on cancellation, or the next call could get a late response.

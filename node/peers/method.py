@@ -32,6 +32,8 @@ class Method(Generic[Request, Response]):
     name: str
     request: Codec[Request]
     response: Codec[Response]
+    is_change: bool = False
+    """Whether the call expires with its timeout, and a lost response leaves its outcome unknown. See `changes.py`."""
 
 
 @overload

@@ -6,8 +6,8 @@ the agent fills from gossip.
 Each call is an HTTP request whose body is encrypted like a gossip packet, and each response is cryptographically bound
 to its request.
 
-After PeerUnreachable, a call may or may not have executed. Methods must therefore be idempotent or document their
-behaviour.
+After PeerUnreachable, a call may have executed, or may still execute. Its method must therefore be idempotent, or be
+declared as a change. A change cannot begin after its timeout, and raises PeerOutcomeUnknown if it may have executed.
 """
 
 from __future__ import annotations
@@ -36,10 +36,10 @@ from node.base.errors import (
     OutcomeUnknown,
     PeerError,
     PeerNotContacted,
-    PeerOutcomeUnknown,
     PeerRefused,
     PeerUnreachable,
 )
+from node.peers.changes import ClockTime, RemoteClocks, no_response, unconfirmed
 from node.peers.connections import ConnectionPool
 from node.peers.fan_out import Responses, Targets, fan_out
 from node.peers.method import Method, Request, Response
@@ -56,6 +56,8 @@ MEMBERS_MAX = 20_000
 TIMEOUT_S_MAX = 120.0
 UNKNOWN_METHOD = "unknown-method"
 """The error code of a call to a method that the node has not registered."""
+EXPIRED = "expired"
+"""The error code of a change that was not executed, because its deadline has passed or refers to another clock."""
 
 Handler = Callable[[str, bytes], Awaitable[bytes]]
 
@@ -74,16 +76,23 @@ class _Call(msgspec.Struct, frozen=True, array_like=True):
     method: str
     timeout_s: float
     payload: bytes
+    deadline: ClockTime | None = None  # only for a change; release 0.10 ignores it
+
+    def describe_timeout(self) -> str:
+        return f"{self.method} timed out after {self.timeout_s:g} s"
 
 
 class _Response(msgspec.Struct, frozen=True, array_like=True):
     refusal: str  # the error; empty on success
     payload: bytes
     code: str = ""  # the error's code
+    now: ClockTime | None = None  # release 0.10 omits it
 
     def error(self, node: str) -> PeerError:
+        if self.code == EXPIRED:
+            return PeerNotContacted(node, self.refusal)
         if self.code == OutcomeUnknown.error_code:
-            return PeerOutcomeUnknown(node, self.refusal)
+            return unconfirmed(node, self.refusal)
         return PeerRefused(node, self.refusal, self.code)
 
 
@@ -107,6 +116,8 @@ class Peers:
         self._cipher = cipher
         self._connections = connections or ConnectionPool()
         self._addresses: dict[str, str] = {}
+        self._clock = secrets.token_bytes(8)
+        self._remote_clocks = RemoteClocks()
         self._homes = HomeIndex()
         self._methods: dict[str, Handler] = {}
         self._register_rest: Callable[[], Awaitable[object]] | None = None
@@ -165,10 +176,11 @@ class Peers:
         """Call a method on a node and return its result.
 
         Raises PeerUnreachable if there is no response, PeerRefused if the node rejects the call or its response is
-        malformed, and Busy if too many calls to it are pending.
+        malformed, and Busy if too many calls to it are pending. See the module's docstring for changes.
         """
         payload = method.request.encode(self._encoder.convert(request))
-        response = await self._call_encoded(node, method.name, payload, timeout_s)
+        call = _Call(node, method.name, min(timeout_s, TIMEOUT_S_MAX), payload)
+        response = await self._call_encoded(call, method.is_change)
         try:
             return method.response.decode(response)
         except (ValueError, msgspec.DecodeError) as error:
@@ -180,23 +192,40 @@ class Peers:
         """Call a method on several nodes with `fan_out`."""
         return await fan_out(nodes, lambda node: self.call(node, method, request, timeout_s))
 
-    async def _call_encoded(self, node: str, method: str, payload: bytes, timeout_s: float) -> bytes:
-        timeout_s = min(timeout_s, TIMEOUT_S_MAX)
-        call = _Call(node, method, timeout_s, payload)
+    async def _call_encoded(self, call: _Call, is_change: bool) -> bytes:
+        node = call.to
         with _limit_concurrency(
-            self._outbound, (node, method), f"Too many calls to node {node} are pending. Try again later."
+            self._outbound, (node, call.method), f"Too many calls to node {node} are pending. Try again later."
         ):
-            with trio.move_on_after(timeout_s):
-                if node == self.name:
-                    response = await self._execute(self.name, call)
-                else:
-                    response = await self._send(call)
-                if response.refusal:
-                    raise response.error(node)
-                return response.payload
-        raise PeerUnreachable(node, f"{method} timed out after {timeout_s:g} s")
+            if node == self.name:
+                response = await self._execute_locally(call, is_change)
+            elif is_change:
+                response = await self._send_change(call)
+            else:
+                response = await self._send(call, call.timeout_s)
+        if response.refusal:
+            raise response.error(node)
+        return response.payload
 
-    async def _send(self, call: _Call) -> _Response:
+    async def _execute_locally(self, call: _Call, is_change: bool) -> _Response:
+        with trio.move_on_after(call.timeout_s):
+            return await self._execute(self.name, call)
+        raise (no_response if is_change else PeerUnreachable)(call.to, call.describe_timeout())
+
+    async def _send_change(self, call: _Call) -> _Response:
+        """Send a change with its deadline. If the receiver's clock was unknown, repeat it with the clock's reading."""
+        timeout_at_s = trio.current_time() + call.timeout_s
+        # A change that serves another call expires with that call.
+        deadline_s = min(timeout_at_s, trio.current_effective_deadline())
+        for _ in range(2):
+            call = msgspec.structs.replace(call, deadline=self._remote_clocks.convert(call.to, deadline_s))
+            response = await self._send(call, max(0.0, timeout_at_s - trio.current_time()))
+            if response.code != EXPIRED:
+                break
+        return response
+
+    async def _send(self, call: _Call, timeout_s: float) -> _Response:
+        is_change = call.deadline is not None
         if absence := self.describe_absence(call.to):
             raise PeerNotContacted(call.to, absence)
         address = self.address_of(call.to)
@@ -204,11 +233,14 @@ class Peers:
             raise PeerNotContacted(call.to, "its address is unknown")
         encrypted = self._cipher.encrypt(_encode(call))
         ticket = self._new_ticket() if len(encrypted) > UNTRUSTED_BODY_BYTES_MAX else None
+        timeout_at_s = trio.current_time() + timeout_s
         try:
-            status, body = await self._connections.post(address, encrypted, call.timeout_s, BODY_BYTES_MAX, ticket)
+            status, body = await self._connections.post(address, encrypted, timeout_s, BODY_BYTES_MAX, ticket)
         except AgentUnreachable as error:
-            error_type = PeerUnreachable if error.is_unresponsive else PeerNotContacted
-            raise error_type(call.to, str(error)) from None
+            if not error.is_unresponsive:
+                raise PeerNotContacted(call.to, str(error)) from None
+            reason = call.describe_timeout() if trio.current_time() >= timeout_at_s else str(error)
+            raise (no_response if is_change else PeerUnreachable)(call.to, reason) from None
         if status == 401:
             raise PeerRefused(
                 call.to,
@@ -221,11 +253,13 @@ class Peers:
             sender, reply = self._cipher.decrypt(body, self._cipher.nonce_of(encrypted))
             response = _decode_response(reply)
         except (BadPacket, msgspec.DecodeError) as error:
-            raise PeerRefused(
+            raise (no_response if is_change else PeerRefused)(
                 call.to, f"cannot decrypt its response ({error}); it may belong to another cluster"
             ) from None
         if sender != call.to:
             raise PeerRefused(call.to, f"node {sender} responded instead; check the address")
+        if response.now is not None:
+            self._remote_clocks.record(call.to, response.now)
         return response
 
     # --- Incoming calls
@@ -286,14 +320,26 @@ class Peers:
             return self._refuse("misdirected", f"node {sender} addressed the call to node {call.to[:64]}")
         if self.is_excluded(sender):
             return self._refuse("excluded", f"node {sender} runs a release that this cluster does not support")
-        response = _Response(f"timed out after {call.timeout_s:g} s", b"")
         try:
             with _limit_concurrency(self._inbound, (sender, call.method), "too many concurrent calls"):
-                with trio.move_on_after(min(max(call.timeout_s, 0.0), TIMEOUT_S_MAX)):
-                    response = await self._execute(sender, call)
+                response = await self._execute_in_time(sender, call)
         except Busy as error:
             response = _Response(str(error), b"", error.error_code)
+        response = msgspec.structs.replace(response, now=ClockTime(self._clock, trio.current_time()))
         return 200, self._cipher.encrypt(_encode(response), self._cipher.nonce_of(body))
+
+    async def _execute_in_time(self, sender: str, call: _Call) -> _Response:
+        deadline_s = trio.current_time() + min(max(call.timeout_s, 0.0), TIMEOUT_S_MAX)
+        if call.deadline is not None:
+            if call.deadline.clock != self._clock or call.deadline.time_s <= trio.current_time():
+                return _Response(f"{call.method} arrived after its deadline, so nothing was changed", b"", EXPIRED)
+            deadline_s = min(deadline_s, call.deadline.time_s)
+        with trio.move_on_at(deadline_s):
+            return await self._execute(sender, call)
+        if call.deadline is None:
+            return _Response(call.describe_timeout(), b"")
+        error = no_response(self.name, call.describe_timeout())
+        return _Response(error.why, b"", error.error_code)
 
     def _refuse(self, reason: str, detail: str) -> tuple[int, bytes]:
         self.refused[reason] += 1

@@ -23,6 +23,7 @@ from cluster.store.quorum import Change, Outcome, decide_all, guards_of
 from cluster.store.repair import split
 from cluster.store.replica import Record
 from node.base.errors import Busy, Conflict, DiskFull, LedgerUnreachable, OutcomeUnknown
+from node.peers.changes import stop_if_late
 from node.peers.fan_out import call_all
 from node.peers.rpc import Peers
 from node.security.secret_box import SecretBox
@@ -103,6 +104,7 @@ class Store:
         async with AsyncExitStack() as locks:
             for key in sorted(keys):  # One order for all transactions prevents deadlocks.
                 await locks.enter_async_context(self._locks.setdefault(key, trio.Lock()))
+            await stop_if_late()
             authority = self._active_authority()
             if authority is None:
                 changed = await self._commit_locally(list(decide_all(checked).values()), frees_space=frees_space)

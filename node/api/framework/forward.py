@@ -19,14 +19,14 @@ import trio
 from starlette.responses import Response
 from starlette.routing import Route, Router
 
-from fofoca.transport.agents import CONSENT_HEADER, problem_of
+from fofoca.transport.agents import CONSENT_HEADER
 from node.api.framework import node_documents
 from node.api.framework.archived_jobs import note_unread_ledgers, unknown_job, use_archived_job
 from node.api.framework.forwarded_requests import PREFIX, ForwardedRequest, ForwardedResponse, run_forwarded
 from node.api.framework.providers import Providers
 from node.api.framework.request import REQUEST_KEY, RequestContext
 from node.api.framework.rolling_cache import RollingCalls
-from node.api.framework.routes import ROUTES, LocalHandler, Resource
+from node.api.framework.routes import READS, ROUTES, LocalHandler, Resource
 from node.api.framework.services import Services
 from node.base.errors import (
     Busy,
@@ -35,9 +35,7 @@ from node.base.errors import (
     HostUnreachable,
     InvalidValue,
     NotFound,
-    OutcomeUnknown,
     PeerError,
-    PeerNotContacted,
     PeerUnreachable,
     shorten,
 )
@@ -46,7 +44,7 @@ from node.driver.home_service import HomeService
 from node.peers.fan_out import Responses, Targets, fan_out
 from node.peers.method import Method, msgpack
 from node.security.tokens import Principal
-from scheduler.model.errors import ForeignJob, UnknownJob, UnknownService
+from scheduler.model.errors import ForeignJob, UnknownJob
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.job_id import home_number
 from scheduler.model.ranges import Ranges
@@ -63,6 +61,8 @@ STATE_POLL_S = 0.2
 CONTROLLER_TIMEOUT_S = 45.0
 """This exceeds the time to replace an unreachable controller (the default of scheduler.lost_grace_s)."""
 CONTROLLER_RETRY_S = 0.5
+DRY_RUNS = ("dry_run", "plan", "test", "test_only")
+"""The parameters with which a request changes nothing."""
 JOB_ID_MAX = 2**63 - 1
 
 
@@ -308,7 +308,7 @@ async def at_controller(
     because the original path may have used a short name.
 
     An attempt without a response may have taken effect, so all attempts carry one idempotency key, which the service
-    stores. Raises OutcomeUnknown if that key cannot be checked, because the service is gone or during an upgrade.
+    stores.
     """
     services = context.services.services
     prefix = f"{PREFIX}services/"
@@ -316,42 +316,23 @@ async def at_controller(
     path = prefix + key.rpartition("/")[2] + suffix
     deadline_s = trio.current_time() + CONTROLLER_TIMEOUT_S
     timeout_s = FAN_OUT_TIMEOUT_S if local_fallback and not wait_s else FORWARD_TIMEOUT_S + wait_s
-    is_unconfirmed = False
     while True:
         controller = services.machine.service_keeper(key)
         if context.forwarded or controller == context.services.node:
-            try:
-                return await handle_locally()
-            except UnknownService as error:
-                raise (_unconfirmed_change(key) if is_unconfirmed else error) from None
+            return await handle_locally()
         context.request.scope.setdefault(REQUEST_KEY, secrets.token_hex(8))
         method = WAITING_METHOD if wait_s else METHOD
         last_error = PeerUnreachable(controller, "it is this service's controller, and is unreachable")
         if services.machine.can_control_services(controller):
             try:
-                response = await _forward(context, controller, method, timeout_s, path=path)
-            except PeerNotContacted as error:
-                last_error = error
+                return _to_http_response(await _forward(context, controller, method, timeout_s, path=path))
             except PeerUnreachable as error:
                 last_error = error
-                is_unconfirmed = True
-            else:
-                if is_unconfirmed and problem_of(response.status, response.body).code == UnknownService.error_code:
-                    raise _unconfirmed_change(key)
-                return _to_http_response(response)
         if local_fallback:
             return await handle_locally()
         if trio.current_time() > deadline_s:
-            raise _unconfirmed_change(key) if is_unconfirmed else last_error
+            raise last_error
         await trio.sleep(CONTROLLER_RETRY_S)
-
-
-def _unconfirmed_change(key: str) -> OutcomeUnknown:
-    name = key.rpartition("/")[2]
-    return OutcomeUnknown(
-        f"The change of {name} may have taken effect, but its controller did not confirm it. Check "
-        f"`fofoca service show {name}` before you repeat it."
-    )
 
 
 def _is_archived(services: Services, home: str) -> bool:
@@ -460,6 +441,8 @@ async def _forward(
         request = ForwardedRequest("GET", path, query.encode(), context.principal.name, context.principal.role)
     services = context.services
     is_long_poll = method == WAITING_METHOD
+    if request.method not in READS and not any(context.declares(name) and context.flag(name) for name in DRY_RUNS):
+        method = replace(method, is_change=True)
     is_unreachable = services.homes.status(node).state != "alive"
     if is_unreachable and not is_long_poll:
         recorded = await serve_from_record(services, node, request)

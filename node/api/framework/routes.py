@@ -29,9 +29,11 @@ from node.api.framework.providers import Providers
 from node.api.framework.request import DELEGATED, FORWARDED, RequestContext
 from node.api.framework.services import Services
 from node.api.schema.job_schema import decode
-from node.base.errors import BadToken, NotPermitted
+from node.base.errors import BadToken, NodeError, NotPermitted
+from node.peers.changes import track_unconfirmed
 from node.peers.method import Method
 from node.security.tokens import Role
+from scheduler.model.errors import SchedulerError
 from scheduler.model.risk import Risk
 
 READS = ("GET", "HEAD")
@@ -121,6 +123,23 @@ class Route:
         return response
 
 
+async def report_unconfirmed(handle: Callable[[], Awaitable[Response]]) -> Response:
+    """Return the response of `handle`. If it fails after a change that was not confirmed, raise that change's error.
+
+    A later failure does not prove that nothing was changed. For example, a repeated removal finds nothing to remove.
+    """
+    with track_unconfirmed() as unconfirmed:
+        try:
+            response = await handle()
+        except (NodeError, SchedulerError):
+            if not unconfirmed:
+                raise
+        else:
+            if not unconfirmed or response.status_code < 400:
+                return response
+    raise unconfirmed[0]
+
+
 def _with_warnings(result: object, risks: Sequence[Risk]) -> dict[str, Any]:
     """Return a response document with a warning for each risk appended to `warnings`."""
     document: dict[str, Any] = msgspec.to_builtins(result)
@@ -207,10 +226,10 @@ class Resource:
         try:
             route = self._route(scope["method"])
             context = self._context(Request(scope, receive), route)
-            # A mutating request must never be cancelled partway through.
+            # A revoked token must not cancel a mutating request partway through.
             token_guard = self._while_token_valid(context.request) if scope["method"] in READS else nullcontext()
             with token_guard:
-                response = await self._handle(route, context)
+                response = await report_unconfirmed(partial(self._handle, route, context))
         except ClientDisconnect:
             return
         except Exception as error:  # noqa: BLE001 (from_error logs unexpected errors)

@@ -6,6 +6,7 @@ import time
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Annotated, Literal, NamedTuple, cast
 
 import msgspec
@@ -15,7 +16,7 @@ from node.api.framework import problems
 from node.api.framework.archived_jobs import use_archived_job
 from node.api.framework.forward import get_visible_job, home_of, job_id, select_tasks, send_to_home
 from node.api.framework.request import RequestContext
-from node.api.framework.routes import route
+from node.api.framework.routes import report_unconfirmed, route
 from node.api.schema.documents import ProblemDocument
 from node.base.errors import Conflict, HomeUnreachable, NodeError
 from node.security.tokens import Principal
@@ -112,7 +113,7 @@ async def _change_elsewhere(context: RequestContext, body: JobActionBody) -> lis
     wait_s = EXTRA_WAIT_S if len(body.jobs) > JOBS_PER_EVENT else 0.0
     home_context = replace(context, content=msgspec.json.encode(body))
     try:
-        response = await send_to_home(home_context, _id_of(body.jobs[0]), wait_s=wait_s)
+        response = await report_unconfirmed(partial(send_to_home, home_context, _id_of(body.jobs[0]), wait_s=wait_s))
     except HomeUnreachable as error:
         return [_result(job, error.for_job(_id_of(job))) for job in body.jobs]
     except (NodeError, SchedulerError) as error:

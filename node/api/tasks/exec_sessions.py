@@ -41,6 +41,7 @@ from node.base.errors import (
     InvalidValue,
     NotFound,
     NotPermitted,
+    PeerOutcomeUnknown,
     PeerUnreachable,
 )
 from node.containers.allocations.sessions.exec_process import IDLE_S, ExecRequest
@@ -172,14 +173,14 @@ ERROR_KINDS: dict[str, type[Exception]] = {
 
 _REPLY = msgpack(_Reply)
 
-OPEN = Method("inside.open", msgpack(_Open), TEXT)
-START = Method("inside.start", msgpack(_Start), TEXT)
+OPEN = Method("inside.open", msgpack(_Open), TEXT, is_change=True)
+START = Method("inside.start", msgpack(_Start), TEXT, is_change=True)
 # These two are for a session with another user.
-OPEN_AS = Method("inside.open-as", OPEN.request, TEXT)
-START_AS = Method("inside.start-as", START.request, TEXT)
-LIVE = Method("container.live", msgpack(_Live), NOTHING)
-USE = Method("inside.use", msgpack(_Use), OPAQUE)
-# The step decides the type of the response.
+OPEN_AS = Method("inside.open-as", OPEN.request, TEXT, is_change=True)
+START_AS = Method("inside.start-as", START.request, TEXT, is_change=True)
+LIVE = Method("container.live", msgpack(_Live), NOTHING, is_change=True)
+USE = Method("inside.use", msgpack(_Use), OPAQUE, is_change=True)
+# The step decides the type of the response. Offsets make these two safe to repeat and to execute late.
 _WRITE = Method(USE.name, USE.request, DECIMAL)
 _READ = Method(USE.name, USE.request, msgpack(ExecOutput))
 
@@ -377,7 +378,7 @@ async def call_node(
 
 def _with_reply(method: Method[CallRequest, CallResponse]) -> Method[CallRequest, _Reply]:
     """Return the method as it is sent, with its response or its error inside a `_Reply`."""
-    return Method(method.name, method.request, _REPLY)
+    return Method(method.name, method.request, _REPLY, method.is_change)
 
 
 def error_preserving_call(
@@ -395,6 +396,8 @@ def error_preserving_call(
                 if isinstance(error, error_type):
                     return _Reply(kind, str(error))
             return _Reply("refused", str(error))
+        except PeerOutcomeUnknown:
+            raise
         except PeerUnreachable as error:
             return _Reply("busy", str(error), unreachable=(error.node, error.why))
 

@@ -47,7 +47,7 @@ class _Signal(msgspec.Struct, frozen=True, array_like=True):
     whom: SignalTarget
 
 
-METHOD = Method("container.signal", msgpack(_Signal), DECIMAL)
+METHOD = Method("container.signal", msgpack(_Signal), DECIMAL, is_change=True)
 
 
 @route("POST /v1/jobs/{id}/signal", TASKS, at=at_home, status=202)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -20,7 +21,7 @@ from node.api.framework.routes import MISSING, ResponseType, route
 from node.api.jobs.admission import Work, admit
 from node.api.schema.documents import SiteDocument, SiteIncidentDocument, SiteStatisticsDocument
 from node.api.schema.render import to_document
-from node.base.errors import NotPermitted, PeerUnreachable, UnknownSite
+from node.base.errors import NotPermitted, UnknownSite
 from node.features.gateway.proxy.catalogue import Catalogue
 from node.features.gateway.proxy.site_builder import build_site
 from node.features.gateway.proxy.site_request import Busy, SiteRequest, busy_s, check
@@ -95,10 +96,7 @@ async def want(context: RequestContext, body: SiteRequest, *, sites: SiteDirecto
     else:
         claim = time.time()
     site = with_declared_hosts(build_site(body, catalogue), claim)
-    try:
-        existing_site = await _find_site(sites, body.backend)
-    except PeerUnreachable:  # The controller decides whether the site can be created nevertheless.
-        existing_site = None
+    may_exist = await sites.may_exist(body.backend)
 
     async def commit(specs: list[JobSpec]) -> SiteView:
         check_total_size(specs[0], SERVICE_BYTES_MAX, "A site")
@@ -107,7 +105,7 @@ async def want(context: RequestContext, body: SiteRequest, *, sites: SiteDirecto
             return await (sites.define(admitted) if asleep else sites.ensure_awake(admitted, wait_s))
 
     view, _ = await admit(context, Work.SITE, site.spec, commit, owner=site.owner)
-    status = 200 if existing_site else 201
+    status = 200 if may_exist else 201
     return Response(msgspec.json.encode(document(view)), status, media_type="application/json")
 
 
@@ -204,18 +202,12 @@ async def _visible(context: RequestContext, sites: SiteDirectory) -> SiteView:
     """Return the site in the path. Raises UnknownSite if it does not exist or the caller may not see it."""
     key = context.path("key")
     if len(key) <= KEY_LENGTH_MAX:
-        view = await _find_site(sites, key)
-        if view is not None and (view.owner == _caller_name(context) or _can_access_all_sites(context)):
-            return view
+        with suppress(UnknownSite):
+            view = await sites.show(key)
+            if view.owner == _caller_name(context) or _can_access_all_sites(context):
+                return view
     # Use the same error in both cases, so that another user's site is indistinguishable from a missing one.
     raise UnknownSite(f"Site {key[:KEY_LENGTH_MAX]} not found.")
-
-
-async def _find_site(sites: SiteDirectory, key: str) -> SiteView | None:
-    try:
-        return await sites.show(key)
-    except UnknownSite:
-        return None
 
 
 def _caller_name(context: RequestContext) -> str:

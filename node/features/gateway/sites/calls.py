@@ -14,8 +14,11 @@ from node.base.errors import (
     Busy,
     CallerError,
     Conflict,
+    DiskFull,
+    LedgerUnreachable,
     MissingImage,
     NodeError,
+    OutcomeUnknown,
     UnknownImage,
     UnknownSite,
 )
@@ -102,6 +105,10 @@ _KINDS: dict[str, Callable[[str], NodeError]] = {
     "busy": Busy,
     "refused": CallerError,
 }
+NODE_FAILURES: dict[str, Callable[[str], NodeError]] = {
+    error.error_code: error for error in (LedgerUnreachable, DiskFull, OutcomeUnknown)
+}
+"""The errors that are not the caller's fault and have no kind, by their codes."""
 
 
 def error_response(error: SchedulerError | NodeError) -> SiteResponse:
@@ -123,7 +130,7 @@ def error_response(error: SchedulerError | NodeError) -> SiteResponse:
 
 
 def error_from_response(response: SiteResponse) -> NodeError:
-    error_type = _KINDS.get(response.refusal, CallerError)
+    error_type = NODE_FAILURES.get(response.error_code) or _KINDS.get(response.refusal, CallerError)
     error = error_type(response.reason)
     error.error_code = response.error_code or error.error_code
     return error
@@ -164,12 +171,12 @@ def _decode_freeze_result(data: bytes) -> FreezeResult:
 _KEY = msgpack(SiteKeyRequest)
 _RESPONSE = msgpack(SiteResponse)
 
-WANT = Method("site.want", msgpack(EnsureRequest), _RESPONSE)
-WAKE = Method("site.wake", _KEY, _RESPONSE)
+WANT = Method("site.want", msgpack(EnsureRequest), _RESPONSE, is_change=True)
+WAKE = Method("site.wake", _KEY, _RESPONSE, is_change=True)
 SHOW = Method("site.show", _KEY, _RESPONSE)
-SLEEP = Method("site.sleep", _KEY, _RESPONSE)
-RESTART = Method("site.restart", _KEY, _RESPONSE)
-DROP = Method("site.drop", _KEY, _RESPONSE)
+SLEEP = Method("site.sleep", _KEY, _RESPONSE, is_change=True)
+RESTART = Method("site.restart", _KEY, _RESPONSE, is_change=True)
+DROP = Method("site.drop", _KEY, _RESPONSE, is_change=True)
 UNREADY = Method("site.unready", _KEY, _RESPONSE)
 FIND = Method("site.find", msgpack(str), msgpack(list[SiteView]))
 LIST = Method("site.list", msgpack(str), msgpack(list[SiteView]))
@@ -178,4 +185,6 @@ USED = Method("site.used", msgpack(list[UseReport]), NOTHING)
 CHANGED = Method("site.changed", msgpack(list[SiteUpdate]), NOTHING)
 TAKE = Method("site.take", msgpack(TakeRequest), NOTHING)
 COPIES = Method("site.copies", msgpack(tuple[ControlledSite, ...]), msgpack(tuple[ControlledSite, ...]))
-FREEZE = Method("site.freeze", msgpack(FreezeRequest), Codec(_encode_freeze_result, _decode_freeze_result))
+FREEZE = Method(
+    "site.freeze", msgpack(FreezeRequest), Codec(_encode_freeze_result, _decode_freeze_result), is_change=True
+)

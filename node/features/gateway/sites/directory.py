@@ -15,15 +15,28 @@ import msgspec
 import trio
 
 from node.base import logs
-from node.base.errors import Busy, Conflict, NodeError, PeerError, PeerRefused, PeerUnreachable, UnknownSite
+from node.base.errors import (
+    Busy,
+    Conflict,
+    NodeError,
+    PeerError,
+    PeerOutcomeUnknown,
+    PeerRefused,
+    PeerUnreachable,
+    UnknownSite,
+)
 from node.base.keyed_locks import KeyedLocks
 from node.features.gateway.sites import calls
 from node.features.gateway.sites.cache import SiteCache, host_lock
 from node.features.gateway.sites.calls import EnsureRequest, SiteKeyRequest, SiteResponse, SiteUpdate, UseReport
 from node.features.gateway.sites.use_reports import UseReporter
+from node.ledger.home_record import HomeRecord
+from node.ledger.protocol import LedgerError
+from node.peers.changes import no_response
 from node.peers.fan_out import CallNodes, call_all, fan_out
 from node.peers.method import Method, Request, Response
 from node.peers.rpc import Peers
+from scheduler.core.records import SITES
 from scheduler.model.site import WILDCARD, Site, SitePhase, SiteView
 from scheduler.model.spec.networking import Publish
 from scheduler.sites.hosts import sites_of_host_owner
@@ -44,8 +57,8 @@ class SiteDirectory:
     """Access to all sites of the cluster, for the gateway and the API. All errors are from node.base.errors.
 
     `controllers` returns the nodes that can currently control sites, and `candidates` those that may get new ones.
-    `homes` returns all nodes that may have sites. `published` means that other nodes reach containers
-    only through published ports.
+    `homes` returns all nodes that may have sites, and `record` can search their ledgers. `published` means that
+    other nodes reach containers only through published ports.
     """
 
     def __init__(
@@ -55,6 +68,7 @@ class SiteDirectory:
         nursery: trio.Nursery,
         *,
         homes: Callable[[], Iterable[str]],
+        record: HomeRecord,
         candidates: Callable[[], list[str]] | None = None,
         published: bool = False,
     ) -> None:
@@ -63,6 +77,7 @@ class SiteDirectory:
         self._candidates = candidates or controllers
         self._nursery = nursery
         self._homes = homes
+        self._record = record
         self._published = published
         self._cache = SiteCache(controllers)
         self.uses = UseReporter(controllers, self._call)
@@ -155,6 +170,18 @@ class SiteDirectory:
     async def show(self, key: str) -> SiteView:
         """Return a site's current state from its controller. Raises UnknownSite."""
         return await self._call_controller(key, calls.SHOW)
+
+    async def may_exist(self, key: str) -> bool:
+        """Return whether a site exists, or an unreachable node whose ledger cannot be read may have it."""
+        try:
+            await self.show(key)
+        except UnknownSite:
+            return False
+        except PeerUnreachable:
+            if self._record.in_etcd:
+                with suppress(LedgerError):
+                    return bool((await self._record.search_row(SITES, key, self._homes_except())).with_row)
+        return True
 
     async def sleep(self, key: str) -> SiteView:
         """Stop a site's container. Raises UnknownSite or Conflict."""
@@ -250,6 +277,8 @@ class SiteDirectory:
         if target is not None:
             try:
                 return self._unwrap(await self._call(target, method, request, CALL_TIMEOUT_S))
+            except PeerOutcomeUnknown:  # A second restart would replace another container.
+                raise
             except (UnknownSite, PeerError):
                 self._cache.forget(key)
         target = await self._locate(key)
@@ -354,10 +383,12 @@ class SiteDirectory:
                 unreachable = PeerUnreachable(node, error.why)
                 unreachable.args = (error.why,)  # The reason already names that node.
                 raise unreachable from None
+            if error.error_code in calls.NODE_FAILURES:
+                raise calls.NODE_FAILURES[error.error_code](error.why) from None
             raise
         finally:
             scopes.discard(scope)
-        raise PeerUnreachable(node, "it became unreachable during the call")
+        raise (no_response if method.is_change else PeerUnreachable)(node, "it became unreachable during the call")
 
     def _unwrap(self, response: SiteResponse) -> SiteView:
         if response.view is None:
