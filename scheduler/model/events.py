@@ -536,6 +536,8 @@ class EnsureSite(Event, frozen=True, gc=False):
     wake: bool = True
     stale_reason: str = ""
     """The reason why the site keeps its previous definition although a different one was requested."""
+    requested_unix_s: float = 0.0
+    """The time of the request, or 0 for now. It decides between two copies, even if one controller handles it late."""
 
 
 class SiteUsed(Event, frozen=True, gc=False):

@@ -202,7 +202,7 @@ class SiteController(Component):
             state.used_s = fx.now
         state.update_error = f"the update was not applied: {event.stale_reason}" if event.stale_reason else ""
         if changed:
-            self._on_redefined(fx, state)
+            self._on_redefined(fx, state, event.requested_unix_s)
         if wake and state.phase is SitePhase.FROZEN:
             self._steps.thaw(fx, state)
         elif wake and state.phase in (SitePhase.FREEZING, SitePhase.LEAVING):
@@ -212,12 +212,12 @@ class SiteController(Component):
         self._steps.arm(state)
         return self.view(site.key, fx.now)
 
-    def _on_redefined(self, fx: Effects, state: SiteState) -> None:
+    def _on_redefined(self, fx: Effects, state: SiteState, requested_unix_s: float = 0.0) -> None:
         old_version = state.desired_version
         self._sites.put(state)
         if state.desired_version != old_version:
             state.desired_since_s = fx.now
-        state.changed_unix_s = self._wall.unix_s(fx.now)
+        state.changed_unix_s = max(state.changed_unix_s, requested_unix_s or self._wall.unix_s(fx.now))
         self._cron.arm(fx, state.site)
         state.notify_changed(fx, everywhere=True)
 

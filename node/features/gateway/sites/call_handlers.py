@@ -91,7 +91,7 @@ class SiteCallHandlers:
     async def _on_want(self, gateway: str, request: EnsureRequest) -> SiteResponse:
         self._local_sites.subscribe(gateway, [request.site.key])
         try:
-            other_controller = await self._ensure(request.site, wake=request.wake)
+            other_controller = await self._ensure(request)
             if other_controller:
                 response = SiteResponse(redirect=other_controller)
             else:
@@ -102,16 +102,17 @@ class SiteCallHandlers:
             response = calls.error_response(error)
         return response
 
-    async def _ensure(self, site: Site, *, wake: bool) -> str:
+    async def _ensure(self, request: EnsureRequest) -> str:
         """Take control of a site, and return an empty string.
 
         If another node already controls it, return that node's name.
         """
+        site = request.site
         while True:
             async with self._ownership.arriving.acquire(site.key):
                 if not self._scheduler.controls_site(site.key):
-                    return await self._create(site, wake=wake)
-            event = msgspec.structs.replace(await self._resolve(site), wake=wake)
+                    return await self._create(request)
+            event = await self._event_for(request)
             await self._check_start(event)
             with suppress(UnknownSite):  # The site was handed over or removed meanwhile.
                 await self._change(site.key, event)
@@ -125,9 +126,13 @@ class SiteCallHandlers:
         if await self._after_handover(key) == site:  # Otherwise a request has changed it meanwhile.
             await self._driver.request(msgspec.structs.replace(event, wake=False))
 
-    async def _create(self, site: Site, *, wake: bool) -> str:
-        event = msgspec.structs.replace(await self._resolve(site), wake=wake)
-        async with self._ownership.claim(site) as controller:
+    async def _event_for(self, request: EnsureRequest) -> EnsureSite:
+        event = await self._resolve(request.site)
+        return msgspec.structs.replace(event, wake=request.wake, requested_unix_s=request.requested_unix_s)
+
+    async def _create(self, request: EnsureRequest) -> str:
+        event = await self._event_for(request)
+        async with self._ownership.claim(request.site) as controller:
             if not controller:
                 await self._check_start(event)
                 await self._driver.request(event)

@@ -41,6 +41,7 @@ class EnsureRequest(msgspec.Struct, frozen=True, array_like=True):
     site: Site
     wait_s: float
     wake: bool = True
+    requested_unix_s: float = 0.0
 
 
 class SiteKeyRequest(msgspec.Struct, frozen=True, array_like=True):

@@ -6,6 +6,7 @@ finds or recreates its sites on another node.
 
 from __future__ import annotations
 
+import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -95,7 +96,7 @@ class SiteDirectory:
         """Create or update a site at its controller without starting it."""
         site = self._reachable(site)
         await self._require_free(site)
-        request = EnsureRequest(site, wait_s=0.0, wake=False)
+        request = EnsureRequest(site, wait_s=0.0, wake=False, requested_unix_s=time.time())
         return await self._until_settled(site.key, trio.current_time(), calls.WANT, lambda _: request)
 
     async def ensure_awake(self, site: Site, wait_s: float) -> SiteView:
@@ -114,7 +115,8 @@ class SiteDirectory:
             cached_view = self._cache.as_requested(site)
             if cached_view is not None:
                 return cached_view
-            view = await self._until_settled(site.key, deadline_s, calls.WANT, partial(EnsureRequest, site))
+            request_for = partial(EnsureRequest, site, requested_unix_s=time.time())
+            view = await self._until_settled(site.key, deadline_s, calls.WANT, request_for)
             self._cache.store(view, site)
             return view
 
