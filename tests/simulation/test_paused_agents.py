@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 import trio
 
 import fofoca
+from scheduler.model.events import CancelJob
 from scheduler.sites.rendezvous import controller_of
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
 from tests.simulation.commands.shell import with_shell
@@ -192,3 +195,31 @@ def test_client_reports_an_unconfirmed_change_although_its_retries_were_not_sent
     clock.call_at(clock.now_s + 5, shell.cluster.hosts["n2"].crash)
     with pytest.raises(fofoca.OutcomeUnknown):
         shell.at("n1").client(retry_timeout=20).job(job).cancel()
+
+
+@simulated
+async def test_scheduler_decides_nothing_after_the_deadline(cluster):
+    job = await start_job(cluster)
+    host = cluster.hosts["n2"]
+
+    async def cancel_after_pause():
+        with trio.move_on_after(1):
+            cluster.clock.now_s += 2
+            await host.parts.driver.request(CancelJob(job, time.time()))
+
+    await host.call(cancel_after_pause)
+    await trio.sleep(10)
+    assert cluster.runs()[0].ended_unix_s is None
+
+
+@simulated
+async def test_change_expires_with_the_request_that_caused_it(cluster):
+    job = await start_job(cluster, "n3")
+    home, executor = cluster.hosts["n2"], cluster.hosts["n3"]
+    home.freeze()
+    executor.freeze()
+    cluster.clock.call_at(cluster.clock.now_s + 1.5, home.start)
+    await cluster.request("n1", "POST", f"/v1/jobs/{job}/signal", json={"signal": "USR1"})
+    executor.start()
+    await trio.sleep(5)
+    assert cluster.runs()[0].signals == []

@@ -37,7 +37,7 @@ from scheduler.model.notice import Notice, NoticeKind
 
 START_METHOD = Method("etcd.begin", msgpack(EtcdMembership), NOTHING)
 REMOVE_METHOD = Method("etcd.end", TEXT, NOTHING)
-RECOVER_METHOD = Method("etcd.recover", NOTHING, NOTHING)
+RECOVER_METHOD = Method("etcd.recover", NOTHING, NOTHING, is_change=True)
 CALL_TIMEOUT_S = 20.0
 RECONCILE_INTERVAL_S = 5.0
 IDLE_INTERVAL_S = 30.0

@@ -31,7 +31,7 @@ from node.api.framework.login_codes import LoginCodes
 from node.api.framework.providers import Providers
 from node.api.framework.server import ListenConfig
 from node.api.framework.services import AdmissionRules, RequestLimits, Services
-from node.base.errors import AgentUnreachable, NotFound, UnknownImage
+from node.base.errors import NoAgent, NotFound, UnknownImage
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.containers.runtime.log_times import TimeMark
@@ -511,7 +511,7 @@ class FakeTransport:
     ) -> tuple[int, bytes]:
         await trio.lowlevel.checkpoint()
         if address in self.cut or address not in self.peers:
-            raise AgentUnreachable(address, "connection refused")
+            raise NoAgent(address, "connection refused")
         self.carried.append(body)
         return await self.peers[address].handle(body)
 
