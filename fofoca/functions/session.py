@@ -14,7 +14,7 @@ from itertools import chain
 from fofoca import files
 from fofoca.client import Job
 from fofoca.documents import ExecBody
-from fofoca.errors import AgentUnreachable, ClientError, NotFound, ResultLost, Unavailable
+from fofoca.errors import AgentUnreachable, ClientError, NotFound, OutcomeUnknown, ResultLost, Unavailable
 from fofoca.functions import sources
 from fofoca.functions.jobs import Jobs
 from fofoca.functions.local_modules import Code
@@ -286,7 +286,7 @@ class Session:
                 if self._shortcut:
                     return request(self._cluster.agents(self._shortcut))
                 return request(self._cluster.agents())
-            except (AgentUnreachable, Unavailable) as error:
+            except (AgentUnreachable, Unavailable, OutcomeUnknown) as error:
                 self._shortcut = None
                 failed_at = failed_at or time.monotonic()
                 if time.monotonic() - failed_at >= self._retry_limit_s():

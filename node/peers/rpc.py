@@ -197,23 +197,25 @@ class Peers:
         with _limit_concurrency(
             self._outbound, (node, call.method), f"Too many calls to node {node} are pending. Try again later."
         ):
-            if node == self.name:
-                response = await self._execute_locally(call, is_change)
-            elif is_change:
+            if is_change and node != self.name:
                 response = await self._send_change(call)
             else:
-                response = await self._send(call, call.timeout_s)
+                with trio.move_on_after(call.timeout_s) as timeout:
+                    if node == self.name:
+                        response = await self._execute(self.name, call)
+                    else:
+                        response = await self._send(call, call.timeout_s)
+                if timeout.cancelled_caught:
+                    raise (no_response if is_change else PeerUnreachable)(node, call.describe_timeout())
         if response.refusal:
             raise response.error(node)
         return response.payload
 
-    async def _execute_locally(self, call: _Call, is_change: bool) -> _Response:
-        with trio.move_on_after(call.timeout_s):
-            return await self._execute(self.name, call)
-        raise (no_response if is_change else PeerUnreachable)(call.to, call.describe_timeout())
-
     async def _send_change(self, call: _Call) -> _Response:
-        """Send a change with its deadline. If the receiver's clock was unknown, repeat it with the clock's reading."""
+        """Send a change with its deadline. If the receiver's clock was unknown, repeat it with the clock's reading.
+
+        The timeout is left to the connection pool, which can report whether anything was sent.
+        """
         timeout_at_s = trio.current_time() + call.timeout_s
         # A change that serves another call expires with that call.
         deadline_s = min(timeout_at_s, trio.current_effective_deadline())

@@ -81,6 +81,9 @@ class FakeSites:
     async def list_sites(self, owner: str, _call_nodes: object = None) -> tuple[list[SiteView], list[str]]:
         return [view for view in self.sites.values() if owner in ("", view.owner)], ["n9"]
 
+    async def may_exist(self, key: str) -> bool:
+        return key in self.sites
+
     async def show(self, key: str) -> SiteView:
         if key not in self.sites:
             raise UnknownSite(f"no site {key}")
