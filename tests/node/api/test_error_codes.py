@@ -11,7 +11,15 @@ from fofoca.failover import Failover
 from fofoca.steps import Send
 from fofoca.transport.agents import Agents, ApiResponse, parse_address, problem_of
 from node.api.framework import problems
-from node.base.errors import Conflict, ExpiredToken, OutcomeUnknown, PeerRefused, PeerUnreachable, is_outcome_unknown
+from node.base.errors import (
+    Busy,
+    Conflict,
+    ExpiredToken,
+    OutcomeUnknown,
+    PeerRefused,
+    PeerUnreachable,
+    is_outcome_unknown,
+)
 from node.cli import error_handling
 from node.features.gateway.sites.calls import error_from_response, error_response
 from node.images.errors import ImageError
@@ -96,6 +104,21 @@ def test_client_repeats_only_an_idempotent_request_after_an_unknown_outcome(repe
             else:
                 step = operation.send(ApiResponse(200, {}, json.dumps({"node": "n1"}).encode()))
     assert changes == sent
+
+
+@pytest.mark.parametrize(
+    ("first", "raised"), [(OutcomeUnknown("Perhaps."), fofoca.OutcomeUnknown), (Busy("Later."), fofoca.Conflict)]
+)
+def test_refused_retry_does_not_hide_an_unknown_outcome(first, raised):
+    operation = Failover(Agents([parse_address("unix:///agent.sock")], None)).call(Request("PUT", "/v1/change"))
+    errors = [first, Conflict("No.")]
+    step = next(operation)
+    with pytest.raises(raised):  # noqa: PT012 (runs a generator)
+        while True:
+            if isinstance(step, Send) and step.request.method == "PUT":
+                step = operation.throw(as_seen_by_client(errors.pop(0)))
+            else:
+                step = operation.send(ApiResponse(200, {}, json.dumps({"node": "n1"}).encode()))
 
 
 def test_commands_exit_with_76_after_an_unknown_outcome(monkeypatch):
