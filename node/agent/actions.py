@@ -12,7 +12,6 @@ from node.base import logs
 from node.containers.allocations.monitoring.memory_watch import MemoryWatch
 from node.containers.allocations.runner import AllocationRunner
 from node.containers.allocations.write_leases import set_write_lease
-from node.containers.runtime.write_leases import WriteLeaseFiles
 from node.driver.cluster_objects import ClusterObjects
 from node.driver.home_service import HomeService
 from node.driver.host_list import HostList
@@ -82,7 +81,6 @@ class ActionHandlers:
     hosts: HostList
     run_claims: RunClaims
     interventions: InterventionFile
-    write_leases: WriteLeaseFiles
     post: Callable[[Event], None]
     prefetch: Callable[[str], None]
     """Fetches the images that the service with this key needs next."""
@@ -123,8 +121,8 @@ class ActionHandlers:
             RunCommand: lambda action: runner.run_command(action.id),
             RequestYield: lambda action: runner.request_yield(action.id),
             RenewLease: lambda action: runner.renew(action.id, action.until_s),
-            SetWriteLease: partial(set_write_lease, self.write_leases, self.post),
-            DropWriteLease: lambda action: self.write_leases.remove(action.home),
+            SetWriteLease: partial(set_write_lease, runner.write_leases, self.post),
+            DropWriteLease: lambda action: runner.write_leases.remove(action.home),
             UpdateContainer: lambda action: runner.change(action.allocation, action.revision),
             FreezeContainer: runner.freezer.perform,
             ThawContainer: runner.freezer.perform,

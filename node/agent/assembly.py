@@ -400,10 +400,7 @@ class Assembly:
         locator: RecordLocator,
         nursery: trio.Nursery,
     ) -> SchedulerParts:
-        """Create an empty scheduler, and connect it to the components that execute its actions.
-
-        Gossip must already be running.
-        """
+        """Create an empty scheduler with the components that execute its actions. Gossip must already be running."""
         machine = self._empty_scheduler(number, base.gossip.boot_epoch)
         driver = SchedulerDriver(machine, ledger, record.write_error)
         homes = Homes(self._name, base.gossip, base.hosts, machine)
@@ -436,7 +433,6 @@ class Assembly:
             hosts=base.hosts,
             run_claims=RunClaims(base.store, driver, nursery),
             interventions=InterventionFile(self._directory.interventions),
-            write_leases=base.runtime.write_leases,
             post=driver.post,
         )
         meter = self.containers.meter(base, hooks.startup_fault, hourly_usage, runner.conditions)

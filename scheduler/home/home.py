@@ -114,8 +114,6 @@ class Home(Component):
         self._retention = JobRetention(shared, self._jobs)
         self.job_ids = JobIds(shared.number)
         self.exclusive = exclusive = ExclusiveJobs(shared.view, shared.settings)
-        shared.job_policy.exclusive_demand = exclusive.demand
-        shared.job_policy.version = shared.version
         self._exclusive_jobs: dict[int, Job] = {}
         self._capacity_version = -1
         self._budget_timed: set[int] = set()
@@ -179,9 +177,11 @@ class Home(Component):
             ranges=self.ranges,
             missing=self._missing,
         )
-        self._register_timers()
+        self._register_callbacks()
 
-    def _register_timers(self) -> None:
+    def _register_callbacks(self) -> None:
+        self._job_policy.exclusive_demand = self.exclusive.demand
+        self._job_policy.version = self._cluster_version
         self._timers.handle(response_timeout=self.node_responses.on_timeout)
         self._timers.handle(recalled=lambda _fx: self._jobs.discard_recalled())
         self._timers.handle(retry=self.on_retry_timer, eligibility=self.on_eligibility_timer)

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable
 from math import inf
+from random import Random
 
 import msgspec
 from msgspec.structs import replace
@@ -18,7 +19,6 @@ from scheduler.core.records import META, WRITE_LEASE, Rows
 from scheduler.model.messages import Revocation, RevocationAck, TermsRequest, TermsResponse
 from scheduler.model.write_lease import POLL_S, REFUSAL_S, WITNESSES_MAX, LeaseTerms
 from scheduler.settings.shared import Component, Shared
-from scheduler.sites.rendezvous import rendezvous_order
 
 RACK = "rack"
 
@@ -154,9 +154,11 @@ class WriteLeases(Component):
             return ()  # Without a failover agent, nobody can replace the tasks on the home's own host.
         if len(present) == WITNESSES_MAX and all(map(self._view.has_host, present)):
             return present
+        hosts = sorted(filter(self._view.has_host, self._view.alive_nodes()))
+        Random(node).shuffle(hosts)  # All homes choose alike, so a node needs few connections.
         in_rack = Counter[str]()
         turns = {}
-        for name in (node, *rendezvous_order(node, filter(self._view.has_host, self._view.alive_nodes()))):
+        for name in (node, *hosts):
             host = self._view.get(name)
             if name not in turns:
                 rack = host.labels.get(RACK, "") if host is not None else ""

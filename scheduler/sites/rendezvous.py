@@ -25,10 +25,5 @@ def rendezvous_choice(key: str, members: Iterable[str]) -> str:
     return max(members, key=lambda member: (_score(key, member), member))
 
 
-def rendezvous_order(key: str, members: Iterable[str]) -> list[str]:
-    """Return the members in descending order of their scores for `key`."""
-    return sorted(members, key=lambda member: (_score(key, member), member), reverse=True)
-
-
 def _score(key: str, member: str) -> bytes:
     return hashlib.blake2b(f"{member}\0{key}".encode("utf-8", "surrogatepass"), digest_size=8).digest()

@@ -109,6 +109,7 @@ class AllocationRunner:
         services.ranges.active_owners = self._active_owners
         self.credentials = services.credentials
         self.files = services.work.files
+        self.write_leases = services.runtime.write_leases
         self.logs = LogReader(services.runtime, services.output, self._running)
         self.conditions = Conditions(post, self._live.__contains__)
         self._images = HeldImages(services, self.conditions, nursery)

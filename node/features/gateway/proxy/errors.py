@@ -10,6 +10,7 @@ from node.base.errors import (
     Busy,
     Conflict,
     InvalidValue,
+    LedgerUnreachable,
     MissingImage,
     NodeError,
     NotFound,
@@ -83,6 +84,7 @@ _STATUS: list[tuple[type[Exception], int, str, float]] = [
     (TooLarge, 413, "too-large", 0.0),
     (PeerUnreachable, 503, "node-unreachable", 2.0),
     (Busy, 503, "busy", 2.0),
+    (LedgerUnreachable, 503, "busy", 2.0),
     (Overloaded, 503, "busy", 2.0),
 ]
 
