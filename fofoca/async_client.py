@@ -44,8 +44,9 @@ class AsyncClient:
         cluster: str = "",
         retry_timeout: float = RETRY_S,
         progress: Progress | None = None,
+        accept_risks: str | Sequence[str] = (),
     ) -> None:
-        self._operations = connect(url, token, ca_file, cluster, retry_timeout, progress)
+        self._operations = connect(url, token, ca_file, cluster, retry_timeout, progress, accept_risks)
         self._agents = AsyncAgents(self._operations.cluster.agents())
 
     async def __aenter__(self) -> Self:

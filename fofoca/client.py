@@ -43,12 +43,14 @@ def connect(
     cluster: str,
     retry_timeout: float,
     progress: Progress | None,
+    accept_risks: str | Sequence[str],
 ) -> Operations:
     """Select a cluster and return its operations. Nothing is sent yet."""
     urls = tuple(filter(None, [url] if isinstance(url, str) else url))
     selection = Selection(urls, token, os.fspath(ca_file), cluster)
     agents = select_agents(selection, read_lab())
-    return Operations(Failover(agents, retry_timeout), progress, is_local=is_local(agents.addresses))
+    consent = accept_risks if isinstance(accept_risks, str) else ",".join(accept_risks)
+    return Operations(Failover(agents, retry_timeout, consent=consent), progress, is_local=is_local(agents.addresses))
 
 
 def run_blocking(cluster: Failover, operation: Operation[Result]) -> Result:
@@ -82,7 +84,8 @@ class Client:
     Without arguments, the client finds the cluster as the command line does. `url` is the address of one node or of
     several. `cluster` is the name of a stored `fofoca login`. `retry_timeout` is the number of seconds for which a
     request is retried while nodes are unreachable. `progress` is called during each upload and download with its
-    name, the number of bytes transferred, and the total number of bytes or 0 if that is not known yet.
+    name, the number of bytes transferred, and the total number of bytes or 0 if that is not known yet. `accept_risks`
+    has the codes of the risks that all requests accept, such as `ephemeral-volume`. Other risks raise `Conflict`.
 
     All methods raise subclasses of `ClientError`.
     """
@@ -96,8 +99,9 @@ class Client:
         cluster: str = "",
         retry_timeout: float = RETRY_S,
         progress: Progress | None = None,
+        accept_risks: str | Sequence[str] = (),
     ) -> None:
-        self._operations = connect(url, token, ca_file, cluster, retry_timeout, progress)
+        self._operations = connect(url, token, ca_file, cluster, retry_timeout, progress, accept_risks)
 
     def __enter__(self) -> Self:
         return self

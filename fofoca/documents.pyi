@@ -1081,7 +1081,6 @@ class PolicyDocument(TypedDict):
     nesting: str | None
     builder_image: str
     user_images_bytes_max: int
-    isolate_projects: bool
     batch_lost_grace_s: float
     schedule_lost_grace_s: float
     rebalance_moves_per_hour: int
@@ -1157,6 +1156,7 @@ class ProblemDocument(TypedDict):
     service: NotRequired[str]
     warnings: NotRequired[list[str]]
     warning_codes: NotRequired[list[str]]
+    consent: NotRequired[str]
 
 ProjectAction: TypeAlias = Literal["remove", "rollback", "start", "stop"]
 
@@ -1389,7 +1389,6 @@ class RunDocument(TypedDict):
 class SafetyDocument(TypedDict):
     kind: Literal["safety"]
     name: str
-    refuse_risky: bool
     final_removal: bool
 
 class ScaleBody(TypedDict):

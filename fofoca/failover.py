@@ -27,7 +27,7 @@ from fofoca.errors import (
 )
 from fofoca.routes import API
 from fofoca.steps import Blocking, Operation, Result, Send, Sleep
-from fofoca.transport.agents import AgentAddress, Agents, ApiResponse, parse_address
+from fofoca.transport.agents import CONSENT_HEADER, AgentAddress, Agents, ApiResponse, parse_address
 
 RETRY_S = 120.0
 """The default time to retry a request. It exceeds the time that a home node's failover takes."""
@@ -41,9 +41,15 @@ DISK_FULL = 507
 
 
 class Failover:
-    """The known addresses of a cluster in order of preference, and the retry rules. Threads can share an instance."""
+    """The known addresses of a cluster in order of preference, and the retry rules. Threads can share an instance.
 
-    def __init__(self, agents: Agents, retry_s: float = RETRY_S, clock: Callable[[], float] = time.monotonic) -> None:
+    `consent` is the value of CONSENT_HEADER for all requests.
+    """
+
+    def __init__(
+        self, agents: Agents, retry_s: float = RETRY_S, clock: Callable[[], float] = time.monotonic, consent: str = ""
+    ) -> None:
+        self._consent = consent
         self.clock = clock
         self._agents = agents
         self._retry_s = retry_s
@@ -76,10 +82,22 @@ class Failover:
         """Send a request. Unless it is `repeatable`, it is retried only if nothing was sent."""
 
         def attempt(address: AgentAddress) -> Operation[ApiResponse[Decoded]]:
-            response: ApiResponse[Decoded] = yield Send(address, request)
-            return response
+            return self._send(address, request)
 
         return self._retry(attempt, repeatable, until)
+
+    def _send(self, address: AgentAddress, request: Request[Decoded]) -> Operation[ApiResponse[Decoded]]:
+        if self._consent:
+            request = request._replace(headers={**(request.headers or {}), CONSENT_HEADER: self._consent})
+        try:
+            response: ApiResponse[Decoded] = yield Send(address, request)
+        except ApiProblem as problem:
+            if "consent" in problem.document and self._agents.risk_prompt is None:  # The options are the commands'.
+                dangers, advice, _ = str(problem).rpartition("To continue anyway, ")
+                codes = sorted(set(problem.document["warning_codes"]))
+                problem.args = (f"{dangers}{advice}use a client with `accept_risks={codes}`.",)
+            raise
+        return response
 
     def transfer(self, function: Callable[[Agents], Result]) -> Operation[Result]:
         """Call a blocking function that is safe to repeat, with a transport for one node at a time."""
@@ -103,11 +121,10 @@ class Failover:
             # The home node is always specified, because the address may belong to a load balancer.
             pinned = submission._replace(target=target(submission.target, {"home": home, "key": key}))
             try:
-                response: ApiResponse[Decoded] = yield Send(address, pinned._replace(timeout_s=SUBMIT_TIMEOUT_S))
+                return (yield from self._send(address, pinned._replace(timeout_s=SUBMIT_TIMEOUT_S)))
             except (AgentUnreachable, ApiProblem) as error:
                 is_in_doubt = is_in_doubt or _may_have_taken_effect(error)
                 raise
-            return response
 
         try:
             return (yield from self._retry(attempt, repeatable=True, until=None))

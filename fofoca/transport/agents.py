@@ -39,7 +39,7 @@ HISTORY_HEADER = "x-fofoca-history"
 TRUNCATED_HEADER = "x-fofoca-truncated"
 """The submission time up to which a response without pages omits archived jobs."""
 RISKS_HEADER = "x-fofoca-risks"
-"""The response header that lists the codes of the risks that the response warns about."""
+"""The response header that lists the codes of the warnings about a change's effects."""
 WARNINGS_HEADER = "x-fofoca-warnings"
 """The response header that has the warnings as a JSON array, if the body is an array and so has no field for them."""
 JSON = {"Content-Type": "application/json"}
@@ -80,7 +80,7 @@ class ApiResponse(NamedTuple, Generic[Decoded]):
         return document
 
     def risk_warnings(self) -> list[str]:
-        """Return the warnings about data that the request may have lost or put at risk. They are the last ones."""
+        """Return the warnings that RISKS_HEADER or WARNINGS_HEADER announces. In a document, they are the last ones."""
         codes = self.headers.get(RISKS_HEADER)
         warnings: list[str] = json.loads(self.headers.get(WARNINGS_HEADER, "[]"))
         if not codes:
@@ -208,6 +208,7 @@ class Agents(ResponseApi):
         """Return a client that uses the same credentials with other addresses."""
         agents = Agents(addresses, self._token, self._ca_file, self._advice)
         agents.verifiers = self.verifiers
+        agents.risk_prompt = self.risk_prompt
         return agents
 
     @property

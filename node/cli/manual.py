@@ -49,7 +49,8 @@ Options that a usage line names are described once, either before the commands o
 
 {find}
 
-Commands that send requests to the cluster generally accept `--node-api URL` and `--ca-file FILE`.
+Commands that send requests to the cluster generally accept `--node-api URL` and `--ca-file FILE`. They also accept
+`--accept-risk CODE`, which permits a [risky operation](../guides/volumes.md#risky-operations) and can be repeated.
 
 ## Output and exit codes
 

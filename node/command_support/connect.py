@@ -39,9 +39,10 @@ _verifiers: Verifiers = {}
 
 
 def connection_options(function: Function) -> Function:
-    """Add --node-api and --ca-file to a command that connects to an agent.
+    """Add --node-api, --ca-file and --accept-risk to a command that connects to an agent.
 
-    The values are not passed to the command. `agents` reads them from the click context.
+    The values are not passed to the command. `agents` applies them. The help omits --accept-risk, because a refusal
+    names it with the code to use.
     """
     import click
 
@@ -52,7 +53,20 @@ def connection_options(function: Function) -> Function:
     for name, metavar, kind, text in reversed(options):
         option = click.option(name, metavar=metavar, type=kind, help=text, expose_value=False, callback=_store_option)
         function = option(function)
-    return function
+    return click.option("--accept-risk", multiple=True, hidden=True, expose_value=False, callback=_accept)(function)
+
+
+def _accept(_context: click.Context, _option: click.Parameter, values: tuple[str, ...]) -> None:
+    if not values:
+        return
+    import click
+
+    from scheduler.model.risk import RiskCode
+
+    for code in ",".join(values).split(","):
+        if code not in RiskCode:
+            raise click.BadParameter(f"{code!r} is not the code of a risk. Use {', '.join(sorted(RiskCode))}.")
+        TERMINAL.accepted.add(code)
 
 
 def _store_option(context: click.Context, option: click.Parameter, value: str | None) -> None:

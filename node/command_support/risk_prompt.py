@@ -1,4 +1,4 @@
-"""Ask the user on a terminal before an operation that can lose or corrupt data, and warn in scripts.
+"""Ask the user on a terminal before an operation that can lose or corrupt data.
 
 scheduler/model/risk.py makes the decision. Every client from `connect.agents` uses `TERMINAL`, so a command needs no
 code of its own for the risks that an agent reports.
@@ -74,16 +74,12 @@ class TerminalPrompt:
             self.printed.add(warning)
             print_warning(warning)
 
-    def check_risks(self, *risks: Risk, refuse: bool) -> None:
-        """Warn, ask or refuse in a command that works without an agent. `refuse` is the operator's setting.
-
-        Raises Conflict if the operation must not continue.
-        """
-        from scheduler.model.risk import ConfirmationRequired, Consent, RiskRefused, risks_to_warn_about
+    def check_risks(self, *risks: Risk) -> None:
+        """Ask or refuse in a command that works without an agent. Raises Conflict if it must not continue."""
+        from scheduler.model.risk import ConfirmationRequired, Consent, RiskRefused, require_consent
 
         try:
-            for risk in risks_to_warn_about(risks, Consent(frozenset(self.accepted), self.can_ask()), refuse=refuse):
-                self.warn(risk.warning)
+            require_consent(risks, Consent(frozenset(self.accepted), self.can_ask()))
         except ConfirmationRequired as required:
             self.confirm([risk.danger for risk in required.risks])
         except RiskRefused as refused:

@@ -182,7 +182,7 @@ def delete(name: str, owner: str | None, *, lost: bool, force: bool) -> Program[
 
 
 def check_deletion(name: str, owner: str | None, services: Sequence[str], *, force: bool = False) -> Program[None]:
-    """Warn, ask or fail if a volume is missing or unreachable, or if others than `services` mount it."""
+    """Ask or fail if a volume is missing or unreachable, or if others than `services` mount it."""
     query = {"dry_run": "yes", "without": ",".join(services), "force": "yes" if force else None, "owner": owner}
     try:
         yield API.remove_volume(name, **query)

@@ -17,7 +17,7 @@ def mounts(spec: JobSpec) -> list[Volume]:
     return [volume for volume in user_volumes if "/" in volume.folder and volume.target not in spec.files.volume_files]
 
 
-def may_create(_mount: Volume, spec: JobSpec) -> bool:
+def may_create(spec: JobSpec) -> bool:
     """Return whether an absent subdirectory is created. Docker Compose also refuses an absent `subpath`."""
     return not spec.project
 
@@ -37,6 +37,6 @@ def is_absent(root: Path, owner: str, path: str) -> bool:
 
 def describe_absent(mount: Volume, spec: JobSpec) -> str:
     name, _, directory = mount.folder.partition("/")
-    if may_create(mount, spec):
+    if may_create(spec):
         return f"the volume {name} has no directory {directory}, so {mount.target} will be a new, empty directory"
     return f"the volume {name} has no directory {directory} to mount at {mount.target}. Correct the path, or create it"

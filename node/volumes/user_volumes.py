@@ -50,7 +50,7 @@ from scheduler.model.events import VolumesMoved
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobSpec
 from scheduler.model.notice import Notice, NoticeKind
-from scheduler.model.settings import AnySetting, Safety
+from scheduler.model.settings import AnySetting
 from scheduler.model.spec.files import VOLUME_UNAVAILABLE
 from scheduler.model.task import Allocation
 from scheduler.scheduler import Scheduler
@@ -215,24 +215,8 @@ class UserVolumes:
     def _check_subdirectories(self, owner: str, spec: JobSpec) -> None:
         """Raise VolumeError for a subdirectory that does not exist and must not be created."""
         for mount in subdirectories.mounts(spec):
-            is_refused = mount.read_only and self._refuses_risks()
-            may_create = subdirectories.may_create(mount, spec)
-            if may_create and not is_refused:
-                continue
-            if not subdirectories.is_absent(self.directory, owner, mount.folder):
-                continue
-            if not may_create:
+            if not subdirectories.may_create(spec) and subdirectories.is_absent(self.directory, owner, mount.folder):
                 raise VolumeError(subdirectories.describe_absent(mount, spec))
-            raise VolumeError(
-                f"the volume has no directory {mount.folder} to mount at {mount.target}, and this cluster refuses "
-                "risky operations. Correct the path, or create it"
-            )
-
-    def _refuses_risks(self) -> bool:
-        if self._machine is None:
-            return False
-        safety = self._machine.cluster_settings.get(Safety, "default")
-        return safety is not None and safety.refuse_risky
 
     async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[str]:
         """Return a warning for each subdirectory that a resolved spec mounts and its existing volume lacks."""

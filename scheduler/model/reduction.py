@@ -71,6 +71,7 @@ class Reducer:
 
     def _reduce_struct(self, value: dict[str, Any], kind: inspect.StructType) -> None:
         fields = self._known_fields(kind)
+        is_strict = kind.forbid_unknown_fields or kind.cls.__name__ in (self._names or ())
         for name in list(value):
             if name in fields:
                 try:
@@ -79,7 +80,7 @@ class Reducer:
                     if fields[name].required:
                         raise
                     del value[name]
-            elif kind.forbid_unknown_fields and name != kind.tag_field:
+            elif is_strict and name != kind.tag_field:
                 self._omitted.add(name)
                 del value[name]
 

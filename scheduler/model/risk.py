@@ -1,13 +1,12 @@
 """Decide whether an operation that can lose or corrupt data continues, needs a confirmation, or is refused.
 
-Scripts and API clients continue with a warning, and a person on a terminal is asked first. The setting
-`safety/default refuse_risky=true` refuses the operation for both.
+A request is refused unless it accepts each of its risks. A person on a terminal is asked instead.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from scheduler.model.errors import OperationNotAllowed
@@ -31,7 +30,6 @@ class RiskCode(enum.StrEnum):
     EXISTING_FILES = "existing-files"
     CHANGED_IMAGE = "changed-image"
     SPLIT_KEYS = "split-keys"
-    UNENFORCED_LIMIT = "unenforced-limit"
 
 
 class Risk(NamedTuple):
@@ -43,13 +41,7 @@ class Risk(NamedTuple):
     remedy: str = ""
     """A way to avoid the danger."""
     option: str = ""
-    """The command's option that accepts the risk even where risky operations are refused, if there is one."""
-
-    @property
-    def warning(self) -> str:
-        if not self.option:
-            return self.danger
-        return f"{self.danger} Add {self.option} to suppress this warning."
+    """The option that accepts the risk, if its commands have one besides `--accept-risk CODE`."""
 
 
 class Consent(NamedTuple):
@@ -67,18 +59,24 @@ class Consent(NamedTuple):
         return cls(accepted=words - {ASK, ""}, can_confirm=ASK in words)
 
 
-class RiskRefused(OperationNotAllowed):
-    """The operator's setting refuses a risky operation. The error's code is the risk's."""
+class UnacceptedRisks(OperationNotAllowed):
+    """An operation has risks that the caller has not accepted. Nothing was changed."""
 
-    def __init__(self, risk: Risk) -> None:
-        override = f"To continue anyway, add {risk.option}." if risk.option else ""
-        sentences = (risk.danger, "This cluster refuses risky operations.", risk.remedy, override)
-        super().__init__(" ".join(filter(None, sentences)), code=risk.code)
-        self.risk = risk
+    risks: tuple[Risk, ...]
 
 
-class ConfirmationRequired(OperationNotAllowed):
-    """The caller must ask the user before it repeats the request. Nothing was changed."""
+class RiskRefused(UnacceptedRisks):
+    """Nobody can be asked about the risks. The error's code is that of the first one."""
+
+    def __init__(self, risks: Sequence[Risk]) -> None:
+        sentences = dict.fromkeys(text for risk in risks for text in (risk.danger, risk.remedy) if text)
+        options = dict.fromkeys(risk.option or f"--accept-risk {risk.code}" for risk in risks)
+        super().__init__(" ".join([*sentences, f"To continue anyway, add {' '.join(options)}."]), code=risks[0].code)
+        self.risks = tuple(risks)
+
+
+class ConfirmationRequired(UnacceptedRisks):
+    """The caller must ask the user before it repeats the request."""
 
     error_code = "confirmation-required"
 
@@ -87,18 +85,7 @@ class ConfirmationRequired(OperationNotAllowed):
         self.risks = tuple(risks)
 
 
-def risks_to_warn_about(risks: Sequence[Risk], consent: Consent, *, refuse: bool) -> list[Risk]:
-    """Return the risks that the user has not accepted, if the operation may continue.
-
-    `refuse` is the operator's setting. Raises RiskRefused or ConfirmationRequired if the operation must not continue.
-    """
-    remaining = []
-    for risk in risks:
-        can_be_accepted = not refuse or risk.option
-        if risk.code not in consent.accepted or not can_be_accepted:
-            remaining.append(risk)
-    if remaining and refuse:
-        raise RiskRefused(remaining[0])
-    if remaining and consent.can_confirm:
-        raise ConfirmationRequired(remaining)
-    return remaining
+def require_consent(risks: Iterable[Risk], consent: Consent) -> None:
+    """Raise RiskRefused or ConfirmationRequired unless the user has accepted every risk."""
+    if remaining := [risk for risk in risks if risk.code not in consent.accepted]:
+        raise ConfirmationRequired(remaining) if consent.can_confirm else RiskRefused(remaining)

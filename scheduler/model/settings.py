@@ -34,7 +34,7 @@ CHANGES_MAX = 100
 
 
 class Setting(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Base class of all cluster settings."""
+    """Base class of all cluster settings. A kind ignores unknown fields if stored settings can have a deleted one."""
 
 
 class Partition(Setting, frozen=True, tag="partition"):
@@ -255,11 +255,9 @@ class Preemption(Setting, frozen=True, tag="preemption"):
     """Whether a job preempts only the jobs whose QOS is in the `preempts` list of its own QOS."""
 
 
-class Safety(Setting, frozen=True, tag="safety"):
-    """The policy for operations that can lose or corrupt data."""
+class Safety(Setting, frozen=True, tag="safety", forbid_unknown_fields=False):
+    """The policy for removed hosts."""
 
-    refuse_risky: bool = False
-    """Whether to refuse these operations instead of warning about them."""
     final_removal: bool = False
     """Whether a host that is removed from now on cannot rejoin by starting its agent."""
 
@@ -272,7 +270,7 @@ class Allowed(enum.StrEnum):
     OPERATORS = "operators"
 
 
-class Policy(Setting, frozen=True, tag="policy"):
+class Policy(Setting, frozen=True, tag="policy", forbid_unknown_fields=False):
     """The bounds on what regular users may choose. For null, the node's `limits.strict_defaults` decides."""
 
     require_association: bool = False
@@ -296,8 +294,6 @@ class Policy(Setting, frozen=True, tag="policy"):
     """The image in which Dockerfiles are built. It needs Buildah and curl, and defaults to `buildah`."""
     user_images_bytes_max: int = 0
     """The total size of the images that one user may import or build."""
-    isolate_projects: bool = False
-    """Retired, because projects are always isolated. Stored policies have it, and agents of release 0.10 obey it."""
     batch_lost_grace_s: float = 0.0
     """How long batch tasks wait for an unreachable host, if that is longer than `scheduler.lost_grace_s`."""
     schedule_lost_grace_s: float = 600.0
@@ -366,7 +362,6 @@ _NEWEST_FIELDS: dict[type[Setting], tuple[str, ...]] = {
     User: ("run_minutes_max",),
     Preemption: ("grace_s", "freeze_timed", "warn_signal", "by_qos"),
     Policy: (
-        "isolate_projects",
         "batch_lost_grace_s",
         "schedule_lost_grace_s",
         "rebalance_moves_per_hour",

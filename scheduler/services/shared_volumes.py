@@ -7,20 +7,12 @@ from collections.abc import Iterable, Iterator
 from msgspec.structs import replace
 
 from scheduler.model.errors import OperationNotAllowed
-from scheduler.model.risk import Risk, RiskCode
+from scheduler.model.risk import Risk, RiskCode, RiskRefused
 from scheduler.model.service import Service
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.services.instance_spec import overlap
 
 OPTION = "--shared-volumes"
-
-
-class SharedVolume(OperationNotAllowed):
-    """A change adds a second writer to a volume. The caller can repeat it with shared volumes allowed."""
-
-    def __init__(self, risk: Risk) -> None:
-        super().__init__(f"{risk.danger} To continue anyway, add {OPTION}.", code=risk.code)
-        self.risk = risk
 
 
 def shared_volume_risks(old: Service | None, new: Service, services: Iterable[Service]) -> list[Risk]:
@@ -29,7 +21,7 @@ def shared_volume_risks(old: Service | None, new: Service, services: Iterable[Se
 
 
 def check_writers(old: Service | None, new: Service, *, allowed: bool) -> None:
-    """Raise SharedVolume if a change makes several instances write to a volume that they did not share before.
+    """Raise RiskRefused if a change makes several instances write to a volume that they did not share before.
 
     `allowed` is true if the user accepts shared access. Raises OperationNotAllowed for a shared root volume.
     """
@@ -41,16 +33,16 @@ def check_writers(old: Service | None, new: Service, *, allowed: bool) -> None:
         )
     if not allowed:
         for risk in _own_writers(old, new):
-            raise SharedVolume(risk)
+            raise RiskRefused([risk])
 
 
 def check_other_writers(old: Service | None, new: Service, services: Iterable[Service]) -> None:
-    """Raise SharedVolume if a service would begin to write to files to which another running service writes.
+    """Raise RiskRefused if a service would begin to write to files to which another running service writes.
 
     `services` are the owner's services. Those of one Compose project may share volumes, because their file declares it.
     """
     for risk in _other_writers(old, new, services):
-        raise SharedVolume(risk)
+        raise RiskRefused([risk])
 
 
 def noting_replicas(old: Service | None, new: Service) -> Service:

@@ -22,10 +22,12 @@ from node.store.store import Store
 from node.volumes import quota_setting
 from scheduler.model import settings
 from scheduler.model.formatting import abbreviate_list, did_you_mean
+from scheduler.model.job_warning import JobWarning
 from scheduler.model.notice import NoticeKind
-from scheduler.model.risk import Risk, RiskCode
+from scheduler.model.risk import RiskCode
 from scheduler.model.settings import Account, Power, Setting
 
+UNENFORCED_LIMIT = "unenforced-limit"
 NAMES_MAX = 10
 _decode = msgspec.json.Decoder(dict[str, Any]).decode
 
@@ -181,8 +183,8 @@ async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> l
         await _commit(context, decisions)
     has_jobs_max = any(isinstance(value, Account) and value.jobs_max for value in values.values())
     if has_jobs_max and not context.services.policy.slurm_compatible:
-        danger = "Without slurm_compatible, jobs_max has no effect on an account. Use submitted_jobs_max instead."
-        context.risks.append(Risk(RiskCode.UNENFORCED_LIMIT, danger))
+        warning = "Without slurm_compatible, jobs_max has no effect on an account. Use submitted_jobs_max instead."
+        context.warnings.append(JobWarning(warning, UNENFORCED_LIMIT))
     for value in values.values():
         if isinstance(value, Power):
             _warn_about_unknown_names(context, value)
@@ -197,8 +199,8 @@ def _warn_about_unknown_names(context: RequestContext, power: Power) -> None:
     for field, noun, names in (("excluded_nodes", "name", hosts), ("spare", "resource", resources)):
         if names:
             listed = abbreviate_list(names, NAMES_MAX)
-            danger = f"{field} has no effect for {listed}, because no host has such a {noun}. Check the spelling."
-            context.risks.append(Risk(RiskCode.UNENFORCED_LIMIT, danger))
+            warning = f"{field} has no effect for {listed}, because no host has such a {noun}. Check the spelling."
+            context.warnings.append(JobWarning(warning, UNENFORCED_LIMIT))
 
 
 def _new_value(name: str, change: SettingChangeBody, current_settings: Mapping[str, Setting]) -> Setting | None:
@@ -242,8 +244,8 @@ async def _commit(context: RequestContext, decisions: Mapping[str, Callable[[], 
     if reasons:
         names = abbreviate_list(list(reasons), NAMES_MAX)
         reason = next(iter(reasons.values()))
-        danger = f"These services can no longer start or replace instances: {names}. {reason.rstrip('.')}."
-        context.risks.append(Risk(RiskCode.IN_USE, danger))
+        warning = f"These services can no longer start or replace instances: {names}. {reason.rstrip('.')}."
+        context.warnings.append(JobWarning(warning, RiskCode.IN_USE))
 
 
 def _all(context: RequestContext) -> dict[str, Setting]:

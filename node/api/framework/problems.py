@@ -15,6 +15,7 @@ import msgspec
 import trio
 from starlette.responses import Response
 
+from fofoca.transport.agents import CONSENT_HEADER
 from node.api.schema.documents import ProblemDocument
 from node.base import logs
 from node.base.errors import (
@@ -59,7 +60,7 @@ from scheduler.model.errors import (
     UpdateRefused,
 )
 from scheduler.model.job_warning import warning_fields, warning_subject
-from scheduler.model.risk import ConfirmationRequired
+from scheduler.model.risk import ConfirmationRequired, UnacceptedRisks
 
 TYPE_PREFIX = "urn:fofoca:problem:"
 MEDIA_TYPE = "application/problem+json"
@@ -191,8 +192,13 @@ def _members(error: Exception) -> dict[str, Any]:
         return {"limit": error.limit}
     if isinstance(error, WouldWait):
         return warning_fields(error.warnings) | {"warning_subjects": list(map(warning_subject, error.warnings))}
-    if isinstance(error, ConfirmationRequired):
-        return {"warnings": [risk.danger for risk in error.risks], "warning_codes": [risk.code for risk in error.risks]}
+    if isinstance(error, UnacceptedRisks):
+        codes = [risk.code for risk in error.risks]
+        return {
+            "warnings": [risk.danger for risk in error.risks],
+            "warning_codes": codes,
+            "consent": f"{CONSENT_HEADER}: {','.join(dict.fromkeys(codes))}",
+        }
     return {}
 
 

@@ -17,10 +17,10 @@ from node.api.framework.parameters import Parameter
 from node.api.framework.services import Services
 from node.base.errors import InvalidValue, NotPermitted, TooLarge
 from node.security.tokens import Principal, check_user_name
+from scheduler.model.job_warning import JobWarning
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.ranges import Ranges
-from scheduler.model.risk import Consent, Risk, risks_to_warn_about
-from scheduler.model.settings import Safety
+from scheduler.model.risk import Consent, Risk, require_consent
 from scheduler.queries.views import JobView
 from scheduler.text_encoding import BadText, check_json_depth, decode_text
 
@@ -55,8 +55,8 @@ class RequestContext:
     """The hosts whose data is missing from the response because they are switched off on purpose."""
     content: bytes | None = None
     """The body, once it has been read."""
-    risks: list[Risk] = field(default_factory=list)
-    """The risks that the response warns about."""
+    warnings: list[JobWarning] = field(default_factory=list)
+    """The warnings to add to the response, about the effects of a change that has been made."""
 
     def report_absent(self, silent: Iterable[str], sleeping: Iterable[str]) -> None:
         """Name the nodes whose data is missing in the response's headers."""
@@ -73,19 +73,9 @@ class RequestContext:
         """The idempotency key that all attempts to reach a service's controller share, or ""."""
         return str(self.request.scope.get(REQUEST_KEY, ""))
 
-    def check_risks(self, *risks: Risk, may_ask: bool = True) -> None:
-        """Apply the cluster's safety setting and the caller's consent to an operation that can lose or corrupt data.
-
-        Call this before the first side effect. Raises RiskRefused or ConfirmationRequired. Otherwise the operation
-        continues, and the response gets the warnings. A dry run sets `may_ask` to false.
-        """
-        safety = dict(self.services.jobs.machine.settings()).get("safety/default") if risks else None
-        consent = Consent.parse(self.request.headers.get(CONSENT_HEADER, ""))
-        self.risks += risks_to_warn_about(
-            [risk for risk in risks if risk not in self.risks],
-            consent._replace(can_confirm=consent.can_confirm and may_ask),
-            refuse=isinstance(safety, Safety) and safety.refuse_risky,
-        )
+    def check_risks(self, *risks: Risk) -> None:
+        """Raise UnacceptedRisks unless the caller has accepted each risk. Call this before the first side effect."""
+        require_consent(risks, Consent.parse(self.request.headers.get(CONSENT_HEADER, "")))
 
     async def body(self, scale: int = 1) -> bytes:
         """Return the whole body as UTF-8, converting it if a Windows editor or shell used another encoding.

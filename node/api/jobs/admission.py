@@ -67,7 +67,7 @@ async def admit(
 ) -> tuple[Result, list[str]]:
     """Apply defaults, permissions, the version check and limits to work. Return the result of `commit`, and warnings.
 
-    A plain spec in `work` is new work. `owner` defaults to the caller. A `dry_run` requests no confirmation.
+    A plain spec in `work` is new work. `owner` defaults to the caller.
 
     `commit` receives the admitted specs and must contain all side effects. The limits depend on the other work, so the
     scheduler applies them atomically within `commit`, before volumes are created (`HomeService._commit`).
@@ -106,7 +106,7 @@ async def admit(
             starting_specs = [change.new for change in changes if change.grows]
         else:
             starting_specs = defined_specs
-        wait_reasons += await _check_subdirectories(context, request.owner, starting_specs, dry_run=dry_run)
+        wait_reasons += await _check_subdirectories(context, request.owner, starting_specs)
         for spec in starting_specs:
             warnings += context.services.jobs.volume_name_warnings(request.owner, spec)
 
@@ -286,9 +286,7 @@ async def _reasons_to_wait(
 # --- Risks
 
 
-async def _check_subdirectories(
-    context: RequestContext, owner: str, specs: Sequence[JobSpec], *, dry_run: bool
-) -> list[str]:
+async def _check_subdirectories(context: RequestContext, owner: str, specs: Sequence[JobSpec]) -> list[str]:
     """Return warnings for the mounts of subdirectories that a volume lacks.
 
     A read-only mount is a risk instead, because the task would find no data. This does not apply if an earlier job or
@@ -311,7 +309,7 @@ async def _check_subdirectories(
     if dangers:
         remedy = "Correct the path, or create the directory."
         risks = (Risk(RiskCode.MISSING_SUBDIRECTORY, danger, remedy) for danger in list(dangers)[:WARNINGS_MAX])
-        context.check_risks(*risks, may_ask=not dry_run)
+        context.check_risks(*risks)
     return warnings
 
 

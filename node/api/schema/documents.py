@@ -512,9 +512,10 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     `type` is the stable category of the error, and `code` is its most specific stable identifier.
 
     `field`, `value` and `expected` are present if a value was invalid. `node` is present if another node caused the
-    error. `warnings` is present if a job was rejected because it would stay pending, or if a request needs
-    confirmation. `warning_codes` then has a code for each warning ("" for none). `service` names the service of a
-    project that caused the error. `limit` has the quota and the dimension of a limit that refused the request.
+    error. `warnings` is present if a job was rejected because it would stay pending, or if a request has
+    risks. `warning_codes` then has a code for each warning ("" for none), and `consent` is the header that accepts
+    the risks. `service` names the service of a project that caused the error. `limit` has the quota and the dimension
+    of a limit that refused the request.
     """
 
     type: str
@@ -533,6 +534,7 @@ class ProblemDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     service: str | msgspec.UnsetType = msgspec.UNSET
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
     warning_codes: list[str] | msgspec.UnsetType = msgspec.UNSET
+    consent: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class SubmittedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

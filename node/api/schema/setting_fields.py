@@ -17,7 +17,11 @@ from scheduler.model.settings import AnySetting, Partition, Setting
 from scheduler.model.spec.networking import ALWAYS_ISOLATED
 
 KINDS: dict[str, type[Setting]] = {**settings.KINDS, quota_setting.KIND: VolumeQuota}
-RETIRED_FIELD = "isolate_projects"
+ALWAYS_TRUE = {
+    ("policy", "isolate_projects"): ALWAYS_ISOLATED,
+    ("safety", "refuse_risky"): "Risky operations always need consent. Remove this field, and pass each risk's option.",
+}
+"""The deleted switches, with the reason why they cannot be false. Scripts for release 0.10 may still set them."""
 NODE_LIST_LENGTH_MAX = 65_536
 """The length limit for a partition's constraint, which for a Slurm partition lists all its nodes."""
 
@@ -25,12 +29,12 @@ NODE_LIST_LENGTH_MAX = 65_536
 def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota:
     """Parse a setting from its fields. Raises InvalidValue for an invalid field."""
     known = KINDS[kind].__struct_fields__
-    unknown = next((field for field in body if field not in known), None)
-    if unknown is not None:
-        valid = ", ".join(field for field in known if field != RETIRED_FIELD)
-        raise InvalidValue(unknown, body[unknown], f"There is no such field. Valid fields: {valid}.")
-    if body.get(RETIRED_FIELD) is False:
-        raise InvalidValue(RETIRED_FIELD, "false", ALWAYS_ISOLATED)
+    for field, given in body.items():
+        if reason := ALWAYS_TRUE.get((kind, field)):
+            if given is not True:
+                raise InvalidValue(field, given, reason)
+        elif field not in known:
+            raise InvalidValue(field, given, f"There is no such field. Valid fields: {', '.join(known)}.")
     if isinstance(body.get("constraints"), Iterable):  # The conversion below refuses other types.
         parsed = (parse_constraints(str(expression), NODE_LIST_LENGTH_MAX) for expression in body["constraints"])
         body = body | {"constraints": [constraint for constraints in parsed for constraint in constraints]}

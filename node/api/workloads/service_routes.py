@@ -33,7 +33,8 @@ from node.images.tag_lookup import TagLookup
 from scheduler.model.events import RemoveService, RollBackService, ScaleService
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobKind, JobSpec, State
-from scheduler.model.job_warning import warning_fields
+from scheduler.model.job_warning import JobWarning, warning_fields
+from scheduler.model.risk import RiskRefused
 from scheduler.model.service import (
     REPLICAS_MAX,
     InstanceView,
@@ -48,7 +49,7 @@ from scheduler.model.system_container import root_volume_name
 from scheduler.model.used_options import require_version
 from scheduler.services.projects import adoption_risks, project_of
 from scheduler.services.requests import replicas_after_deployment
-from scheduler.services.shared_volumes import SharedVolume, shared_volume_risks
+from scheduler.services.shared_volumes import shared_volume_risks
 from scheduler.settings.change import Change, Source, service_change
 
 NAME_LENGTH_MAX = 100
@@ -272,7 +273,6 @@ async def place_volumes(context: RequestContext, body: VolumePlanBody) -> Volume
         _deployment(context, service_key(owner, spec.name), spec, service.replicas)
         for spec, service in zip(specs, body.services, strict=True)
     ]
-    # This is a dry run because each deployment requests its own confirmation.
     nodes, _ = await admit(context, Work.SERVICE, changes, place, owner=owner, dry_run=True)
     return VolumePlanDocument(nodes)
 
@@ -514,11 +514,12 @@ async def _with_consent(
         old = services.show(key).service if services.spec_of(key) is not None else None
         try:
             view = await change(context.flag("shared"))
-        except SharedVolume as error:
-            context.check_risks(error.risk)
+        except RiskRefused as error:
+            context.check_risks(*error.risks)
             return await change(True)
     if mounts and not context.flag("shared"):
-        context.risks += shared_volume_risks(old, view.service, (other.service for other in services.all_of(owner)))
+        risks = shared_volume_risks(old, view.service, (other.service for other in services.all_of(owner)))
+        context.warnings += [JobWarning(risk.danger, risk.code) for risk in risks]
     return view
 
 

@@ -104,7 +104,7 @@ def keys_use(key_id: str) -> None:
 def keys_remove(key_id: str, force: bool) -> None:
     """Remove a key from every live node. Tokens signed with the key become invalid.
 
-    All secrets are first encrypted with the primary key, and the command warns about any that could not be.
+    All secrets are first encrypted with the primary key. If some could not be, a script needs --force.
     A node that is down now and has no newer key cannot communicate with the cluster when it returns.
     """
     _check_applied_everywhere(_change_keys({"remove": key_id}, force=force))

@@ -142,10 +142,9 @@ def shutdown(config: Path | None, for_good: bool, force: bool, leave_volumes: bo
 
 
 def _check_volumes(data_dir: Path, *, leave: bool) -> None:
-    """Warn, ask or refuse if this host stores user volumes. With `leave`, only print a warning."""
+    """Ask or refuse if this host stores user volumes. With `leave`, only print a warning."""
     from node.agent.data_directory import DataDirectory
     from node.command_support.risk_prompt import TERMINAL
-    from node.command_support.stopped_agent import refuses_risks
     from node.volumes.directories import volume_paths
     from scheduler.model.risk import Risk, RiskCode
 
@@ -164,7 +163,7 @@ def _check_volumes(data_dir: Path, *, leave: bool) -> None:
     danger = f"This host holds the only copy of these volumes: {names}. No task can use their files in {directory}."
     remedy = "Start the agent, and move them with `fofoca node drain NODE --move-volumes`."
     risk = Risk(RiskCode.ABANDONED_VOLUMES, danger, remedy, "--leave-volumes")
-    TERMINAL.check_risks(risk, refuse=refuses_risks(data.objects))
+    TERMINAL.check_risks(risk)
 
 
 def check_containers(host: HostView) -> list[Finding]:

@@ -267,7 +267,7 @@ def build(services: tuple[str, ...], no_cache: bool) -> None:
 @compose.command("down", short_help="Stop and remove the project's services.")
 @project_options()
 @click.option("--volumes", "-v", is_flag=True, help="Also delete the project's volumes and all their data.")
-@click.option("--force", is_flag=True, help="Do not ask or warn if other workloads mount these volumes.")
+@click.option("--force", is_flag=True, help="Delete the volumes even if other workloads mount them.")
 @click.option("--lost", is_flag=True, help="Forget volumes that are missing, or whose node is permanently gone.")
 @orphans_option
 def down(volumes: bool, force: bool, lost: bool, remove_orphans: bool) -> None:

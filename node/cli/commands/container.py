@@ -31,7 +31,7 @@ from scheduler.model.risk import RiskCode
 name_argument = click.argument("name", type=SERVICE, metavar="NAME")
 names_argument = click.argument("names", nargs=-1, required=True, type=SERVICE, metavar="NAME...")
 shared_option = click.option(
-    "--shared-volumes", is_flag=True, help="Do not ask or warn if another container or service writes to its volumes."
+    "--shared-volumes", is_flag=True, help="Continue even if another container or service writes to its volumes."
 )
 
 
@@ -56,7 +56,7 @@ class CreateCommand(job.NamedJobCommand):
 @job.options
 @click.option("--ingress", multiple=True, metavar="HOST[/PATH]:PORT", help="Send HTTPS requests for HOST to PORT.")
 @click.option("--clean", is_flag=True, help="Delete the files and snapshots of an earlier container of this name.")
-@click.option("--keep-files", is_flag=True, help="Use the files in the volume container.NAME without a warning.")
+@click.option("--keep-files", is_flag=True, help="Use the files in the existing volume container.NAME.")
 @click.option(
     "--lxc-config",
     type=click.Path(exists=True, path_type=Path),

@@ -164,7 +164,8 @@ def list_files(owner: str | None) -> list[FileDocument]:
 def remove(digests: tuple[str, ...], force: bool, owner: str | None) -> None:
     """Remove archives from all nodes. A unique prefix of a digest is enough.
 
-    The command warns about jobs, services and schedules that still need an archive, because they will fail to start.
+    If jobs, services or schedules still need an archive, the command asks on a terminal, and otherwise requires
+    --force.
     """
     agents = connect.agents()
     chosen = []

@@ -58,7 +58,7 @@ detach_option = click.option("--detach", "-d", is_flag=True, help="Do not wait u
 shared_option = click.option(
     "--shared-volumes",
     is_flag=True,
-    help="Do not ask or warn if several instances or services write to one user volume.",
+    help="Let several instances or services write to one user volume.",
 )
 
 

@@ -100,7 +100,7 @@ def settings() -> None:
     fofoca settings set preemption/default mode=requeue run_min=5m patience=30s times_max=3
     fofoca settings set preemption/default mode=freeze run_min=1m
     fofoca settings set policy/default require_association=true services=operators stop_grace_max=30s
-    fofoca settings set safety/default refuse_risky=true
+    fofoca settings set safety/default final_removal=true
     fofoca settings set power/default enabled=true idle=10m spare=cpu=16
     fofoca settings set volumes/ssd size_max=100G constraints=disk=ssd accounts=physics
     """

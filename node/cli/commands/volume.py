@@ -91,7 +91,7 @@ def list_volumes(owner: str | None) -> list[VolumeDocument]:
 @click.argument("names", nargs=-1, required=True, metavar="NAME...")
 @click.option("--owner", metavar="NAME", help="Owner of the volumes (operators only).")
 @click.option("--lost", is_flag=True, help="Forget volumes that are missing, or whose node is permanently gone.")
-@click.option("--force", is_flag=True, help="Do not ask or warn if a waiting job, a schedule or a service mounts them.")
+@click.option("--force", is_flag=True, help="Delete them even if a waiting job, a schedule or a service mounts them.")
 @connect.connection_options
 def remove(names: tuple[str, ...], owner: str | None, lost: bool, force: bool) -> None:
     """Delete volumes and all their data. Fofoca never deletes a volume automatically."""
@@ -189,8 +189,7 @@ def import_(name: str, overwrite: bool, node: str, owner: str | None) -> None:
 
     The archive may be compressed with gzip, bzip2, xz or zstd.
 
-    If the volume already has files, the command asks first on a terminal, and otherwise prints a warning. `--overwrite`
-    suppresses both.
+    If the volume already has files, the command asks on a terminal, and otherwise requires `--overwrite`.
     """
     if node:
         evaluate(volumes.require_node(node))
