@@ -312,6 +312,12 @@ class DrainBody(TypedDict):
     deadline_s: NotRequired[float | None]
     reason: NotRequired[str]
 
+class DrainPlanBody(TypedDict):
+    nodes: Sequence[str]
+
+class DrainPlanDocument(TypedDict):
+    nodes: list[str]
+
 class DrainedDocument(TypedDict):
     node: str
     accepting: bool

@@ -89,6 +89,9 @@ class _Routes(BaseApi):
     def stop_container(self, name, /, **query):
         return self.post(f"/v1/containers/{segment(name)}/stop", {}, **query)
 
+    def post_drain_plans(self, body, /, **query):
+        return self.post("/v1/drain-plans", body, **query)
+
     def drain_nodes(self, body, /, **query):
         return self.post("/v1/drains", body, **query)
 

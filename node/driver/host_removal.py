@@ -20,11 +20,13 @@ from node.driver.usage_copies import UsageCopies
 from node.history.archive import JobArchive
 from node.history.segments import SegmentUnavailable
 from node.ledger.protocol import Content, LedgerError
-from scheduler.core.records import SITES
+from scheduler.core.records import SITES, read_table
 from scheduler.home.jobs import any_unfinished
 from scheduler.model.events import RemovedHomeStatuses
 from scheduler.model.messages import WatchedJobStatus, WatchJob
 from scheduler.model.settings import Safety
+from scheduler.model.site import SiteRecord, is_site_job
+from scheduler.queries.host_work import writer_label
 
 READ_TIMEOUT_S = 8.0
 POLL_S = 1.0
@@ -53,19 +55,43 @@ class HostRemoval:
 
     async def remove(self, name: str) -> None:
         """Remove a host whose own agent is not running. Raises LedgerUnreachable, and the errors of `Store.commit`."""
-        try:
-            with trio.fail_after(READ_TIMEOUT_S):
-                rows = await self._read(name) or {}
-        except (LedgerError, trio.TooSlowError) as error:
-            raise LedgerUnreachable(
-                f"Cannot remove {name}: its job records cannot be read from etcd "
-                f"({str(error).rstrip('.') or 'timed out'}). Run `fofoca cluster` to check the members."
-            ) from None
+        rows = await self._ledger(name) or {}
         await self._usage.copy_ledger(rows)
         has_work = bool(rows.get(SITES)) or await trio.to_thread.run_sync(any_unfinished, rows)
         safety = self._machine.cluster_settings.get(Safety, "default")
         is_final = safety is not None and safety.final_removal
         await self._hosts.mark_removed(name, self._machine.number_of(name), has_work=has_work, is_final=is_final)
+
+    async def controlled_writers(self, name: str) -> list[str]:
+        """Describe the sole writers that a host's agent could keep running on its own. Raises LedgerUnreachable."""
+        labels = [
+            f"service {service.key}"
+            for service in self._machine.service_definitions()
+            if service.keeper == name
+            and service.replicas
+            and (spec := service.spec_of(service.version))
+            and spec.is_sole_writer
+        ]
+        rows = await self._ledger(name)
+        if rows is None:
+            return [*labels, f"possibly the jobs and sites of {name}, whose records are only on its disk"]
+        sites = (record.site for record in read_table(rows, SITES, SiteRecord).values())
+        labels += [f"site {site.key}" for site in sites if site.spec.is_sole_writer]
+        if rows:
+            home = await load_scheduler(self._machine.config, name, rows)
+            jobs = home.workloads(is_relevant=lambda spec: spec.is_sole_writer and not is_site_job(spec))
+            labels += [writer_label(job.name, job.owner, job.spec) for job in jobs]
+        return labels
+
+    async def _ledger(self, name: str) -> Content | None:
+        try:
+            with trio.fail_after(READ_TIMEOUT_S):
+                return await self._read(name)
+        except (LedgerError, trio.TooSlowError) as error:
+            raise LedgerUnreachable(
+                f"Cannot remove {name}: its job records cannot be read from etcd "
+                f"({str(error).rstrip('.') or 'timed out'}). Run `fofoca cluster` to check the members."
+            ) from None
 
     async def resolve_dependencies(self) -> None:
         """Keep answering for removed and sleeping hosts when local jobs depend on their jobs, as no agent does."""

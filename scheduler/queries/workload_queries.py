@@ -9,6 +9,7 @@ from scheduler.model.service import Instance, service_key
 from scheduler.model.site import SiteView
 from scheduler.model.task import AllocationId
 from scheduler.queries.dependencies import workloads
+from scheduler.queries.host_work import stopped_by_drain, writers_on
 from scheduler.queries.needed_images import needed_images
 from scheduler.queries.rebalance_queries import blocking_services, inventory, queued_demands
 from scheduler.services.projects import names_on_shared_network
@@ -46,6 +47,8 @@ class WorkloadQueries:
         self.schedule_definitions = parts.schedules.definitions.all
         self.workloads = partial(workloads, parts)
         self.needed_images = partial(needed_images, parts)
+        self.stopped_by_drain = partial(stopped_by_drain, parts)
+        self.writers_on = partial(writers_on, parts)
         self.has_host = parts.view.has_host
         self.inventory = partial(inventory, parts)
         self.queued_demands = partial(queued_demands, parts)

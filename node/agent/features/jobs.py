@@ -16,6 +16,7 @@ from node.base.supervision import start_supervised
 from node.config.agent import AgentConfig
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.allocations.task_logs.log_reading import LogReader
+from node.driver import host_work
 from node.driver.archiver import Archiver
 from node.driver.dependency_service import DependencyService
 from node.features.start_forecasts import ComputeForecast, StartForecasts
@@ -44,6 +45,7 @@ def start(wiring: Wiring, config: AgentConfig, base: BaseParts, parts: Scheduler
     dependencies = DependencyService(
         parts.driver, base.store, base.peers, base.members.alive, base.gossip.key_ring, parts.home.archive
     )
+    host_work.serve(parts.driver.machine, base.peers)
     nursery.start_soon(dependencies.run, parts.files, base.key_rotation)
     nursery.start_soon(parts.handlers.run_claims.run, locator)
     nursery.start_soon(parts.exec_sessions.run)

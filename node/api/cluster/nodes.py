@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import Counter
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -13,17 +14,19 @@ from starlette.responses import Response, StreamingResponse
 from node.api.framework import node_documents
 from node.api.framework.forward import JOB_ID_MAX, at_node
 from node.api.framework.parameters import YES, Parameter
-from node.api.framework.request import RequestContext
+from node.api.framework.request import DELEGATED, RequestContext
 from node.api.framework.routes import LocalHandler, ResponseType, route
 from node.api.schema.documents import MemberDocument, NodeDocument, NodeOrderDocument, VersionDocument
 from node.api.storage.images import list_cluster_images
 from node.base import logs
 from node.base.errors import Conflict, HostUnreachable, NotFound, shorten
+from node.driver import host_work
 from node.driver.cordons import Cordon
 from node.driver.host_removal import HostRemoval
 from node.features.backup.collector import BackupCollector
 from node.features.backup.volumes.runner import VolumeBackups
 from node.images.exchange import ImageExchange
+from node.peers.fan_out import Targets
 from node.peers.gossip import GossipService
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.reduction import Reducer
@@ -113,6 +116,7 @@ async def remove(
         )
     if not context.forwarded:
         context.check_risks(
+            *await _writer_risks(context, removal, name),
             *_volume_risks(context, name),
             *_backup_risks(backups, name),
             *await _image_risks(context, images),
@@ -121,6 +125,29 @@ async def remove(
     await removal.remove(name)
     host = services.hosts.records.removed().get(name)
     return RemovedDocument(name=name, state="left", has_work=host is not None and host.has_work)
+
+
+async def _writer_risks(context: RequestContext, removal: HostRemoval, name: str) -> list[Risk]:
+    """Return the risk that a host is only cut off. After its removal, nothing waits for its tasks to stop writing."""
+    services = context.services
+    status = services.hosts.status(name)
+    power = services.hosts.records.power.off.get(name)
+    if name in services.hosts.records.removed() or (status.is_asleep and power and not power.is_still_running):
+        return []
+    writers = await removal.controlled_writers(name)
+    if services.jobs.machine.version.allows(host_work.SINCE):
+        reachable, unreachable, _ = services.homes.others()
+        homes = ([home for home in group if home != name] for group in ([services.node, *reachable], unreachable))
+        writers += await host_work.writers_on(services.peers, Targets(*homes), name)
+    else:
+        writers.append("possibly the jobs of other nodes, which cannot be checked during an upgrade")
+    if not writers:
+        return []
+    danger = (
+        f"{name} is not known to be off. If it is only cut off, these can get a second writer, which corrupts their "
+        f"files: {abbreviate_list(list(dict.fromkeys(writers)), NAMED_MAX)}."
+    )
+    return [Risk(RiskCode.RUNNING_WRITERS, danger, f"Make sure that {name} is switched off.")]
 
 
 async def _history_risks(context: RequestContext, name: str) -> list[Risk]:
@@ -229,11 +256,32 @@ async def _set_accepting(context: RequestContext, name: str, accepting: bool, re
     return NodeOrderDocument(node=name, accepting=accepting)
 
 
+async def check_drain(context: RequestContext, names: Sequence[str], *, moves_volumes: bool = False) -> None:
+    """Check the risk that draining these nodes together takes a service down."""
+    services = context.services
+    if not services.jobs.machine.version.allows(host_work.SINCE):
+        return
+    running = [name for name in dict.fromkeys(names) if services.hosts.status(name).is_running]
+    if stopped := await host_work.stopped_services(services.peers, running, moves_volumes=moves_volumes):
+        danger = (
+            f"Draining {abbreviate_list(running, NAMED_MAX)} takes these services down, because no other node can run "
+            f"them: {abbreviate_list(stopped, NAMED_MAX)}."
+        )
+        remedy = "Add capacity first." if moves_volumes else "Add capacity, or move their volumes with --move-volumes."
+        context.check_risks(Risk(RiskCode.IN_USE, danger, remedy))
+
+
+async def _checked_drain(context: RequestContext, handle_locally: LocalHandler) -> Any:
+    if not (context.forwarded or DELEGATED in context.request.scope):  # An operation has checked all its nodes.
+        await check_drain(context, [context.path("name")])
+    return await _at_node_if_running(context, handle_locally)
+
+
 @route(
     "POST /v1/nodes/{name}/drain",
     REASON,
     Parameter("deadline_s", "number", "seconds for which batch tasks may continue to run", DEADLINE_MAX_S),
-    at=_at_node_if_running,
+    at=_checked_drain,
     status=202,
     operators="drain a node",
 )
@@ -252,6 +300,7 @@ async def drain(context: RequestContext) -> DrainedDocument:
             ", ".join(allocation.spec.files.personal_volumes),
         )
         for allocation in stranded
+        if not allocation.spec.deploy.is_global
     )
     warnings = []
     codes = []

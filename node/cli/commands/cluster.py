@@ -199,6 +199,9 @@ def remove(names: tuple[str, ...]) -> None:
     failover node manages their unfinished jobs.
 
     You cannot remove a host that still responds. Drain it, and then run `fofoca node shutdown --for-good` on it.
+
+    Make sure that the hosts are switched off. If one may still run tasks that write lasting files, the command asks on
+    a terminal, and otherwise requires `--accept-risk running-writers`.
     """
     agents = connect.agents()
 

@@ -6,11 +6,13 @@ from __future__ import annotations
 
 import sys
 import time
+from contextlib import suppress
 from typing import Any
 
 import click
 
 from fofoca.documents import DrainBody, JobAction, JobSummaryDocument, NodeAction, NodeDocument
+from fofoca.errors import NotFound
 from fofoca.routes import API
 from fofoca.transport.agents import Agents
 from node.base.errors import ApiProblem
@@ -23,6 +25,7 @@ from node.cli.names import NODE, TASK
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.command_support.job_actions import JobResult
+from node.command_support.risk_prompt import TERMINAL
 
 IDS = click.argument("ids", nargs=-1, required=True, type=JOB_TASKS, metavar="ID[.TASKS]...")
 TASKS = click.argument("tasks", nargs=-1, required=True, type=TASK, metavar="ID[.INDEX]...")
@@ -189,7 +192,8 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes
     the deadline. Tasks of jobs with --on-lost fail are marked as lost at the deadline instead. Run
     `fofoca node uncordon` to stop draining.
 
-    Volumes and system containers stay on their node, unless you add --move-volumes.
+    Volumes and system containers stay on their node, unless you add --move-volumes. If a service would have no
+    instance left, the command asks on a terminal, and otherwise requires `--accept-risk in-use`.
     """
     from node.cli.operating import evaluate, operate  # slow to import, and the other commands here do not need it
     from node.operations import volumes
@@ -202,6 +206,10 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes
             body["reason"] = reason
         operate(API.drain_nodes(body))
     else:
+        if len(names) > 1:
+            with suppress(NotFound):  # Agents of release 0.10 lack this route.
+                agents.post_drain_plans({"nodes": names})
+                TERMINAL.accepted.add("in-use")
         evaluate(volumes.warn_about_volumes(names))
         _send_node_action(agents, names, "drain", deadline_s=deadline_s, reason=reason)
     if wait:
