@@ -3,6 +3,7 @@ name: guestbook
 services:
   counter:
     image: busybox
+    restart: always
     command: [nc, -ll, -p, "7000", -e, sh, /counter.sh]
     volumes:
       - ./counter.sh:/counter.sh:ro
@@ -13,6 +14,7 @@ services:
 
   web:
     image: busybox
+    restart: always
     command: [nc, -ll, -p, "8080", -e, sh, /web.sh]
     environment:
       GREETING: ${GREETING:-Hello}

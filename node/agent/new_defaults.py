@@ -65,7 +65,10 @@ def _network_changes(config: AgentConfig) -> Iterator[tuple[str, str, str]]:
     if projects := _projects(config):
         meaning = "each is isolated at its next `fofoca compose up`"
         fix = "give the projects that connect to each other an external network"
-        yield f"the cluster has Compose projects ({abbreviate_list(projects, 5)})", meaning, fix
+        found = f"the cluster has Compose projects ({abbreviate_list(projects, 5)})"
+        yield found, meaning, fix
+        meaning = "from then on, a failed service restarts only if it has a restart policy"
+        yield found, meaning, "add `restart: always` to the services that must keep running"
 
 
 def _projects(config: AgentConfig) -> list[str]:

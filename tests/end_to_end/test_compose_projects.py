@@ -152,7 +152,7 @@ def test_user_builds_an_image_that_others_cannot_use(lab: CommandLine, tmp_path:
     (tmp_path / "src").mkdir()
     (tmp_path / "src/a.txt").write_text("copied\n")
     (file := tmp_path / "compose.yaml").write_text(
-        "name: made\nx-fofoca: {strict: true}\nservices: {web: {build: {args: [WORD=built]}, init: true}}"
+        "name: made\nservices: {web: {build: {args: [WORD=built]}, init: true}}"
     )
     ana, bob = (
         CommandLine(lab.lab, {"FOFOCA_TOKEN": lab.ok("token", "create", name).out.strip()}) for name in ("ana", "bob")

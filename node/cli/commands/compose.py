@@ -25,7 +25,6 @@ from node.cli.commands.volume import (
     caller,
     volumes_by_name,
 )
-from node.cli.compose.extension import STRICT_HINT
 from node.cli.compose.ingress_ports import move_ports_to_ingress
 from node.cli.compose.service import command_words
 from node.cli.compose.values import ComposeFieldError
@@ -514,7 +513,7 @@ def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no
         _start_dependencies(project, name, copy_flags)
     deployment.copy_folders({}, validate=False)
     if interactive or tty:
-        resolve = partial(_session_command, project, dict(body), is_typed=bool(command))
+        resolve = partial(_session_command, dict(body))
         body.pop("arguments", None)
         with deployment.errors():
             accepted = agents.submit_job(body | {"argv": ["sh", "-c", PLACEHOLDER_SCRIPT]}).json()
@@ -525,17 +524,9 @@ def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no
     follow_job(accepted, quiet=False)
 
 
-def _session_command(project: Project, body: dict[str, Any], *, is_typed: bool) -> list[str]:
-    """Return the command for `run -i` or `-t`. `is_typed` is whether the command line has a command."""
-    if body.get("argv"):
-        return list(body["argv"])
-    arguments = list(body.get("arguments", ()))
-    if not is_typed or project.file.flag("strict"):
-        return session.image_command(connect.agents(), body["image"], arguments)
-    with suppress(CommandError):  # The image is needed only for the warning.
-        if session.image_command(connect.agents(), body["image"], arguments) != arguments:
-            _note(f"warning: With -i or -t, the command replaces the image's entrypoint. {STRICT_HINT}")
-    return arguments
+def _session_command(body: dict[str, Any]) -> list[str]:
+    """Return the command for `run -i` or `-t`."""
+    return list(body.get("argv") or session.image_command(connect.agents(), body["image"], body.get("arguments", [])))
 
 
 def _typed_entrypoint(text: str, command: Sequence[str]) -> list[str]:

@@ -8,12 +8,15 @@ from node.cli.compose.values import ComposeFieldError, ComposeFile, Table, inter
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.option_row import Option, number
 from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
+from scheduler.model.spec.networking import ALWAYS_ISOLATED
 
 EXTENSION = "x-fofoca"
-KEYS = ("keep_scale", "strict")
-RETIRED_KEY = "isolate"
-"""Files for earlier releases can have this key. It has no effect."""
-STRICT_HINT = "For Docker's behaviour, add `x-fofoca: {strict: true}` at the top level of the file."
+KEYS = ("keep_scale",)
+ALWAYS_TRUE = {
+    "isolate": ALWAYS_ISOLATED,
+    "strict": "Remove the key, and add `restart: always` to the services that must restart after a failure.",
+}
+"""The deleted keys, with the advice for a file in which they are false. Files for release 0.10 may still have them."""
 _AT_ONCE = Option("at-once", "at_once", number(1), "Number of instances to replace at a time.")
 # The order is reversed so that the first of an option's rows defines it.
 _OPTIONS = {option.name: option for option in reversed((*OPTIONS, *SERVICE_OPTIONS, _AT_ONCE)) if option.name}
@@ -54,14 +57,13 @@ def _option_value(option: Option, setting: Any) -> Any:
     return [f"{name}={text}" for name, text in table.items()] or values
 
 
-def project_flag(file: ComposeFile, key: str) -> bool | None:
-    """Return a setting, or None if the file omits it. Raises ComposeFieldError."""
+def project_flags(file: ComposeFile) -> dict[str, bool]:
+    """Return the settings of the top-level `x-fofoca`. Raises ComposeFieldError."""
     settings = table_of(interpolate(file.document.get(EXTENSION) or {}, file.variables))
-    if unknown := sorted(settings.keys() - {*KEYS, RETIRED_KEY}):
+    if unknown := sorted(settings.keys() - {*KEYS, *ALWAYS_TRUE}):
         raise ComposeFieldError(f"{EXTENSION}.{unknown[0]} is not supported. The supported keys are {', '.join(KEYS)}.")
-    return None if settings.get(key) is None else parse_bool(settings[key])
-
-
-def is_strict(file: ComposeFile) -> bool:
-    """Return whether to follow Docker even where that could break a project that an earlier release deployed."""
-    return bool(project_flag(file, "strict"))
+    flags = {key: parse_bool(value) for key, value in settings.items() if value is not None}
+    for key, advice in ALWAYS_TRUE.items():
+        if flags.get(key) is False:
+            raise ComposeFieldError(f"{EXTENSION}.{key}: false is not supported. {advice}")
+    return flags

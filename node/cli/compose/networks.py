@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-from node.cli.compose.extension import EXTENSION, RETIRED_KEY, project_flag
 from node.cli.compose.mounts import declaration, is_external, resource_name
 from node.cli.compose.values import ComposeFieldError, ComposeFile, Table, parse_bool
 from node.cli.options.project import VARIABLE
-from scheduler.model.spec.networking import ALWAYS_ISOLATED
 
 
 def networks(file: ComposeFile) -> Table:
     """Return the options for a service's networks."""
-    if project_flag(file, RETIRED_KEY) is False:
-        raise ComposeFieldError(f"{EXTENSION}.{RETIRED_KEY}: false is not supported. {ALWAYS_ISOLATED}")
     declared = {key: _checked(key, file) for key in file.services[file.service].get("networks") or ["default"]}
     # Any network that is not internal leads outside.
     is_internal = all(parse_bool(network.get("internal") or "false") for network in declared.values())

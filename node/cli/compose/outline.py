@@ -13,7 +13,7 @@ from typing import Any
 
 from node.cli.compose import loading
 from node.cli.compose.builds import read_build
-from node.cli.compose.extension import project_flag
+from node.cli.compose.extension import project_flags
 from node.cli.compose.mounts import disposable_volumes
 from node.cli.compose.service import command_words
 from node.cli.compose.values import ComposeFieldError, ComposeFile, interpolate
@@ -115,7 +115,7 @@ class Outline:
         """Return a setting of the top-level `x-fofoca`."""
         file = ComposeFile(Path(self.paths[0]).parent, self._loaded.document, {}, self._loaded.variables)
         with self._errors():
-            return bool(project_flag(file, key))
+            return project_flags(file).get(key, False)
 
     def built_image(self, name: str) -> str:
         """Return the name of the image that a service builds, or "" if it builds none."""

@@ -18,7 +18,7 @@ from node.base.notation.quantities import parse_size
 from node.base.notation.signal_names import is_systemd_halt_signal
 from node.base.plain_text import printable
 from node.cli.compose.document import FILES_MAX
-from node.cli.compose.extension import EXTENSION, STRICT_HINT, is_strict, service_options
+from node.cli.compose.extension import EXTENSION, project_flags, service_options
 from node.cli.compose.keys import check_field
 from node.cli.compose.loading import (
     aliases_of,
@@ -160,14 +160,17 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
             _check_templates(field_name, field, file)
             _merge(options, _field(field_name, field, file))
         field_name = EXTENSION
+        project_flags(file)  # An invalid setting must refuse the deployment.
         _merge(options, service_options(interpolate(service.get(EXTENSION) or {}, file.variables)))
         if normalize_signal(str(options.get("stop-signal"))) == "KILL":
             options |= {"stop-signal": None, "stop-grace": "0s"}
         field_name = "networks"
         options = networks(file) | options
         field_name = "restart"
-        runs_once = any(dependency_condition(other, name) == COMPLETED for other in file.services.values())
-        options = restart_options(file, is_global=bool(options.get("global")), runs_once=runs_once) | options
+        options = restart_options(file, is_global=bool(options.get("global"))) | options
+        field_name = "deploy"
+        if options.get("stop-first") is None and _is_single_worker(options):
+            options["stop-first"] = True
         field_name = "image"
         options[field_name] = options.get(field_name) or _built_image(service, file)
         field_name = "entrypoint"
@@ -192,6 +195,12 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
     for warning in file.warnings:
         print(printable(f"fofoca: {path}: warning: {name}: {warning}"), file=sys.stderr)
     return _combine_options({key: value for key, value in options.items() if value is not None})
+
+
+def _is_single_worker(options: Table) -> bool:
+    """Return whether a service has one instance and no port, so that an overlap of two versions gains nothing."""
+    has_several = options.get("global") or str(options.get("replicas") or 1) not in ("0", "1")
+    return not (has_several or options.get("publish") or options.get("ingress"))
 
 
 def _merge(options: Table, added: Table) -> None:
@@ -401,12 +410,12 @@ def _deploy(value: Any, file: ComposeFile) -> Table:
         str(preference.get("spread")).removeprefix("node.labels.") for preference in placement.get("preferences") or ()
     ]
     at_once = update.get("parallelism")
-    stop_first = one_of(update.get("order") or "start-first", ("start-first", "stop-first")) == "stop-first"
+    order = update.get("order")
     file.ignored += [f"the spread over {label}" for label in spread[1:]]
     return {
         "replicas": declared.get("replicas"),
         "at-once": at_once if at_once != "0" else None,
-        "stop-first": stop_first or None,
+        "stop-first": one_of(order, ("start-first", "stop-first")) == "stop-first" if order else None,
         "monitor": update.get("monitor"),
         "failure-action": update.get("failure_action"),
         "constraint": rules,
@@ -514,7 +523,7 @@ FIELDS: Mapping[str, Callable[[Any, ComposeFile], Table]] = {
 }
 
 
-def restart_options(file: ComposeFile, *, is_global: bool, runs_once: bool) -> Table:
+def restart_options(file: ComposeFile, *, is_global: bool) -> Table:
     """Return the options for `deploy.restart_policy`, or else for `restart`. Raises ComposeFieldError."""
     service = file.services[file.service]
     policy = service.get("deploy", {}).get("restart_policy", {}).get("condition") or service.get("restart")
@@ -527,8 +536,5 @@ def restart_options(file: ComposeFile, *, is_global: bool, runs_once: bool) -> T
     if policy == "on-failure":
         if ":" in str(interpolate(file.declared.get("restart"), file.variables, blank=True)):
             file.ignored.append("the number of attempts in restart")
-    elif is_strict(file):
-        return {"may-complete": True, "no-restart": True}
-    elif policy and not runs_once:
-        file.warnings.append(f"an instance that fails is restarted despite its restart policy. {STRICT_HINT}")
-    return {"may-complete": True}
+        return {"may-complete": True}
+    return {"may-complete": True, "no-restart": True}

@@ -100,16 +100,41 @@ def test_ingress_option_does_not_expose_a_loopback_port(compose):
     assert "has the public TCP port 80" in result.err
 
 
-@pytest.mark.parametrize("strict", [False, True])
-def test_internal_networks_always_apply_and_restart_policy_only_in_strict_mode(compose, agent, strict):
+@pytest.mark.parametrize("extension", ["", "x-fofoca: {strict: true}"])
+def test_internal_networks_and_restart_policy_apply_as_in_docker(compose, agent, extension):
     services = "db: {image: x, networks: [a], restart: 'no'}, web: {image: x, networks: [a, b], restart: on-failure}"
     networks = "networks: {a: {internal: true}, b: }"
-    result = compose(f"x-fofoca: {{strict: {strict}}}\nservices: {{{services}}}\n{networks}", "up")
+    result = compose(f"{extension}\nservices: {{{services}, z: {{image: x, networks: [b]}}}}\n{networks}", "up")
     bodies = [body for method, _, body in agent.requests if method == "PUT"]
-    assert ["internal" in body.get("networking", {}) for body in bodies] == [True, False]
+    assert ["internal" in body.get("networking", {}) for body in bodies] == [True, False, False]
     assert all(body["networking"]["isolated"] for body in bodies), "agents of release 0.10 need the request"
-    assert ["no_restart" in body["deploy"] for body in bodies] == [strict, False]
-    assert result.err.count("strict: true") == (0 if strict else 1)
+    assert ["no_restart" in body["deploy"] for body in bodies] == [True, False, True]
+    assert "warning" not in result.err
+
+
+def test_file_that_turns_strict_mode_off_is_refused(compose, agent):
+    result = compose("x-fofoca: {strict: false}\nservices: {web: {image: x}}", "up")
+    assert (result.code, "add `restart: always`" in result.err) == (2, True)
+
+
+@pytest.mark.parametrize(
+    ("keys", "stops_first"),
+    [
+        ("", True),
+        ("deploy: {replicas: 1}", True),
+        ("deploy: {replicas: 2}", False),
+        ("scale: 2", False),
+        ("deploy: {mode: global}", False),
+        ("ports: ['8080:80']", False),
+        ("x-fofoca: {ingress: ['shop.example:80']}", False),
+        ("deploy: {update_config: {order: start-first}}", False),
+        ("ports: ['8080:80'], deploy: {update_config: {order: stop-first}}", True),
+    ],
+)
+def test_single_instance_without_a_port_stops_first(compose, agent, keys, stops_first):
+    compose(f"services: {{web: {{image: x, {keys}}}}}", "up")
+    (body,) = [body for method, _, body in agent.requests if method == "PUT"]
+    assert body.get("deploy", {}).get("stop_first", False) == stops_first
 
 
 def test_limit_of_replicas_per_node_is_applied_and_not_reported_as_ignored(compose, agent):
