@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Literal
 
-from fofoca.documents import JobAction, NodeAction
+from fofoca.documents import JobAction
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges
@@ -402,7 +402,8 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
 
 def _set_down(name: str, reason: str) -> None:
     try:
-        AgentClient().control_node(name, "drain", reason=SET_DOWN + (reason or "none"), deadline_s=0)
+        with scontrol_power.refusing_risks(f"drain {name} --deadline 0"):
+            AgentClient().control_node(name, "drain", reason=SET_DOWN + (reason or "none"), deadline_s=0)
     except ClusterUnreachable as error:
         raise OptionError(
             f"error: Cannot set {name} down: {str(error).rstrip('.')}. The jobs of an unreachable host are requeued "
@@ -411,28 +412,33 @@ def _set_down(name: str, reason: str) -> None:
         ) from None
 
 
+def _drain(name: str, reason: str) -> None:
+    """Drain a node. If that would take a service down, let its tasks continue, as Slurm does."""
+    try:
+        with scontrol_power.refusing_risks(f"drain {name}"):
+            AgentClient().control_node(name, "drain", reason=reason or None)
+    except scontrol_power.ServiceAtRisk as error:
+        AgentClient().control_node(name, "cordon", reason=reason or None)
+        advice = str(error).removeprefix("error: ")
+        print(f"scontrol: warning: {name} accepts no new tasks, but its services stay. {advice}", file=sys.stderr)
+
+
 def _update_node(names: str, assignments: dict[str, str]) -> int:
     fields = _expand_names(assignments, NODE_FIELDS)
     state = fields.get("State", "").lower()
     reason = fields.get("Reason", "")
-    actions: dict[str, NodeAction] = {
-        "drain": "drain",
-        "down": "drain",
-        "fail": "drain",
-        "resume": "uncordon",
-        "undrain": "uncordon",
-        "idle": "uncordon",
-    }
     if state in scontrol_power.POWER_STATES:
         return scontrol_power.set_power_state(names, state, reason)
-    if state not in actions:
+    if state not in ("drain", "fail", "down", "resume", "undrain", "idle"):
         choices = "DRAIN, DOWN, RESUME, POWER_DOWN or POWER_UP"
         raise OptionError(f"error: Invalid input: State={fields.get('State', '')}; use {choices}")
     for name in expand_hosts(names):
         if state == "down":
             _set_down(name, reason)
+        elif state in ("drain", "fail"):
+            _drain(name, reason)
         else:
-            AgentClient().control_node(name, actions[state], reason=reason or None)
+            AgentClient().control_node(name, "uncordon", reason=reason or None)
     return 0
 
 

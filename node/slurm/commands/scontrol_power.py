@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from fofoca.errors import ApiProblem
 from node.base.notation.host_lists import expand_hosts
 from node.slurm.agent_client import AgentClient, warn
 from node.slurm.options.option_parser import OptionError
@@ -15,12 +17,29 @@ if TYPE_CHECKING:
 POWER_STATES = ("power_down", "power_down_asap", "power_down_force", "power_up", "cancel_reboot")
 
 
+class ServiceAtRisk(OptionError):
+    """A change of a node's state would take a service down."""
+
+
+@contextmanager
+def refusing_risks(command: str) -> Iterator[None]:
+    """Raise ServiceAtRisk for a request that needs consent. `fofoca node COMMAND` has the option for that."""
+    try:
+        yield
+    except ApiProblem as problem:
+        if problem.code != "in-use":
+            raise
+        advice = f"To stop them, run `fofoca node {command} --accept-risk in-use`."
+        raise ServiceAtRisk(" ".join(["error:", *problem.document["warnings"], advice])) from None
+
+
 def set_power_state(names: str, state: str, reason: str) -> int:
     """Apply one of `POWER_STATES`. A host always drains before it powers down, as with POWER_DOWN_ASAP."""
     if state == "power_down_force":
         raise OptionError("error: POWER_DOWN_FORCE is not supported. Use State=POWER_DOWN, which waits for any jobs.")
     if state.startswith("power_down"):
-        _print_warnings(AgentClient().sleep_hosts({"nodes": expand_hosts(names), "reason": reason}))
+        with refusing_risks(f"sleep {names}"):
+            _print_warnings(AgentClient().sleep_hosts({"nodes": expand_hosts(names), "reason": reason}))
     else:
         AgentClient().wake_hosts({"nodes": expand_hosts(names)})
     return 0
@@ -39,7 +58,8 @@ def reboot(words: Sequence[str]) -> int:
     agent = AgentClient()
     running = [node["name"] for node in agent.list_nodes() if node["state"] == "alive"]
     names = running if lists[0].lower() == "all" else expand_hosts(lists[0])
-    _print_warnings(agent.reboot_hosts({"nodes": names, "reason": reason, "at_once": len(names)}))
+    with refusing_risks(f"reboot {','.join(names)}"):
+        _print_warnings(agent.reboot_hosts({"nodes": names, "reason": reason, "at_once": len(names)}))
     if next_state:
         for name in set(names).intersection(running):
             agent.control_node(name, "uncordon")
