@@ -182,7 +182,7 @@ def test_repository_follows_a_drain_and_restores_a_volume_in_a_restored_cluster(
     eventually("backups continue", lambda: lab("volume", "backup", "create", "data").code == 0)
     (policy,) = lab.ok("volume", "backup", "ls", "--json").json
     assert (policy["state"], policy["note"]) == ("ok", "")
-    assert "backups" not in lab.ok("node", "rm", "n3").err
+    assert "holds all backups" not in lab("node", "rm", "n3").err
 
 
 def test_new_issuer_reuses_the_certificate_and_a_renewal_reaches_all_nodes(lab: CommandLine, tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ def shutdown(*options):
         return ended.code
 volume = Path(config.data_dir) / "volumes" / "ana" / "rows"
 volume.mkdir(parents=True)
-assert shutdown() == 0 and volume.is_dir()
+assert shutdown() == 2 and volume.is_dir()
 assert shutdown("--leave-volumes") == 0 and volume.is_dir()
 assert not mounted.is_mount()
 print(run("nft list tables"), run("ip route"), *[line.split()[0] for line in run("ip -br link").splitlines()])

@@ -1,4 +1,4 @@
-"""Risky operations succeed with a warning in scripts, ask on a terminal, and are refused if the operator sets that.
+"""Risky operations ask on a terminal, and are refused in scripts unless these pass the risk's option.
 
 In release 496f168, each of these commands exited with 0.
 """
@@ -19,6 +19,7 @@ import pytest
 
 from node.containers.runtime.factory import lxc_problems
 from tests.end_to_end.command_line import COMMAND_TIMEOUT_S, FOFOCA, TIMEOUT_FACTOR, CommandLine, eventually
+from tests.risks import with_named_options
 
 pytestmark = pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems()))
 
@@ -56,18 +57,13 @@ def run(lab: CommandLine, words: tuple[str, ...], *, answer: str = "", data: byt
 def check_all_modes(
     lab: CommandLine, *words: str, danger: str, has_effect: Callable[[], object], data: bytes | None = None
 ) -> None:
-    lab.ok("settings", "set", "safety/default", "refuse_risky=true")
-    try:
-        for answer in ("", "y"):
-            code, err = run(lab, words, answer=answer, data=data)
-            assert (code != 0, danger in err, "refuses risky" in err, QUESTION in err) == (True, True, True, False), err
-    finally:
-        lab.ok("settings", "remove", "safety/default")
     code, err = run(lab, words, answer="n", data=data)
     assert (code != 0, danger in err, QUESTION in err) == (True, True, True), err
-    assert not has_effect()
     code, err = run(lab, words, data=data)
-    assert (code, err.count(danger), "warning: " in err, QUESTION in err) == (0, 1, True, False), err
+    assert (code != 0, danger in err, QUESTION in err) == (True, True, False), err
+    assert not has_effect()
+    code, err = run(lab, with_named_options(words, err), data=data)
+    assert (code, danger in err) == (0, False), err
     assert has_effect()
 
 
@@ -90,12 +86,8 @@ def volumes(lab: CommandLine) -> dict[str, dict]:
 
 
 def test_simultaneous_deployments_of_two_writers(lab: CommandLine) -> None:
-    lab.ok("settings", "set", "safety/default", "refuse_risky=true")
-    try:
-        with ThreadPoolExecutor() as pool:
-            results = list(pool.map(lambda name: run(lab, deploy(name, "raced")), ("racer1", "racer2")))
-    finally:
-        lab.ok("settings", "remove", "safety/default")
+    with ThreadPoolExecutor() as pool:
+        results = list(pool.map(lambda name: run(lab, deploy(name, "raced")), ("racer1", "racer2")))
     (winner,) = {"racer1", "racer2"} & set(replicas(lab))
     assert sum("both write to the volume raced" in err for _, err in results) == 1
     lab.ok("service", "rm", winner)
@@ -198,15 +190,9 @@ def test_shutting_down_a_host_with_volumes_for_good(lab: CommandLine) -> None:
     shell(lab, "second", "touch /data/file", "n2")
     config = f"/run/fofoca-lab-{lab.lab}/n2.toml"
     words = "lab", "exec", "n2", "--", "fofoca", "node", "shutdown", "--for-good", "--config", config
-    on_n2 = "lab", "exec", "n2", "--", "fofoca", "settings"
-    lab.ok(*on_n2, "set", "safety/default", "refuse_risky=true")
-    lab.ok("lab", "kill", "n2")
-    code, err = run(lab, words, answer="y")
-    assert (code, "refuses risky" in err, QUESTION in err) == (2, True, False), err
-    lab.ok("lab", "start", "n2")
-    eventually("the setting is removed", lambda: lab(*on_n2, "remove", "safety/default").code == 0)
     lab.ok("lab", "kill", "n2")
     code, err = run(lab, words, answer="n")
     assert (code, "only copy" in err, QUESTION in err) == (2, True, True), err
     code, err = run(lab, words)
-    assert (code, "only copy" in err, "warning: " in err) == (0, True, True), err
+    assert (code, "only copy" in err, "add --leave-volumes" in err) == (2, True, True), err
+    lab.ok(*words, "--leave-volumes")

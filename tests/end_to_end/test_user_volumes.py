@@ -115,7 +115,7 @@ def test_import_creates_a_volume_on_the_node_of_its_services_other_volumes(lab: 
     mounts = ("--image", "busybox", "--volume", "left:/a", "--volume", "right:/b")
     eve.ok("service", "deploy", "pair", *mounts, "--", "sleep", 1000)
     try:
-        warning = lab.ok("drain", "n3")
+        warning = lab.ok("drain", "n3", "--accept-risk", "in-use")
         assert "eve's pair cannot move because its volumes (left, right) are on n3" in warning.out + warning.err
         eve.ok("service", "scale", "pair", 0)
         eventually("deleted", lambda: eve("volume", "rm", "right").code == 0)
@@ -231,7 +231,9 @@ def test_import_into_used_volume_warns_and_leaves_no_partial_volume(lab: Command
     archive = volume("export", "rows").stdout
     lab.ok(*run, "printf new >/data/file")
     scripted = volume("import", "rows", data=archive)
-    assert (scripted.returncode, b"already has files" in scripted.stderr) == (0, True)
+    assert (scripted.returncode, b"already has files" in scripted.stderr) == (2, True)
+    assert lab.ok(*run, "cat /data/file").out == "new"
+    assert volume("import", "rows", "--overwrite", data=archive).returncode == 0
     assert lab.ok(*run, "cat /data/file").out == "old"
     for name in ("rows", "partial"):
         assert volume("import", name, "--overwrite", data=b"no archive").returncode == 1
@@ -398,7 +400,7 @@ def test_halt_stops_a_container_but_a_drain_does_not(lab: CommandLine, tmp_path:
         eventually("it has booted", is_booted)
         node = volumes(lab)["container.system"]
         try:
-            lab.ok("drain", node, "--deadline", "1s")
+            lab.ok("drain", node, "--deadline", "1s", "--accept-risk", "in-use")
             eventually("it has exited", has_exited)
         finally:
             lab.ok("uncordon", node)
@@ -419,7 +421,7 @@ def test_drain_names_volumes_and_moves_those_of_a_service_together(lab: CommandL
     assert b"began" in transfer(lab, "export", "one", "--owner", "hal").stdout
     assert b"Only operators" in transfer(user(lab, "ida"), "export", "one", "--owner", "hal").stderr
     try:
-        assert "hal's volume one" in lab.ok("drain", node).err
+        assert "hal's volume one" in lab.ok("drain", node, "--accept-risk", "in-use").err
         lab.ok("settings", "set", "qos/normal", "job_resources_max=memory=1M", "deny_on_limit=true")
         try:  # A limit that refuses the service must not keep its volumes on the node.
             lab.ok("drain", node, "--move-volumes")

@@ -50,7 +50,6 @@ class ControlPlaneTest:
         cluster = self._cluster
         await cluster.start([HostSpec()] * self._rng.choice((3, 3, 4, 5)), ha=True)
         await cluster.request("n1", "PUT", "/v1/secrets/key", user="ana", json={"content": "c2VjcmV0"})
-        await cluster.request("n1", "PUT", "/v1/settings/safety/default", json={"refuse_risky": True})
         for host in cluster.hosts.values():  # The loss of a disk must not take the only copy.
             await cluster.request(host.name, "PUT", f"/v1/images/{IMAGE}", content=image_archive())
         actions = [self._operate] * 60 + [self._claim_ports] * 6 + [self._submit] * 12

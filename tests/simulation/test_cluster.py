@@ -15,6 +15,7 @@ from node.ledger.sqlite.ledger import SqliteLedger
 from scheduler.model.actions import Put
 from tests.simulation.cluster import IMAGE, HostSpec, Unreachable, simulated
 from tests.simulation.edges.guard import MissingSubstitute
+from tests.simulation.support.persistent_data import ACCEPT_ALL
 
 
 async def submit(cluster, node, *argv, **options):
@@ -157,7 +158,7 @@ async def test_job_and_redundancy_survive_the_replacement_of_a_host(cluster):
     await trio.sleep(1)
     cluster.hosts["n2"].destroy()
     await trio.sleep(45)
-    assert (await cluster.request("n1", "DELETE", "/v1/nodes/n2")).is_success
+    assert (await cluster.request("n1", "DELETE", "/v1/nodes/n2", headers=ACCEPT_ALL)).is_success
     cluster.add_host(HostSpec())
     await trio.sleep(60)
     assert await state_of(cluster, "n4", job) == "succeeded"

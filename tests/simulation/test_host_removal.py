@@ -6,14 +6,14 @@ import pytest
 import trio
 
 from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
-from tests.simulation.support.persistent_data import SERVER, WITH_QUOTA, operate, send
+from tests.simulation.support.persistent_data import ACCEPT_ALL, SERVER, WITH_QUOTA, operate, send
 
 
 async def remove_n3(cluster):
     await trio.sleep(5)
     cluster.hosts["n3"].power_cut()
     await trio.sleep(30)
-    assert (await cluster.request("n1", "DELETE", "/v1/nodes/n3")).is_success
+    assert (await cluster.request("n1", "DELETE", "/v1/nodes/n3", headers=ACCEPT_ALL)).is_success
     await trio.sleep(10)
 
 
@@ -117,7 +117,7 @@ def test_owner_can_stop_a_task_that_outlives_its_removed_home(ha):
         await send(cluster, "DELETE", f"jobs/{job['id']}", node="n3")
         cluster.hosts["n3"].power_cut()
         with trio.fail_after(60):
-            while not (await cluster.request("n1", "DELETE", "/v1/nodes/n3")).is_success:
+            while not (await cluster.request("n1", "DELETE", "/v1/nodes/n3", headers=ACCEPT_ALL)).is_success:
                 await trio.sleep(0.5)
         await trio.sleep(30)
         assert (await send(cluster, "GET", "nodes/n1", node="n2"))["orphans"] == {"n3": 1}

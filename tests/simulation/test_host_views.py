@@ -4,6 +4,7 @@ import trio
 
 from cluster.host_status import Condition, HomeStatus
 from tests.simulation.cluster import HostSpec, simulated
+from tests.simulation.support.persistent_data import ACCEPT_ALL
 
 
 async def hosts_in_key_list(cluster):
@@ -24,7 +25,7 @@ async def test_stopped_host_is_reported_until_it_is_removed(cluster):
     assert await hosts_in_key_list(cluster) == ["n1", "n2", "n3"]
     assert await hosts_missing_from_events(cluster) == "n3"
 
-    assert (await cluster.request("n1", "DELETE", "/v1/nodes/n3")).is_success
+    assert (await cluster.request("n1", "DELETE", "/v1/nodes/n3", headers=ACCEPT_ALL)).is_success
     assert hosts.status("n3").condition is Condition.REMOVED
     assert await hosts_in_key_list(cluster) == ["n1", "n2"]
     assert await hosts_missing_from_events(cluster) is None

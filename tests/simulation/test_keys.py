@@ -14,7 +14,6 @@ async def change(cluster, **operation):
 @simulated
 async def test_failover_agent_does_not_hide_that_its_host_lacks_the_new_key(cluster):
     await cluster.start([HostSpec()] * 3, ha=True)
-    await cluster.request("n1", "PUT", "/v1/settings/safety/default", json={"refuse_risky": True})
     cluster.hosts["n3"].power_cut()
     await trio.sleep(45)
     added = (await change(cluster, add="new")).json()
@@ -59,7 +58,6 @@ async def test_full_disk_only_delays_the_renewal_of_etcd_certificates(cluster):
 @simulated
 async def test_key_change_is_a_risk_only_on_the_minority_side_of_a_partition(cluster):
     await cluster.start([HostSpec()] * 3)
-    await cluster.request("n1", "PUT", "/v1/settings/safety/default", json={"refuse_risky": True})
     cluster.network.partition(["n1", "n2"], ["n3"])
     await trio.sleep(20)
     refused = await cluster.request("n3", "POST", "/v1/keys", json={"add": "new"})

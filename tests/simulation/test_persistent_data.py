@@ -107,7 +107,9 @@ async def test_image_volume_that_would_lose_its_files_is_risky(cluster):
     for replicas in (1, 2):
         assert await questions(cluster, "PUT", "services/db", body | {"replicas": replicas}) == ["ephemeral-volume"]
     assert await send(cluster, "GET", "services") == []
-    assert (await send(cluster, "PUT", "services/db", body))["warning_codes"] == ["ephemeral-volume"]
+    refused = (await cluster.request("n1", "PUT", "/v1/services/db", user="ana", json=body)).json()
+    assert "add --instance-volume /data" in refused["detail"]
+    await send(cluster, "PUT", "services/db", body, headers=dict([refused["consent"].split(": ")]))
     update = await send(cluster, "PATCH", "services/db", {"env": {"V": "2"}}, headers=ASK)
     assert "are lost when an instance restarts" in update["warnings"][0]
     await send(cluster, "PUT", "services/cache", body | {"deploy": {"volumes": ["/data"]}}, headers=ASK)

@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from tests.simulation.cluster import Cluster, HostSpec, image_archive, simulated
+from tests.simulation.support.persistent_data import ACCEPT_ALL
 
 pytestmark = pytest.mark.slow
 
@@ -88,7 +89,7 @@ async def test_upload_stays_removed_if_a_removed_host_returns(cluster: Cluster) 
     assert (await cluster.request("n3", "PUT", PATH, content=CONTENT)).is_success
     cluster.hosts["n3"].power_cut()
     await trio.sleep(20)
-    assert (await cluster.request("n1", "DELETE", "/v1/nodes/n3")).is_success
+    assert (await cluster.request("n1", "DELETE", "/v1/nodes/n3", headers=ACCEPT_ALL)).is_success
     assert (await cluster.request("n1", "DELETE", PATH)).is_success
 
     await restart(cluster, "n3")

@@ -7,6 +7,7 @@ import trio
 
 from node.ledger.etcd.ledger import EtcdLedger
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
+from tests.simulation.support.persistent_data import ACCEPT_ALL
 
 WEB = "/v1/services/web"
 HOST = HostSpec(config={"scheduler": {"lost_grace_s": 3.0}})
@@ -31,7 +32,7 @@ async def test_replacement_keeps_running(cluster, event, seed):
     if event == "reboot":
         cluster.heal()
     elif event == "removal":
-        response = await cluster.request("n2", "DELETE", "/v1/nodes/n1")
+        response = await cluster.request("n2", "DELETE", "/v1/nodes/n1", headers=ACCEPT_ALL)
         assert response.is_success, response.text
     await trio.sleep(60)
 

@@ -326,15 +326,23 @@ def test_sleep_and_reboot_name_the_services_that_cannot_move(shell):
         shell.ok(
             "service", "deploy", name, "--image", IMAGE, "--cpu", "100m", "--constraint", constraint, "--", "serve"
         )
-    shell.ok("settings", "set", "safety/default", "refuse_risky=true")
     refused = shell.at("n2")("node", "reboot", "n[4-5]")
     assert [name in refused.err for name in ("pinned", "pair", "free")] == [True, False, False], refused.err
     assert (bool(refused.code), power(shell)["n4"]["request"]) == (True, "")
-    shell.ok("settings", "set", "safety/default", "refuse_risky=false")
 
-    warning = shell.at("n2").ok("node", "sleep", "n[4-5]").err
+    warning = shell.at("n2")("node", "sleep", "n[4-5]").err
 
     assert [name in warning for name in ("pinned", "pair", "free")] == [True, True, False], warning
+    shell.at("n2").ok("node", "sleep", "n[4-5]", "--accept-risk", "in-use")
+
+
+@with_shell
+def test_sleeping_host_is_known_to_be_off(shell):
+    start(shell, hosts=4)
+    shell.ok("node", "sleep", "n4", "--wait")
+    shell.cluster.hosts["n2"].power_cut()
+    shell.advance(5)
+    assert "known to be off" not in shell("node", "rm", "n4").err
 
 
 @with_shell

@@ -94,7 +94,9 @@ def test_unreachable_host_blocks_the_rise_until_it_is_removed(agents, released_c
     n1.wait(job)
 
     assert (version(n1)["active"], version(n1)["blockers"]) == (PREVIOUS, {"n2": "unreachable"})
-    CommandLine("", {"FOFOCA_TOKEN": n1.token}).ok("cluster", "remove", "n2", "--node-api", n1.url)
+    CommandLine("", {"FOFOCA_TOKEN": n1.token}).ok(
+        "cluster", "remove", "n2", "--accept-risk", "running-writers", "--node-api", n1.url
+    )
     eventually("the version rises", lambda: version(n1)["active"] == CURRENT)
 
 

@@ -15,6 +15,7 @@ import tomllib
 from collections.abc import Callable
 from pathlib import Path
 
+from scheduler.model.risk import RiskCode
 from tests.end_to_end.command_line import FOFOCA, eventually
 from tests.end_to_end.endurance.faults import Fault, Faults, empty, trace
 from tests.end_to_end.endurance.load import OK, Load
@@ -204,7 +205,8 @@ class HaFaults(Faults):
         self._lab.fofoca("lab", "kill", node, "--host")
 
         def is_removed() -> bool:
-            return self._lab.fofoca("cluster", "remove", node, "--node-api", self._lab.url(self.spared)).code == 0
+            options = "--node-api", self._lab.url(self.spared), "--accept-risk", ",".join(RiskCode)
+            return self._lab.fofoca("cluster", "remove", node, *options).code == 0
 
         self._when(f"removal of {node}", is_removed, lambda: self._reinstall_once_replaced(node, witness))
 
@@ -219,7 +221,7 @@ class HaFaults(Faults):
         new = self._load.request(node, "POST", "/v1/keys", {"add": "new"}, as_admin=True)[1]["id"]
         eventually("the new key is in use", lambda: lab.fofoca("keys", "use", new, *at).code == 0, RECOVERY_TIMEOUT_S)
         lab.renew_tokens()
-        if (result := lab.fofoca("keys", "remove", old, *at)).code or "may become unreadable" in result.err:
+        if (result := lab.fofoca("keys", "remove", old, *at)).code:
             self._report(f"the removal of the old key failed: {result.err}")
         self._schedule_repair(node, lambda: None, longest_s=0.0)
 

@@ -81,7 +81,7 @@ OTHER_FIELDS = {
     "reserve_usage",
     "slurm_compatible",
     "schedule_lost_grace_s",
-    *("batch_lost_grace_s", "builder_image", "isolate_projects", "python_image", "python_index", "service_users"),
+    *("batch_lost_grace_s", "builder_image", "python_image", "python_index", "service_users"),
     # These depend on other home nodes or on the calling process.
     *("strict_resize", "inherit_sandbox"),
     # These restrict requests that create no work.

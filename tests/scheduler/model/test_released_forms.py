@@ -18,7 +18,6 @@ import pytest
 from msgspec.structs import replace
 
 from node.api.schema.job_schema import job_spec
-from node.api.schema.setting_fields import fields_of, setting
 from node.api.workloads.service_routes import ServiceBody
 from node.images import config as image_config
 from scheduler.core.effects import Effects
@@ -29,7 +28,7 @@ from scheduler.model.label_form import downgrade_spec, in_label_form
 from scheduler.model.migrations import upgrade_spec
 from scheduler.model.options import OPTIONS
 from scheduler.model.resources import Resources
-from scheduler.model.settings import SettingEntry
+from scheduler.model.settings import Policy, Safety, SettingEntry
 from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.files import Files, Volume
 from scheduler.model.spec.health import Health
@@ -196,12 +195,16 @@ def test_previous_release_enforces_the_isolation_that_this_one_requests(code, tm
     assert (networking.isolated, networking.segments) == (True, ("shop_default",))
 
 
-def test_policy_with_the_retired_switch_opens_and_keeps_it_for_the_previous_release(code):
-    script = """
+@pytest.mark.parametrize(
+    ("kind", "deleted", "retained"),
+    [(Policy, "isolate_projects", "strict_resize"), (Safety, "refuse_risky", "final_removal")],
+)
+def test_setting_with_a_deleted_switch_opens(code, kind, deleted, retained):
+    script = f"""
 import sys, msgspec
-from scheduler.model.settings import Policy, SettingEntry
-sys.stdout.buffer.write(msgspec.msgpack.encode(SettingEntry("policy/default", 1, 1, Policy(isolate_projects=True))))
+from scheduler.model.settings import Policy, Safety, SettingEntry
+value = {kind.__name__}({deleted}=True, {retained}=True)
+sys.stdout.buffer.write(msgspec.msgpack.encode(SettingEntry("kind/default", 1, 1, value)))
 """
     stored = output_of(code[10], script, b"")
-    entry = msgspec.msgpack.decode(stored, type=SettingEntry)
-    assert msgspec.msgpack.encode(replace(entry, value=setting("policy", fields_of(entry.value)))) == stored
+    assert msgspec.msgpack.decode(stored, type=SettingEntry).value == kind(**{retained: True})

@@ -1,35 +1,34 @@
-"""The decision to warn about, confirm or refuse a risky operation."""
+"""The decision to continue, confirm or refuse a risky operation."""
 
 import pytest
 
-from scheduler.model.risk import ConfirmationRequired, Consent, Risk, RiskCode, RiskRefused, risks_to_warn_about
+from scheduler.model.risk import ConfirmationRequired, Consent, Risk, RiskCode, RiskRefused, require_consent
 
-WITH_OPTION = Risk(RiskCode.SHARED_VOLUME, "Two instances write to data.", "Use one.", "--shared-volumes")
-WITHOUT_OPTION = Risk(RiskCode.MISSING_SUBDIRECTORY, "The directory is missing.")
+SHARED = Risk(RiskCode.SHARED_VOLUME, "Two instances write to data.", "Use one.", "--shared-volumes")
+MISSING = Risk(RiskCode.MISSING_SUBDIRECTORY, "The directory is missing.")
 
 
 @pytest.mark.parametrize(
-    ("risk", "header", "refuse", "expected"),
+    ("header", "error", "remaining"),
     [
-        (WITH_OPTION, "", False, "warn"),
-        (WITH_OPTION, "ask", False, ConfirmationRequired),
-        (WITH_OPTION, "ask, shared-volume", False, "continue"),
-        (WITH_OPTION, "ask,missing-volume", False, ConfirmationRequired),
-        (WITH_OPTION, "", True, RiskRefused),
-        (WITH_OPTION, "ask", True, RiskRefused),
-        (WITH_OPTION, "shared-volume", True, "continue"),
-        (WITHOUT_OPTION, "missing-subdirectory", False, "continue"),
-        (WITHOUT_OPTION, "missing-subdirectory", True, RiskRefused),
+        ("", RiskRefused, (SHARED, MISSING)),
+        ("shared-volume", RiskRefused, (MISSING,)),
+        ("ask", ConfirmationRequired, (SHARED, MISSING)),
+        ("ask, missing-subdirectory", ConfirmationRequired, (SHARED,)),
     ],
 )
-def test_consent_and_setting_decide_a_risk(risk, header, refuse, expected):
-    if isinstance(expected, str):
-        warned = risks_to_warn_about([risk], Consent.parse(header), refuse=refuse)
-        assert warned == ([risk] if expected == "warn" else [])
-    else:
-        with pytest.raises(expected, match=risk.danger):
-            risks_to_warn_about([risk], Consent.parse(header), refuse=refuse)
+def test_each_risk_needs_its_own_consent(header, error, remaining):
+    with pytest.raises(error) as raised:
+        require_consent([SHARED, MISSING], Consent.parse(header))
+    assert raised.value.risks == remaining
 
 
-def test_operation_without_risks_is_never_refused():
-    assert risks_to_warn_about([], Consent.parse("ask"), refuse=True) == []
+def test_accepted_risks_let_the_operation_continue():
+    require_consent([SHARED, MISSING], Consent.parse("shared-volume,missing-subdirectory"))
+
+
+def test_refusal_names_all_options_once():
+    assert str(RiskRefused([SHARED, MISSING, SHARED])) == (
+        "Two instances write to data. Use one. The directory is missing. "
+        "To continue anyway, add --shared-volumes --accept-risk missing-subdirectory."
+    )

@@ -1,9 +1,13 @@
-"""Risky operations succeed with a warning in scripts, ask on a terminal, and are refused if the operator sets that."""
+"""Risky operations ask on a terminal, and are refused in scripts unless these pass the risk's option."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 
+import pytest
+
+from fofoca.errors import Conflict
+from tests.risks import with_named_options
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.waiting import eventually
@@ -20,16 +24,12 @@ def run(shell: Shell, words: tuple[str, ...], *, answer: str = "") -> tuple[int,
 
 
 def check_all_modes(shell: Shell, *words: str, danger: str, has_effect: Callable[[], object]) -> None:
-    shell.ok("settings", "set", "safety/default", "refuse_risky=true")
-    for answer in ("", "y"):
-        code, err = run(shell, words, answer=answer)
-        assert (code != 0, danger in err, "refuses risky" in err, QUESTION in err) == (True, True, True, False), err
-    shell.ok("settings", "remove", "safety/default")
     code, err = run(shell, words, answer="n")
-    assert (code != 0, danger in err, QUESTION in err) == (True, True, True), err
-    assert not has_effect()
+    assert (code, danger in err, QUESTION in err) == (2, True, True), err
     code, err = run(shell, words)
-    assert (code, err.count(danger), "warning: " in err, QUESTION in err) == (0, 1, True, False), err
+    assert (code, danger in err, QUESTION in err) == (2, True, False), err
+    assert not has_effect()
+    assert danger not in shell.ok(*with_named_options(words, err)).err
     assert has_effect()
 
 
@@ -56,8 +56,10 @@ def test_scaling_a_service_with_a_writable_volume(shell: Shell) -> None:
     code, err = run(shell, scale, answer="y")
     assert (code, err.count(QUESTION), "warning" in err, replicas(shell)["one"]) == (0, 1, False, 2), err
     shell.ok("service", "scale", "one", 1)
-    shell.ok("settings", "set", "safety/default", "refuse_risky=true")
-    assert "warning" not in shell.ok(*scale, "--shared-volumes").err
+    assert "shared-volume" in shell(*scale, "--accept-risk", "everything").err
+    with pytest.raises(Conflict, match=r"use a client with `accept_risks=\['shared-volume'\]`"):
+        shell.client(accept_risks=["in-use"]).scale("one", 2)
+    assert shell.client(accept_risks=["in-use", "shared-volume"]).scale("one", 2).replicas == 2
     shell.ok("service", "scale", "one", 1)
     assert shell.client().scale("one", 2, shared_volumes=True).replicas == 2
 
@@ -80,7 +82,7 @@ def test_project_asks_once_before_it_deploys_anything(shell: Shell) -> None:
     )
     compose = "compose", "-p", "asks", "-f", str(shell.home / "compose.yaml")
     code, err = run(shell, (*compose, "up", "--plan"), answer="n")
-    assert (code, QUESTION in err, "warning: " in err) == (0, False, True), err
+    assert (code, QUESTION in err, "add --shared-volumes" in err) == (2, False, True), err
     code, err = run(shell, (*compose, "up"), answer="n")
     assert (code, QUESTION in err, "asks-a" in replicas(shell), "asks_y" in volumes(shell)) == (
         2,
@@ -214,11 +216,7 @@ def test_removing_a_container_is_not_risky(shell: Shell) -> None:
         "container", "create", "box", "--image", "busybox", "--cpu", "10m", "--memory", "16M", "--", "sleep", "1000"
     )
     assert "container.box" in volumes(shell)
-    shell.ok("settings", "set", "safety/default", "refuse_risky=true")
-    try:
-        assert shell.ok("container", "rm", "box").err == ""
-    finally:
-        shell.ok("settings", "remove", "safety/default")
+    assert shell.ok("container", "rm", "box").err == ""
     assert "container.box" not in volumes(shell)
 
 
@@ -293,3 +291,31 @@ def test_refusal_names_a_mistyped_default_account(shell: Shell) -> None:
     shell.ok("settings", "set", "account/physics", "shares=1")
     shell.ok("settings", "set", "user/ana", "account=phyiscs")
     assert "default account in the setting user/ana" in shell.login("ana").run("fofoca submit -- true").err
+
+
+@with_shell
+def test_scripts_for_the_previous_release_may_only_turn_the_refusal_on(shell: Shell) -> None:
+    shell.start_cluster(HOSTS)
+    shell.ok("settings", "set", "safety/default", "refuse_risky=true")
+    assert "refuse_risky" not in shell.ok("settings", "show", "safety/default", "--json").out
+    assert "always need consent" in shell("settings", "set", "safety/default", "refuse_risky=false").err
+    assert "no such field" in shell("settings", "set", "safety/default", "refuse=true").err
+
+
+@pytest.mark.parametrize("command", ["submit", "workflow", "service"])
+@with_shell
+def test_missing_subdirectory_can_be_accepted(shell: Shell, command: str) -> None:
+    shell.start_cluster(HOSTS)
+    shell.ok("wait", shell.submit("--volume", "tree:/data", "--", "exit", 0))
+    flow = shell.home / "flow.toml"
+    flow.write_text('[jobs.a]\nimage = "busybox"\ncommand = "true"\nvolume = ["tree/typo:/v:ro"]\n')
+    words = {
+        "submit": ("submit", "--image", "busybox", "--volume", "tree/typo:/v:ro", "--", "true"),
+        "workflow": ("submit", "--file", str(flow)),
+        "service": deploy("reader", "other", "--volume", "tree/typo:/v:ro"),
+    }[command]
+
+    def is_submitted() -> bool:
+        return len(shell.ok("jobs", "--json").json) > 1 or bool(replicas(shell))
+
+    check_all_modes(shell, *words, danger="has no directory typo", has_effect=is_submitted)

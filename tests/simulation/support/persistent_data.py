@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import trio
 
+from scheduler.model.risk import RiskCode
 from tests.simulation.cluster import IMAGE, HostSpec
 
+ACCEPT_ALL = {"x-fofoca-consent": ",".join(RiskCode)}
 WITH_QUOTA = HostSpec(config={"files": {"own_volumes_bytes": 1 << 30}})
 SERVER = {"image": IMAGE, "argv": ["serve"], "cpu_milli": 100}
 

@@ -16,6 +16,7 @@ import trio
 from node.security.tokens import Tokens
 from tests.simulation.cluster import Cluster, HostSpec, Unreachable
 from tests.simulation.edges.power import CONFIG
+from tests.simulation.support.persistent_data import ACCEPT_ALL
 from tests.simulation.workload.history import Exchange, History
 from tests.simulation.workload.plan import ADMIN, NOW, OPERATOR, REFERENCE, Machine, Plan, Request
 from tests.simulation.workload.requests import ALL_ROUTES, SET_SETTING
@@ -150,6 +151,7 @@ class Session:
                 user=request.user,
                 role={ADMIN: "admin", OPERATOR: "operator"}.get(request.user, "user"),
                 token=token,
+                headers=ACCEPT_ALL,
                 params=request.query,
                 timeout_s=5 if request.query.get("follow") == "1" else 60,
                 **({"content": ARCHIVE} if takes_bytes else {"json": request.body}),
