@@ -47,7 +47,12 @@ class Failover:
     """
 
     def __init__(
-        self, agents: Agents, retry_s: float = RETRY_S, clock: Callable[[], float] = time.monotonic, consent: str = ""
+        self,
+        agents: Agents,
+        retry_s: float = RETRY_S,
+        clock: Callable[[], float] = time.monotonic,
+        *,
+        consent: str = "",
     ) -> None:
         self._consent = consent
         self.clock = clock

@@ -9,17 +9,19 @@ from scheduler.components import Components
 from scheduler.home.jobs import Job
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.service import service_key
+from scheduler.model.site import is_site_job
 from scheduler.model.task import Allocation
 from scheduler.queries.forecast import find_stranded
 
 
 def stopped_by_drain(parts: Components, now: float, hosts: Collection[str], *, moves_volumes: bool) -> list[str]:
-    """Return the local services and sites that have no instance left if `hosts` are drained.
+    """Return the local services that have no instance left if `hosts` are drained.
 
-    With `moves_volumes`, those with user volumes are omitted, because they stop only until their volumes have moved.
+    A site is omitted, because it runs until another node can take it. With `moves_volumes`, so are the services with
+    user volumes, which stop only until their volumes have moved.
     """
     live = (occupant.allocation for occupant in parts.executor.occupants() if occupant.live)
-    tasks = [task for task in live if task.spec.kind is JobKind.SERVICE]
+    tasks = [task for task in live if task.spec.kind is JobKind.SERVICE and not is_site_job(task.spec)]
     if moves_volumes:
         tasks = [task for task in tasks if not task.spec.files.personal_volumes]
     stranded = find_stranded(tasks, parts.view, parts.job_policy, now, hosts)

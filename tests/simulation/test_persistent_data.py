@@ -9,7 +9,7 @@ import trio
 from node.security.job_secrets import JobSecrets
 from tests.node.images.packing import docker_archive, entry, tar
 from tests.simulation.cluster import HostSpec, image_archive, simulated
-from tests.simulation.support.persistent_data import SERVER, WITH_QUOTA, operate, send
+from tests.simulation.support.persistent_data import ACCEPT_ALL, SERVER, WITH_QUOTA, operate, send
 
 ASK = {"x-fofoca-consent": "ask"}
 
@@ -41,7 +41,7 @@ async def test_import_goes_where_the_waiting_jobs_of_other_homes_can_run(cluster
         await send(cluster, "POST", "jobs", held | mounting(node) | {"constraints": [f"node={node}"]}, node="n2")
         await send(cluster, "POST", "jobs", held | mounting(node, f"beside-{node}"), node="n3")
         for name in (f"beside-{node}", node):
-            await send(cluster, "DELETE", f"volumes/{name}")
+            await send(cluster, "DELETE", f"volumes/{name}", params={"force": "yes"})
         assert await import_volume(cluster, node) == node
         assert await import_volume(cluster, f"beside-{node}") == node
 
@@ -129,7 +129,7 @@ async def test_container_files_are_not_shared_dropped_or_inherited_silently(clus
     await operate(cluster, "POST", "containers/box/start", headers=ASK)
     for action in ("start", "restart"):
         assert await questions(cluster, "POST", f"containers/twin/{action}") == ["shared-volume"]
-    await operate(cluster, "POST", "containers/twin/start")
+    await operate(cluster, "POST", "containers/twin/start", headers=ACCEPT_ALL)
     await operate(cluster, "POST", "containers/twin/restart", headers=ASK)
 
     note = cluster.hosts["n1"].data_dir / "volumes/ana/container.box/note"
@@ -152,7 +152,7 @@ async def test_container_start_waits_for_a_failed_host_only_until_its_removal(cl
     start = await send(cluster, "POST", "containers/box/start")
     await trio.sleep(60)
     assert (await send(cluster, "GET", f"operations/{start['id']}"))["state"] == "running"
-    await send(cluster, "DELETE", "nodes/n3", user=None)
+    await send(cluster, "DELETE", "nodes/n3", user=None, headers=ACCEPT_ALL)
     await trio.sleep(60)
     start = await send(cluster, "GET", f"operations/{start['id']}")
     assert start["state"] == "failed"

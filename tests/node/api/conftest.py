@@ -628,6 +628,9 @@ def _make_node(
     records = HostList(store, gossip, set)
     homes = Homes(name, gossip, records, jobs)
 
+    async def no_writers(_host: str) -> list[str]:
+        return []
+
     async def remove_host(host: str) -> None:
         states[host] = "left"
 
@@ -656,7 +659,7 @@ def _make_node(
     node.provide(
         {
             GossipService: gossip,
-            HostRemoval: SimpleNamespace(remove=remove_host),
+            HostRemoval: SimpleNamespace(remove=remove_host, controlled_writers=no_writers),
             ImageExchange: images,
             IngressDirectory: ingress,
             KeyRotation: SimpleNamespace(key_ids=tuple),

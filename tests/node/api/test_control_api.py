@@ -54,6 +54,7 @@ async def test_operator_hold_on_other_users_job_is_marked_as_operator_hold(clust
 
 async def test_node_is_cordoned_and_drained_through_any_node(cluster):
     async with cluster["n1"].client("ops", "operator") as operator:
+        operator.headers["x-fofoca-consent"] = "in-use"
         response = await operator.post("/v1/nodes/n2/cordon", json={})
         assert (response.status_code, response.json()["node"]) == (202, "n2")
         assert (cluster["n1"].jobs.accepting, cluster["n2"].jobs.accepting) == (True, False)
@@ -78,7 +79,7 @@ async def test_node_can_be_removed_only_after_it_has_failed(cluster):
             assert refused.status_code == 409, state
             assert f"Cannot remove n3: it is {state}" in refused.json()["detail"]
         cluster["n1"].states["n3"] = "failed"
-        removed = await operator.delete("/v1/nodes/n3")
+        removed = await operator.delete("/v1/nodes/n3", headers={"x-fofoca-consent": "running-writers"})
         assert (removed.status_code, removed.json()["state"]) == (202, "left")
         assert (await operator.delete("/v1/nodes/n9")).status_code == 404
     async with cluster["n1"].client("ana") as user:

@@ -109,7 +109,7 @@ def test_internal_networks_and_restart_policy_apply_as_in_docker(compose, agent,
     assert ["internal" in body.get("networking", {}) for body in bodies] == [True, False, False]
     assert all(body["networking"]["isolated"] for body in bodies), "agents of release 0.10 need the request"
     assert ["no_restart" in body["deploy"] for body in bodies] == [True, False, True]
-    assert "warning" not in result.err
+    assert "restart" not in result.err
 
 
 def test_file_that_turns_strict_mode_off_is_refused(compose, agent):

@@ -119,7 +119,7 @@ def test_variables_and_capitalized_booleans_work_in_every_field(deploy: Deploy) 
         "env_file: [{path: none.env, required: False}], volumes: [{source: d, target: /d, read_only: True}]",
         "configs: {empty: {content: ''}}",
     )
-    assert body["deploy"] == {"aliases": ["shop-db"]}
+    assert body["deploy"] == {"aliases": ["shop-db"], "stop_first": True}
     assert body["files"]["volumes"][0]["read_only"]
     assert body["files"]["configs"] == [{"target": "/empty", "content": ""}]
 

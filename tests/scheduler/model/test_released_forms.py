@@ -37,7 +37,16 @@ from scheduler.model.volume_jobs import volume_pin
 from tests.upgrade import released
 
 pytestmark = pytest.mark.slow
-SIMPLE = "name: shop\nservices: {web: {image: web, container_name: www, environment: {A: b, Z: y}}}"
+SIMPLE = """
+name: shop
+services:
+  web:
+    image: web
+    container_name: www
+    environment: {A: b, Z: y}
+    restart: on-failure
+    deploy: {update_config: {order: start-first}}
+"""
 FULL = """
 name: shop
 services:
