@@ -77,13 +77,13 @@ def test_external_volume_keeps_its_last_writes_and_is_never_recreated(lab: Comma
     )
     run_with_volume(lab, "books", "echo opened >/data/x")
     lab.ok("service", "deploy", "--file", tmp_path / "compose.yaml")
-    warned = transfer(lab, "import", "books", data=bytes(tarfile.RECORDSIZE))
-    assert (warned.returncode, b"in use by bank-db" in warned.stderr) == (0, True), warned.stderr
+    refused = transfer(lab, "import", "books", data=bytes(tarfile.RECORDSIZE))
+    assert (refused.returncode, b"in use by bank-db" in refused.stderr) == (2, True), refused.stderr
     assert transfer(lab, "import", "books", "--overwrite", data=bytes(tarfile.RECORDSIZE)).returncode == 0
     lab.ok("service", "scale", "bank-db", 0)
     assert [volume["used_by"] for volume in lab.ok("volume", "ls", "--json").json if volume["name"] == "books"] == [[]]
     archive = transfer(lab, "export", "books").stdout
-    eventually("deleted", lambda: lab("volume", "rm", "books").code == 0)
+    eventually("deleted", lambda: lab("volume", "rm", "books", "--force").code == 0)
     lab.ok("service", "scale", "bank-db", 1, "--detach")
     eventually("it waits", lambda: "external volume books is missing" in lab.ok("service", "show", "bank-db").out)
     assert "books" not in volumes(lab)
@@ -118,7 +118,7 @@ def test_import_creates_a_volume_on_the_node_of_its_services_other_volumes(lab: 
         warning = lab.ok("drain", "n3", "--accept-risk", "in-use")
         assert "eve's pair cannot move because its volumes (left, right) are on n3" in warning.out + warning.err
         eve.ok("service", "scale", "pair", 0)
-        eventually("deleted", lambda: eve("volume", "rm", "right").code == 0)
+        eventually("deleted", lambda: eve("volume", "rm", "right", "--force").code == 0)
         assert transfer(eve, "import", "right", data=archive).returncode == 0
         assert volumes(eve) == {"left": "n3", "right": "n3"}
     finally:

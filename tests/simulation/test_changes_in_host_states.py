@@ -19,6 +19,7 @@ from tests.simulation.support.objects import (
     VOLUMES,
     Changes,
 )
+from tests.simulation.support.persistent_data import ACCEPT_ALL
 
 pytestmark = pytest.mark.slow
 
@@ -54,7 +55,7 @@ async def test_every_stored_kind_is_covered(cluster: Cluster) -> None:
 
 
 async def send(cluster: Cluster, method: str, path: str, body: dict | None = None) -> dict:
-    response = await cluster.request("n1", method, f"/v1/{path}", json=body)
+    response = await cluster.request("n1", method, f"/v1/{path}", json=body, headers=ACCEPT_ALL)
     assert response.is_success, response.text
     return response.json()
 

@@ -19,6 +19,7 @@ from scheduler.model.timeline import timeline_of
 from tests.simulation.cluster import HostSpec, simulated
 from tests.simulation.support.archives import HOST, QUICK, run_jobs, segment_files
 from tests.simulation.support.batch_jobs import after, call, states, submit
+from tests.simulation.support.persistent_data import ACCEPT_ALL
 
 DAY_S = 86_400
 
@@ -196,7 +197,7 @@ async def test_history_survives_the_replacement_of_every_host(cluster, monkeypat
         cluster.hosts[name].destroy()
         await trio.sleep(50)
         assert await listed(cluster, new.name) == jobs
-        await call(cluster, new.name, "DELETE", f"nodes/{name}", user=None)
+        await call(cluster, new.name, "DELETE", f"nodes/{name}", user=None, headers=ACCEPT_ALL)
         await trio.sleep(40)
     assert await listed(cluster, "n4", "archived=0") == []
     assert await paged(cluster, "n4", "oldest") == jobs
@@ -227,7 +228,8 @@ async def test_damaged_copy_is_replaced_and_a_lost_segment_is_reported(cluster):
     assert (await cluster.request("n2", "GET", f"/v1/jobs/{lost}")).status_code == 503
     cluster.hosts["n1"].destroy()
     await trio.sleep(20)
-    assert "abandoned-history" in (await call(cluster, "n2", "DELETE", "nodes/n1", user=None))["warning_codes"]
+    assert "abandoned-history" in (await cluster.request("n2", "DELETE", "/v1/nodes/n1")).json()["warning_codes"]
+    await call(cluster, "n2", "DELETE", "nodes/n1", user=None, headers=ACCEPT_ALL)
 
 
 @simulated

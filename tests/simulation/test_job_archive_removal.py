@@ -6,6 +6,7 @@ import trio
 from tests.simulation.cluster import simulated
 from tests.simulation.support.archives import HOST, QUICK, run_jobs
 from tests.simulation.support.batch_jobs import after, call
+from tests.simulation.support.persistent_data import ACCEPT_ALL
 
 PATHS = ("jobs?whole=1", "usage?by=job", "nodes/n1/history")
 
@@ -38,7 +39,7 @@ async def test_lists_are_complete_or_warn_during_a_removal(cluster, wait_s):
         for path in PATHS:
             nursery.start_soon(keep_checking, path)
         await trio.sleep(wait_s)
-        await call(cluster, "n2", "DELETE", "nodes/n1", user=None)
+        await call(cluster, "n2", "DELETE", "nodes/n1", user=None, headers=ACCEPT_ALL)
     for path in PATHS:
         assert await check_list(cluster, path, jobs), path
 

@@ -8,6 +8,7 @@ import trio
 from tests.simulation.cluster import IMAGE, Cluster, HostSpec, simulated
 from tests.simulation.edges.power import CONFIG
 from tests.simulation.support.objects import site_request
+from tests.simulation.support.persistent_data import ACCEPT_ALL
 
 pytestmark = pytest.mark.slow
 
@@ -30,7 +31,7 @@ WORK = {
 
 
 async def send(cluster: Cluster, method: str, path: str, body: dict | None = None) -> dict:
-    response = await cluster.request("n1", method, f"/v1/{path}", json=body)
+    response = await cluster.request("n1", method, f"/v1/{path}", json=body, headers=ACCEPT_ALL)
     assert response.is_success, response.text
     return response.json()
 

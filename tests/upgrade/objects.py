@@ -42,6 +42,7 @@ services:
   db:
     <<: *small
     restart: on-failure
+    deploy: {update_config: {order: start-first}}
     networks: {default: {aliases: [database]}}
     volumes: ["data:/data", "/anonymous"]
     healthcheck: {test: "true", interval: 1s}

@@ -73,9 +73,9 @@ DEFAULT_RESOURCES = {**LITTLE_CPU, "limit": {"memory_bytes": 2 << 30}}
 """The defaults for a service that specifies neither CPU nor memory. `LITTLE_CPU` is the default for CPU alone."""
 
 
-def project_fields(name: str, *, stops_first: bool = True) -> dict[str, Any]:
+def project_fields(name: str) -> dict[str, Any]:
     networking = {"isolated": True, "segments": [f"{name}_default"]}
-    deploy = {"may_complete": True, "no_restart": True} | ({"stop_first": True} if stops_first else {})
+    deploy = {"may_complete": True, "no_restart": True, "stop_first": True}
     return {"project": name, "deploy": deploy, "networking": networking}
 
 

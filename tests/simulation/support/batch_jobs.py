@@ -5,8 +5,8 @@ from __future__ import annotations
 from tests.simulation.cluster import IMAGE
 
 
-async def call(cluster, node, method, path, body=None, user="ana"):
-    response = await cluster.request(node, method, f"/v1/{path}", user=user, json=body)
+async def call(cluster, node, method, path, body=None, user="ana", **options):
+    response = await cluster.request(node, method, f"/v1/{path}", user=user, json=body, **options)
     assert response.is_success, response.text
     return response.json()
 
