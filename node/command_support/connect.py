@@ -64,7 +64,7 @@ def _accept(_context: click.Context, _option: click.Parameter, values: tuple[str
     from scheduler.model.risk import RiskCode
 
     for code in ",".join(values).split(","):
-        if code not in RiskCode:
+        if code not in list(RiskCode):
             raise click.BadParameter(f"{code!r} is not the code of a risk. Use {', '.join(sorted(RiskCode))}.")
         TERMINAL.accepted.add(code)
 

@@ -21,7 +21,7 @@ def record_names() -> dict[str, list[str]]:
             case inspect.StructType() if kind.cls not in visited:
                 visited.add(kind.cls)
                 remaining += [field.type for field in kind.fields]
-                if kind.forbid_unknown_fields:
+                if kind.forbid_unknown_fields or kind.cls.__name__ in ("Policy", "Safety"):  # These were strict.
                     names[kind.cls.__name__] = [field.encode_name for field in kind.fields]
             case inspect.EnumType():
                 names[kind.cls.__name__] = [member.value for member in kind.cls]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import time
 from collections import Counter
-from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -18,6 +17,7 @@ from node.api.framework.request import DELEGATED, RequestContext
 from node.api.framework.routes import LocalHandler, ResponseType, route
 from node.api.schema.documents import MemberDocument, NodeDocument, NodeOrderDocument, VersionDocument
 from node.api.storage.images import list_cluster_images
+from node.api.workloads.drain_check import check_drain
 from node.base import logs
 from node.base.errors import Conflict, HostUnreachable, NotFound, shorten
 from node.driver import host_work
@@ -254,21 +254,6 @@ async def accepting(context: RequestContext, body: AcceptingBody) -> NodeOrderDo
 async def _set_accepting(context: RequestContext, name: str, accepting: bool, reason: str = "") -> NodeOrderDocument:
     await _direct(context, name, Cordon(accepting, context.principal.name, reason, time.time()))
     return NodeOrderDocument(node=name, accepting=accepting)
-
-
-async def check_drain(context: RequestContext, names: Sequence[str], *, moves_volumes: bool = False) -> None:
-    """Check the risk that draining these nodes together takes a service down."""
-    services = context.services
-    if not services.jobs.machine.version.allows(host_work.SINCE):
-        return
-    running = [name for name in dict.fromkeys(names) if services.hosts.status(name).is_running]
-    if stopped := await host_work.stopped_services(services.peers, running, moves_volumes=moves_volumes):
-        danger = (
-            f"Draining {abbreviate_list(running, NAMED_MAX)} takes these services down, because no other node can run "
-            f"them: {abbreviate_list(stopped, NAMED_MAX)}."
-        )
-        remedy = "Add capacity first." if moves_volumes else "Add capacity, or move their volumes with --move-volumes."
-        context.check_risks(Risk(RiskCode.IN_USE, danger, remedy))
 
 
 async def _checked_drain(context: RequestContext, handle_locally: LocalHandler) -> Any:

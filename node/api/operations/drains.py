@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import msgspec
 
-from node.api.cluster.nodes import check_drain
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.api.operations.tracking import OperationDocument, start
+from node.api.workloads.drain_check import check_drain
 from node.base.errors import InvalidValue
 from node.operations.volumes import DrainBody, plan_drain
 from scheduler.model.formatting import abbreviate_list

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
-from fofoca.errors import ApiProblem
+from node.base.errors import ApiProblem
 from node.base.notation.host_lists import expand_hosts
 from node.slurm.agent_client import AgentClient, warn
 from node.slurm.options.option_parser import OptionError
