@@ -97,10 +97,9 @@ class Failover:
         try:
             response: ApiResponse[Decoded] = yield Send(address, request)
         except ApiProblem as problem:
-            if "consent" in problem.document and self._agents.risk_prompt is None:  # The options are the commands'.
-                dangers, advice, _ = str(problem).rpartition("To continue anyway, ")
+            if "consent" in problem.document and self._agents.risk_prompt is None:  # Only commands have a prompt.
                 codes = sorted(set(problem.document["warning_codes"]))
-                problem.args = (f"{dangers}{advice}use a client with `accept_risks={codes}`.",)
+                problem.args = (f"{problem} In Python, use a client with `accept_risks={codes}`.",)
             raise
         return response
 
