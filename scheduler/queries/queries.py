@@ -328,10 +328,10 @@ class Queries(LedgerQueries, WorkloadQueries):
 
     def stranded_services(self, now: float, leaving: tuple[str, ...] = ()) -> list[Allocation]:
         """Return the local service tasks that would have to wait if they were evicted, because no other node has
-        capacity, apart from those in `leaving`.
+        capacity, apart from those in `leaving`. The instances of a global service never move, and are omitted.
         """
         live = (occupant.allocation for occupant in self._parts.executor.occupants() if occupant.live)
-        services = [allocation for allocation in live if allocation.spec.kind is JobKind.SERVICE]
+        services = [task for task in live if task.spec.kind is JobKind.SERVICE and not task.spec.deploy.is_global]
         return find_stranded(services, self._parts.view, self._parts.job_policy, now, leaving)
 
     def held_tasks(self) -> list[HeldTask]:

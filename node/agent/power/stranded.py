@@ -28,6 +28,5 @@ class StrandedServices:
 
     async def _serve(self, _sender: str, leaving: tuple[str, ...]) -> list[str]:
         stranded = self._machine.stranded_services(trio.current_time(), leaving)
-        tasks = [task for task in stranded if not task.spec.deploy.is_global]
-        names = {(task.owner, (task.spec.service or task.spec).name) for task in tasks}
+        names = {(task.owner, (task.spec.service or task.spec).name) for task in stranded}
         return [f"{owner}'s {name} on {self._peers.name}" for owner, name in sorted(names)]

@@ -285,7 +285,6 @@ async def drain(context: RequestContext) -> DrainedDocument:
             ", ".join(allocation.spec.files.personal_volumes),
         )
         for allocation in stranded
-        if not allocation.spec.deploy.is_global
     )
     warnings = []
     codes = []
