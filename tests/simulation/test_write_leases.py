@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from fofoca.transport.agents import CONSENT_HEADER
 from tests.simulation.checks.attempts import overlapping_writers
 from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
 from tests.simulation.edges import guard
@@ -16,7 +17,7 @@ from tests.simulation.support.persistent_data import WITH_QUOTA, send
 FILES = {"volumes": [{"name": "shared", "target": "/data"}]}
 WRITER = {"image": IMAGE, "argv": ["serve"], "cpu_milli": 100, "files": FILES}
 REPLACEMENT_S_MAX = 45
-ACCEPTED = {}
+ACCEPTED = {CONSENT_HEADER: "running-writers"}
 
 
 @pytest.fixture
