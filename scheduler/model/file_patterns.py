@@ -2,11 +2,25 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 
 WIDTH_MAX = 10
 PLACEHOLDERS = "%AaJjNnstux"
 """The characters that can follow % in a file name. See "filename pattern" in sbatch(1)."""
+
+
+def differs_between_nodes(pattern: str) -> bool:
+    """Return whether a pattern contains the task or the node, so that no two nodes get the same file name."""
+    return "\\" not in pattern and re.search(r"%[0-9]*[tnN]", pattern.replace("%%", "")) is not None
+
+
+def is_shared_file(pattern: str) -> bool:
+    """Return whether a pattern names the same file on all nodes. Only one node may write such a file.
+
+    NFS has no atomic append, so writers on several nodes would overwrite each other's lines.
+    """
+    return bool(pattern) and not pattern.startswith("/dev/") and not differs_between_nodes(pattern)
 
 
 def expand_file_pattern(pattern: str, values: Mapping[str, str]) -> str:

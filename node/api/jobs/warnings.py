@@ -17,6 +17,7 @@ from node.base.errors import Busy, PeerError, WouldWait
 from node.base.notation.output_paths import private_directory_warnings
 from node.peers.dependents import UNKNOWN_JOBS_METHOD
 from scheduler.home.dependencies import DependencyState, JobProgress, evaluate, format_dependency
+from scheduler.model.file_patterns import is_shared_file
 from scheduler.model.job import DEFAULT_PIDS_MAX, JobKind, JobSpec
 from scheduler.model.job_warning import JobWarning, WarningCode, warning_code, warning_subject
 from scheduler.model.spec.gang import LISTED_PEERS_MAX
@@ -78,6 +79,10 @@ def ineffective_options(services: Services, spec: JobSpec) -> Iterator[JobWarnin
         yield JobWarning("--restart applies only to services. To retry a failed batch task, use --retries", "")
     if spec.files.artifacts and spec.is_batch_script and spec.gang is not None and spec.gang.nodes > 1:
         yield JobWarning("--artifact stores only the files on the script's first node, so gather the results there", "")
+    if spec.script is not None and spec.gang is not None and spec.gang.nodes > 1 and not spec.has_leader:
+        for name in filter(is_shared_file, dict.fromkeys((spec.script.stdout, spec.script.stderr))):
+            text = f"only the first node writes {name}, and the others write {name}.1 and so on"
+            yield JobWarning(f"{text}, because NFS would lose lines. To choose the names, use %n, %N or %t", "")
     if spec.gang is not None and spec.gang.size > LISTED_PEERS_MAX:
         text = f"FOFOCA_PEERS is not set for more than {LISTED_PEERS_MAX:,} tasks"
         yield JobWarning(f"{text}. The host name of rank N is job$FOFOCA_JOB_ID-N", "")

@@ -10,6 +10,7 @@ import os
 from collections.abc import Mapping, Sequence
 
 from node.slurm.commands.mpi_detection import detect_mpi, has_dynamic_call
+from node.slurm.commands.output_files import shared_file_directives, shared_patterns
 from node.slurm.options.option_parser import OptionError, ParsedOptions
 from node.slurm.options.steps import PROGRAM, StepRequest, binding_directives
 
@@ -91,8 +92,10 @@ def wrap_in_launcher(
         rank_spec.append("U")
     if parsed.get("open-mode").startswith("a"):
         rank_spec.append("a")
+    rank_spec += shared_file_directives(parsed, is_relayed=True)
     words = [*LAUNCHERS[kind], str(request.tasks), PROGRAM, "--rank", *rank_spec, "--", *parsed.words]
     values = {name: value for name, value in parsed.values.items() if name not in TASK_OPTIONS}
+    values |= {"error": "all", **shared_patterns(parsed)}  # The launcher collects the ranks' output for these files.
     values["quiet"] = ""  # The launcher names the rank that failed. Its own exit is not a failure of task 0.
     return ParsedOptions(values, words), {
         **variables,

@@ -1,23 +1,78 @@
-"""Truncate a step's output files once, because tasks on several nodes would otherwise truncate each other's output."""
+"""Prepare a step's output files.
+
+srun truncates them once, because tasks on several nodes would otherwise truncate each other's output. As in Slurm, only
+srun's node writes a file that all tasks share. The other nodes send their output to srun.
+"""
 
 from __future__ import annotations
 
 import os
-import re
 import sys
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
 
 from node.base.errors import NodeError
 from node.base.notation.task_ranges import KEPT_OUTPUT_SUFFIX
 from node.slurm.options.option_parser import ParsedOptions
 from node.slurm.options.steps import StepRequest
+from scheduler.model.file_patterns import differs_between_nodes, expand_file_pattern, is_shared_file
 
 WRITER_ATTRIBUTE = "user.fofoca.rerun"
 KEPT_FILES_MAX = 10
 NO_FILES = ("", "all", "none")
-_PER_TASK = re.compile(r"%[0-9]*[tnN]")
-"""Such a name is relative to the tasks' directory, and any other to srun's (see srun_files.c)."""
+
+
+def _file_patterns(parsed: ParsedOptions) -> dict[str, str]:
+    """Return the values of --output and --error that are file names, by option."""
+    values = {option: parsed.get(option) for option in ("output", "error")}
+    return {option: value for option, value in values.items() if value not in NO_FILES and not value.isdecimal()}
+
+
+def shared_patterns(parsed: ParsedOptions) -> dict[str, str]:
+    """Return the files that all tasks share, by option. "error" is omitted if stderr goes to the file of stdout."""
+    shared = {option: pattern for option, pattern in _file_patterns(parsed).items() if is_shared_file(pattern)}
+    if shared.get("error") == shared.get("output"):
+        shared.pop("error", None)
+    return shared
+
+
+def _joins_errors(parsed: ParsedOptions) -> bool:
+    return "output" in shared_patterns(parsed) and parsed.get("error") in ("", parsed.get("output"))
+
+
+def shared_file_directives(parsed: ParsedOptions, *, is_relayed: bool) -> Iterator[str]:
+    """Yield the directives of srun_remote.c for the shared files. They override earlier directives.
+
+    With `is_relayed`, the launcher writes to its own stdout and stderr instead of these files.
+    """
+    shared = shared_patterns(parsed)
+    if shared:
+        yield "F"
+    if is_relayed and "output" in shared:
+        yield "oall"
+    if is_relayed and "error" in shared:
+        yield "eall"
+    if is_relayed and _joins_errors(parsed):
+        yield from ("eall", "j")
+
+
+def open_shared_files(parsed: ParsedOptions, step: int, variables: Mapping[str, str]) -> tuple[int, int]:
+    """Return the descriptors for the stdout and stderr of other nodes. Raises NodeError if a file cannot be opened.
+
+    The descriptors stay open until the process exits, because a relay's thread can outlive its step.
+    """
+    descriptors = {"output": 1, "error": 2}
+    suffix = variables.get(KEPT_OUTPUT_SUFFIX, "")
+    for option, pattern in shared_patterns(parsed).items():
+        path = os.path.join(os.getcwd(), expand_file_pattern(pattern, _step_values(step, variables)))
+        with _reporting_errors(path):
+            if not _appends(parsed, variables):
+                _start_output_file(path, suffix)
+            descriptors[option] = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o666)
+        with suppress(OSError):  # The file has no mark of a rerun (see kept_output.h).
+            if os.getxattr(path, WRITER_ATTRIBUTE) != suffix.encode():
+                os.removexattr(path, WRITER_ATTRIBUTE)
+    return descriptors["output"], descriptors["output" if _joins_errors(parsed) else "error"]
 
 
 def truncate_output_files(
@@ -32,15 +87,32 @@ def truncate_output_files(
 
     `names` are the step's nodes, and `variables` are the job's variables. Raises NodeError if a file cannot be opened.
     """
-    patterns = [parsed.get(name) for name in ("output", "error")]
-    patterns = [pattern for pattern in patterns if pattern not in NO_FILES and not pattern.isdecimal()]
-    mode = parsed.get("open-mode") or variables.get("SLURM_OPEN_MODE", "")
-    if not patterns or mode.startswith("a"):
+    patterns = _file_patterns(parsed).values()
+    if not patterns or _appends(parsed, variables):
         return
-    from scheduler.model.file_patterns import expand_file_pattern  # imported lazily: rarely needed
+    values = _step_values(step, variables)
+    task_directory = os.path.join(directory, parsed.get("chdir"))
+    tasks = [(rank, node_index) for node_index, ranks in enumerate(request.ranks) for rank in ranks]
+    files = set()
+    for pattern in patterns:
+        parent = task_directory if differs_between_nodes(pattern) else directory  # as in srun_files.c
+        for rank, node_index in tasks:
+            task_values = {**values, "t": str(rank), "n": str(node_index), "N": names[node_index]}
+            files.add(os.path.join(parent, expand_file_pattern(pattern, task_values)))
+    for path in files:
+        with _reporting_errors(path):
+            _start_output_file(path, variables.get(KEPT_OUTPUT_SUFFIX, ""))
+    parsed.values["open-mode"] = "append"
 
+
+def _appends(parsed: ParsedOptions, variables: Mapping[str, str]) -> bool:
+    return (parsed.get("open-mode") or variables.get("SLURM_OPEN_MODE", "")).startswith("a")
+
+
+def _step_values(step: int, variables: Mapping[str, str]) -> dict[str, str]:
+    """Return the values of the placeholders that are equal for all tasks."""
     job = variables.get("SLURM_JOB_ID", "0")
-    values = {
+    return {
         "j": job,
         "J": f"{job}.{step}",
         "A": variables.get("SLURM_ARRAY_JOB_ID", job),
@@ -49,21 +121,14 @@ def truncate_output_files(
         "u": variables.get("USER", ""),
         "x": variables.get("SLURM_JOB_NAME", ""),
     }
-    task_directory = os.path.join(directory, parsed.get("chdir"))
-    tasks = [(rank, node_index) for node_index, ranks in enumerate(request.ranks) for rank in ranks]
-    files = set()
-    for pattern in patterns:
-        is_per_task = "\\" not in pattern and _PER_TASK.search(pattern.replace("%%", ""))
-        parent = task_directory if is_per_task else directory
-        for rank, node_index in tasks:
-            task_values = {**values, "t": str(rank), "n": str(node_index), "N": names[node_index]}
-            files.add(os.path.join(parent, expand_file_pattern(pattern, task_values)))
-    for path in files:
-        try:
-            _start_output_file(path, variables.get(KEPT_OUTPUT_SUFFIX, ""))
-        except OSError as error:
-            raise NodeError(f"Could not open stdout file {path}: {error.strerror}") from None
-    parsed.values["open-mode"] = "append"
+
+
+@contextmanager
+def _reporting_errors(path: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise NodeError(f"Could not open stdout file {path}: {error.strerror}") from None
 
 
 def _start_output_file(path: str, suffix: str) -> None:

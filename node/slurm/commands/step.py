@@ -20,7 +20,7 @@ from node.slurm.commands.mpi import (
     prefers_launcher,
     wrap_in_launcher,
 )
-from node.slurm.commands.output_files import truncate_output_files
+from node.slurm.commands.output_files import open_shared_files, shared_file_directives, truncate_output_files
 from node.slurm.commands.pmi_server import DESCRIPTION_VARIABLE, prepare_servers
 from node.slurm.commands.session_guard import guarded
 from node.slurm.commands.step_claim import GpuRequest, StepClaim, StepLimits
@@ -113,6 +113,11 @@ def step_limits(parsed: ParsedOptions, request: StepRequest, *, is_compatible: b
     return StepLimits(memory_mb=memory_bytes >> 20, time_s=time_s, task_memory_mb=task_bytes >> 20)
 
 
+def _without_preserved(parsed: ParsedOptions, variables: Mapping[str, str]) -> dict[str, str]:
+    preserved = PRESERVED_VARIABLES if "preserve-env" in parsed else ()
+    return {name: value for name, value in variables.items() if name not in preserved}
+
+
 def _launcher_variables(parsed: ParsedOptions) -> dict[str, str]:
     """Return the variables that mark a step's command as a wrapper of the tasks or as an MPI daemon."""
     variables = {}
@@ -181,18 +186,15 @@ def run_step(
         node_indices = request.nodes
         node_names = [allocation.nodes[node_index] for node_index in node_indices]
         variables = step_variables(parsed, request, claim.step, node_names, os.environ.get("SLURM_JOB_NAME", name))
-        if "preserve-env" in parsed:
-            variables = {name: value for name, value in variables.items() if name not in PRESERVED_VARIABLES}
-        variables |= _launcher_variables(parsed)
+        variables = _without_preserved(parsed, variables) | _launcher_variables(parsed)
         if "verbose" in parsed:
             print_messages(describe_launch(allocation, request, claim.step, node_indices))
         node_gpus = gpus_on_nodes(parsed, request, allocation, node_indices)
         binding = gpu_options(parsed.values, allocation.variables)
         parsed.words = with_visible_gpus(parsed.words, binding, node_gpus, claim.gpu_masks)
+        file_variables = {**environment, **allocation.variables, **variables}
         if uses_launcher or len(node_indices) > 1:
-            truncate_output_files(
-                parsed, request, claim.step, node_names, {**allocation.variables, **variables}, os.getcwd()
-            )
+            truncate_output_files(parsed, request, claim.step, node_names, file_variables, os.getcwd())
         own_variables = node_variables(parsed, request, allocation, node_indices)
         if uses_launcher:
             parsed, variables = wrap_in_launcher(kind, parsed, request, node_indices, variables)
@@ -210,10 +212,19 @@ def run_step(
             pmi_servers=servers,
         )
         specs = {
-            node: launch_spec_for(index, {**environment, **own_variables[index]})
+            node: launch_spec_for(
+                index,
+                {**environment, **own_variables[index]},
+                directives=shared_file_directives(parsed, is_relayed=node != containers.local_index),
+            )
             for index, node in enumerate(node_indices)
         }
-        parts = start_parts(containers, claim.step, specs)
+        outputs = (
+            (1, 2)
+            if specs.keys() == {containers.local_index}
+            else open_shared_files(parsed, claim.step, file_variables)
+        )
+        parts = start_parts(containers, claim.step, specs, outputs)
         stack.enter_context(guarded([part.session for part in parts if isinstance(part, RemotePart)], claim.session))
         if containers.local_index is not None:
             stack.enter_context(marked_as_relay(STEPS_FILE))

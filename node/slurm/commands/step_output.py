@@ -8,6 +8,8 @@ from select import PIPE_BUF
 
 EVENT = re.compile(rb"srun: \x1eevent ([a-z0-9 -]+)\n")
 """An event of report_event() in srun_streams.c. It is sent through stderr, because a session has no third stream."""
+MESSAGE = re.compile(rb"srun: \x1emessage (.*)\n")
+"""A message of a part whose stderr may go to a file. It belongs on srun's own stderr."""
 FIRST_EXIT = "first-exit"
 """The event that the first task of a part with --wait has exited."""
 USAGE = "usage "

@@ -8,14 +8,14 @@ import signal
 import subprocess
 import threading
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import contextmanager, suppress
 
 from node.base.errors import ApiProblem, ClientError
 from node.command_support.exec_session import WAIT_S
 from node.slurm.commands.job_containers import PART_COMMAND, JobContainers
 from node.slurm.commands.step_input import PartInput
-from node.slurm.commands.step_output import EVENT, LineJoiner, atomic_pieces
+from node.slurm.commands.step_output import EVENT, MESSAGE, LineJoiner, atomic_pieces
 
 LAST_EVENTS_S = 2.0
 REST_OF_LINE_S = 0.2
@@ -116,10 +116,13 @@ class LocalPart(StepPart):
 
 
 class RemotePart(StepPart):
-    """A part on another node, reached through the agents."""
+    """A part on another node, reached through the agents. `outputs` are the descriptors for its stdout and stderr."""
 
-    def __init__(self, containers: JobContainers, node_index: int, step: int, launch_spec: bytes) -> None:
+    def __init__(
+        self, containers: JobContainers, node_index: int, step: int, launch_spec: bytes, outputs: tuple[int, int]
+    ) -> None:
         super().__init__(containers, node_index, step, launch_spec)
+        self._stdout, self._stderr = outputs
         self.session = containers.session(node_index, [*PART_COMMAND, "2"])
         self._has_lost_output = False
 
@@ -158,25 +161,34 @@ class RemotePart(StepPart):
         try:
             for chunk in self.session.output():
                 out, err, code = chunk
-                self._write_output(1, stdout.add(out))
+                self._write_output(self._stdout, stdout.add(out))
                 errors = stderr.add(err)
                 for event in EVENT.findall(errors):
                     self.on_event(event.decode())
-                self._write_output(2, EVENT.sub(b"", errors))
+                self._write_output(self._stderr, MESSAGE.sub(b"", EVENT.sub(b"", errors)))
+                print_messages(map(os.fsdecode, MESSAGE.findall(errors)))
                 self.session.wait_s = REST_OF_LINE_S if stdout.held or stderr.held else WAIT_S
         finally:
-            self._write_output(1, stdout.held)
-            self._write_output(2, stderr.held)
+            self._write_output(self._stdout, stdout.held)
+            self._write_output(self._stderr, stderr.held)
+        for descriptor in {self._stdout, self._stderr} - {1, 2}:
+            with self._reporting_lost_output():
+                os.close(os.dup(descriptor))  # NFS reports a full disk or quota only when it sends the data.
         return code or int(self._has_lost_output)
 
     def _write_output(self, descriptor: int, data: bytes) -> None:
-        """Write the tasks' output. As in Slurm, they continue on a full disk, because other ranks may depend on them.
+        with self._reporting_lost_output():
+            for piece in atomic_pieces(data):
+                write_all(descriptor, piece)
+
+    @contextmanager
+    def _reporting_lost_output(self) -> Iterator[None]:
+        """Report a failed write. As in Slurm, tasks continue on a full disk, because other ranks may depend on them.
 
         Raises ConnectionError if the reader has exited, where a local task would get SIGPIPE.
         """
         try:
-            for piece in atomic_pieces(data):
-                write_all(descriptor, piece)
+            yield
         except ConnectionError:
             raise
         except OSError as error:
@@ -207,7 +219,9 @@ def print_messages(lines: Iterable[str]) -> None:
         write_all(2, os.fsencode(text))
 
 
-def start_parts(containers: JobContainers, step: int, launch_specs: Mapping[int, bytes]) -> list[StepPart]:
+def start_parts(
+    containers: JobContainers, step: int, launch_specs: Mapping[int, bytes], outputs: tuple[int, int]
+) -> list[StepPart]:
     """Start a part on each node of `launch_specs`. Remote sessions open concurrently, because each takes some time."""
     others = [node for node in launch_specs if node != containers.local_index]
     soft_limit, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
@@ -219,11 +233,13 @@ def start_parts(containers: JobContainers, step: int, launch_specs: Mapping[int,
             from concurrent.futures import ThreadPoolExecutor
 
             with ThreadPoolExecutor(CONCURRENT_SESSIONS_MAX) as threads:
-                futures = [threads.submit(RemotePart, containers, node, step, launch_specs[node]) for node in others]
+                futures = [
+                    threads.submit(RemotePart, containers, node, step, launch_specs[node], outputs) for node in others
+                ]
                 for node, future in zip(others, futures, strict=True):
                     remote_parts[node] = future.result()
         elif others:
-            remote_parts[others[0]] = RemotePart(containers, others[0], step, launch_specs[others[0]])
+            remote_parts[others[0]] = RemotePart(containers, others[0], step, launch_specs[others[0]], outputs)
     except BaseException:
         for part in remote_parts.values():
             part.end()

@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import re
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
@@ -464,9 +464,10 @@ def encode_launch_spec(
     umask: int = 0o022,
     limits: str = "",
     pmi_servers: str = "",
+    directives: Iterable[str] = (),
 ) -> bytes:
     """Encode the launch specification that `srun --part` reads on the step's node with index `node_index`."""
-    texts = "".join(f"{text}\0" for text in _texts(parsed, request, step, node_index, environment))
+    texts = "".join(f"{text}\0" for text in (*_texts(parsed, request, step, node_index, environment), *directives))
     texts += f"C{directory}\0d{os.path.join(directory, parsed.get('chdir')) if 'chdir' in parsed else directory}\0"
     texts += f"u{umask:o}\0R{limits}\0"
     if pmi_servers:

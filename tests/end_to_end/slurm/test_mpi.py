@@ -183,3 +183,19 @@ def test_launcher_reports_the_distribution_that_it_ignores(ana: User) -> None:
     warning, *ranks = out.splitlines()
     assert "--distribution=cyclic is ignored" in warning
     assert ranks == FOUR_RANKS
+
+
+@pytest.mark.parametrize("options", ["", "-e shared.err"])
+def test_ranks_of_the_launcher_do_not_open_a_shared_output_file(ana: User, options: str) -> None:
+    check = "ls -l /proc/[0-9]*/fd/ 2>/dev/null | grep -q '/shared\\.' && touch writer-$SLURMD_NODENAME"
+    ana.write("writes.sh", f"#!/bin/sh\n./ranks; echo error >&2; {check}; true\n", 0o755)
+    ana.shell("rm -f shared.* writer-*")
+    step = f"SRUN_USE_MPIRUN=1 srun --mpi=pmix -o shared.out {options} ./writes.sh"
+
+    assert run_batch_job(ana, f"#SBATCH -N2 -n4 -w n[1-2] --mem=300M\n{step}")[1] == ""
+
+    assert [path.name for path in ana.home.glob("writer-*")] == ["writer-n1"]
+    files = {path.name: sorted(path.read_text().splitlines()) for path in ana.home.glob("shared.*")}
+    errors = ["error"] * 4
+    separate = {"shared.out": FOUR_RANKS, "shared.err": errors}
+    assert files == (separate if options else {"shared.out": sorted([*FOUR_RANKS, *errors])})

@@ -555,3 +555,54 @@ os.wait()
     )
     assert ana.shell("timeout 40 /usr/bin/python3 hangup.py").code == 0
     eventually("the job has finished", lambda: not ana.shell("squeue -h -n hangup").out, timeout_s=60)
+
+
+LINES_SCRIPT = """#!/bin/bash
+seq -f "$SLURM_PROCID-%.0f" 100000
+echo "error-$SLURM_PROCID" >&2
+echo "last-$SLURM_PROCID"
+ls -l /proc/[0-9]*/fd/ 2>/dev/null | grep -q '^l.w.*/shared\\.' && touch "writer-$SLURMD_NODENAME"
+exit 3
+"""
+
+
+@pytest.mark.parametrize(
+    ("step", "error_file"),
+    [
+        ("srun -o shared.out ./lines.sh", "shared.out"),
+        ("srun -o shared.out -e shared.err ./lines.sh", "shared.err"),
+        (
+            "for node in n1 n2; do srun -N1 -n1 -w $node --open-mode=append -o shared.out "
+            "env SLURM_PROCID=$((${node#n} - 1)) ./lines.sh; done",
+            "shared.out",
+        ),
+    ],
+)
+def test_only_the_node_of_srun_writes_a_shared_output_file(ana: User, step: str, error_file: str) -> None:
+    ana.shell("rm -f shared.* writer-*")
+    ana.write("lines.sh", LINES_SCRIPT)
+    _, out = run_batch_job(ana, f"#SBATCH -N2 -w n1,n2 --mem=100M\nchmod +x lines.sh\n{step}\ntrue\n")
+
+    assert [path.name for path in ana.home.glob("writer-*")] == ["writer-n1"]
+    lines = (ana.home / "shared.out").read_text().splitlines()
+    for rank in "01":
+        errors = [f"error-{rank}"] if error_file == "shared.out" else []
+        expected = [*(f"{rank}-{number}" for number in range(1, 100_001)), *errors, f"last-{rank}"]
+        assert [line for line in lines if line.startswith((f"{rank}-", f"error-{rank}", f"last-{rank}"))] == expected
+    text = (ana.home / error_file).read_text()
+    assert "error-0\n" in text
+    assert "error-1\n" in text
+    assert "srun" not in text
+    assert re.search(r"^srun: error: n2: task .: Exited with exit code 3$", out, re.MULTILINE)
+
+
+def test_gang_of_commands_has_an_output_file_for_each_node(ana: User) -> None:
+    options = ("--nodes", "2", "--cpu", "0.1", "--memory", "50M", "--output", "gang.out")
+    submitted = ana.shell('fofoca submit "$@" -- printenv FOFOCA_RANK', *options)
+    ana.fofoca.ok("wait", submitted.out.strip())
+
+    assert "gang.out.1" in submitted.err
+    assert {path.name: path.read_text() for path in ana.home.glob("gang.out*")} == {
+        "gang.out": "0\n",
+        "gang.out.1": "1\n",
+    }

@@ -14,14 +14,14 @@ from pathlib import Path
 import pytest
 
 from node.containers.runtime import steps
-from node.slurm.commands.output_files import truncate_output_files
+from node.slurm.commands.output_files import open_shared_files, shared_file_directives, truncate_output_files
 from node.slurm.commands.scancel import EXIT_NO_STEP
 from node.slurm.commands.scontrol_steps import JobProcess, job_processes
 from node.slurm.commands.step_input import PartInput, copy_input
-from node.slurm.commands.step_output import LineJoiner, atomic_pieces
+from node.slurm.commands.step_output import EVENT, MESSAGE, LineJoiner, atomic_pieces
 from node.slurm.options.programs import with_prolog_and_epilog
 from node.slurm.options.sbatch_options import SRUN
-from node.slurm.options.steps import StepRequest
+from node.slurm.options.steps import StepRequest, encode_launch_spec
 from tests.waiting import eventually
 
 COMPATIBLE = {"SLURM_FOFOCA_COMPATIBLE": "1"}
@@ -260,3 +260,66 @@ def test_step_of_a_stopped_srun_can_be_cancelled(job, start):
     step.send_signal(signal.SIGSTOP)
     job("--signal", "0", str(signal.SIGKILL.value))
     assert step.wait(30) == 137
+
+
+def run_part(job, options, script, *, is_relayed=True):
+    """Run both tasks of a step in a part that reports its events as a remote one does."""
+    parsed = SRUN.parse([*options, "sh", "-c", script])
+    directives = shared_file_directives(parsed, is_relayed=is_relayed)
+    request = StepRequest(tasks=2, node_count=1)
+    spec = encode_launch_spec(parsed, request, 0, 0, job.environment, str(job.directory), directives=directives)
+    part = job.start("--part", "2" if is_relayed else "0")
+    out, err = part.communicate(spec.decode(), timeout=30)
+    return part.returncode, out, EVENT.sub(b"", err.encode())
+
+
+@pytest.mark.parametrize(
+    ("options", "out", "err", "files"),
+    [
+        (("-o", "f"), "o\ne\n", b"", []),
+        (("-o", "f", "-e", "f"), "o\ne\n", b"", []),
+        (("-o", "f", "-e", "g"), "o\n", b"e\n", []),
+        (("-o", "f", "-e", "%n"), "o\n", b"", ["0"]),
+        (("-o", "%N", "-e", "f"), "", b"e\n", ["n1"]),
+        (("-o", "/dev/null"), "", b"", []),
+    ],
+)
+def test_remote_part_relays_the_output_for_shared_files(job, options, out, err, files):
+    script = "[ $SLURM_PROCID = 0 ] || { echo o; echo e >&2; }"
+    assert run_part(job, options, script) == (0, out, err)
+    assert os.listdir(job.directory) == files
+
+
+def test_messages_of_a_remote_part_are_separate_from_a_shared_error_file(job):
+    _, _, err = run_part(job, ("-e", "f"), "echo e >&2; exit 3")
+    assert MESSAGE.sub(b"", err) == b"e\ne\n"
+    assert all(message.endswith(b"Exited with exit code 3") for message in MESSAGE.findall(err))
+    _, _, err = run_part(job, ("-e", "f", "-i", "missing"), "true")
+    assert MESSAGE.findall(err) == [b"error: missing: No such file or directory"]
+
+
+def test_shared_file_gets_whole_lines_and_no_added_bytes(job):
+    run_part(job, ("-o", "f"), "printf a; sleep 0.2; echo b", is_relayed=False)
+    assert (job.directory / "f").read_text() == "ab\nab\n"
+    run_part(job, ("-o", "f"), "printf a", is_relayed=False)
+    assert (job.directory / "f").read_text() == "aa"
+
+
+def test_step_fails_if_its_copied_output_cannot_be_written(job):
+    (job.directory / "f").symlink_to("/dev/full")
+    code, _, err = run_part(job, ("-o", "f"), "echo a; echo b", is_relayed=False)
+    assert (code, err.count(b"Lost output of the step's tasks on n1: No space left on device")) == (1, 1)
+
+
+@pytest.mark.parametrize(("mode", "earlier"), [("truncate", ""), ("append", "old ")])
+@pytest.mark.parametrize(("errors", "expected"), [((), "out err"), (("-e", "g"), "out ")])
+def test_srun_opens_the_shared_files(tmp_path, monkeypatch, mode, earlier, errors, expected):
+    monkeypatch.chdir(tmp_path)
+    Path("f7.3").write_text("old ")
+    parsed = SRUN.parse(["-o", "f%J", "--open-mode", mode, *errors, "true"])
+    stdout, stderr = open_shared_files(parsed, 3, {"SLURM_JOB_ID": "7"})
+    os.write(stdout, b"out ")
+    os.write(stderr, b"err")
+    for descriptor in {stdout, stderr}:
+        os.close(descriptor)
+    assert Path("f7.3").read_text() == earlier + expected

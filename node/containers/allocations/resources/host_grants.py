@@ -27,7 +27,7 @@ from node.host.devices.shared_devices import shared_devices
 from node.host.mounts.shared_directory import ENVIRONMENT_VARIABLES
 from node.host.public_programs import PROGRAMS_DIRECTORY
 from node.peers.method import DECIMAL, TEXT, Method
-from scheduler.model.file_patterns import expand_file_pattern
+from scheduler.model.file_patterns import expand_file_pattern, is_shared_file
 from scheduler.model.gang_members import runs_script
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.spec.networking import HOST_NETWORK, SHARED, Networking
@@ -188,6 +188,10 @@ class HostGrants(msgspec.Struct, frozen=True):
                 return ""
             return os.path.join(directory, expand_file_pattern(pattern, values))
 
+        def output_path(pattern: str) -> str:
+            is_written_elsewhere = values["n"] != "0" and is_shared_file(pattern)
+            return f"{path(pattern)}.{values['n']}" if is_written_elsewhere else path(pattern)
+
         output = script.stdout or (default_output(allocation) if script.has_text else script.stderr)
         if not runs_script(allocation):
             script = Script(umask=script.umask)
@@ -198,8 +202,8 @@ class HostGrants(msgspec.Struct, frozen=True):
             groups=user.groups,
             umask=script.umask,
             stdin=path(script.stdin),
-            stdout=path(output),
-            stderr=path(script.stderr),
+            stdout=output_path(output),
+            stderr=output_path(script.stderr),
             append=script.append,
             writes_directly=self.settings.direct_output,
             label=f"JOB {values['j']} ON {self.node}" if output else "",

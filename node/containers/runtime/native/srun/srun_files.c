@@ -152,7 +152,7 @@ static int open_input(struct task *task) {
 void open_task_files(struct task *task) {
     task->from = open_input(task);
     const char *errors = *self.errors ? self.errors : self.output;
-    int both = strcmp(self.output, "all") && !*self.errors;
+    int both = self.joins_errors || (strcmp(self.output, "all") && !*self.errors);
     task->to[0] = open_output(task, self.output, 1);
     task->to[1] = both ? task->to[0] : open_output(task, errors, 2);
 }

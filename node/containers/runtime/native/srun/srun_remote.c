@@ -72,6 +72,13 @@ static void apply_directive(char *at) {
         case 'a':
             self.append = 1;
             break;
+        case 'F':
+            self.shares_file = 1;
+            message_mark = self.events_file == STDERR_FILENO ? "\036message " : "";
+            break;
+        case 'j':
+            self.joins_errors = 1;
+            break;
         case 'l':
             self.label = 1;
             break;

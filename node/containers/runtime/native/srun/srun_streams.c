@@ -1,6 +1,7 @@
 #include "srun_streams.h"
 
 #include <errno.h>
+#include <limits.h>
 #include <poll.h>
 #include <signal.h>
 #include <stdarg.h>
@@ -125,7 +126,7 @@ void send_input(struct task *task) {
 }
 
 /* Write to one of srun's streams while handling events. Return 0 if the stream is stuck and the step was terminated. */
-static int write_output(int file, const char *data, size_t length) {
+static int write_output(int file, const char *data, size_t length, int is_from_task) {
     static int stuck_file = -1;
     for (int waited_ms = 0; length && file != stuck_file; waited_ms += TICK_MS) {
         ssize_t count = write(file, data, length);
@@ -136,6 +137,11 @@ static int write_output(int file, const char *data, size_t length) {
         } else if (errno == EAGAIN) {
             poll(&(struct pollfd){file, POLLOUT, 0}, 1, TICK_MS);
         } else if (errno != EINTR) {
+            if (errno != EPIPE && is_from_task && !self.has_lost_output) {
+                self.has_lost_output = 1;
+                queue_message("error: Lost output of the step's tasks on %s: %s. The tasks continue.", self.node_name,
+                              strerror(errno));
+            }
             break;
         }
         if (length) {
@@ -148,19 +154,27 @@ static int write_output(int file, const char *data, size_t length) {
     return file != stuck_file;
 }
 
-static void write_labelled(struct task *task, int which, const char *text, size_t count) {
+/* Return the end of the next write, which has whole lines. A pipe's reader gets up to PIPE_BUF bytes at once. */
+static const char *end_of_piece(const char *text, size_t count) {
+    const char *newline = self.label ? NULL : memrchr(text, '\n', smaller(count, PIPE_BUF));
+    if (!newline) {
+        newline = memchr(text, '\n', count);
+    }
+    return newline ? newline + 1 : text + count;
+}
+
+static void write_lines(struct task *task, int which, const char *text, size_t count) {
     static char line[PIECE_BYTES + 32];
     char label[24];
     int digits = snprintf(NULL, 0, "%d", self.tasks - 1);
     int width = snprintf(label, sizeof label, "%*d: ", digits, task->rank);
     interrupt_every(TICK_MS);
     for (const char *at = text, *end; at < text + count; at = end) {
-        end = memchr(at, '\n', text + count - at);
-        end = end ? end + 1 : text + count;
-        int before = task->begun[which] ? 0 : width;
+        end = end_of_piece(at, text + count - at);
+        int before = self.label && !task->begun[which] ? width : 0;
         memcpy(line, label, before);
         memcpy(line + before, at, end - at);
-        if (!write_output(task->to[which], line, before + (end - at))) {
+        if (!write_output(task->to[which], line, before + (end - at), 1)) {
             close_file(&task->fds[which]);
             break;
         }
@@ -178,30 +192,30 @@ static size_t length_to_hold(const char *text, size_t count) {
     return self.unbuffered || self.tasks == 1 || is_progress_bar || length == PIECE_BYTES ? 0 : length;
 }
 
-void close_labelled(struct task *task, int which) {
+void close_output(struct task *task, int which) {
     struct held_line *held = &task->held[which];
     if (held->length) {
         held->text[held->length] = '\n'; /* another task's label would otherwise continue the line */
-        write_labelled(task, which, held->text, held->length + 1);
+        write_lines(task, which, held->text, held->length + self.label);
     }
     free(held->text);
     *held = (struct held_line){0};
     close_file(&task->fds[which]);
 }
 
-void copy_labelled(struct task *task, int which) {
+void copy_output(struct task *task, int which) {
     struct held_line *held = &task->held[which];
     if (!held->text && !(held->text = malloc(PIECE_BYTES))) {
         fail("cannot buffer the output");
     }
     ssize_t count = read(task->fds[which], held->text + held->length, PIECE_BYTES - held->length);
     if (count <= 0) {
-        close_labelled(task, which);
+        close_output(task, which);
         return;
     }
     size_t total = held->length + count;
     held->length = length_to_hold(held->text, total);
-    write_labelled(task, which, held->text, total - held->length);
+    write_lines(task, which, held->text, total - held->length);
     memmove(held->text, held->text + total - held->length, held->length);
 }
 
@@ -220,7 +234,8 @@ void queue_message(const char *format, ...) {
     vsnprintf(line, sizeof line, format, arguments);
     va_end(arguments);
     size_t space = sizeof messages.text - messages.length;
-    size_t length = snprintf(messages.text + messages.length, space, "srun: %s\n", line);
+    size_t length =
+        snprintf(messages.text + messages.length, space, "srun: %s%s\n", *line == '\036' ? "" : message_mark, line);
     if (length < space) {
         messages.length += length;
     }
@@ -231,7 +246,7 @@ void flush_messages(void) {
     for (size_t start = 0, end; start < messages.length; start = end) {
         end = messages.length;
         interrupt_every(TICK_MS);
-        write_output(2, messages.text + start, end - start);
+        write_output(2, messages.text + start, end - start, 0);
         interrupt_every(0);
     }
     messages.length = 0;

@@ -23,11 +23,11 @@ int has_unsent_input(const struct task *task);
 /* Write as much input as the task's pipe accepts, and close the pipe after the last byte. */
 void send_input(struct task *task);
 
-/* Copy a task's stdout (0) or stderr (1), and prefix each line with the rank: "3: text". */
-void copy_labelled(struct task *task, int which);
+/* Copy whole lines of a task's stdout (0) or stderr (1). --label prefixes each with the rank: "3: text". */
+void copy_output(struct task *task, int which);
 
 /* Write the incomplete last line of such a stream, and close the stream. */
-void close_labelled(struct task *task, int which);
+void close_output(struct task *task, int which);
 
 /* Report an event to the srun that started this part. node/slurm/commands/step_output.py lists the events. */
 void report_event(const char *name);

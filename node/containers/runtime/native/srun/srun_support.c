@@ -53,11 +53,14 @@ const char *env_text(const char *name, const char *otherwise) {
     return text ? text : otherwise;
 }
 
+const char *message_mark = "";
+
 void print_message(const char *format, ...) {
-    char text[1024] = "srun: ";
+    char text[1024];
+    int start = sprintf(text, "srun: %s", message_mark);
     va_list arguments;
     va_start(arguments, format);
-    vsnprintf(text + 6, sizeof text - 8, format, arguments);
+    vsnprintf(text + start, sizeof text - start - 2, format, arguments);
     va_end(arguments);
     strcat(text, "\n");
     if (write(2, text, strlen(text)) < 0) { /* stderr is closed */

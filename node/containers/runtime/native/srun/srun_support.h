@@ -25,6 +25,9 @@ void close_file(int *file);
 
 const char *env_text(const char *name, const char *otherwise);
 
+/* The text after "srun: " in each message. It separates the messages from the tasks' output in a relayed stream. */
+extern const char *message_mark;
+
 __attribute__((format(printf, 1, 2))) void print_message(const char *format, ...);
 
 /* Print `what` with the current errno, and exit. */

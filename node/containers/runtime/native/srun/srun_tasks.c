@@ -55,12 +55,23 @@ static int exec_command(void) {
     return error == ENOENT ? 2 : 13;
 }
 
+/* Return the number of pipes through which srun copies a task's output. A single one preserves the streams' order. */
+static int count_output_pipes(const struct task *task) {
+    if (self.label) {
+        return 2;
+    }
+    if (!self.shares_file || self.tasks == 1) {
+        return 0;
+    }
+    return task->to[0] == task->to[1] ? 1 : 2;
+}
+
 static void start(struct task *task, int local) {
-    int pipes[3][2] = {{-1, -1}, {-1, -1}, {-1, -1}}, input = task->from;
+    int pipes[3][2] = {{-1, -1}, {-1, -1}, {-1, -1}}, input = task->from, output_pipes = count_output_pipes(task);
     if (input < 0 && pipe2(pipes[0], O_CLOEXEC) < 0) {
         fail("cannot create a pipe");
     }
-    for (int each = 1; self.label && each < 3; each++) {
+    for (int each = 1; each <= output_pipes; each++) {
         if (pipe2(pipes[each], O_CLOEXEC) < 0) {
             fail("cannot create a pipe");
         }
@@ -96,8 +107,9 @@ static void start(struct task *task, int local) {
     set_number("SLURM_LOCALID", local);
     set_number("SLURM_TASK_PID", getpid());
     dup2(input < 0 ? pipes[0][0] : input, 0);
-    dup2(self.label ? pipes[1][1] : task->to[0], 1);
-    dup2(self.label ? pipes[2][1] : task->to[1], 2);
+    dup2(output_pipes ? pipes[1][1] : task->to[0], 1);
+    dup2(output_pipes ? pipes[output_pipes][1] : task->to[1], 2);
+    message_mark = "";
     if (self.directory && chdir(self.directory) < 0) {
         print_message("error: cannot change to %s: %s%s; going to /tmp instead", self.directory, strerror(errno),
                       strncmp(self.directory, "/tmp/", 5) ? "" : " (a job has its own /tmp on each node)");
@@ -407,7 +419,7 @@ static int poll_streams(void) {
         if (fds[index].revents && fds[index].events == POLLOUT) {
             send_input(owners[index]);
         } else if (fds[index].revents) {
-            copy_labelled(owners[index], fds[index].fd == owners[index]->fds[1]);
+            copy_output(owners[index], fds[index].fd == owners[index]->fds[1]);
         }
     }
     return ready;
@@ -439,8 +451,8 @@ static void wait_for_tasks(void) {
     }
     wait_for_pmi_server();
     for (struct task *task = self.here; task < self.here + self.local; task++) {
-        close_labelled(task, 0);
-        close_labelled(task, 1);
+        close_output(task, 0);
+        close_output(task, 1);
     }
 }
 
@@ -449,7 +461,7 @@ int exit_code(const struct task *task) {
 }
 
 static int highest_code(void) {
-    int highest = 0;
+    int highest = self.has_lost_output;
     for (struct task *task = self.here; task < self.here + self.local; task++) {
         /* Other ranks fail in turn when they lose their peer. A kill remains visible, because it may be an OOM kill. */
         int was_killed = exit_code(task) == 128 + SIGKILL && !task->is_aborted;

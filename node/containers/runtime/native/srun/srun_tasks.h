@@ -22,7 +22,7 @@ struct task {
     int from, to[2]; /* the task's files; `from` is -1 if srun copies its own stdin */
     int input;       /* the pipe for that copy */
     int64_t input_sent;
-    int fds[2], begun[2]; /* the output pipes for --label, and whether each is in the middle of a line */
+    int fds[2], begun[2]; /* the pipes for copied output, and whether each is in the middle of a line */
     int tie[2];           /* see tie_task() */
     struct held_line held[2];
 };
@@ -33,7 +33,10 @@ struct local_step {
     int is_ending;       /* whether the tasks were sent a signal that normally terminates them */
     int is_wrapped;      /* whether each task is a shell that runs a prolog, the program and an epilog */
     int disable_status;  /* whether a single Ctrl-C reaches the tasks */
-    int unbuffered;      /* whether --label copies incomplete lines */
+    int unbuffered;      /* whether incomplete lines are copied */
+    int shares_file;     /* whether tasks on other nodes have the same output file */
+    int joins_errors;    /* whether the tasks' stderr goes to their stdout */
+    int has_lost_output; /* whether copied output could not be written */
     int events_file;     /* the descriptor for report_event(), or 0 */
     int reports_usage;   /* whether the step's srun understands the event with `usage` */
     struct usage usage;  /* of the tasks that have exited */
