@@ -21,7 +21,7 @@ from msgspec.structs import replace
 from node.base import logs
 from node.base.errors import VolumeUnavailable
 from node.host.durable_file import read_text_or_empty, write_durably
-from node.host.mounts.mount_calls import mount_types
+from node.host.mounts.mount_calls import list_mounts, mount_types
 from node.host.mounts.remote_mounts import is_remote
 from node.host.mounts.volumes import VolumeRoot
 from node.volumes import shared_homes
@@ -132,14 +132,22 @@ def _describe(root: VolumeRoot, mount: Mount, record: Record) -> Directory:
     has_files = _has_files(root.path) and (is_on_server or inode != record.empty_homes_inode)
     marker = root.path / MARKER
     identity = ""
-    with suppress(OSError):  # Without a marker, hosts compare the inode number.
+    with suppress(OSError):  # Without a marker, hosts compare the inode number and the source.
         if has_files and root.writable and not os.path.lexists(marker):
             with marker.open("x") as file:
                 os.fchmod(file.fileno(), 0o444)
                 file.write(f"{secrets.token_hex(8)} {os.fstat(file.fileno()).st_ino}")
         with open(os.open(marker, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as stored:
             identity = _identity(stored.read(64), os.fstat(stored.fileno()).st_ino)
-    return Directory(identity, inode, is_on_server, has_files)
+    sources = _sources(root.path, mount) if is_on_server and not identity else frozenset()
+    return Directory(identity, inode, is_on_server, has_files, sources)
+
+
+def _sources(path: Path, mount: Mount) -> frozenset[int]:
+    entry = {entry.point: entry for entry in list_mounts()}.get(mount.point)
+    if entry is None:  # It has just been unmounted.
+        return frozenset()
+    return shared_homes.source_digests(entry.source, entry.options, os.path.relpath(path.resolve(), mount.point))
 
 
 def _identity(content: bytes, inode: int) -> str:
@@ -286,6 +294,8 @@ class HostVolumes:
         if difference.reason and difference != former:
             effect = "gets no sites" if difference.excludes_sites else "serves sites from other files"
             advice = "Mount the shared file system, or give the volume the option `local`"
+            if self._homes is not None and self._homes.has_files and not self._homes.marker:
+                advice += f". If it is shared, write a random text to its file {MARKER} on the file server"
             text = f"host volume {HOMES} is not shared, so this node {effect}: {difference.reason}. {advice}"
             self._report(NoticeKind.VOLUME_UNSHARED, text)
         elif former.reason and not difference.reason:

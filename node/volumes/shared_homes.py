@@ -6,6 +6,9 @@ that are equally plausible, such as a separate one on each host, exclude no host
 
 from __future__ import annotations
 
+import posixpath
+import re
+import zlib
 from collections.abc import Mapping
 from operator import itemgetter
 from typing import NamedTuple
@@ -21,22 +24,37 @@ class Directory(NamedTuple):
     inode: int
     is_remote: bool
     has_files: bool
+    sources: frozenset[int] = frozenset()
+    """The `source_digests` of a remote directory without a marker. Release 0.10 publishes none."""
 
     def to_label(self) -> str:
         """Return a short text, because all labels of a node must fit in its gossiped state."""
-        return f"{self.marker}:{self.inode:x}:{'r' * self.is_remote}{'f' * self.has_files}"
+        sources = "".join(f",{source:X}" for source in sorted(self.sources))  # Capital letters are not flags.
+        return f"{self.marker}:{self.inode:x}:{'r' * self.is_remote}{'f' * self.has_files}{sources}"
 
     @classmethod
     def from_label(cls, text: str) -> Directory:
-        marker, inode, flags = text.split(":")
-        return cls(marker, int(inode, 16), "r" in flags, "f" in flags)
+        marker, inode, rest = text.split(":")
+        flags, *sources = rest.split(",")
+        return cls(marker, int(inode, 16), "r" in flags, "f" in flags, frozenset(int(each, 16) for each in sources))
 
     def is_same(self, other: Directory) -> bool:
-        if self.marker and other.marker:
+        if self.marker or other.marker:  # A host that cannot write a marker still reads one.
             return self.marker == other.marker
-        # An NFS client sees the server's inode numbers. Those of two local file systems are equal only by chance.
-        is_comparable = (self.is_remote or other.is_remote) and self.has_files == other.has_files
-        return is_comparable and self.inode == other.inode
+        if self.sources and other.sources and self.sources.isdisjoint(other.sources):
+            return False  # The inode number alone proves little, because the root of every ext4 has the same one.
+        return self.is_remote and other.is_remote and (self.inode, self.has_files) == (other.inode, other.has_files)
+
+
+def source_digests(source: str, options: str, below: str) -> frozenset[int]:
+    """Return the digests of a directory's location on its file server, by the server's name and by its address.
+
+    `source` and `options` are those of the mount, and `below` is the directory's path relative to the mount point.
+    """
+    server, _, export = source.partition(":/")
+    path = posixpath.normpath(f"/{export}/{below}".replace("//", "/"))
+    servers = (server, *re.findall(r"(?:^|,)addr=([^,]+)", options))
+    return frozenset(zlib.crc32(f"{name}:{path}".encode(errors="replace")) for name in servers)
 
 
 class Difference(NamedTuple):
@@ -49,9 +67,10 @@ def compare(mine: Directory, others: Mapping[str, Directory]) -> Difference:
     different = {node: other for node, other in others.items() if other.has_files and not mine.is_same(other)}
     if not different:
         return Difference()
-    groups: dict[object, list[str]] = {}
+    groups: dict[str, list[str]] = {}
     for node, other in sorted(different.items()):
-        groups.setdefault(other.marker or (other.inode if other.is_remote else node), []).append(node)
+        first = next((first for first in groups if different[first].is_same(other)), node)
+        groups.setdefault(first, []).append(node)
 
     markers = {directory.marker for directory in (mine, *others.values())}
 
