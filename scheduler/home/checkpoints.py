@@ -93,9 +93,10 @@ def on_exit(fx: Effects, job: Job, index: int) -> None:
     if not job.spec.files.resumes:
         return
     if not job.spec.files.checkpoint_interval_s:
-        # A rank must not lose its own checkpoint when the attempt that wrote it leaves the history.
+        # A rank must not lose its checkpoint when the attempt that wrote it leaves the history. Another rank's failed
+        # starts are enough for that.
         result = _latest_result(job.task(index))
-        results = {index: result} if result is not None and job.spec.rank_of(index) else {}
+        results = {index: result} if result is not None and job.spec.gang is not None else {}
     else:
         _discard_doubtful(fx, job, index, _latest_result(job.task(index)))
         results = _complete_results(job, _writers(job, index))
