@@ -538,7 +538,7 @@ class Assembly:
             FileStore, self._directory.files, settings.quota_bytes, settings.keep_s, base.new_work.require_disk
         )
         files = FileExchange(
-            store, base.peers, base.members.alive, nursery, hosts.copy_goal, Removals(base.store, store)
+            store, base.peers, base.members.alive, nursery, hosts.copy_goal, Removals(base.store, store), hosts.others
         )
         nursery.start_soon(files.run)
         return files

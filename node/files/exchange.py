@@ -28,9 +28,11 @@ from node.base.supervision import start_supervised
 from node.files.removals import Removals
 from node.files.store import BLOCK_BYTES, FileStore
 from node.peers.dependents import Dependents
+from node.peers.fan_out import Targets
 from node.peers.method import BYTES, NOTHING, Method, flag, msgpack
 from node.peers.replicator import Replicator
 from node.peers.rpc import Peers
+from scheduler.model.formatting import abbreviate_list
 
 REJOIN_S = 5.0
 QUERY_TIMEOUT_S = 5.0
@@ -40,10 +42,15 @@ COPY_WAIT_S = 10.0
 """How long one `files.copy` call waits for the transfer. The caller repeats the call until the transfer finishes."""
 READ_BYTES = 2 << 20
 DIGESTS_PER_QUERY = 2_000
+NAMED_HOSTS_MAX = 5
 EVICTED_FRACTION = 1 / 64
 """The part of the quota that an eviction frees beyond the excess, because each eviction queries all nodes."""
 
 log = logs.get("files")
+
+
+class FilesUnreachable(NotFound):
+    """No reachable node has an archive, but an absent host may have it. A task that needs the archive waits."""
 
 
 class StoredCopy(msgspec.Struct, frozen=True, array_like=True):
@@ -85,7 +92,8 @@ COPY = Method("files.copy", msgpack(_Position), flag(b"stored"))
 class FileExchange:
     """One node's access to the cluster's archives.
 
-    `alive` returns the other reachable nodes. Without a `goal`, each of them can hold a copy.
+    `alive` returns the other reachable nodes. Without a `goal`, each of them can hold a copy. `hosts` returns the other
+    hosts that have not been removed, and defaults to the reachable nodes.
     """
 
     def __init__(
@@ -96,11 +104,13 @@ class FileExchange:
         nursery: trio.Nursery,
         goal: Callable[[], Goal] | None = None,
         removals: Removals | None = None,
+        hosts: Callable[[], Targets] | None = None,
     ) -> None:
         self.removals = removals
         self.store = store
         self._peers = peers
         self._alive = alive
+        self._hosts = hosts or (lambda: Targets(alive()))
         self._nursery = nursery
         self._fetches: dict[tuple[str, str], _Fetch] = {}
         self._evictions = KeyedLocks()
@@ -212,14 +222,20 @@ class FileExchange:
     async def _copies_of(
         self, owner: str, digest: str, is_usable: Callable[[str, StoredCopy], bool]
     ) -> dict[str, StoredCopy]:
-        located = (await self.locate(owner, [digest])).get(digest, {})
-        copies = {node: copy for node, copy in located.items() if is_usable(node, copy)}
-        if not copies:
-            raise NotFound(
-                f"No reachable node has the files {digest[:19]}. They have expired or were removed, or their nodes "
-                "are down."
-            )
-        return copies
+        """Return the usable copies. Raises FilesUnreachable, or NotFound if no absent host can have one."""
+        hosts = self._hosts()  # A host that returns during the survey has still missed it.
+        unasked = set(hosts.reachable).difference(self._alive())
+        located, silent = await self.survey(owner, [digest])
+        if copies := {node: copy for node, copy in located.get(digest, {}).items() if is_usable(node, copy)}:
+            return copies
+        absent = sorted({*hosts.unreachable, *hosts.sleeping, *unasked, *set(hosts.reachable).intersection(silent)})
+        problem = f"No reachable node has the files {digest[:19]}"
+        if not absent or (self.removals is not None and self.removals.is_removed(owner, digest)):
+            raise NotFound(f"{problem}. They have expired or were removed, or their hosts were removed.")
+        raise FilesUnreachable(
+            f"{problem}, which may be on absent hosts: {abbreviate_list(absent, NAMED_HOSTS_MAX)}. "
+            "Start or wake these hosts, or remove those that will not return with `fofoca node rm`."
+        )
 
     async def _stream(
         self, owner: str, digest: str, size_bytes: int, node: str, offset: int = 0

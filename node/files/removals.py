@@ -28,11 +28,14 @@ class Removals:
     async def record(self, owner: str, digest: str) -> None:
         await self._objects.offer([self._successor(f"{KIND}/{owner}/{digest}", b"")])
 
+    def is_removed(self, owner: str, digest: str) -> bool:
+        current = self._objects.cache.replica.get(f"{KIND}/{owner}/{digest}")
+        return current is not None and not current.value
+
     def withdraw(self, owner: str, digest: str) -> None:
         """Protect an archive that was stored again after its removal, even if the clocks of the hosts differ."""
-        current = self._objects.cache.replica.get(f"{KIND}/{owner}/{digest}")
-        if current is not None and not current.value:
-            self._objects.offer_soon([self._successor(current.key, STORED_AGAIN)])
+        if self.is_removed(owner, digest):
+            self._objects.offer_soon([self._successor(f"{KIND}/{owner}/{digest}", STORED_AGAIN)])
 
     def _successor(self, key: str, value: bytes) -> Record:
         current = self._objects.cache.replica.get(key)

@@ -127,7 +127,8 @@ async def remove_file(context: RequestContext) -> FileDocument:
         advice = f" Try again when these hosts are running: {abbreviate_list(absent, 5)}." if absent else ""
         raise NotFound(f"No reachable node has the files {digest[:19]}.{advice}")
     may_have_copies = absent or context.services.hosts.records.removed()  # A removed host can return too.
-    if may_have_copies and context.services.files.removals is not None:
+    # The record also makes the tasks that need the files fail, instead of waiting for a host that is absent later.
+    if (may_have_copies or context.flag("force")) and context.services.files.removals is not None:
         await context.services.files.removals.record(context.owner_named(), digest)
     return _document(digest, removed[digest])
 

@@ -11,6 +11,7 @@ import errno
 from node.base.errors import Busy, DiskFull, NodeError, PeerError, VolumeUnavailable
 from node.containers.allocations.hooks import PrologFailed
 from node.containers.runtime.errors import ContainerError
+from node.files.exchange import FilesUnreachable
 from node.host.accounts import AccountMismatch
 from node.host.devices.device_instances import DevicesUnavailable
 from node.host.errors import HostError
@@ -26,6 +27,7 @@ EXPECTED_ERRORS = (ContainerError, NodeError, NetworkError, MountError, HostErro
 _NODE_ERRORS = (
     ImageUnreachable,
     FetchInterrupted,
+    FilesUnreachable,
     DiskFull,
     Busy,
     MountUnavailable,
