@@ -21,7 +21,7 @@ from scheduler.home.jobs import Job
 from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Transition
 from scheduler.home.task_actions import HomeComponent, TaskActions
-from scheduler.home.unfit_nodes import UnfitNodes
+from scheduler.home.unfit_nodes import UnfitNodes, pause_before_next_node
 from scheduler.model.errors import InvalidSpec, LimitExceeded
 from scheduler.model.formatting import format_size
 from scheduler.model.job import JobKind, JobSpec, OnLost
@@ -252,7 +252,7 @@ class RestartPolicy(HomeComponent):
             self._gangs.lost(fx, job, index, reason, self._may_retry(job, index), result)
         elif self._may_retry(job, index):
             self._task_actions.advance(fx, job, index, Transition.RETRY, reason=reason, result=result)
-            self._task_actions.retry_later(fx, job, index, pause_s=0.0)
+            self._task_actions.retry_later(fx, job, index, pause_before_next_node(job))
         else:
             self._task_actions.advance(fx, job, index, Transition.LOSE, reason=reason, result=result)
 

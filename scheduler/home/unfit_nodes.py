@@ -23,6 +23,8 @@ EXCLUDED_MAX = 64
 The most recent ones are retained.
 """
 DESCRIBED_MAX = 3
+WIDESPREAD_NODES = 5
+WIDESPREAD_PAUSE_S = 5.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +73,12 @@ def exclude_unfit_nodes(job: Job) -> tuple[Constraint, ...]:
     unfit = (name for name, node in job.unfit.items() if node.excluded)
     excluded = tuple(sorted({*oversized, *unfit, *job.avoided_nodes}))
     return (Constraint("node", Operator.NOT_IN, excluded),) if excluded else ()
+
+
+def pause_before_next_node(job: Job) -> float:
+    """Return a pause if several nodes are excluded, because the cause may then affect all, as with absent files."""
+    excluded_count = sum(node.excluded for node in job.unfit.values())
+    return WIDESPREAD_PAUSE_S if excluded_count >= WIDESPREAD_NODES else 0.0
 
 
 def describe_failed_start(job: Job) -> str:

@@ -23,7 +23,7 @@ from scheduler.model.job import ArrayRange, JobKind, OnLost, State
 from scheduler.model.messages import Admitted, Ended, PendingJob, PlaceTasks, Started, Stop
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
-from scheduler.model.task import Result
+from scheduler.model.task import AllocationId, Result
 from tests.scheduler.cluster import Cluster, replace_spec
 from tests.scheduler.executor.harness import CAPACITY as NODE_CAPACITY
 from tests.scheduler.executor.harness import ID, Node, spec
@@ -308,3 +308,13 @@ def test_cluster_replaces_leader_whose_clock_jumps():
     cluster.run(60)
     assert cluster.agent("n1").job_state(pending) is State.SUCCEEDED
     assert {cluster.agent(name).leader for name in world.hosts} == {"n1"}
+
+
+def test_task_that_no_node_can_start_is_not_retried_faster_in_a_larger_cluster():
+    cluster = Cluster(nodes=20, run_mean_s=1e6)
+    job = cluster.submit("n1", spec(100))
+    for _ in range(600):
+        cluster.run(0.2)
+        if (task := cluster.agent("n1").job(job).tasks[0]).state is State.RUNNING:
+            cluster.world.hosts[task.node].runtime.end(AllocationId(job, 0, task.attempt), IMAGE_UNAVAILABLE)
+    assert 20 < task.attempt < 60
