@@ -11,8 +11,9 @@ import pytest
 import trio
 
 from node.base.errors import InvalidValue, NotFound, PeerUnreachable, TooLarge
-from node.files.exchange import READ_BYTES, FileExchange
+from node.files.exchange import READ_BYTES, FileExchange, FilesUnreachable
 from node.files.store import FileStore
+from node.peers.fan_out import Targets
 from tests.node.shell import Wire
 from tests.waiting import until
 
@@ -163,3 +164,20 @@ async def test_quota_evicts_the_oldest_expendable_archives_that_no_workload_need
     with pytest.raises(TooLarge):
         await node.add("ana", chunks_of(os.urandom(10_000)))
     assert set(await node.locate("ana", digests)) == {ordinary, needed}
+
+
+@pytest.mark.parametrize("alive", [["n2", "n3"], ["n2"]], ids=["silent", "not yet connected"])
+async def test_archive_is_gone_only_if_every_host_has_responded(
+    tmp_path: Path, nursery: trio.Nursery, alive: list[str]
+) -> None:
+    wire = Wire()
+    files = cluster(tmp_path, wire, nursery)["n1"]
+    digest = f"sha256:{'0' * 64}"
+    with pytest.raises(NotFound, match="have expired or were removed"):
+        await files.fetch("ana", digest)
+
+    hosts = Targets(["n2", "n3"])
+    files = FileExchange(files.store, wire.join("n1"), lambda: alive, nursery, hosts=lambda: hosts)
+    wire.cut.add("n3")
+    with pytest.raises(FilesUnreachable, match=r"absent hosts: n3\."):
+        await files.fetch("ana", digest)

@@ -14,7 +14,12 @@ from pathlib import Path
 import pytest
 
 from node.containers.runtime import steps
-from node.slurm.commands.output_files import open_shared_files, shared_file_directives, truncate_output_files
+from node.slurm.commands.output_files import (
+    open_shared_files,
+    shared_file_directives,
+    shared_patterns,
+    truncate_output_files,
+)
 from node.slurm.commands.scancel import EXIT_NO_STEP
 from node.slurm.commands.scontrol_steps import JobProcess, job_processes
 from node.slurm.commands.step_input import PartInput, copy_input
@@ -323,3 +328,7 @@ def test_srun_opens_the_shared_files(tmp_path, monkeypatch, mode, earlier, error
     for descriptor in {stdout, stderr}:
         os.close(descriptor)
     assert Path("f7.3").read_text() == earlier + expected
+
+
+def test_file_for_both_streams_is_prepared_once():
+    assert shared_patterns(SRUN.parse(["-o", "f", "-e", "f", "true"])) == {"output": "f"}
