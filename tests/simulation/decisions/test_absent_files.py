@@ -129,7 +129,7 @@ def test_task_fails_once_all_holders_are_removed(shell: Shell) -> None:
     assert shell.task(job)["state"] == "pending"
 
     for name in holders:
-        shell.ok("node", "rm", name)
+        shell.ok("node", "rm", "--accept-risk", "running-writers", name)
     shell.advance(OUTAGE_S)
     assert "have expired or were removed" in shell.wait_for_task(job, "failed")["reason"]
 
