@@ -161,6 +161,14 @@ def _claim(
     return claim
 
 
+def _command_with_gpus(
+    parsed: ParsedOptions, request: StepRequest, allocation: SlurmAllocation, claim: StepClaim
+) -> list[str]:
+    node_gpus = gpus_on_nodes(parsed, request, allocation, request.nodes)
+    binding = gpu_options(parsed.values, allocation.variables)
+    return with_visible_gpus(parsed.words, binding, node_gpus, claim.gpu_masks)
+
+
 def run_step(
     agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions, environment: Mapping[str, str], stdin: int = 0
 ) -> int:
@@ -189,9 +197,7 @@ def run_step(
         variables = _without_preserved(parsed, variables) | _launcher_variables(parsed)
         if "verbose" in parsed:
             print_messages(describe_launch(allocation, request, claim.step, node_indices))
-        node_gpus = gpus_on_nodes(parsed, request, allocation, node_indices)
-        binding = gpu_options(parsed.values, allocation.variables)
-        parsed.words = with_visible_gpus(parsed.words, binding, node_gpus, claim.gpu_masks)
+        parsed.words = _command_with_gpus(parsed, request, allocation, claim)
         file_variables = {**environment, **allocation.variables, **variables}
         if uses_launcher or len(node_indices) > 1:
             truncate_output_files(parsed, request, claim.step, node_names, file_variables, os.getcwd())
@@ -211,14 +217,10 @@ def run_step(
             limits=limits,
             pmi_servers=servers,
         )
-        specs = {
-            node: launch_spec_for(
-                index,
-                {**environment, **own_variables[index]},
-                directives=shared_file_directives(parsed, is_relayed=node != containers.local_index),
-            )
-            for index, node in enumerate(node_indices)
-        }
+        specs = {}
+        for index, node in enumerate(node_indices):
+            directives = shared_file_directives(parsed, is_relayed=node != containers.local_index)
+            specs[node] = launch_spec_for(index, {**environment, **own_variables[index]}, directives=directives)
         outputs = (
             (1, 2)
             if specs.keys() == {containers.local_index}
