@@ -273,6 +273,20 @@ class SiteView(msgspec.Struct, frozen=True, gc=False):
         return self.phase in (SitePhase.AWAKE, SitePhase.BROKEN) or self.hopeless or self.failing
 
 
+class HomeClaim(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A site's use of its home directory for an application, regardless of the application's options."""
+
+    owner: str
+    key: str
+    application: str
+    directories: tuple[str, ...]
+
+    @classmethod
+    def of(cls, owner: str, key: str, container: JobSpec) -> HomeClaim:
+        application, _, _ = dict(container.env)[APPLICATION_VARIABLE].partition(";")
+        return cls(owner, key, application.strip(), tuple(volume.folder for volume in container.files.volumes))
+
+
 class ControlledSite(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The summary of a site that two controllers compare to decide which of them keeps it."""
 

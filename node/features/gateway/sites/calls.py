@@ -25,7 +25,7 @@ from node.base.errors import (
 from node.peers.method import NOTHING, Codec, Method, msgpack, optional
 from scheduler.model.errors import OperationNotAllowed, Overloaded, SchedulerError
 from scheduler.model.errors import UnknownSite as NotKept
-from scheduler.model.site import ControlledSite, Site, SiteUse, SiteView
+from scheduler.model.site import ControlledSite, HomeClaim, Site, SiteUse, SiteView
 from scheduler.sites.claims import SiteClaim
 
 ENTRIES_MAX = 1_000
@@ -182,6 +182,8 @@ UNREADY = Method("site.unready", _KEY, _RESPONSE)
 FIND = Method("site.find", msgpack(str), msgpack(list[SiteView]))
 LIST = Method("site.list", msgpack(str), msgpack(list[SiteView]))
 WHO = Method("site.who", msgpack(str), msgpack(SiteClaim))
+RIVAL = Method("site.rival", msgpack(HomeClaim), msgpack(str))
+MISPLACED: Method[None, list[str] | None] = Method("site.misplaced", NOTHING, msgpack(list[str] | None))
 USED = Method("site.used", msgpack(list[UseReport]), NOTHING)
 CHANGED = Method("site.changed", msgpack(list[SiteUpdate]), NOTHING)
 TAKE = Method("site.take", msgpack(TakeRequest), NOTHING)
