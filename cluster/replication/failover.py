@@ -29,7 +29,7 @@ def failover_states(
     """Return the gossip `states` as the planner must see them.
 
     A removed host counts as failed while its ledger has work. Other removed hosts are omitted, and so are the agents
-    that are `waiting` for their ledger. Their ledgers are then taken over only if a search finds unfinished jobs.
+    that are `waiting` for their ledger. Their ledgers are then taken over only if a search finds work.
 
     `stopped` are the homes whose failover agent is down. They count as failed, because nothing restarts that agent.
 
@@ -56,7 +56,7 @@ class FailoverPlanner:
     def due_homes(self, now_s: float, states: Mapping[str, str], unowned: Collection[str] = ()) -> list[str]:
         """Return the home nodes that this node should try to take over now.
 
-        `states` are the gossip states by node. `unowned` are the homes with unfinished jobs and no holder in etcd.
+        `states` are the gossip states by node. `unowned` are the homes with work and no holder in etcd.
         """
         if not (unowned or self._due_s or self._not_replicated or "failed" in states.values()):
             return []

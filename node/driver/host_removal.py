@@ -20,8 +20,8 @@ from node.driver.usage_copies import UsageCopies
 from node.history.archive import JobArchive
 from node.history.segments import SegmentUnavailable
 from node.ledger.protocol import Content, LedgerError
+from node.ledger.unowned import ledger_has_work
 from scheduler.core.records import SITES, read_table
-from scheduler.home.jobs import any_unfinished
 from scheduler.model.events import RemovedHomeStatuses
 from scheduler.model.messages import WatchedJobStatus, WatchJob
 from scheduler.model.settings import Safety
@@ -57,7 +57,7 @@ class HostRemoval:
         """Remove a host whose own agent is not running. Raises LedgerUnreachable, and the errors of `Store.commit`."""
         rows = await self._ledger(name) or {}
         await self._usage.copy_ledger(rows)
-        has_work = bool(rows.get(SITES)) or await trio.to_thread.run_sync(any_unfinished, rows)
+        has_work = await ledger_has_work(rows)
         safety = self._machine.cluster_settings.get(Safety, "default")
         is_final = safety is not None and safety.final_removal
         await self._hosts.mark_removed(name, self._machine.number_of(name), has_work=has_work, is_final=is_final)

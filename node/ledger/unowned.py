@@ -1,4 +1,4 @@
-"""Find the ledgers in etcd that have unfinished jobs and no owner."""
+"""Find the ledgers in etcd that have work and no owner."""
 
 from __future__ import annotations
 
@@ -9,10 +9,16 @@ import trio
 
 from node.config.agent import AgentConfig
 from node.ledger.home_record import RecordLocator, is_same_location
+from scheduler.core.records import SITES, Rows
 from scheduler.home.jobs import any_unfinished
 
 if TYPE_CHECKING:
     from node.ledger.etcd.client import EtcdAccess, EtcdClient
+
+
+async def ledger_has_work(rows: Rows) -> bool:
+    """Return whether a ledger has sites or unfinished jobs, and therefore needs an agent."""
+    return bool(rows.get(SITES)) or await trio.to_thread.run_sync(any_unfinished, rows)
 
 
 class UnownedLedgers:
@@ -25,7 +31,7 @@ class UnownedLedgers:
         self._etcd: EtcdClient | None = None
         self._access: EtcdAccess | None = None
         self._has_work: dict[str, bool] = {}
-        """Whether each ledger without a holder has unfinished jobs. Nobody writes such a ledger, so it is read once."""
+        """Whether each ledger without a holder has work. Nobody writes such a ledger, so it is read once."""
 
     async def search(self, known: Collection[str]) -> tuple[set[str], bool]:
         """Return the unowned homes that are not `known`, and whether an unknown home has a holder that may expire.
@@ -50,7 +56,7 @@ class UnownedLedgers:
             for home in unowned_homes:
                 if home not in self._has_work:
                     rows = await read_record(etcd, prefixes[home])
-                    self._has_work[home] = rows is not None and await trio.to_thread.run_sync(any_unfinished, rows)
+                    self._has_work[home] = rows is not None and await ledger_has_work(rows)
         except BaseException:
             await self.aclose()  # The next client reads the certificates again.
             raise
