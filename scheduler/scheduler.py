@@ -108,7 +108,7 @@ class Scheduler(Queries):
         parts.home.restore(fx, rows, unix_s)
         parts.view.set_timelines(self.node, parts.home.job_ids.timelines, parts.executor.reporter.boot_epoch)
         parts.executor.on_timelines(fx, self.node)
-        parts.sites.restore(fx, rows)
+        parts.sites.restore(fx, rows, parts.home.jobs.values())
         parts.services.definitions.restore(fx, rows)
         parts.services.restore(fx, parts.home.jobs.values())
         parts.schedules.restore(fx, rows, parts.home.jobs.values())

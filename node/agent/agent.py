@@ -579,4 +579,4 @@ class Agent:
         """Send the keys to a node that has just appeared, and then compare the sites, which needs the keys."""
         if not base.members.has_local_state(name):
             await base.key_rotation.sync_with(name)
-        parts.sites.ownership.compare_soon(name)
+        await parts.sites.ownership.on_connected(name)

@@ -29,7 +29,7 @@ from node.peers.rpc import Peers
 from node.security.tokens import Principal
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import Event, MemberDown, MemberFailed, MemberForgotten, MemberLeft, MemberUp
-from scheduler.model.site import has_single_writer
+from scheduler.model.site import has_exclusive_home
 from scheduler.model.task import AllocationId
 
 RECHECK_S = 60.0
@@ -61,7 +61,7 @@ class NodeSites:
         self.config = config.door
         self.metrics = GatewayMetrics()
         self.catalogue: Catalogue = read_catalogue(config.door.catalogue)
-        self.ownership = SiteOwnership(driver, peers, record, homes.others, nursery)
+        self.ownership = SiteOwnership(driver, peers, record, homes.all_others, nursery)
         self.local_sites = LocalSites(driver, peers, self.ownership, nursery)
         self.call_handlers = SiteCallHandlers(
             driver=driver,
@@ -90,7 +90,10 @@ class NodeSites:
             nursery.start_soon(self._apply_single_writers)
 
     async def _apply_single_writers(self) -> None:
-        """Apply the catalogue's `single_writer` to the stored sites, which may never get a new specification."""
+        """Apply the catalogue's `single_writer` to the stored sites, which may never get a new specification.
+
+        Only a new specification removes an explicit `true`.
+        """
         checked_revision = 0
         due_s = 0.0
         while True:
@@ -103,11 +106,12 @@ class NodeSites:
     async def _set_single_writers(self) -> None:
         sites = [self._scheduler.site_spec(summary.key) for summary in self._scheduler.site_claims()]
         for site in sites:
-            if not has_single_writer(site.spec) and self.catalogue.has_single_writer(site.application):
+            app = self.catalogue.find(site.application)
+            if app is not None and app.on_lost is not site.spec.on_lost and not has_exclusive_home(site.spec):
                 try:
-                    await self.call_handlers.set_single_writer(site.key)
+                    await self.call_handlers.set_on_lost(site.key, app.on_lost)
                 except (NodeError, SchedulerError) as error:
-                    log.warning("cannot give a site a single writer", site=site.key, why=str(error))
+                    log.warning("cannot apply single_writer to a site", site=site.key, why=str(error))
 
     def on_member_event(self, event: Event) -> None:
         """Pass a membership event to the scheduler and to the site directory.

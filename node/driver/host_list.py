@@ -121,6 +121,10 @@ class HostList:
         recorded_names = {name for name, _ in self._table.items()}
         return sorted(recorded_names.union(self._ever_seen()) - self._removed.keys())
 
+    def recorded_names(self) -> list[str]:
+        """Like `names`, but omit the hosts without a record, which can have been removed long ago."""
+        return [name for name, host in self._table.items() if not host.is_removed]
+
     def unfit_for_storage(self) -> set[str]:
         """Return the diskless hosts, which must not hold an etcd member or a counted copy of data.
 

@@ -57,6 +57,11 @@ class Homes:
         """Return the other homes. A sleeping host's home has no work, and `closed_ledgers` reads its history."""
         return _split_by_reachability(self._name, self.states().items())
 
+    def all_others(self) -> list[str]:
+        """Return the other homes, including those that no node waits for any more although they were not removed."""
+        recorded = set(self._records.recorded_names()).difference(self._records.dormant())
+        return sorted({*self.states(), *recorded} - {self._name})
+
 
 class Hosts:
     """The status of each machine, regardless of the agent that responds under its name."""

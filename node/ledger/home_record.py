@@ -207,11 +207,11 @@ class HomeRecord:
         async with self._between_commits() as etcd:
             return etcd is None or await etcd.replace_row(row, old_value)
 
-    async def search_row(self, table: str, key: str, homes: Sequence[str]) -> RowSearch:
-        """Search the ledgers of other homes for a row. May raise LedgerError."""
+    async def search_row(self, table: str, key: str, homes: Sequence[str], *, is_prefix: bool = False) -> RowSearch:
+        """Search the ledgers of other homes for a row, or for any row with a key prefix. May raise LedgerError."""
         if self._etcd is None:
             return RowSearch(with_row=[], undecided=list(homes))
-        return await self._etcd.search_row(table, key, homes)
+        return await self._etcd.search_row(table, key, homes, is_prefix=is_prefix)
 
     @asynccontextmanager
     async def _between_commits(self) -> AsyncIterator[EtcdLedger | None]:

@@ -94,9 +94,14 @@ def is_site_job(spec: JobSpec) -> bool:
     return any(name == APPLICATION_VARIABLE for name, _ in spec.env)
 
 
-def has_single_writer(spec: JobSpec) -> bool:
-    """Return whether a site's container must have exited before the site's next container starts."""
+def has_exclusive_home(spec: JobSpec) -> bool:
+    """Return whether a site has an explicit `single_writer = true`, which also excludes cron and other instances."""
     return spec.on_lost is OnLost.SINGLE
+
+
+def without_overlap(spec: JobSpec) -> JobSpec:
+    """Return a site's spec without its `single_writer = false`. A container with the result also satisfies `spec`."""
+    return msgspec.structs.replace(spec, on_lost=OnLost.AUTO) if spec.on_lost is OnLost.REQUEUE else spec
 
 
 class Site(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
@@ -217,7 +222,7 @@ class SiteRecord(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     needs: Resources | None = None
     """The latest measured CPU and memory usage."""
     cron_job: int = 0
-    """The latest job that ran the site's cron command."""
+    """The latest job that ran the site's cron command. Only release 0.10 reads it."""
     history: SiteHistory = NO_HISTORY
     changed_unix_s: float = 0.0
     """The time of the definition's latest change."""

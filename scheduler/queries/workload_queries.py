@@ -24,6 +24,8 @@ class WorkloadQueries:
         self.site = parts.sites.view
         self.site_spec = parts.sites.site
         self.controls_site = parts.sites.has
+        self.has_site_writer = parts.sites.live_jobs.has_sole_writer
+        self.site_home_rival = parts.sites.single_writer.rival_of
         self.site_claims = parts.sites.site_summaries
         self.is_site_offered = parts.sites.is_offered
         self.check_site_adoption = parts.sites.handover.check_adoption

@@ -13,7 +13,7 @@ then fail immediately for a while instead of waiting.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from msgspec.structs import replace
 
@@ -32,17 +32,27 @@ from scheduler.model.events import (
     SubmitJob,
 )
 from scheduler.model.job import JobSpec
-from scheduler.model.site import ControlledSite, Site, SitePhase, SiteRecord, SiteStep, SiteUse, SiteView
+from scheduler.model.site import (
+    ControlledSite,
+    Site,
+    SitePhase,
+    SiteRecord,
+    SiteStep,
+    SiteUse,
+    SiteView,
+    without_overlap,
+)
 from scheduler.settings.shared import Component, Shared
 from scheduler.sites.handover import SiteHandover
 from scheduler.sites.hosts import with_claims
+from scheduler.sites.live_jobs import LiveSiteJobs
 from scheduler.sites.measurements import SiteMeasurements
 from scheduler.sites.moves import SiteMoves
 from scheduler.sites.needs import SiteNeeds
 from scheduler.sites.replacement import SiteReplacement
 from scheduler.sites.single_writer import SingleWriter
 from scheduler.sites.site_cron import SiteCron
-from scheduler.sites.site_state import UP_PHASES, HomeJobs, SiteState, runs_definition
+from scheduler.sites.site_state import UP_PHASES, HomeJobs, SiteState, definition_hash, runs_definition
 from scheduler.sites.site_table import SiteTable
 from scheduler.sites.site_view import FAILURES_REPORTED, describe_absence, view_of
 from scheduler.sites.steps import SiteSteps
@@ -65,14 +75,15 @@ class SiteController(Component):
         super().__init__(shared)
         self._check = check
         self._jobs = jobs
-        self._sites = SiteTable(shared.config)
+        self.live_jobs = LiveSiteJobs(jobs.get)
+        self._sites = SiteTable(shared.config, self.live_jobs)
         self._needs = SiteNeeds(shared)
         self._replacement = SiteReplacement(shared, jobs, self._sites, self._needs)
         self._steps = SiteSteps(shared, jobs, self._sites, self._replacement)
         self.moves = SiteMoves(shared, jobs, self._sites, self._replacement, self._steps)
         self.measurements = SiteMeasurements(shared, jobs, self._sites, self._needs, self._steps, self.moves)
-        self._single_writer = SingleWriter(shared, jobs, self._sites, self._replacement, self._steps)
-        self._cron = SiteCron(shared, jobs, self._needs)
+        self.single_writer = SingleWriter(shared, jobs, self._sites, self._replacement, self._steps)
+        self._cron = SiteCron(shared, jobs, self.live_jobs, self._needs)
         self.handover = SiteHandover(shared, self._sites, self._steps, self.on_ensure, self._restore)
         self._timers.handle(site_cron=self.on_cron_timer, site_write=self.on_write_timer)
         self._timers.handle(site=self.on_timer, site_change=self.on_change_timer)
@@ -107,10 +118,12 @@ class SiteController(Component):
 
     # --- Startup
 
-    def restore(self, fx: Effects, rows: Rows) -> None:
+    def restore(self, fx: Effects, rows: Rows, jobs: Iterable[Job]) -> None:
         """Restore the sites from the ledger. The jobs must have been restored first."""
+        self.live_jobs.restore(jobs)
         for record in read_table(rows, SITES, SiteRecord).values():
-            self._restore(fx, record)
+            state = self._restore(fx, record)
+            self.handover.resume_offer(fx, state, record.offered_to)
 
     def _restore(self, fx: Effects, record: SiteRecord) -> SiteState:
         state = SiteState(record.site, job=record.job, next_job=record.next_job, retired=record.retired)
@@ -177,7 +190,7 @@ class SiteController(Component):
         existed = state is not None
         if state is None:
             self._sites.check_site_limits(site)
-            self._single_writer.check_only_writer(site)
+            self.single_writer.check_only_writer(site)
             site = with_claims(site, None, unix_s)
             state = SiteState(site, revision=self._steps.initial_revision(fx))
         elif state.site.owner != site.owner:
@@ -217,6 +230,8 @@ class SiteController(Component):
         self._sites.put(state)
         if state.desired_version != old_version:
             state.desired_since_s = fx.now
+        if state.running_version == definition_hash(replace(state.site, spec=without_overlap(state.site.spec))):
+            state.running_version = state.desired_version
         state.changed_unix_s = max(state.changed_unix_s, requested_unix_s or self._wall.unix_s(fx.now))
         self._cron.arm(fx, state.site)
         state.notify_changed(fx, everywhere=True)
@@ -224,7 +239,7 @@ class SiteController(Component):
     def _refusal(self, fx: Effects, site: Site, state: SiteState) -> str:
         """Return why the settings would refuse the container of a new definition, or ""."""
         try:
-            self._single_writer.check_only_writer(site)
+            self.single_writer.check_only_writer(site)
             spec = self._needs.container_spec(fx.now, site, state)
             self._check(SubmitJob(site.owner, spec, self._wall.unix_s(fx.now)))
         except SchedulerError as error:
@@ -314,7 +329,6 @@ class SiteController(Component):
     def on_drop(self, fx: Effects, key: str) -> None:
         """Remove a site and stop its container. May raise UnknownSite."""
         state = self._sites.require(key)
-        self._single_writer.on_removed(state)
         self._steps.drop(fx, state)
 
     # --- Container events
@@ -561,7 +575,6 @@ class SiteController(Component):
 
     def _on_job_finished(self, fx: Effects, state: SiteState, job: Job | None) -> None:
         self._sites.by_job.pop(state.job, None)
-        state.stopped_job = state.job
         if state.phase is not SitePhase.LEAVING and self._replacement.promote(fx, state):
             if state.phase is not SitePhase.STARTING:
                 self._steps.step(fx, state, SiteStep.LOSE)

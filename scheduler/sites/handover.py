@@ -7,7 +7,8 @@ one goes to the node with the other copy, which merges them.
 2. The receiver stores the site. It refuses while its own copy is on offer, so two nodes never delete each other's copy.
 3. The giver deletes its copy only after that write is durable. In any other case it keeps the site.
 
-An offered site accepts no request, so the receiver gets its latest definition.
+An offered site accepts no request, so the receiver gets its latest definition. Without HA, the offer of a site
+that writes lasting files stands until the receiver has responded, because both nodes could otherwise start the site.
 """
 
 from __future__ import annotations
@@ -60,12 +61,18 @@ class SiteHandover(Component):
                 self._timers.set_if_unset(("site", key), fx.now + SETTLE_S + number / 100)
 
     def on_asleep(self, fx: Effects, state: SiteState) -> None:
-        """Offer a sleeping site to its preferred controller, if that is another node."""
+        """Offer a sleeping site to its preferred controller, if that is another node and no container can write."""
         controller = controller_of(state.site.key, self._view.site_controllers())
         if controller == self._me:
             return
         self._timers.set(("site", state.site.key), fx.now + RETRY_S)
-        if not state.retired:
+        if not state.retired and not self._sites.live_jobs.has_sole_writer(state.site.key):
+            self._offer(fx, state, controller)
+
+    def resume_offer(self, fx: Effects, state: SiteState, controller: str) -> None:
+        """Repeat the stored offer of a sleeping sole writer, which `controller` may have taken before a restart."""
+        is_idle = state.phase is SitePhase.ASLEEP and not state.wake_pending
+        if controller not in ("", self._me) and is_idle and state.site.spec.is_sole_writer:
             self._offer(fx, state, controller)
 
     def on_peer_sites(self, fx: Effects, event: RemoteSitesReported) -> Sequence[ControlledSite]:

@@ -20,6 +20,11 @@ def controller_of(key: str, members: Iterable[str]) -> str:
     return rendezvous_choice(user_key, members)
 
 
+def user_prefix(key: str) -> str:
+    """Return the part of a site's key that all sites of its user share, such as `b:u:ana:`."""
+    return key[: key.rfind(":") + 1]
+
+
 def rendezvous_choice(key: str, members: Iterable[str]) -> str:
     """Return the member with the highest score for `key`. Raises ValueError if `members` is empty."""
     return max(members, key=lambda member: (_score(key, member), member))

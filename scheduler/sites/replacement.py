@@ -2,7 +2,7 @@
 
 A successor container is started and takes over once it is ready. The old container stops when its requests have
 completed or timed out. This is the rollout rule of services (see `core/rollout.py`), applied to one instance by the
-site's controller. A site with a single writer stops first, as `single_writer.py` describes.
+site's controller. A site that is the sole writer of its files stops first, as `single_writer.py` describes.
 
 A draining node repeats its eviction request until it may stop the old container, and each repeat retries a failed
 successor. A new definition that does not become healthy is rejected until the definition changes again.
@@ -18,7 +18,7 @@ from scheduler.model.config import SITE_LINGER_S
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import SubmitJob
 from scheduler.model.job import Constraint, JobSpec, Operator
-from scheduler.model.site import Site, SitePhase, has_single_writer
+from scheduler.model.site import Site, SitePhase, has_exclusive_home
 from scheduler.model.spec.placement import Placement
 from scheduler.model.task import AllocationId
 from scheduler.settings.shared import Component, Shared
@@ -72,15 +72,23 @@ class SiteReplacement(Component):
         # The spec's own placement rule is for controllers on earlier releases. It would exclude the node of the
         # container being replaced.
         spec = replace(spec, placement=Placement())
-        current = self._jobs.get(state.job)
-        if has_single_writer(spec) or (current is not None and has_single_writer(current.spec)):
+        if self._must_wait(site):
             spec = _as_singleton(spec)
         return self._submit_job(fx, site, spec, is_replacement=is_replacement)
+
+    def _must_wait(self, site: Site) -> bool:
+        """Return whether a site's next container may start only after its earlier ones have exited.
+
+        A singleton queries all other homes, so a cold start avoids that if it can.
+        """
+        earlier = [job.spec for job in self._sites.live_jobs.containers(site.key)]
+        return any(map(has_exclusive_home, (site.spec, *earlier))) or (site.spec.is_sole_writer and bool(earlier))
 
     def _submit_job(self, fx: Effects, site: Site, spec: JobSpec, *, is_replacement: bool) -> int:
         submission = SubmitJob(site.owner, spec, self._wall.unix_s(fx.now), is_replacement=is_replacement)
         job = self._jobs.submit(fx, submission)
         self._by_job[job] = site.key
+        self._sites.live_jobs.add(site.key, job)
         if spec.queueing.singleton:
             self._timers.set(("site_hold", site.key), fx.now)
         return job

@@ -1,4 +1,4 @@
-"""Give a site a single writer: refuse a second instance in its home, and stop its container before the next starts.
+"""Stop the container of a site that writes lasting files before the next starts, and check claims on its home.
 
 The successor is a singleton job, which waits until every earlier container of the site has exited or lost its lease.
 This module chooses the time of the stop. Gateways hold new requests meanwhile, because the site appears to be starting.
@@ -12,15 +12,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from scheduler.core.effects import Effects
-from scheduler.home.dependencies import has_exited
 from scheduler.home.jobs import Job
 from scheduler.model.config import SITE_LINGER_S
-from scheduler.model.errors import OperationNotAllowed
-from scheduler.model.job import JobSpec
-from scheduler.model.site import APPLICATION_VARIABLE, Site, SitePhase, has_single_writer
+from scheduler.model.site import HomeClaim, Site, SitePhase, is_site_job
 from scheduler.placement.fit import fits
 from scheduler.placement.requirements import requirements
 from scheduler.settings.shared import Component, Shared
+from scheduler.sites.claims import find_rival, home_in_use, new_home_claim
+from scheduler.sites.rendezvous import user_prefix
 from scheduler.sites.replacement import SiteReplacement
 from scheduler.sites.site_state import HomeJobs, SiteState
 from scheduler.sites.site_table import SiteTable
@@ -45,44 +44,28 @@ class SingleWriter(Component):
         self._sites = sites
         self._replacement = replacement
         self._steps = steps
-        self._removed: dict[int, str] = {}
-        """The site key of each job that may outlive its removed site."""
         self._timers.handle(site_hold=self._on_timer)
 
     def check_only_writer(self, site: Site) -> None:
-        """Raise OperationNotAllowed if another instance writes the home of a site with a single writer, or soon may."""
-        if not has_single_writer(site.spec) or not site.spec.files.volumes:
-            return
+        """Raise OperationNotAllowed if a site claims a home that another instance on this controller uses."""
         state = self._sites.get(site.key)
-        if state is not None and _data_of(state.site.container) == _data_of(site.container):
-            return  # A refusal would not stop an instance that is already there.
-        for key, spec in self._specs_of(site.owner):
-            if key != site.key and _data_of(spec) == _data_of(site.container):
-                raise OperationNotAllowed(
-                    f"Site {key} still uses the same home directory for this application, which has a single writer. "
-                    "Use one instance, or give each its own home directory."
-                )
+        claim = new_home_claim(site, None if state is None else state.site)
+        if claim is not None and (rival := self.rival_of(claim)):
+            raise home_in_use(rival)
 
-    def on_removed(self, state: SiteState) -> None:
-        self._removed = {job: key for job, key in self._removed.items() if self._live_job(job)}
-        self._removed |= dict.fromkeys((state.job, state.stopped_job, *state.retired), state.site.key)
+    def rival_of(self, claim: HomeClaim) -> str:
+        """Return the key of another instance on this controller that writes a claimed home or soon may, or ""."""
+        return find_rival(claim, self._uses(claim))
 
-    def _specs_of(self, owner: str) -> Iterator[tuple[str, JobSpec]]:
-        """Yield the site key and the spec of each container that a user's sites have, or can get without a request."""
-        keys = dict(self._removed)
-        for state in self._sites.of_owner(owner):
-            keys |= dict.fromkeys((state.job, state.next_job, state.stopped_job, *state.retired), state.site.key)
-            yield state.site.key, state.site.container
+    def _uses(self, claim: HomeClaim) -> Iterator[HomeClaim]:
+        """Yield the home of each container that the claimant's sites have, or can get without a request."""
+        for state in self._sites.of_owner(claim.owner):
+            yield HomeClaim.of(claim.owner, state.site.key, state.site.container)
             if state.fallback is not None:
-                yield state.site.key, state.fallback[0]
-        for job_id, key in keys.items():
-            job = self._live_job(job_id)
-            if job is not None and job.record.owner == owner:
-                yield key, job.spec
-
-    def _live_job(self, job_id: int) -> Job | None:
-        job = self._jobs.get(job_id)
-        return None if job is None or has_exited(job) else job
+                yield HomeClaim.of(claim.owner, state.site.key, state.fallback[0])
+        for key, job in self._sites.live_jobs.of_user(user_prefix(claim.key)):
+            if is_site_job(job.spec):
+                yield HomeClaim.of(claim.owner, key, job.spec)
 
     def _on_timer(self, fx: Effects, key: str) -> None:
         state = self._sites.get(key)
@@ -147,9 +130,3 @@ class SingleWriter(Component):
         if state.next_version != state.running_version and state.phase is SitePhase.AWAKE:
             state.fallback = current.spec, state.running_version
         self._jobs.cancel_unfinished(fx, current.id)
-
-
-def _data_of(spec: JobSpec) -> tuple[str, list[str]]:
-    """Return a container's application without its options, and its home directory."""
-    application, _, _ = dict(spec.env)[APPLICATION_VARIABLE].partition(";")
-    return application.strip(), [volume.folder for volume in spec.files.volumes]

@@ -80,8 +80,6 @@ class SiteState:
     held_since_s: float | None = None
     """The time since which gateways hold new requests (see `single_writer.py`)."""
     next_hold_s: float = 0.0
-    stopped_job: int = 0
-    """The latest finished job, whose container can still be in its grace period."""
     fallback: tuple[JobSpec, int] | None = None
     """The spec and the version of a container that was stopped for an update, until its successor is ready."""
     replaced_s: float = 0.0

@@ -10,6 +10,7 @@ import msgspec
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import Overloaded, UnknownSite
 from scheduler.model.site import Site
+from scheduler.sites.live_jobs import LiveSiteJobs
 from scheduler.sites.site_state import UP_PHASES, SiteState, definition_hash
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -18,15 +19,17 @@ _encode = msgspec.msgpack.Encoder().encode
 class SiteTable(dict[str, SiteState]):
     """The state of each site by its key.
 
-    `by_job` maps the ID of a container's job, including successors, to the site key.
+    `by_job` maps the ID of a container's job, including successors, to the site key. `live_jobs` also has the jobs
+    that a site no longer uses.
     """
 
-    def __init__(self, config: SchedulerConfig) -> None:
+    def __init__(self, config: SchedulerConfig, live_jobs: LiveSiteJobs) -> None:
         super().__init__()
         self._config = config
         self._by_host: dict[str, tuple[str, ...]] = {}
         self._by_owner: dict[str, dict[str, SiteState]] = {}
         self.by_job: dict[int, str] = {}
+        self.live_jobs = live_jobs
 
     def for_host(self, host: str) -> list[str]:
         return sorted(self._by_host.get(host, ()))

@@ -135,7 +135,7 @@ class SiteSteps(Component):
     def open_breaker(self, fx: Effects, state: SiteState, reason: str) -> None:
         """Open the circuit breaker, so that requests fail immediately. The backoff doubles with each failure.
 
-        After the update of a site with a single writer, the previous container starts again instead.
+        After the update of a site that stops first, the previous container starts again instead.
         """
         if self._replacement.fall_back(fx, state, reason):
             self.write(fx, state)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shlex
-import sys
 from typing import Any
 
 import click
@@ -64,22 +63,13 @@ def _print_application(application: ApplicationDocument) -> None:
 def check(file: str) -> None:
     """Validate a catalogue file before you install it on a node. This command does not connect to a node."""
     require_linux("`fofoca app check`", or_macos=True)
-    from node.features.gateway.proxy.catalogue import DEMO, read_catalogue
+    from node.features.gateway.proxy.catalogue import read_catalogue
     from node.features.gateway.proxy.site_builder import find_faults
 
     catalogue = read_catalogue(file)
     if faults := find_faults(catalogue):
         raise CommandError("; ".join(map(str, faults)))
     print(f"{file} is valid: {', '.join(catalogue.names())}")
-    apps = {name: catalogue.get(name) for name in catalogue.names()}
-    undecided = [name for name, entry in apps.items() if entry.single_writer is None and entry is not DEMO]
-    if undecided:
-        print(
-            f"Note: `single_writer` is not set for {', '.join(undecided)}. During a restart or a move, two containers "
-            "of a site then write its home directory. Set it to true if the application stores a database there, such "
-            "as SQLite or Redis. Requests then wait while the container restarts. Set it to false to keep the overlap.",
-            file=sys.stderr,
-        )
 
 
 def _text(field: str, value: Any) -> str:

@@ -137,9 +137,9 @@ def sleep(keys: tuple[str, ...]) -> None:
 def restart(keys: tuple[str, ...], application: str | None, owner: str | None, at_once: int) -> None:
     """Replace the containers of sites so that they use the current image, for example after a security update.
 
-    Each site's new container starts before the old one stops, unless its application has a single writer. A frozen
-    site is stopped, and starts again on its next request. A sleeping site also uses the new image for its scheduled
-    work.
+    A site with a home directory holds its requests, and stops its old container first. Other sites, and those with
+    `single_writer = false`, start the new container first. A frozen site is stopped, and starts again on its next
+    request. A sleeping site also uses the new image for its scheduled work.
     """
     if bool(keys) == bool(application):
         raise CommandError("Specify either site keys or --application.")

@@ -241,6 +241,11 @@ def get(key: bytes) -> Body:
     return {"requestRange": {"key": key}}
 
 
+def get_first(prefix: bytes) -> Body:
+    """Return an operation that reads the first key with a prefix."""
+    return {"requestRange": {"key": prefix, "range_end": after_prefix(prefix), "limit": "1"}}
+
+
 def is_value(key: bytes, value: bytes | None) -> Body:
     """Return the condition that a key has `value`, or does not exist if `value` is None."""
     if value is None:

@@ -31,6 +31,7 @@ from node.ledger.etcd.client import (
     EtcdError,
     delete,
     get,
+    get_first,
     is_value,
     put,
     transact,
@@ -215,15 +216,15 @@ class EtcdLedger:
         _, (value,) = await self._retry(lambda: transact(self._etcd, [], [get(key)]))
         return value is not None
 
-    async def search_row(self, table: str, key: str, homes: Sequence[str]) -> RowSearch:
-        """Search the ledgers of other homes for a row. May raise EtcdError."""
+    async def search_row(self, table: str, key: str, homes: Sequence[str], *, is_prefix: bool = False) -> RowSearch:
+        """Search the ledgers of other homes for a row, or for any row with a key prefix. May raise EtcdError."""
         search = RowSearch(with_row=[], undecided=[])
         has_lease = trio.current_time() < self.held_until_s
-        names = (row_key(table, key), b"holder", b"alive")
-        batch_size = OPERATIONS_MAX // len(names)
+        lookups = ((get_first if is_prefix else get, row_key(table, key)), (get, b"holder"), (get, b"alive"))
+        batch_size = OPERATIONS_MAX // len(lookups)
         for start in range(0, len(homes), batch_size):
             batch = homes[start : start + batch_size]
-            reads = [get(self._prefix_of(home) + name) for home in batch for name in names]
+            reads = [read(self._prefix_of(home) + name) for home in batch for read, name in lookups]
             _, values = await transact(self._etcd, [], reads)
             for home, row, holder, alive in zip(batch, values[::3], values[1::3], values[2::3], strict=True):
                 if row is not None:

@@ -81,13 +81,13 @@ def test_catalogue_is_checked_without_agent(fofoca: Callable[..., Any], tmp_path
     assert "app.web.ready_path" in result.err
 
 
-def test_check_explains_the_choice_of_a_single_writer(fofoca: Callable[..., Any], tmp_path: Path) -> None:
+def test_only_an_explicit_single_writer_refuses_other_writers(fofoca: Callable[..., Any], tmp_path: Path) -> None:
     def check(fields: str) -> Any:
         (tmp_path / "apps.toml").write_text(f'[app.shop]\nimage = "busybox"\nport = 80\n{fields}')
         return fofoca("app", "check", str(tmp_path / "apps.toml"))
 
-    assert (check("").code, "`single_writer` is not set for shop." in check("").err) == (0, True)
-    assert check("single_writer = false").err == check("single_writer = true").err == ""
+    assert check("").err == check("single_writer = false").err == check("single_writer = true").err == ""
+    assert check('cron = ["true"]\nmin_instances = 2').code == 0
     assert "app.shop.stop_timeout" in check('stop_timeout = "2h"').err
     assert "second container" in check('single_writer = true\ncron = ["true"]').err
     assert "min_instances" in check("single_writer = true\nmin_instances = 2").err

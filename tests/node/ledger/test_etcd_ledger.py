@@ -332,6 +332,8 @@ async def giver_and_taker(etcd: FakeEtcd, directory: Path) -> tuple[EtcdLedger, 
 async def test_row_moves_between_ledgers_in_one_transaction(tmp_path: Path, etcd: FakeEtcd) -> None:
     giver, taker = await giver_and_taker(etcd, tmp_path)
     assert await taker.search_row("t", "1", ["n1", "n3"]) == (["n1"], ["n3"])
+    assert await taker.search_row("t", "", ["n1"], is_prefix=True) == (["n1"], [])
+    assert await taker.search_row("t", "", ["n1"]) == ([], ["n1"])
     assert await taker.take_row(OFFER, "n1", giver.holder)
     assert not await giver.replace_row(Put("t", "1", b"withdrawn"), OFFER.value)
     assert (await giver.load(), await taker.load()) == ({}, {"t": {"1": b"offered"}})

@@ -31,6 +31,7 @@ from scheduler.model.job import JobKind, OnLost, State
 from scheduler.model.resources import Resources
 from scheduler.model.site import (
     PORT_VARIABLE,
+    SITE_VARIABLE,
     TRANSITIONS,
     ControlledSite,
     Site,
@@ -302,7 +303,7 @@ def test_sites_are_restored_after_restart() -> None:
     fx = Effects(harness.now)
     harness.timers = Timers()
     harness.controller = harness.make()
-    harness.controller.restore(fx, harness.rows)
+    harness.controller.restore(fx, harness.rows, harness.jobs.values())
     assert harness.phase() is SitePhase.FROZEN
     assert harness.phase("b:u:ana:1") is SitePhase.STARTING
     assert harness.ensure().phase is SitePhase.THAWING
@@ -382,7 +383,7 @@ def test_exits_before_last_readiness_do_not_count() -> None:
         assert (view.phase, view.failing) == (SitePhase.STARTING, False), attempt
     again = harness.make()
     harness.controller, restored = again, Effects(harness.now)
-    again.restore(restored, harness.rows)
+    again.restore(restored, harness.rows, harness.jobs.values())
     assert not fail_attempt(harness, job, 21, 21).failing, "nor do those before the agent was restarted"
     assert fail_attempt(harness, job, 22, 22).failing
 
@@ -459,7 +460,7 @@ def test_restarted_controller_waits_for_gateway_reports_on_replaced_container() 
     old = replaced(harness, lambda job: SiteUsed(KEY, "n1", 1, jobs=(job,)))
     harness.timers = Timers()
     harness.controller = harness.make()
-    harness.call("restore", harness.rows)
+    harness.call("restore", harness.rows, harness.jobs.values())
     harness.advance(59)
     assert not harness.jobs[old].record.cancelled
     harness.advance(5)
@@ -779,14 +780,15 @@ def test_resource_request_of_new_site_follows_application_usage_even_after_resta
     harness.call("on_frozen", KEY, job, True, SiteUse(16 << 20, 0))
     harness.advance(1)
     harness.controller = harness.make()
-    harness.controller.restore(Effects(harness.now), harness.rows)
+    harness.controller.restore(Effects(harness.now), harness.rows, harness.jobs.values())
     assert requested_resources(harness, harness.ensure(site("b:u:ana:1", "ana", application="php")).job)[1:] == (25, 64)
     assert requested_resources(harness, harness.ensure(site("b:u:bo:1", "bo", application="java")).job)[1:] == (22, 64)
 
 
 def test_site_cron_runs_as_separate_job_while_site_sleeps() -> None:
     harness = SiteHarness()
-    wp = site(cron=("php", "wp-cron.php"), cron_s=900.0)
+    spec = msgspec.structs.replace(SPEC, env=((SITE_VARIABLE, KEY),))
+    wp = msgspec.structs.replace(site(cron=("php", "wp-cron.php"), cron_s=900.0), spec=spec)
     job = awake(harness, wp)
     harness.advance(301)
     harness.call("on_frozen", KEY, job, True)
@@ -802,7 +804,7 @@ def test_site_cron_runs_as_separate_job_while_site_sleeps() -> None:
     assert harness.phase() is SitePhase.ASLEEP, "the site is not woken for it"
     harness.controller = harness.make()
     harness.timers.cancel(("site_cron", KEY))
-    harness.controller.restore(Effects(harness.now), harness.rows)
+    harness.controller.restore(Effects(harness.now), harness.rows, harness.jobs.values())
     harness.advance(1800)
     assert runs() == [first], "the last run still goes"
     harness.stop_container(first)

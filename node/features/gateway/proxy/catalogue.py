@@ -30,6 +30,7 @@ from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import InvalidConfig, InvalidValue, NotFound, shorten
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
 from node.base.notation.toml_files import read_toml
+from scheduler.model.job import OnLost
 from scheduler.text_encoding import BadText, describe_field_error
 
 APPLICATIONS_MAX = 1000
@@ -78,6 +79,13 @@ class App(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     single_writer: bool | None = None
     stop_timeout: str = ""
     pids: Annotated[int, msgspec.Meta(ge=8, le=1 << 22)] = 256
+
+    @property
+    def on_lost(self) -> OnLost:
+        """The job option that `single_writer` stands for."""
+        if self.single_writer is None:
+            return OnLost.AUTO
+        return OnLost.SINGLE if self.single_writer else OnLost.REQUEUE
 
 
 class _File(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -143,15 +151,14 @@ class Catalogue:
 
     def response_timeout_s(self, application: str, default_s: float) -> float:
         """Return the response timeout in seconds for an application name, which may include options."""
-        app = self._apps.get(application.partition(";")[0])
+        app = self.find(application)
         if app is not None and app.answer_timeout:
             return parse_duration(app.answer_timeout)
         return default_s
 
-    def has_single_writer(self, application: str) -> bool:
-        """Return whether an application, whose name may include options, has a single writer."""
-        app = self._apps.get(application.partition(";")[0].strip())
-        return app is not None and bool(app.single_writer)
+    def find(self, application: str) -> App | None:
+        """Return the definition of an application, whose name may include options."""
+        return self._apps.get(application.partition(";")[0].strip())
 
     def names(self) -> list[str]:
         return sorted(self._apps)
@@ -314,9 +321,9 @@ def _fill_defaults(app: App, text: str) -> str:
 def _check_single_writer(app: App) -> list[tuple[str, Any, str]]:
     errors: list[tuple[str, Any, str]] = []
     if app.single_writer and app.cron:
-        errors.append(("cron", app.cron, "It runs in a second container. Remove it, or set single_writer = false."))
+        errors.append(("cron", app.cron, "It runs in a second container. Remove it, or remove single_writer = true."))
     if app.single_writer and app.min_instances > 1:
-        errors.append(("min_instances", app.min_instances, "Use 0 or 1, or set single_writer = false."))
+        errors.append(("min_instances", app.min_instances, "Use 0 or 1, or remove single_writer = true."))
     return errors
 
 

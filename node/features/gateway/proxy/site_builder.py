@@ -14,7 +14,7 @@ from node.features.gateway.proxy.site_request import SiteRequest, is_host
 from node.images.errors import ImageError
 from node.images.reference import check_reference
 from scheduler.model.errors import InvalidSpec
-from scheduler.model.job import JobKind, JobSpec, OnLost
+from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.site import PORT_VARIABLE, SITE_VARIABLE, Site
 from scheduler.model.spec.files import HOMES, Files, Scratch, Volume
@@ -132,7 +132,7 @@ def _spec(request: SiteRequest, chosen: ChosenApp) -> JobSpec:
         env=tuple(sorted(env.items())),
         kind=JobKind.SERVICE,
         attempts_max=ATTEMPTS_MAX,
-        on_lost=OnLost.SINGLE if app.single_writer else OnLost.AUTO,
+        on_lost=app.on_lost,
         pids_max=app.pids,
         files=_files(request, chosen),
         networking=Networking(hostname=host_name(request.backend)),

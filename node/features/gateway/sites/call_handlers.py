@@ -29,7 +29,7 @@ from node.features.gateway.sites.local_sites import LocalSites
 from node.features.gateway.sites.ownership import SiteOwnership
 from node.images.errors import ImageError
 from node.peers.rpc import Peers
-from scheduler.model.errors import Overloaded, SchedulerError, UnknownSite
+from scheduler.model.errors import OperationNotAllowed, Overloaded, SchedulerError, UnknownSite
 from scheduler.model.events import (
     EnsureSite,
     Event,
@@ -41,7 +41,7 @@ from scheduler.model.events import (
     WakeSiteTask,
 )
 from scheduler.model.job import JobSpec, OnLost
-from scheduler.model.site import Site, SitePhase, SiteUse, SiteView, has_single_writer
+from scheduler.model.site import Site, SitePhase, SiteUse, SiteView, without_overlap
 from scheduler.model.task import AllocationId
 from scheduler.sites.site_state import UP_PHASES
 
@@ -91,7 +91,8 @@ class SiteCallHandlers:
     async def _on_want(self, gateway: str, request: EnsureRequest) -> SiteResponse:
         self._local_sites.subscribe(gateway, [request.site.key])
         try:
-            other_controller = await self._ensure(request)
+            with self._ownership.reserve_home(request.site):
+                other_controller = await self._ensure(request)
             if other_controller:
                 response = SiteResponse(redirect=other_controller)
             else:
@@ -118,10 +119,10 @@ class SiteCallHandlers:
                 await self._change(site.key, event)
                 return ""
 
-    async def set_single_writer(self, key: str) -> None:
-        """Give a stored site a single writer. Raises NodeError or SchedulerError."""
+    async def set_on_lost(self, key: str, on_lost: OnLost) -> None:
+        """Change whether a stored site's containers may overlap. Raises NodeError or SchedulerError."""
         site = self._scheduler.site_spec(key)
-        spec = msgspec.structs.replace(site.spec, on_lost=OnLost.SINGLE)
+        spec = msgspec.structs.replace(site.spec, on_lost=on_lost)
         event = await self._resolve(msgspec.structs.replace(site, spec=spec))
         if await self._after_handover(key) == site:  # Otherwise a request has changed it meanwhile.
             await self._driver.request(msgspec.structs.replace(event, wake=False))
@@ -167,18 +168,17 @@ class SiteCallHandlers:
         The image is resolved only when a container must start, not on every request. If a new image is not available
         anywhere, the site keeps its previous definition.
         """
+        existing = None
         if self._scheduler.controls_site(site.key):
             existing = self._scheduler.site_spec(site.key)
-        else:
-            existing = None
-        if existing is not None and has_single_writer(site.spec) and not has_single_writer(existing.spec):
+            site = self._with_stored_overlap(site, existing)
             try:
-                await self._ownership.require_only_controller(site.key)
-            except PeerUnreachable as error:
+                await self._ownership.check_update(site, existing)
+            except (PeerUnreachable, OperationNotAllowed) as error:
                 return EnsureSite(site.with_container_of(existing), stale_reason=str(error))
-        if existing is not None:
             spec = msgspec.structs.replace(site.spec, image_digest=existing.spec.image_digest)
-            if self._scheduler.site(site.key, 0.0).phase in UP_PHASES and spec == existing.spec:
+            is_up = self._scheduler.site(site.key, 0.0).phase in UP_PHASES
+            if is_up and existing.spec in (spec, without_overlap(spec)):
                 return EnsureSite(msgspec.structs.replace(site, spec=spec))
         try:
             return EnsureSite(msgspec.structs.replace(site, spec=await self._complete(site.owner, site.spec)))
@@ -186,6 +186,13 @@ class SiteCallHandlers:
             if existing is None or not existing.spec.image_digest:
                 raise
             return EnsureSite(site.with_container_of(existing), stale_reason=calls.error_response(error).reason)
+
+    def _with_stored_overlap(self, site: Site, existing: Site) -> Site:
+        """Retain `single_writer = false` during an upgrade, because a gateway of release 0.10 sends the default."""
+        is_lost = site.spec.on_lost is OnLost.AUTO and existing.spec.on_lost is OnLost.REQUEUE
+        if not is_lost or site.application != existing.application or self._scheduler.version.allows(11):
+            return site
+        return msgspec.structs.replace(site, spec=msgspec.structs.replace(site.spec, on_lost=OnLost.REQUEUE))
 
     async def _settled_response(self, key: str, gateway: str, wait_s: float) -> SiteResponse:
         try:
