@@ -1,4 +1,4 @@
-"""Redis in the home of a site with a single writer loses no write through restarts, drains and moves."""
+"""With default options, Redis in the home of a site loses no write through restarts, drains and moves."""
 
 from __future__ import annotations
 
@@ -47,7 +47,6 @@ image = "redis"
 port = 8080
 command = {json.dumps(["python3", "-c", SHOP])}
 memory = "400M"
-single_writer = true
 """
 CUSTOMER = """
 import concurrent.futures, http.client, json, os, sys, time
