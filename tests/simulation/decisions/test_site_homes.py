@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator
-from itertools import combinations, count
+from itertools import count
 from pathlib import Path
 
 import pytest
@@ -15,6 +14,7 @@ from node.features.gateway.proxy.site_builder import build_site
 from node.features.gateway.proxy.site_request import SiteRequest
 from node.features.gateway.sites import calls
 from scheduler.sites.rendezvous import controller_of
+from tests.simulation.checks.attempts import overlapping_writers
 from tests.simulation.cluster import HostSpec, Run
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.simulation.edges import guard
@@ -88,16 +88,8 @@ def runs(shell: Shell, name: str = "site-ana-1") -> list[Run]:
     return sorted(named, key=lambda run: run.started_unix_s)
 
 
-def active_periods(run: Run) -> list[tuple[float, float]]:
-    starts = [run.started_unix_s, *(end for _, end in run.freezes)]
-    ends = [*(start for start, _ in run.freezes), math.inf]
-    return [(start, min(end, run.ended_unix_s or math.inf)) for start, end in zip(starts, ends, strict=True)]
-
-
 def have_overlapped(runs: list[Run]) -> bool:
-    """Return whether two containers were ever running and not frozen at the same time."""
-    periods = [period for run in runs for period in active_periods(run)]
-    return any(max(one[0], other[0]) < min(one[1], other[1]) for one, other in combinations(periods, 2))
+    return any(overlapping_writers(runs, key=lambda run: run.allocation.spec.name))
 
 
 def assert_took_turns(shell: Shell, containers: int, name: str = "site-ana-1") -> None:
@@ -330,6 +322,24 @@ def test_site_recovers_with_ha(shell: Shell, host: HostSpec, node: str, victim: 
     shell.cluster.heal()
     shell.advance(30)
     assert_took_turns(shell, 2 if node == victim else 1)
+
+
+@pytest.mark.parametrize("command", ["", "restart", "sleep", "rm"])
+@with_shell
+def test_next_container_waits_for_one_that_is_cut_off(shell: Shell, host: HostSpec, command: str) -> None:
+    shell = start_on(shell, host, OTHER)
+    shell.cluster.network.partition([OTHER], [CONTROLLER, THIRD])
+    if command == "restart":  # The command would wait for the new container.
+        shell.api().restart_site(KEY)
+    elif command:
+        shell.ok("site", command, KEY)
+    for weight in range(2, RECOVERY_S_MAX):
+        post(shell, wait_s=0, weight=weight)
+        shell.advance(1)
+    assert awake(shell, wait_s=0)["node"] != OTHER
+    shell.cluster.heal()
+    shell.advance(30)
+    assert_took_turns(shell, 2)
 
 
 @with_shell
