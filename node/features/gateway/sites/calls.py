@@ -186,7 +186,7 @@ RIVAL = Method("site.rival", msgpack(HomeClaim), msgpack(str))
 MISPLACED: Method[None, list[str] | None] = Method("site.misplaced", NOTHING, msgpack(list[str] | None))
 USED = Method("site.used", msgpack(list[UseReport]), NOTHING)
 CHANGED = Method("site.changed", msgpack(list[SiteUpdate]), NOTHING)
-TAKE = Method("site.take", msgpack(TakeRequest), NOTHING)
+TAKE = Method("site.take", msgpack(TakeRequest), NOTHING, is_change=True)
 COPIES = Method("site.copies", msgpack(tuple[ControlledSite, ...]), msgpack(tuple[ControlledSite, ...]))
 FREEZE = Method(
     "site.freeze", msgpack(FreezeRequest), Codec(_encode_freeze_result, _decode_freeze_result), is_change=True
