@@ -294,6 +294,21 @@ def test_new_site_starts_without_ha_unless_the_failed_host_can_have_it(
     awake(shell, application, new)
 
 
+@with_shell
+def test_survey_expires_if_a_node_was_absent_with_ha(shell: Shell, host: HostSpec) -> None:
+    """With HA, a node can take a site without querying the node that has precedence."""
+    shell.start_cluster([host] * 3, ha=True)
+    shell.cluster.hosts["n1"].stop()
+    shell.advance(10)
+    shell.start_hosts("n1")
+    shell.advance(10)
+    shell.call(shell.cluster.request, "n1", "POST", "/v1/cluster/protection", json={"protected": False})
+    shell.advance(60)
+    shell.cluster.hosts["n1"].power_cut()
+    shell.advance(15)
+    assert post(shell.at("n3"), user=next(users_of("n3")), wait_s=1).status_code == 503
+
+
 async def create_at(shell: Shell, node: str, application: str, user: str, instance: int = 1):
     """Create a site at a controller, as a gateway with an outdated list of members would."""
     host = shell.cluster.hosts[node]

@@ -210,7 +210,9 @@ class LocalSites:
 
     async def wait_for_handover(self, key: str) -> None:
         """Wait while a site is on offer. The caller must pass its event to the scheduler without a further wait."""
-        with trio.move_on_after(HANDOVER_WAIT_S):
+        # The caller must get the refusal before its call expires, which would leave the outcome unknown.
+        deadline_s = min(trio.current_time() + HANDOVER_WAIT_S, trio.current_effective_deadline() - RETRY_S)
+        with trio.move_on_at(deadline_s):
             while self._scheduler.is_site_offered(key):
                 await self._next_change(key, gateway="")
         if self._scheduler.is_site_offered(key):
