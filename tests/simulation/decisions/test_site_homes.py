@@ -269,7 +269,7 @@ def test_site_is_not_recreated_without_ha(shell: Shell, host: HostSpec, fault: s
     awake(shell, user=next(users_of(CONTROLLER)), home="")
 
     shell.cluster.hosts[CONTROLLER].power_cut()
-    shell.ok("node", "rm", CONTROLLER)
+    shell.ok("node", "rm", CONTROLLER, "--accept-risk", "running-writers")
     shell.advance(5)
     awake(shell, user=next(users_of(CONTROLLER)), instance=2)
 
