@@ -53,7 +53,9 @@ def connection_options(function: Function) -> Function:
     for name, metavar, kind, text in reversed(options):
         option = click.option(name, metavar=metavar, type=kind, help=text, expose_value=False, callback=_store_option)
         function = option(function)
-    return click.option("--accept-risk", multiple=True, hidden=True, expose_value=False, callback=_accept)(function)
+    text = "Continue despite the risk with this code."
+    accept = click.option("--accept-risk", multiple=True, help=text, hidden=True, expose_value=False, callback=_accept)
+    return accept(function)
 
 
 def _accept(_context: click.Context, _option: click.Parameter, values: tuple[str, ...]) -> None:
