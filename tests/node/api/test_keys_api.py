@@ -84,9 +84,9 @@ async def test_keys_can_be_added_activated_and_removed(cluster: Any, keys: FakeK
     assert keys.commands == [("add", None), ("add", NEW), ("use", "3fa9"), ("remove", "3fa9")]
 
 
-async def test_removal_warns_about_nodes_that_did_not_encrypt_their_secrets_again(cluster: Any, keys: FakeKeys) -> None:
+async def test_removal_is_refused_if_nodes_did_not_encrypt_their_secrets_again(cluster: Any, keys: FakeKeys) -> None:
     (warning,) = (await request_keys(cluster, "POST", '{"remove": "77c0"}')).json()["warnings"]
-    assert ("77c0" in warning, "n3" in warning, keys.commands) == (True, True, [("remove", "77c0")])
+    assert ("77c0" in warning, "n3" in warning, keys.commands) == (True, True, [])
 
 
 async def test_user_cannot_see_or_change_keys(cluster: Any, keys: FakeKeys) -> None:
