@@ -86,7 +86,7 @@ from scheduler.model.events import AgentLeaving, HomeHeldUntil, SetAccepting, Wr
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.task import Allocation
 
-LEASE_VOTES_S = 0.05
+LEASE_VOTES_S = 0.2
 """The time in which the votes on write leases usually reach another node."""
 STOP_TIMEOUT_S = 2.0
 FINAL_RESPONSE_GRACE_S = 1.0
@@ -136,6 +136,17 @@ async def _record_boot(boot: BootRecord, driver: SchedulerDriver) -> None:
         await trio.to_thread.run_sync(boot.save)
     except OSError as error:
         log.warning("cannot record the host's boot id; the agent will retry at its next start", why=str(error))
+
+
+async def _extend_write_leases(driver: SchedulerDriver) -> None:
+    """Exchange the votes with which tasks keep running while this agent is stopped. It must still serve calls."""
+    driver.post(AgentLeaving())
+    with trio.move_on_after(STOP_TIMEOUT_S):
+        await driver.flush()
+        if driver.machine.has_votes():  # A holder ignores the vote if it has just sent another request.
+            await trio.sleep(LEASE_VOTES_S)
+        while not driver.machine.write_leases_outlast_restart(trio.current_time()):  # noqa: ASYNC110
+            await trio.sleep(LEASE_VOTES_S)
 
 
 async def _post_held_until(record: HomeRecord, driver: SchedulerDriver) -> None:
@@ -496,6 +507,7 @@ class Agent:
                 for task in wiring.host_tasks:
                     start_supervised(serving, task)
             await self._stop.wait()
+            await _extend_write_leases(parts.driver)
             if self._prepare_network_for_stop is not None:
                 await self._prepare_network_for_stop()
             base.events.finish()
@@ -533,15 +545,8 @@ class Agent:
         )
 
     async def _leave_cluster(self, parts: SchedulerParts, gossip: GossipService) -> None:
-        parts.driver.post(AgentLeaving())
         with trio.move_on_after(STOP_TIMEOUT_S):
             await parts.usage_copies.flush()
-        with trio.move_on_after(STOP_TIMEOUT_S):
-            await parts.driver.flush()
-            if parts.driver.machine.has_votes():
-                await trio.sleep(LEASE_VOTES_S)
-            while not parts.driver.machine.write_leases_outlast_restart(trio.current_time()):  # noqa: ASYNC110
-                await trio.sleep(LEASE_VOTES_S)
         with trio.move_on_after(STOP_TIMEOUT_S):
             await parts.driver.flush()
             # A failover agent does not leave: its home node stays failed until it returns or is removed. A node that

@@ -68,8 +68,10 @@ def describe_lost_work(candidate: EvictionCandidate) -> str:
     return f"{candidate.lost_core_s / 60:.3g} core-minutes of work are lost"
 
 
-def emit_task_event(fx: Effects, node: str, local: LocalAllocation, kind: NoticeKind, text: str) -> None:
+def emit_task_event(
+    fx: Effects, node: str, local: LocalAllocation, kind: NoticeKind, text: str, unix_s: float = 0.0
+) -> None:
     id_ = local.allocation.id
     owner = local.allocation.owner
     tasks = ((id_.index, id_.index),)
-    fx.notify(Notice(kind, text, node=node, job=id_.job, tasks=tasks, attempt=id_.attempt, owner=owner))
+    fx.notify(Notice(kind, text, node=node, job=id_.job, tasks=tasks, attempt=id_.attempt, owner=owner, unix_s=unix_s))

@@ -45,8 +45,11 @@ class _Lease:
     """The time of the latest request for votes."""
     terms_s: float = -inf
     """The time of the request to which `terms` responded."""
-    is_frozen: bool = False
-    """Whether an event has reported the lease's expiry."""
+    frozen: dict[AllocationId, None] = field(default_factory=dict)
+    """The tasks for which an event has reported the lease's expiry."""
+
+    def relies_until_s(self, witness: str) -> float:
+        return max(self.votes.get(witness, -inf), self.inherited_s)
 
     @property
     def voted_until_s(self) -> float:
@@ -107,6 +110,7 @@ class WriteLeaseHolder(NodePart):
         if lease is None or renewal.boot_epoch != self._boot_epoch:
             return
         had_votes = lease.voted_until_s > fx.now
+        relied_s = lease.relies_until_s(witness)
         if renewal.clock_s == lease.requested_s:
             lease.votes[witness] = renewal.clock_s + renewal.lease_s
         else:  # A later request has allowed the witness to withdraw anything beyond the usual duration.
@@ -116,6 +120,8 @@ class WriteLeaseHolder(NodePart):
             self._extend(fx, lease)
         elif not had_votes and lease.voted_until_s > fx.now:
             self._request_terms(fx, lease)
+        if lease.relies_until_s(witness) < relied_s:  # Until the witness learns this, a revocation waits for it.
+            self._renew_now(fx, renewal.home)
 
     def on_terms(self, fx: Effects, home: str, response: TermsResponse) -> None:
         lease = self._leases.get(home)
@@ -123,6 +129,7 @@ class WriteLeaseHolder(NodePart):
             return
         lease.terms_s = response.clock_s
         if lease.until_s <= fx.now < response.confirmed_until_s:
+            self._report_freeze(fx, lease)
             lease.inherited_s = response.confirmed_until_s
             self._store(fx, lease, response.confirmed_until_s, is_confirmed=True)
             self._timers.set(("write_lease", home), fx.now + self._renewal_interval_s)
@@ -178,21 +185,24 @@ class WriteLeaseHolder(NodePart):
         )
 
     def _report_freeze(self, fx: Effects, lease: _Lease) -> None:
-        is_frozen = -inf < lease.until_s <= fx.now
-        if is_frozen == lease.is_frozen:
-            return
-        lease.is_frozen = is_frozen
-        if is_frozen:
-            kind, text = NoticeKind.TASK_FROZEN, f"frozen: {self._me} could not renew the task's write lease"
-        else:
-            kind, text = NoticeKind.TASK_THAWED, f"resumed: {self._me} has the task's write lease again"
-        for id_ in self._writers(lease.home):
-            emit_task_event(fx, self._me, self._allocations[id_], kind, text)
+        if -inf < lease.until_s <= fx.now:
+            text = f"frozen: {self._me} could not renew the task's write lease"
+            frozen_unix_s = self._wall.unix_s(lease.until_s)
+            for id_ in self._writers(lease.home):
+                local = self._allocations[id_]
+                if local.running and id_ not in lease.frozen:
+                    lease.frozen[id_] = None
+                    emit_task_event(fx, self._me, local, NoticeKind.TASK_FROZEN, text, frozen_unix_s)
+        elif lease.frozen:
+            text = f"resumed: {self._me} has the task's write lease again"
+            for id_ in filter(lease.frozen.__contains__, self._writers(lease.home)):
+                emit_task_event(fx, self._me, self._allocations[id_], NoticeKind.TASK_THAWED, text)
+            lease.frozen.clear()
 
     def _request_votes(self, fx: Effects, lease: _Lease) -> None:
         lease.requested_s = fx.now
         for witness in lease.terms.witnesses if lease.terms is not None else ():
-            relied_s = max(lease.votes.get(witness, -inf), lease.inherited_s, fx.now) - fx.now
+            relied_s = max(lease.relies_until_s(witness) - fx.now, 0.0)
             request = RenewalRequest(
                 lease.home,
                 self._boot_epoch,

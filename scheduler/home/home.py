@@ -517,6 +517,7 @@ class Home(Component):
 
     def on_up(self, fx: Effects, node: str) -> None:
         self.known_homes.on_up(fx, node, self._view.number_of(node))
+        self.node_losses.on_up(node)
         self.leases.reinstate(self.attempts.on_node(node))
         self._timers.cancel(("node_grace", node))
         self.attempts.on_up(fx, node)

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from math import inf
 
+from msgspec.structs import replace
+
 from scheduler.core.effects import Effects
 from scheduler.home.jobs import Job
 from scheduler.home.known_homes import UNAVAILABLE_REASONS
@@ -30,6 +32,18 @@ class NodeLosses(HomeComponent):
         """
         if not self._view.alive(node):
             self._lose_attempts(fx, node)
+
+    def on_up(self, node: str) -> None:
+        """Continue with the attempts that have waited for their leases. Their stop requests were dropped meanwhile."""
+        for id_ in self._attempts.on_node(node):
+            job = self._jobs[id_.job]
+            record = job.tasks[id_.index]
+            if self._timers.due_s(("lease_expiry", id_)) is None:
+                continue
+            if record.leaving:
+                self._attempts.stop(node, id_)
+            elif job.spec.has_write_lease:
+                job.put(id_.index, replace(record, reason=f"node {node} was unreachable"))
 
     def _on_batch_grace_expired(self, fx: Effects, node: str) -> None:
         if self._batch_grace.is_unreachable(node):

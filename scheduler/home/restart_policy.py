@@ -278,6 +278,8 @@ class RestartPolicy(HomeComponent):
             return False
         if not self._write_leases.may_write(fx, record.node):
             return False
+        reason = f"node {record.node} failed; waiting until the task can no longer write"
+        job.put(index, msgspec.structs.replace(record, reason=reason))
         self._timers.set(("lease_expiry", AllocationId(job.id, index, record.attempt)), fx.now + POLL_S)
         return True
 

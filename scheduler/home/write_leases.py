@@ -116,7 +116,10 @@ class WriteLeases(Component):
         """Describe what the next attempt of a task on an unreachable node waits for."""
         reachable = set(filter(self._view.has_host, self._witnesses(node)))
         if self._are_enough(node, reachable):
-            return "its tasks can be replaced once they are certainly frozen"
+            return (
+                f"its tasks can be replaced when their write lease expires, {self._config.write_lease_s:g} s after the "
+                f"failure, or up to {self._config.left_grace_s:g} s if an agent had just been stopped"
+            )
         return (
             "too few hosts are reachable to rule out that its tasks still write their files; "
             f"restore the other hosts, or run `fofoca node rm {node}` if it is switched off"

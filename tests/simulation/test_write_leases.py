@@ -198,6 +198,40 @@ async def test_stopped_agents_pause_nothing_and_the_next_failure_is_handled_as_q
     assert not list(overlapping_writers(cluster.runs()))
 
 
+@pytest.mark.parametrize("restarted", ["n2", "n3"])
+@simulated
+async def test_failure_right_after_the_restart_of_an_agent_is_handled_as_quickly(cluster, host, restarted):
+    await cluster.start([host] * 3, ha=True)
+    await submit(cluster, "n2")
+    cluster.hosts[restarted].stop()
+    await trio.sleep(6)
+    cluster.hosts[restarted].heal()
+    await cluster.hosts[restarted].wait_ready()
+    await trio.sleep(0.1)
+
+    cluster.hosts["n2"].power_cut()
+    await trio.sleep(REPLACEMENT_S_MAX)
+
+    assert len(cluster.runs()) == 2
+
+
+@pytest.mark.parametrize("on_lost", ["auto", "single"])
+@simulated
+async def test_requeue_during_a_short_partition_takes_effect(cluster, host, on_lost):
+    await cluster.start([host] * 3)
+    job = await submit(cluster, "n2", on_lost=on_lost)
+
+    isolate(cluster, "n2")
+    await send(cluster, "POST", f"jobs/{job}/requeue")
+    await trio.sleep(22)
+    assert "n2 failed" in (await send(cluster, "GET", f"jobs/{job}"))["tasks"][0]["reason"]
+    cluster.heal()
+    await trio.sleep(20)
+
+    assert len(cluster.runs()) == 2
+    assert_one_writer(cluster)
+
+
 @simulated
 async def test_restarted_witness_remembers_its_vote_for_a_stopped_agent(cluster, host):
     await cluster.start([host] * 2)
