@@ -50,10 +50,12 @@ class InvalidArgument(ClientError):
 
 
 class AgentUnreachable(ClientError):
-    """No agent responded at an address."""
+    """No agent responded at an address. `method` is that of the request, if one was sent."""
 
-    def __init__(self, url: str, reason: str) -> None:
-        super().__init__(f"Cannot reach an agent at {url}: {reason.removesuffix('.')}.")
+    def __init__(self, url: str, reason: str, method: str = "GET") -> None:
+        self.may_have_changed = method not in ("GET", "HEAD")
+        doubt = " The request may or may not have taken effect." if self.may_have_changed else ""
+        super().__init__(f"Cannot reach an agent at {url}: {reason.removesuffix('.')}.{doubt}")
         self.url = url
 
     @property

@@ -180,6 +180,7 @@ PARTS = {
         "simulation/decisions/test_rebalance.py::test_automatic_",
         "simulation/test_changes_in_host_states.py::test_only_",
         "simulation/test_switching_off_in_host_states.py",
+        "simulation/test_write_leases.py::test_no_two_writers_overlap",
         # CI runs the same tests on three nodes.
         "simulation/test_broken_nodes.py::test_no_element_is_lost_to_a_failed_start[10-",
         "simulation/test_broken_nodes.py::test_array_avoids_node_where_its_command_fails_but_other_users_do_not[10-",

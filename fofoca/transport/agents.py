@@ -392,15 +392,17 @@ class Agents(ResponseApi):
             headers = {"Host": address.host_field, **headers}
         if _has_tls(sock):
             headers["Connection"] = "keep-alive"
+        method, _, _ = request
         try:
             connection.request(*request, headers)
             return connection, connection.read_response()
         except TimeoutError as error:
             connection.close()
-            raise AgentUnreachable(address.label, f"no response within {read_timeout_s:g} s") from error
+            raise AgentUnreachable(address.label, f"no response within {read_timeout_s:g} s", method) from error
         except (OSError, BadResponse) as error:
             connection.close()
-            raise AgentUnreachable(address.label, f"the connection was lost ({_describe_error(error)})") from error
+            reason = f"the connection was lost ({_describe_error(error)})"
+            raise AgentUnreachable(address.label, reason, method) from error
         except BaseException:
             connection.close()
             raise

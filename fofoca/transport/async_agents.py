@@ -48,7 +48,7 @@ class AsyncAgents:
             raise NoAgent(address.label, str(error) or "the connection timed out") from error
         except httpx.RequestError as error:
             reason = str(error) or type(error).__name__
-            raise AgentUnreachable(address.label, f"the connection was lost ({reason})") from error
+            raise AgentUnreachable(address.label, f"the connection was lost ({reason})", method) from error
         if response.status_code >= 400:
             raise problem_of(response.status_code, response.content)
         return ApiResponse(response.status_code, dict(response.headers), response.content)

@@ -53,7 +53,6 @@ from scheduler.model.actions import (
     TimelinesChanged,
     UpdateContainer,
 )
-from scheduler.model.events import Event
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.notice import Notice
 from scheduler.model.timeline import Timeline
@@ -81,7 +80,6 @@ class ActionHandlers:
     hosts: HostList
     run_claims: RunClaims
     interventions: InterventionFile
-    post: Callable[[Event], None]
     prefetch: Callable[[str], None]
     """Fetches the images that the service with this key needs next."""
 
@@ -121,7 +119,7 @@ class ActionHandlers:
             RunCommand: lambda action: runner.run_command(action.id),
             RequestYield: lambda action: runner.request_yield(action.id),
             RenewLease: lambda action: runner.renew(action.id, action.until_s),
-            SetWriteLease: partial(set_write_lease, runner.write_leases, self.post),
+            SetWriteLease: partial(set_write_lease, runner.write_leases, self.home.post),
             DropWriteLease: lambda action: runner.write_leases.remove(action.home),
             UpdateContainer: lambda action: runner.change(action.allocation, action.revision),
             FreezeContainer: runner.freezer.perform,

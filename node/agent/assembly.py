@@ -433,7 +433,6 @@ class Assembly:
             hosts=base.hosts,
             run_claims=RunClaims(base.store, driver, nursery),
             interventions=InterventionFile(self._directory.interventions),
-            post=driver.post,
         )
         meter = self.containers.meter(base, hooks.startup_fault, hourly_usage, runner.conditions)
         nursery.start_soon(self.containers.follow_devices, base, services.devices, meter)

@@ -76,7 +76,7 @@ def _run_reporting_errors(args: list[str], command: Command, reword: Callable[[E
 
 
 def _exit_code(error: NodeError | ClientError) -> int:
-    if is_outcome_unknown(error):
+    if is_outcome_unknown(error) or (isinstance(error, AgentUnreachable) and error.may_have_changed):
         return exit_codes.OUTCOME_UNKNOWN
     no_response = isinstance(error, AgentUnreachable) and error.is_unresponsive
     if no_response or (isinstance(error, ApiProblem) and error.type == UNREACHABLE):

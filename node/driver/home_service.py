@@ -94,6 +94,7 @@ class HomeService:
         """
         self.machine = driver.machine
         self.request: Callable[[Event], Awaitable[Any]] = driver.request
+        self.post = driver.post
         """Passes an event to the scheduler unchanged, and returns its result once that is durable."""
         self.on_submitted: Callable[[Sequence[JobSpec]], Awaitable[None]] | None = None
         """Called with the resolved specs of accepted jobs, before their IDs are returned."""

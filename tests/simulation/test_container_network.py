@@ -364,9 +364,9 @@ def test_calls_per_job_do_not_grow_with_the_cluster(monkeypatch):
     calls = Counter()
     send = Peers._send
 
-    async def counted_send(peers, call):
+    async def counted_send(peers, call, *rest):
         calls[call.method] += 1
-        return await send(peers, call)
+        return await send(peers, call, *rest)
 
     async def scenario(cluster, nodes):
         await cluster.start([HostSpec()] * nodes)

@@ -6,6 +6,7 @@ import time
 
 import trio
 
+from fofoca.transport.agents import CONSENT_HEADER
 from node.peers.joining.invitation import PATH, Invitation, Newcomer
 from tests.simulation.cluster import HostSpec, simulated
 
@@ -49,5 +50,7 @@ async def test_unused_token_is_listed_until_it_is_revoked_or_its_key_is_removed(
     assert await listed() == {"a" * 12, "b" * 12}
     await cluster.request("n2", "DELETE", f"/v1/tokens/{'a' * 12}")
     assert await listed() == {"b" * 12}
-    await cluster.request("n2", "POST", "/v1/keys", json={"remove": key_id})
+    await cluster.request(
+        "n2", "POST", "/v1/keys", json={"remove": key_id}, headers={CONSENT_HEADER: "split-keys,in-use"}
+    )
     assert await listed() == set()

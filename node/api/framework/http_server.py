@@ -75,6 +75,8 @@ class HttpServer:
                 refusal = refused_head(error) if isinstance(error, Malformed) else error
                 await stream.send(REFUSED % refusal.status, self._stall_s)
                 return
+            if request.method not in ("GET", "HEAD") and stream.is_abandoned():
+                return  # The request has waited for a paused agent, and could undo a change that was made since.
             exchange = _Exchange(stream, self._stall_s, request, self._date_now())
             await self._run_application(select, _scope(request, client, state, exchange), exchange)
             if not exchange.body.done:  # many clients read the response only after they have sent the whole body

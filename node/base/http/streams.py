@@ -7,6 +7,8 @@ from __future__ import annotations
 
 import os
 import select
+import socket
+import struct
 from collections import deque
 from collections.abc import Hashable
 from math import inf
@@ -17,6 +19,10 @@ import trio
 READ_BYTES = 64 * 1024
 SEND_CHUNK_BYTES = 64 * 1024
 READ_AHEAD_BYTES_MAX = 64 * 1024
+ABANDONED_MS = 5000
+_TCP_INFO = struct.Struct("B51xI")
+"""The fields `tcpi_state` and `tcpi_last_data_recv` of Linux's `tcp_info`."""
+_CLOSED_BY_PEER = (7, 8)
 
 
 class BufferedStream:
@@ -89,6 +95,21 @@ class BufferedStream:
     def fileno(self) -> int:
         """Return the socket's file descriptor, or -1 if the socket is closed."""
         return self.transport.socket.fileno()
+
+    def is_abandoned(self) -> bool:
+        """Return whether the peer has stopped waiting for a response.
+
+        A TCP client may close only its sending side, right after its request. A recent request therefore counts.
+        """
+        sock = self.transport.socket
+        if not sock.is_readable():
+            return False
+        if sock.family == socket.AF_UNIX:
+            poll = select.poll()
+            poll.register(sock.fileno(), select.POLLHUP)
+            return bool(poll.poll(0))
+        state, silent_ms = _TCP_INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+        return bool(state in _CLOSED_BY_PEER and silent_ms >= ABANDONED_MS)
 
     def is_reusable(self) -> bool:
         """Return whether the connection has no unread data and has not been closed by either side."""

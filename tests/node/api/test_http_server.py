@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import shutil
+import socket
 import subprocess
 from collections.abc import AsyncIterator
+from contextlib import nullcontext
 from functools import partial
 from pathlib import Path
 
@@ -14,7 +16,9 @@ from starlette.responses import Response, StreamingResponse
 from starlette.types import Receive, Scope, Send
 
 from node.api.framework import server
+from node.api.framework.http_server import HttpServer
 from node.base.errors import NotFound
+from node.base.http import streams
 from tests.node.api.conftest import as_loader, listen_config
 
 GET = b"GET /a%20b?c=d HTTP/1.1\r\nHost: x\r\n"
@@ -218,3 +222,38 @@ async def test_stream_whose_source_is_unavailable_returns_503(tmp_path):
     response = await exchange(tmp_path, Failing(), GET + b"\r\n", until=b"\r\n\r\n")
     assert response.startswith(b"HTTP/1.1 503 ")
     assert b"chunked" not in response
+
+
+@pytest.mark.parametrize(
+    ("family", "leaves", "is_old", "is_served"),
+    [
+        (socket.AF_UNIX, "close", False, False),
+        (socket.AF_UNIX, "shutdown", False, True),
+        (socket.AF_INET, "close", True, False),
+        (socket.AF_INET, "shutdown", False, True),
+        (socket.AF_INET, "no", True, True),
+    ],
+)
+async def test_change_is_dropped_if_its_client_has_given_up(family, leaves, is_old, is_served, monkeypatch) -> None:
+    if is_old:
+        monkeypatch.setattr(streams, "ABANDONED_MS", 0)
+    if family == socket.AF_UNIX:
+        client, accepted = socket.socketpair()
+    else:
+        with socket.create_server(("127.0.0.1", 0)) as listener:
+            client = socket.create_connection(listener.getsockname())
+            accepted, _ = listener.accept()
+    paths = []
+
+    async def select(scope: Scope) -> App:
+        paths.append(scope["path"])
+        return App()
+
+    with client, trio.socket.from_stdlib_socket(accepted) as sock:
+        client.sendall(b"DELETE /job HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n")
+        if leaves == "close":
+            client.close()
+        elif leaves == "shutdown":
+            client.shutdown(socket.SHUT_WR)
+        await HttpServer(5).serve(streams.BufferedStream(trio.SocketStream(sock)), select, None, {}, nullcontext)
+    assert paths == ["/job"] * is_served

@@ -238,8 +238,8 @@ class TrioSocket(trio.socket.SocketType):
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def getsockopt(self, _level: int, option: int) -> int:
-        return option == socket.SO_ACCEPTCONN and self._plain.is_listening
+    def getsockopt(self, _level: int, option: int, size: int = 0) -> int | bytes:
+        return bytes(size) if size else option == socket.SO_ACCEPTCONN and self._plain.is_listening
 
     def getpeername(self) -> Address:
         return self._plain.peer.address
