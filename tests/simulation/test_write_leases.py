@@ -128,9 +128,10 @@ async def test_frozen_task_continues_if_it_was_not_replaced(cluster, host, fault
     (run,) = cluster.runs()
     assert len(run.pauses) == 1
     assert (await send(cluster, "GET", f"jobs/{job}"))["state"] == "succeeded"
-    events = str(await send(cluster, "GET", "events", params={"job": job}))
-    assert "could not renew the task's write lease" in events
-    assert "has the task's write lease again" in events
+    events = await send(cluster, "GET", "events", params={"job": job})
+    times = [event["unix_s"] for event in events if "write lease" in event["text"]]
+    assert len(times) <= 3  # An agent that restarts reports the freeze again.
+    assert (times[0], times[-1]) == pytest.approx(run.pauses[0], abs=0.5)
 
 
 @simulated
