@@ -106,8 +106,8 @@ class BufferedStream:
             return False
         if sock.family == socket.AF_UNIX:
             poll = select.poll()
-            poll.register(sock.fileno(), select.POLLHUP)
-            return bool(poll.poll(0))
+            poll.register(sock.fileno(), select.POLLIN)
+            return any(events & select.POLLHUP for _, events in poll.poll(0))
         state, silent_ms = _TCP_INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
         return bool(state in _CLOSED_BY_PEER and silent_ms >= ABANDONED_MS)
 

@@ -72,8 +72,8 @@ class BlockingSocket:
         return self._loop.call(with_timeout)
 
 
-def socket_option(connection: TrioSocket, level: int, option: int, _size_bytes: int = 0) -> int | bytes:
+def socket_option(connection: TrioSocket, level: int, option: int, size_bytes: int = 0) -> int | bytes:
     """Act like `getsockopt`, including the credentials of a local caller."""
     if option == socket.SO_PEERCRED:
         return connection._plain.peer_credentials
-    return _other_option(connection, level, option)
+    return _other_option(connection, level, option, size_bytes)
