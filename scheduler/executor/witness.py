@@ -59,7 +59,7 @@ class Witness(Component):
             self._vote(fx, node, vote, request)
 
     def on_agent_leaving(self, fx: Effects) -> None:
-        """Extend all votes, so that other nodes' tasks continue while this agent is absent."""
+        """Announce the stop to the holders, and extend the votes without which their tasks would be frozen."""
         self._is_leaving = True
         for (node, _), vote in self._votes.items():
             if vote.request is not None:
@@ -68,7 +68,7 @@ class Witness(Component):
     def _vote(self, fx: Effects, node: str, vote: _Vote, request: RenewalRequest) -> None:
         if fx.now < vote.refuses_until_s:
             return
-        is_long = self._is_leaving or request.is_leaving
+        is_long = (self._is_leaving and not request.is_spare) or request.is_leaving
         lease_s = self._config.left_grace_s if is_long else self._config.write_lease_s
         needs_row = is_long or request.relied_s > self._config.write_lease_s
         if needs_row and not vote.is_stored:
@@ -79,7 +79,8 @@ class Witness(Component):
         vote.request = request
         vote.until_s = _expiry_s(fx.now, max(lease_s, request.relied_s))
         self._timers.set(("vote_expiry", (node, request.home)), vote.until_s)
-        fx.send(node, (LongRenewal if is_long else Renewal)(request.home, request.boot_epoch, request.clock_s, lease_s))
+        fields = request.home, request.boot_epoch, request.clock_s, lease_s
+        fx.send(node, LongRenewal(*fields) if is_long else Renewal(*fields, self._is_leaving))
 
     def on_revocation(self, fx: Effects, home: str, revocation: Revocation) -> None:
         """Refuse to vote on a lease for a while, and acknowledge that if all earlier votes have expired."""

@@ -45,6 +45,8 @@ class _Lease:
     """The time of the latest request for votes."""
     terms_s: float = -inf
     """The time of the request to which `terms` responded."""
+    leaving: set[str] = field(default_factory=set)
+    """The witnesses whose agents have announced their stop."""
     frozen: dict[AllocationId, None] = field(default_factory=dict)
     """The tasks for which an event has reported the lease's expiry."""
 
@@ -92,6 +94,7 @@ class WriteLeaseHolder(NodePart):
 
     def on_up(self, fx: Effects, node: str) -> None:
         for lease in self._leases.values():
+            lease.leaving.discard(node)
             is_involved = node == lease.home or (lease.terms is not None and node in lease.terms.witnesses)
             if is_involved:
                 self._renew_now(fx, lease.home)
@@ -109,6 +112,12 @@ class WriteLeaseHolder(NodePart):
         lease = self._leases.get(renewal.home)
         if lease is None or renewal.boot_epoch != self._boot_epoch:
             return
+        is_leaving = renewal.is_leaving if isinstance(renewal, Renewal) else not self._is_leaving
+        if (
+            is_leaving and witness not in lease.leaving
+        ):  # The other witnesses are no longer spare, nor perhaps this one.
+            lease.leaving.add(witness)
+            self._renew_now(fx, renewal.home)
         had_votes = lease.voted_until_s > fx.now
         relied_s = lease.relies_until_s(witness)
         if renewal.clock_s == lease.requested_s:
@@ -201,7 +210,14 @@ class WriteLeaseHolder(NodePart):
 
     def _request_votes(self, fx: Effects, lease: _Lease) -> None:
         lease.requested_s = fx.now
-        for witness in lease.terms.witnesses if lease.terms is not None else ():
+        if lease.terms is None:
+            return
+        staying = {
+            witness
+            for witness in lease.terms.witnesses
+            if self._view.alive(witness) and witness not in lease.leaving and lease.votes.get(witness, -inf) > fx.now
+        }
+        for witness in lease.terms.witnesses:
             relied_s = max(lease.relies_until_s(witness) - fx.now, 0.0)
             request = RenewalRequest(
                 lease.home,
@@ -210,6 +226,7 @@ class WriteLeaseHolder(NodePart):
                 relied_s=min(relied_s, self._config.left_grace_s),
                 is_expired=lease.until_s <= fx.now,
                 is_leaving=self._is_leaving,
+                is_spare=len(staying - {witness}) >= lease.terms.votes_to_renew,
             )
             if self._view.alive(witness):
                 fx.send(witness, request)

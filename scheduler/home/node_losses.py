@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from scheduler.core.effects import Effects
 from scheduler.home.jobs import Job
 from scheduler.home.known_homes import UNAVAILABLE_REASONS
-from scheduler.home.restart_policy import RestartPolicy
+from scheduler.home.restart_policy import AWAITS_FREEZE, RestartPolicy
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.task_ranges import HomeRanges
 from scheduler.model.job import OnLost
@@ -34,15 +34,13 @@ class NodeLosses(HomeComponent):
             self._lose_attempts(fx, node)
 
     def on_up(self, node: str) -> None:
-        """Continue with the attempts that have waited for their leases. Their stop requests were dropped meanwhile."""
+        """Continue with the attempts that have outlasted their node's absence, which dropped their stop requests."""
         for id_ in self._attempts.on_node(node):
             job = self._jobs[id_.job]
             record = job.tasks[id_.index]
-            if self._timers.due_s(("lease_expiry", id_)) is None:
-                continue
             if record.leaving:
                 self._attempts.stop(node, id_)
-            elif job.spec.has_write_lease:
+            elif record.reason.endswith(AWAITS_FREEZE):
                 job.put(id_.index, replace(record, reason=f"node {node} was unreachable"))
 
     def _on_batch_grace_expired(self, fx: Effects, node: str) -> None:

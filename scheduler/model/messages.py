@@ -551,6 +551,8 @@ class RenewalRequest(Item, frozen=True, tag="renewal?"):
     is_expired: bool
     is_leaving: bool
     """Whether the node's agent is about to stop."""
+    is_spare: bool = False
+    """Whether the other witnesses are enough to renew the lease, so that this one can stop without a long vote."""
 
 
 class Renewal(Item, frozen=True, tag="renewal"):
@@ -560,6 +562,8 @@ class Renewal(Item, frozen=True, tag="renewal"):
     boot_epoch: int
     clock_s: float
     lease_s: float
+    is_leaving: bool = False
+    """Whether the witness's agent is about to stop."""
 
 
 class LongRenewal(Item, frozen=True, tag="long vote"):

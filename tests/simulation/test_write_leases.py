@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from fofoca.transport.agents import CONSENT_HEADER
+from scheduler.model.events import MemberDown
 from tests.simulation.checks.attempts import overlapping_writers
 from tests.simulation.cluster import IMAGE, HostSpec, simulate, simulated
 from tests.simulation.edges import guard
@@ -216,6 +217,38 @@ async def test_failure_right_after_the_restart_of_an_agent_is_handled_as_quickly
     assert len(cluster.runs()) == 2
 
 
+@pytest.mark.parametrize("fault", ["isolate", "power_cut"])
+@simulated
+async def test_failure_before_a_node_hears_from_a_restarted_witness_is_handled_as_quickly(cluster, host, fault):
+    await cluster.start([host] * 3, ha=True)
+    await submit(cluster, "n2")
+    cluster.hosts["n1"].stop()
+    await trio.sleep(2)
+
+    cause(cluster, fault, "n2")
+    cluster.hosts["n1"].heal()
+    await trio.sleep(REPLACEMENT_S_MAX)
+
+    assert len(cluster.runs()) == 2
+    assert not list(overlapping_writers(cluster.runs()))
+
+
+@simulated
+async def test_agents_that_all_stop_at_once_pause_nothing(cluster, host):
+    await cluster.start([host] * 3)
+    await submit(cluster, "n2")
+
+    for node in ("n1", "n3"):
+        cluster.hosts[node].stop()
+    await trio.sleep(3)
+    cluster.hosts["n2"].stop()
+    await trio.sleep(200)
+    cluster.heal()
+    await trio.sleep(40)
+
+    assert_undisturbed(cluster)
+
+
 @pytest.mark.parametrize("on_lost", ["auto", "single"])
 @simulated
 async def test_requeue_during_a_short_partition_takes_effect(cluster, host, on_lost):
@@ -228,6 +261,22 @@ async def test_requeue_during_a_short_partition_takes_effect(cluster, host, on_l
     assert "n2 failed" in (await send(cluster, "GET", f"jobs/{job}"))["tasks"][0]["reason"]
     cluster.heal()
     await trio.sleep(20)
+
+    assert len(cluster.runs()) == 2
+    assert_one_writer(cluster)
+
+
+@simulated
+async def test_requeue_takes_effect_if_the_failover_agent_exits_before_the_host_returns(cluster, host):
+    await cluster.start([host] * 3, ha=True)
+    job = await submit(cluster, "n2")
+
+    isolate(cluster, "n2")
+    await send(cluster, "POST", f"jobs/{job}/requeue")
+    await trio.sleep(25)
+    cluster.hosts["n1"].parts.driver.post(MemberDown("n2"))  # Gossip reports this only after a refused probe.
+    cluster.heal()
+    await trio.sleep(30)
 
     assert len(cluster.runs()) == 2
     assert_one_writer(cluster)
