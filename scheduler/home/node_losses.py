@@ -40,7 +40,7 @@ class NodeLosses(HomeComponent):
             record = job.tasks[id_.index]
             if record.leaving:
                 self._attempts.stop(node, id_)
-            elif record.reason.endswith(AWAITS_FREEZE):
+            elif record.reason == AWAITS_FREEZE.format(node):
                 job.put(id_.index, replace(record, reason=f"node {node} was unreachable"))
 
     def _on_batch_grace_expired(self, fx: Effects, node: str) -> None:

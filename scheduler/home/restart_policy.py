@@ -33,7 +33,7 @@ from scheduler.placement.requirements import requirements
 from scheduler.settings.job_limits import exceeded_quotas
 from scheduler.settings.job_policy import JobPolicy
 
-AWAITS_FREEZE = "waiting until the task can no longer write"
+AWAITS_FREEZE = "node {} failed; waiting until the task can no longer write"
 STABLE_S = 60.0
 """The run time after which a service's restart backoff is reset."""
 
@@ -279,7 +279,7 @@ class RestartPolicy(HomeComponent):
             return False
         if not self._write_leases.may_write(fx, record.node):
             return False
-        reason = f"node {record.node} failed; {AWAITS_FREEZE}"
+        reason = AWAITS_FREEZE.format(record.node)
         job.put(index, msgspec.structs.replace(record, reason=reason))
         self._timers.set(("lease_expiry", AllocationId(job.id, index, record.attempt)), fx.now + POLL_S)
         return True
