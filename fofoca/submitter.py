@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from fofoca.discovery import IN_LAB
 from fofoca.errors import ApiProblem, ClientError
-from fofoca.local_system import IS_WINDOWS, current_umask, is_in_private_directory
+from fofoca.local_system import current_umask, is_in_private_directory
 from fofoca.transport.agents import AgentAddress, Agents
 
 if TYPE_CHECKING:  # Most submissions transfer no files, and need not import that code.
@@ -115,8 +115,8 @@ def _lacks_program(job: Mapping[str, Any], directory: str | os.PathLike[str], wa
     return False
 
 
-def _check_line_endings(command: Sequence[str], directory: str | os.PathLike[str], warn: Warn) -> None:
-    """Report a local script with Windows line endings. A shell would make them part of words, such as file names."""
+def _check_line_endings(command: Sequence[str], directory: str | os.PathLike[str]) -> None:
+    """Refuse a local script with Windows line endings. A shell would make them part of words, such as file names."""
     from fofoca.command_words import named_paths, programs
 
     scripts = [program for program in programs(command) if "/" in program] if command else []
@@ -127,10 +127,9 @@ def _check_line_endings(command: Sequence[str], directory: str | os.PathLike[str
         with open(path, "rb") as file:
             line = file.readline(LINE_BYTES_MAX)
         if line.endswith(b"\r\n") and b"\0" not in line:
-            text = f"{script} has Windows line endings (CRLF), which break scripts on Linux. Save it with LF endings"
-            if IS_WINDOWS:
-                raise ClientError(f"{text}.")
-            warn(text)
+            raise ClientError(
+                f"{script} has Windows line endings (CRLF), which break scripts on Linux. Save it with LF endings."
+            )
 
 
 def with_uploads(
@@ -148,7 +147,7 @@ def with_uploads(
     jobs = jobs_of(body)
     for job in jobs:
         if sync or job.get("files", {}).get("uploads"):
-            _check_line_endings(job.get("argv", ()), directory, warn)
+            _check_line_endings(job.get("argv", ()), directory)
     is_automatic = not sync and _lacks_program(body, directory, warn)
     if sync or is_automatic:
         from fofoca.sync import with_directory

@@ -169,17 +169,20 @@ def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[
     else:
         body = _with_script(file, command[1:], options)
     reject_empty_values(context, options)
-    _warn_about_shared_output(body)
+    _check_shared_output(body)
     return body
 
 
-def _warn_about_shared_output(body: Mapping[str, Any]) -> None:
+def _check_shared_output(body: Mapping[str, Any]) -> None:
     script = body.get("script", {})
     if body.keys().isdisjoint(("array", "rows")) or script.get("append"):
         return
     for option, path in (("--output", script.get("stdout")), ("--error", script.get("stderr"))):
         if path and not path.startswith("/dev/") and not re.search(r"%\d*[ajJ]", path):
-            print_warning(f"all tasks overwrite {path}. To keep each task's output, put %a in the name of {option}")
+            from scheduler.model.risk import Risk, RiskCode
+
+            remedy = f"To keep each task's output, put %a in the name of {option}."
+            TERMINAL.check_risks(Risk(RiskCode.SHARED_OUTPUT, f"All tasks would overwrite {path}.", remedy))
 
 
 @contextlib.contextmanager

@@ -1,8 +1,9 @@
 """Write a volume to stdout as a tar archive, or extract an archive from stdin into a volume.
 
-    python -I -S archive_worker.py pack|unpack|merge DIRECTORY
+    python -I -S archive_worker.py pack|unpack|merge DIRECTORY [ADVICE]
 
 `unpack` fills a new directory, which the caller deletes on failure. `merge` changes a volume completely or not at all.
+With ADVICE, the worker fails instead of losing data, and ends its error with that text.
 
 Archives are untrusted, and tasks can change a volume concurrently. The process therefore makes the volume its root
 directory, and retains only the capabilities that it needs to restore files. It uses only the standard library and
@@ -61,10 +62,18 @@ TYPES = {
 
 Converter = Callable[[tarfile.TarInfo], bool]
 warnings: Counter[str] = Counter()
+refusal_advice = ""
 
 
 class TransferError(Exception):
     """The archive cannot be written or extracted. The message is shown to the user."""
+
+
+def _lose(text: str) -> None:
+    """Refuse or report a loss of something that a task could have used."""
+    if refusal_advice:
+        raise TransferError(f"the copy would be inexact: {text}. {refusal_advice}")
+    warnings[text] += 1
 
 
 def confine(directory: str) -> None:
@@ -99,7 +108,7 @@ def pack(output: IO[bytes], directory: str = ".", convert: Converter = lambda en
             if stat.S_IFMT(status.st_mode) in TYPES:  # tar cannot represent sockets
                 size += sum(map(output.write, _member(path, status, links, convert)))
         except FileNotFoundError:  # raised before any part of the member is written
-            warnings["files that were deleted during the export are omitted"] += 1
+            _lose("files that were deleted during the export are omitted")
     end_marker_bytes = 2 * tarfile.BLOCKSIZE
     padding_bytes = -(size + end_marker_bytes) % tarfile.RECORDSIZE
     output.write(bytes(end_marker_bytes + padding_bytes))
@@ -186,7 +195,7 @@ def _regular_file(entry: tarfile.TarInfo, file: int, size: int) -> Iterator[byte
             count = min(BLOCK_BYTES, start + length - offset)
             block = os.pread(file, count, offset)
             if len(block) < count:
-                warnings["parts of files that shrank during the export are filled with zeros"] += 1
+                _lose("parts of files that shrank during the export are filled with zeros")
             yield block.ljust(count, b"\0")
     yield bytes(-entry.size % tarfile.BLOCKSIZE)
 
@@ -403,7 +412,7 @@ def _restore_metadata(path: str, member: ArchiveMember) -> None:
     gid = member.gid if 0 <= member.gid <= ID_MAX else NOBODY
     mode = member.mode
     if uid != member.uid or gid != member.gid:
-        warnings[f"owners and groups above {ID_MAX} are replaced by {NOBODY}"] += 1
+        _lose(f"owners and groups above {ID_MAX} are replaced by {NOBODY}")
         mode &= ~(stat.S_ISUID | stat.S_ISGID)
     os.lchown(path, uid, gid)
     if member.kind is not EntryKind.SYMLINK:
@@ -411,7 +420,7 @@ def _restore_metadata(path: str, member: ArchiveMember) -> None:
     for name, value in member.xattrs.items():
         _restore_attribute(path, decode_path(name), value)
     if member.has_text_acl and not any(name.startswith(b"system.posix_acl_") for name in member.xattrs):
-        warnings["ACLs in text form are omitted. To keep them, use `tar --xattrs --xattrs-include='*'`"] += 1
+        _lose("ACLs in text form are omitted. To keep them, use `tar --xattrs --xattrs-include='*'`")
     os.utime(path, ns=(member.mtime_ns, member.mtime_ns), follow_symlinks=False)
 
 
@@ -424,10 +433,12 @@ def _restore_attribute(path: str, name: str, value: bytes) -> None:
     except OSError as error:
         if error.errno not in (errno.ENOTSUP, errno.EPERM, errno.EINVAL):
             raise
-        warnings["extended attributes that the file system refused are omitted"] += 1
+        _lose("extended attributes that the file system refused are omitted")
 
 
-def main(action: str, directory: str) -> int:
+def main(action: str, directory: str, advice: str = "") -> int:
+    global refusal_advice
+    refusal_advice = advice
     os.umask(0o022)
     try:
         confine(directory)

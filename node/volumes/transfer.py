@@ -106,8 +106,11 @@ class Transfer:
             await self.finished.wait()
 
 
-async def pack(directory: Path, send: Callable[[bytes], Awaitable[object]]) -> list[str]:
-    """Pass a directory's archive to `send` in chunks, and return the warnings. Raises Conflict on failure."""
+async def pack(directory: Path, send: Callable[[bytes], Awaitable[object]], advice: str = "") -> list[str]:
+    """Pass a directory's archive to `send` in chunks, and return the warnings. Raises Conflict on failure.
+
+    With `advice`, which ends the error, an inexact copy is a failure.
+    """
 
     async def forward(process: Process) -> None:
         assert process.stdout is not None
@@ -120,27 +123,27 @@ async def pack(directory: Path, send: Callable[[bytes], Awaitable[object]]) -> l
         if chunk:
             await send(bytes(chunk))
 
-    return await _run([sys.executable, "-I", "-S", str(WORKER), "pack", str(directory)], forward)
+    return await _run([sys.executable, "-I", "-S", str(WORKER), "pack", str(directory), advice], forward)
 
 
-async def unpack(directory: Path, chunks: AsyncIterable[bytes]) -> list[str]:
+async def unpack(directory: Path, chunks: AsyncIterable[bytes], advice: str = "") -> list[str]:
     """Extract an archive into a new directory, and return the warnings. Raises Conflict on failure."""
-    return await _extract("unpack", directory, chunks)
+    return await _extract("unpack", directory, chunks, advice)
 
 
-async def merge(directory: Path, chunks: AsyncIterable[bytes]) -> list[str]:
+async def merge(directory: Path, chunks: AsyncIterable[bytes], advice: str = "") -> list[str]:
     """Like `unpack`, but for an existing volume. A failure or cancellation leaves its files unchanged."""
-    return await _extract("merge", directory, chunks)
+    return await _extract("merge", directory, chunks, advice)
 
 
-async def _extract(action: str, directory: Path, chunks: AsyncIterable[bytes]) -> list[str]:
+async def _extract(action: str, directory: Path, chunks: AsyncIterable[bytes], advice: str) -> list[str]:
     async def feed(process: Process) -> None:
         assert process.stdin is not None
         with suppress(trio.BrokenResourceError):  # the worker has failed, and reports the reason
             async for chunk in chunks:
                 await process.stdin.send_all(chunk)
 
-    return await _run([sys.executable, "-I", "-S", str(WORKER), action, str(directory)], feed)
+    return await _run([sys.executable, "-I", "-S", str(WORKER), action, str(directory), advice], feed)
 
 
 async def copy(source: Path, target: Path) -> None:

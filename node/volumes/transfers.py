@@ -94,12 +94,12 @@ class VolumeTransfers:
         transfer.scope.deadline = trio.current_time() + IDLE_S
         return transfer
 
-    def export(self, entry: UserVolume) -> Transfer:
-        """Start an export. Tasks can use the volume meanwhile."""
+    def export(self, entry: UserVolume, advice: str = "") -> Transfer:
+        """Start an export. Tasks can use the volume meanwhile. With `advice`, an inexact copy fails."""
 
         async def work(transfer: Transfer) -> None:
             if self._volumes.has_directory(entry.owner, entry.name):
-                transfer.status.warnings += await pack(self._root / entry.key, transfer.sender.send)
+                transfer.status.warnings += await pack(self._root / entry.key, transfer.sender.send, advice)
             else:  # no task has used it yet
                 await transfer.sender.send(bytes(10_240))  # An empty tar archive is one record of zeros.
 
@@ -107,14 +107,14 @@ class VolumeTransfers:
             locks.enter_context(self._volumes.locked(entry.owner, entry.name, "exported", exclusive=False))
             return self._start(entry.owner, entry.name, locks, work)
 
-    def import_(self, owner: str, name: str) -> Transfer:
-        """Start an import, which creates the volume on this node if it does not exist."""
+    def import_(self, owner: str, name: str, advice: str = "") -> Transfer:
+        """Start an import, which creates the volume here if it does not exist. With `advice`, an inexact copy fails."""
 
         async def overwrite(transfer: Transfer) -> None:
-            transfer.status.warnings += await merge(path, transfer.receiver)
+            transfer.status.warnings += await merge(path, transfer.receiver, advice)
 
         async def create(transfer: Transfer, directory: Path) -> None:
-            transfer.status.warnings += await unpack(directory, transfer.receiver)
+            transfer.status.warnings += await unpack(directory, transfer.receiver, advice)
             if self._volumes.has_directory(owner, name):
                 raise Conflict("a task that was already starting has created the volume. Stop it, and try again")
 

@@ -31,6 +31,8 @@ class RiskCode(enum.StrEnum):
     EXISTING_FILES = "existing-files"
     CHANGED_IMAGE = "changed-image"
     SPLIT_KEYS = "split-keys"
+    INEXACT_COPY = "inexact-copy"
+    SHARED_OUTPUT = "shared-output"
 
 
 class Risk(NamedTuple):

@@ -158,6 +158,16 @@ def test_volume_is_exported_as_tar_and_not_deleted_while_in_use(lab: CommandLine
     assert run_with_volume(cleo, "moving", "cat /data/d/x") == "kept\n"
 
 
+def test_import_that_would_change_owners_needs_consent(lab: CommandLine) -> None:
+    member = tarfile.TarInfo("x")
+    member.uid = 70_000
+    archive = member.tobuf() + bytes(1024)
+    refused = transfer(lab, "import", "inexact", data=archive)
+    assert (refused.returncode != 0, b"--accept-risk inexact-copy" in refused.stderr) == (True, True)
+    assert "inexact" not in volumes(lab)
+    assert transfer(lab, "import", "inexact", "--accept-risk", "inexact-copy", data=archive).returncode == 0
+
+
 def test_compose_projects_have_separate_volumes(lab: CommandLine, tmp_path: Path) -> None:
     for project in ("one", "two"):
         (tmp_path / "compose.yaml").write_text(COMPOSE.format(project=project))
@@ -259,7 +269,7 @@ def test_volume_transfer_runs_on_full_or_drained_node_and_stops_with_its_client(
     eventually("the node is full", lambda: lab.job(job)["state"] == "running")
     lab.ok("cordon", "n2")
     try:
-        with start("export", "full") as client:
+        with start("export", "full", "--accept-risk", "in-use") as client:
             assert len(client.communicate(timeout=60)[0]) == tarfile.RECORDSIZE
         for number in (signal.SIGTERM, signal.SIGHUP):
             with start("import", "idle", "--node", "n2") as client:
@@ -367,7 +377,7 @@ def test_imported_proxmox_container_keeps_its_user_and_mount_point(lab: CommandL
     with subprocess.Popen(["chroot", root, "/bin/sleep", "600"]) as process:
         try:
             eventually("the process to enter the root", lambda: root.samefile(f"/proc/{process.pid}/root"))
-            assert "The LXC container is running" in lab(*create, "--strict").err
+            assert "The LXC container is running" in lab(*create).err
         finally:
             process.kill()
     assert "is running" not in lab.ok(*create).err
@@ -418,7 +428,8 @@ def test_drain_names_volumes_and_moves_those_of_a_service_together(lab: CommandL
     hal.ok("service", "deploy", "db", *mounts, "--", "sh", "-c", line)
     node = volumes(hal)["one"]
     assert "in use by db" in hal("volume", "move", "one", "n1" if node != "n1" else "n2").err
-    assert b"began" in transfer(lab, "export", "one", "--owner", "hal").stdout
+    assert b"in use by db" in transfer(lab, "export", "one", "--owner", "hal").stderr
+    assert b"began" in transfer(lab, "export", "one", "--owner", "hal", "--accept-risk", "in-use").stdout
     assert b"Only operators" in transfer(user(lab, "ida"), "export", "one", "--owner", "hal").stderr
     try:
         assert "hal's volume one" in lab.ok("drain", node, "--accept-risk", "in-use").err

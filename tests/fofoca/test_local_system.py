@@ -53,15 +53,11 @@ def test_content_decides_whether_a_windows_file_is_executable(windows, tmp_path,
 
 
 @pytest.mark.parametrize("command", [["sh", "go.sh"], ["./go.sh"], ["sh", "-c", "true && ./go.sh"]])
-def test_script_with_crlf_is_reported(tmp_path, monkeypatch, command):
+def test_script_with_crlf_is_refused(tmp_path, command):
     (tmp_path / "go.sh").write_bytes(b"#!/bin/sh\r\ntrue\r\n")
-    warnings = []
-    submitter._check_line_endings(["python3", "go.sh"], tmp_path, warnings.append)
-    submitter._check_line_endings(command, tmp_path, warnings.append)
-    assert [warning[:31] for warning in warnings] == ["go.sh has Windows line endings "]
-    monkeypatch.setattr(submitter, "IS_WINDOWS", True)
+    submitter._check_line_endings(["python3", "go.sh"], tmp_path)
     with pytest.raises(ClientError, match="LF endings"):
-        submitter._check_line_endings(command, tmp_path, warnings.append)
+        submitter._check_line_endings(command, tmp_path)
 
 
 @pytest.mark.parametrize("ignores_case", [False, True])

@@ -75,7 +75,11 @@ class RequestContext:
 
     def check_risks(self, *risks: Risk) -> None:
         """Raise UnacceptedRisks unless the caller has accepted each risk. Call this before the first side effect."""
-        require_consent(risks, Consent.parse(self.request.headers.get(CONSENT_HEADER, "")))
+        require_consent(risks, self.consent)
+
+    @property
+    def consent(self) -> Consent:
+        return Consent.parse(self.request.headers.get(CONSENT_HEADER, ""))
 
     async def body(self, scale: int = 1) -> bytes:
         """Return the whole body as UTF-8, converting it if a Windows editor or shell used another encoding.

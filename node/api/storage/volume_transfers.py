@@ -24,6 +24,7 @@ from scheduler.model.risk import Risk, RiskCode
 if TYPE_CHECKING:
     from node.features.backup.volumes.runner import VolumeBackups
     from node.volumes.transfers import VolumeTransfers
+    from scheduler.model.task import Allocation
 
 NEW_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,199}")
 OFFSET = Parameter("offset", "integer", "the position in the archive, in bytes", 1 << 62)
@@ -144,14 +145,17 @@ async def _start(
         return backups.start_restore(owner, name, body.backup, body.to, is_partial=body.partial)
     volumes.require_present(owner, name)
     if body.kind == "import":
-        return await _check_overwrite(context, transfers.import_(owner, name))
+        return await _check_overwrite(context, transfers.import_(owner, name, _advice(context, RiskCode.INEXACT_COPY)))
     entry = require_volume(context, owner, name)
     if body.kind == "backup":
         return backups.start_backup(entry)
     if body.kind == "verify":
         return backups.start_verification(entry)
     if body.kind == "export":
-        return transfers.export(entry)
+        if writers := [task for task in volumes.users(owner, name) if task.spec.writes_lasting_files]:
+            danger = f"The volume {name} is in use by {_describe(writers)}, so the archive may be inconsistent."
+            context.check_risks(Risk(RiskCode.IN_USE, danger, "Stop these tasks first."))
+        return transfers.export(entry, _advice(context, RiskCode.IN_USE))
     if body.kind == "move":
         if body.node == local_node:
             raise Conflict(f"The volume {name} is already on {local_node}.")
@@ -166,6 +170,15 @@ async def _start(
     return transfers.copy(entry, body.to)
 
 
+def _describe(tasks: list[Allocation]) -> str:
+    return abbreviate_list([f"{task.spec.name} (task {task.id})" for task in tasks], 5)
+
+
+def _advice(context: RequestContext, code: RiskCode) -> str:
+    """Return how to accept a risk that only the transfer itself can detect, or "" if the caller has accepted it."""
+    return "" if code in context.consent.accepted else f"To continue anyway, add --accept-risk {code}"
+
+
 async def _check_overwrite(context: RequestContext, transfer: Transfer) -> Transfer:
     """Check the risk of an import into a volume that has files. Cancels the import if it must not continue.
 
@@ -174,11 +187,8 @@ async def _check_overwrite(context: RequestContext, transfer: Transfer) -> Trans
     status = transfer.status
     if not status.has_files:
         return transfer
-    users = [
-        f"{allocation.spec.name} (task {allocation.id})"
-        for allocation in context.services.volumes.users(status.owner, status.volume)
-    ]
-    in_use = f" and is in use by {abbreviate_list(users, 5)}" if users else ""
+    users = context.services.volumes.users(status.owner, status.volume)
+    in_use = f" and is in use by {_describe(users)}" if users else ""
     danger = f"The volume {status.volume} already has files{in_use}. The import replaces those of the same name."
     try:
         context.check_risks(Risk(RiskCode.OVERWRITTEN_VOLUME, danger, "Import into a new volume.", "--overwrite"))

@@ -42,7 +42,7 @@ _passphrase_option = click.option(
 @click.command("backup", short_help="Back up the cluster into one encrypted file.")
 @_file_argument
 @_passphrase_option
-@click.option("--partial", is_flag=True, help="Omit nodes whose job records cannot be read, instead of failing.")
+@click.option("--partial", is_flag=True, help="Omit job records and files that cannot be read, instead of failing.")
 @click.option(
     "--images", metavar="DIRECTORY", type=click.Path(file_okay=False, path_type=Path),
     help="Also copy the imported and built images to this directory, unencrypted. Only new ones are transferred.",
@@ -92,6 +92,8 @@ def backup(
     images_note = f" and the images in {images}" if images else ""
     headline = f"Wrote {file} ({output.size(file.stat().st_size)}){images_note}."
     _report(file, contents, summary, headline, as_json, saved, has_images=images is not None)
+    if files is not None and not partial and needed_archives(summary.needs) - saved:
+        raise CommandError(f"{files} lacks files that workloads need. To accept such a backup, add --partial.")
 
 
 @click.command("restore", short_help="Restore a cluster from a backup, starting with this host.")

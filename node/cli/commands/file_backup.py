@@ -51,7 +51,7 @@ def save_files(directory: Path, archives: set[Archive]) -> set[Archive]:
         except ApiProblem as error:
             if error.status != 404:
                 raise
-            click.echo(f"fofoca: warning: Cannot save files of {archive.owner}. {error}", err=True)
+            click.echo(f"fofoca: Cannot save files of {archive.owner}. {error}", err=True)
     return saved | find_saved(directory, archives - saved)
 
 

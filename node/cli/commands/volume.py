@@ -154,8 +154,7 @@ def export(name: str, file: Path | None, owner: str | None) -> None:
 
 
 def _export(name: str, owner: str | None, write: Callable[[bytes], int]) -> None:
-    if users := wait_for_stopping_tasks(name, owner):
-        print_warning(f"The volume {name} is in use by {users}. If its files change, the archive may be inconsistent.")
+    evaluate(volumes.await_release(name, owner))
     with volume_transfer.started(name, owner, {"kind": "export"}) as transfer:
         transfer.receive(write)
 
@@ -200,7 +199,7 @@ def import_(name: str, overwrite: bool, node: str, owner: str | None) -> None:
 def _import(name: str, node: str, owner: str | None, read: Callable[[int], bytes], *, overwrite: bool) -> None:
     if overwrite:
         TERMINAL.accepted.add(RiskCode.OVERWRITTEN_VOLUME)
-    wait_for_stopping_tasks(name, owner)
+    evaluate(volumes.await_release(name, owner))
     with volume_transfer.started(name, owner, {"kind": "import", "node": node}) as transfer:
         transfer.send(read)
 
@@ -238,7 +237,7 @@ def move(names: tuple[str, ...], node: str, owner: str | None) -> None:
 
 def move_volume(name: str, node: str, owner: str | None) -> None:
     """Move a volume, and print the result. If `node` is empty, the agent chooses it."""
-    wait_for_stopping_tasks(name, owner)
+    evaluate(volumes.await_release(name, owner))
     with volume_transfer.started(name, owner, {"kind": "move", "node": node}) as transfer:
         transfer.wait()
     print(f"{describe_volume(name)}: moved from {transfer.status['node']} to {transfer.status['target']}", flush=True)
@@ -260,14 +259,6 @@ def copy_into_volume(name: str, source: Path, node: str, *, is_new: bool) -> Non
     target_node = node if is_new else ""
     _import(name, target_node, owner=None, read=read, overwrite=True)
     os.close(reader)
-
-
-def wait_for_stopping_tasks(name: str, owner: str | None) -> str:
-    """Wait until no task that uses a volume is shutting down. Then describe the remaining tasks, if any."""
-    listed = evaluate(volumes.await_release(name, owner))
-    if not listed:
-        return ""
-    return volumes.describe_tasks(listed, listed.get("used_by", []))
 
 
 def caller() -> str:

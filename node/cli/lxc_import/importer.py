@@ -28,7 +28,7 @@ from node.cli.operating import evaluate, operate
 from node.cli.options.forms import read
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
-from node.command_support.risk_prompt import print_warning
+from node.command_support.risk_prompt import TERMINAL, print_warning
 from node.host.durable_file import read_text_or_empty
 from node.images.stack import locate, real_path
 from node.operations.containers import INIT, check_names
@@ -36,6 +36,7 @@ from node.operations.volumes import DeleteVolume
 from node.volumes import archive_worker
 from scheduler.model.formatting import abbreviate_list, format_size
 from scheduler.model.options import OPTIONS
+from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.system_container import EMPTY_IMAGE, ROOT_LAYER, root_volume_name
 
 REQUEST_BYTES = 32 << 20
@@ -126,12 +127,13 @@ class LxcImport:
             default = next(option.default for option in OPTIONS if option.name == "memory")
             text = f"The configuration has no memory limit, so the default of {default} applies. Add --memory SIZE."
             warnings = [*warnings, text]
-        if self._is_running:
-            warnings = [*warnings, "The LXC container is running, so the copy may be inconsistent. Stop it first."]
         for warning in warnings:
             print_warning(warning)
         if strict and warnings:
             raise CommandError(f"Cannot create {self._name} with --strict, because of the warnings above.")
+        if self._is_running:
+            danger = "The LXC container is running, so the copy may be inconsistent."
+            TERMINAL.check_risks(Risk(RiskCode.IN_USE, danger, "Stop it first."))
         self._check_size()
         print(printable(f"{self._name}: translated to {shlex.join(self._translated_words())}"), file=sys.stderr)
 
@@ -217,16 +219,14 @@ def _upload(
 
         def read_archive(size: int) -> bytes:
             chunk = archive.read(size)
-            if len(chunk) < size:
-                packing.result()  # A failure must cancel the transfer before it ends.
+            if len(chunk) < size and (unmapped := packing.result()):  # A failure must cancel the transfer.
+                names = abbreviate_list(unmapped, 3)
+                danger = f"These files have owners outside lxc.idmap, and would belong to nobody: {names}."
+                TERMINAL.check_risks(Risk(RiskCode.INEXACT_COPY, danger))
             return chunk
 
         with volume_transfer.started(volume, None, {"kind": "import", "node": ""}) as transfer:
             transfer.send(read_archive)
-    if unmapped := packing.result():
-        print_warning(
-            f"These files have owners outside lxc.idmap, and now belong to nobody: {abbreviate_list(unmapped, 3)}"
-        )
 
 
 def _pack(

@@ -12,7 +12,6 @@ from typing import Any
 
 from node.base.errors import InvalidValue
 from node.command_support.exit_codes import CommandError
-from node.command_support.risk_prompt import print_warning
 from scheduler.model.row_limits import ROW_BYTES_MAX, ROWS_MAX, TABLE_BYTES_MAX, row_bytes, variable_name
 from scheduler.text_encoding import BadText, decode_text
 
@@ -137,9 +136,11 @@ def check_options(options: Mapping[str, Any], columns: Iterable[str], command: s
         (named,) = variables
         variables["{}"] = variables[named]
         if options.get("each_row") and "{}" in command and named not in command:
-            print_warning(
-                f"the first line, {named[1:-1]}, is the column's name and gets no task. If it is an entry, use "
-                f"--each-line. Otherwise write {named} instead of {{}}"
+            raise InvalidValue(
+                "each-row",
+                options["each_row"],
+                f"Its first line, {named[1:-1]}, is the column's name and would get no task. If it is an entry, use "
+                f"--each-line. Otherwise write {named} instead of {{}}.",
             )
     for name, given in options.items():
         for value in given if isinstance(given, tuple) and name != "command" else (given,):

@@ -26,21 +26,9 @@ NO_MEMORY_DATA = "the trace has no memory data, so node memory is ignored"
 Settings = Sequence[tuple[str, "AnySetting"]]
 
 
-def _last_file(_context: click.Context, _parameter: click.Parameter, paths: Sequence[str]) -> str | None:
-    if len(paths) > 1:
-        print(
-            f"fofoca: warning: Only the last --settings applies, so {', '.join(paths[:-1])} is ignored. "
-            "To compare two files, use `fofoca sim compare`.",
-            file=sys.stderr,
-        )
-    return paths[-1] if paths else None
-
-
 settings_option = click.option(
     "--settings",
     metavar="FILE.json",
-    multiple=True,
-    callback=_last_file,
     help="Partitions, accounts, shares and limits, as printed by `fofoca settings show --json`.",
 )
 

@@ -1,21 +1,12 @@
-"""Report the repetition of an option that takes one value, of which click would keep only the last."""
+"""Refuse the repetition of an option that takes one value, of which click would keep only the last."""
 
 from __future__ import annotations
 
-import sys
 from collections import Counter
 
 import click
 
 from node.command_support.exit_codes import CommandError
-
-_STRICT_OPTIONS = ("since", "until", "sleep_after", "boot_time", "submit_rule")
-_STRICT_IN = {
-    "overcommit": ("compare", "site", "size", "what-if"),
-    "failures": ("compare", "site", "what-if"),
-    "placement": ("compare", "plan", "site"),
-}
-"""These repetitions are errors. The others only print a warning, because existing scripts may rely on them."""
 
 
 class RepetitionChecked(click.Command):
@@ -28,12 +19,8 @@ class RepetitionChecked(click.Command):
         _, _, given = self.make_parser(ctx).parse_args(list(args))
         for option, count in Counter(given).items():
             takes_one_value = isinstance(option, click.Option) and not (option.multiple or option.is_flag)
-            if count == 1 or not takes_one_value or ctx.resilient_parsing:
-                continue
-            strict_commands = ("overcommit", "rush", *_STRICT_IN.get(str(option.name), ()))
-            if option.name in _STRICT_OPTIONS or self.name in strict_commands:
+            if count > 1 and takes_one_value and not ctx.resilient_parsing:
                 raise CommandError(f"{option.opts[-1]} can be given only once. Run the command once for each value.")
-            print(f"warning: only the last {option.opts[-1]} applies, because it takes one value", file=sys.stderr)
         return super().parse_args(ctx, args)
 
 

@@ -55,10 +55,9 @@ def fetch_snapshot() -> Live:
     taken_over = {node["name"] for node in nodes if node.get("stand_in")}
     missing = [name for name in missing if name not in asleep or name in taken_over]
     if ignored:
-        print(
-            f"fofoca: warning: The snapshot omits these options and settings of a newer release: "
-            f"{', '.join(sorted(ignored))}. Upgrade this command to simulate them.",
-            file=sys.stderr,
+        raise CommandError(
+            f"Cannot take a snapshot: it would omit these options and settings of a newer release: "
+            f"{', '.join(sorted(ignored))}. Upgrade this command."
         )
     if missing:
         print(

@@ -108,13 +108,14 @@ def test_size_applies_growth(fofoca: Fofoca) -> None:
 )
 def test_comparison_names_and_applies_each_change(fofoca: Fofoca, change: str, answer: str) -> None:
     Path("down.csv").write_text("node,down_s,up_s\nn1,1800,50000\n")
-    result = document(fofoca, f"{COMPARE} --runs 5 {change}")
+    result = document(fofoca, f"compare dump slurm.conf --runs 5 {change}")
     assert answer in f"{result['question']} {result['headline']}"
     assert (result["jobs"], result["validation"]["verdict"]) == (36, "good")
 
 
 def test_overcommit_loser_is_found_by_time_to_finish_and_job_size(fofoca: Fofoca) -> None:
-    _, _, losses = output(fofoca, f"{COMPARE} --runs 5 --overcommit 1.5").partition("LOSSES IN MEAN TIME TO FINISH")
+    text = output(fofoca, "compare dump slurm.conf --runs 5 --overcommit 1.5")
+    _, _, losses = text.partition("LOSSES IN MEAN TIME TO FINISH")
     assert "size 2-4 cores" in losses
 
 
@@ -271,8 +272,8 @@ def test_what_if_starts_with_the_lost_work(fofoca: Fofoca, change: str) -> None:
 def test_repeated_option_is_never_dropped_silently(fofoca: Fofoca) -> None:
     refused = fofoca("sim", *f"{COMPARE} --overcommit 2 --overcommit 3".split())
     assert (refused.code, "--overcommit can be given only once" in refused.err) == (2, True)
-    released = fofoca("sim", *f"{COMPARE} --runs 2 --add 1xn1".split())
-    assert (released.code, "only the last --runs" in released.err) == (0, True)
+    refused = fofoca("sim", *f"{COMPARE} --runs 2 --add 1xn1".split())
+    assert (refused.code, "--runs can be given only once" in refused.err) == (2, True)
     combined = document(fofoca, "overcommit dump slurm.conf --overcommit 2:1 --overcommit 1:2")
     assert "(2:1, 1:2)" in combined["answer"]
 

@@ -17,9 +17,9 @@ pytestmark = pytest.mark.root(confined=True)
 END = bytes(1024)
 
 
-def worker(action: str, directory: Path, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+def worker(action: str, directory: Path, data: bytes = b"", advice: str = "") -> subprocess.CompletedProcess[bytes]:
     directory.mkdir(exist_ok=True)
-    command = [sys.executable, "-I", "-S", str(WORKER), action, str(directory)]
+    command = [sys.executable, "-I", "-S", str(WORKER), action, str(directory), advice]
     return subprocess.run(command, input=data, capture_output=True, check=False)
 
 
@@ -136,3 +136,11 @@ def test_merge_replaces_only_the_files_of_the_archive(volume: Path) -> None:
     assert [(volume / name).read_text() for name in ("program", "new/deep/file", "link/file", "sparse")] == [""] * 4
     assert (volume / "z-hard").stat().st_size > 8 << 20
     assert not (volume / staging.PENDING).exists()
+
+
+@pytest.mark.parametrize("kind", [tarfile.REGTYPE, tarfile.DIRTYPE])
+def test_inexact_merge_is_refused_and_changes_nothing(tmp_path: Path, kind: bytes) -> None:
+    archive = member("first") + member("second", kind, uid=70_000) + END
+    refused = worker("merge", tmp_path, archive, "Accept it")
+    assert (refused.returncode, refused.stderr.endswith(b"Accept it\n"), os.listdir(tmp_path)) == (1, True, [])
+    assert worker("merge", tmp_path, archive).returncode == 0

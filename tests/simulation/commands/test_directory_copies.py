@@ -271,8 +271,8 @@ def test_upload_gets_the_directory_only_if_it_omits_the_program(shell: Shell) ->
     [
         ("MYV=3 python3 a.py", "--env MYV=3 python3 a.py`"),
         ("a.R", "fofoca image import r-base -`"),
-        ("--image busybox --each-row list -- echo {}", "the first line, a.fq, is the column's name"),
-        ("--image busybox --array 1-2 --output out true", "all tasks overwrite out"),
+        ("--image busybox --each-row list -- echo {}", "first line, a.fq, is the column's name"),
+        ("--image busybox --array 1-2 --output out true", "--accept-risk shared-output"),
         ("--image busybox --memory 64M --retry-memory 32M true", "32M"),
         ("--image busybox --each-row i.xlsx true", "save it as CSV"),
         ("--image busybox --each-row rates.csv -- echo {rtae}", "The placeholders are {rate}"),
@@ -288,7 +288,8 @@ def test_mistake_gets_advice(shell: Shell, words: str, advice: str) -> None:
     with zipfile.ZipFile(user.home / "i.xlsx", "w") as workbook:  # The order of openpyxl.
         workbook.writestr("docProps/app.xml", " " * 600)
         workbook.writestr("[Content_Types].xml", "")
-    assert advice in user.run(f"fofoca submit {words}").err
+    result = user.run(f"fofoca submit {words}")
+    assert (result.code != 0, advice in result.err) == (True, True)
 
 
 def download(shell: Shell, *jobs: int) -> str:

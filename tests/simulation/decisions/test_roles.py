@@ -9,7 +9,7 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
-from fofoca.transport.agents import Agents
+from fofoca.transport.agents import CONSENT_HEADER, Agents
 from node.api.app import ROUTES
 from node.api.manual import heading
 from node.base.errors import ApiProblem
@@ -177,7 +177,9 @@ def start_transfers(callers: dict[str, Caller]) -> None:
         for owner, resources in ((caller.name, caller.own), (OTHER, caller.others)):
             if resources:
                 path = f"/v1/volumes/{resources['volume']}/transfers?owner={owner}"
-                resources["transfer"] = callers[Role.ADMIN].agents.post(path, {"kind": "export"}).json()["id"]
+                send = callers[Role.ADMIN].agents.request
+                response = send("POST", path, {"kind": "export"}, headers={CONSENT_HEADER: "in-use"})
+                resources["transfer"] = response.json()["id"]
 
 
 @with_shell
