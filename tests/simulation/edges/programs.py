@@ -48,13 +48,13 @@ def _extract(content: bytes, directory: Path) -> None:
         raise Conflict(f"cannot extract the archive: {error}") from error
 
 
-async def pack(directory: Path, send: Callable[[bytes], Awaitable[object]]) -> list[str]:
+async def pack(directory: Path, send: Callable[[bytes], Awaitable[object]], advice: str = "") -> list[str]:
     await trio.sleep(RUN_S)
     await send(_archive(directory))
     return []
 
 
-async def unpack(directory: Path, chunks: AsyncIterable[bytes]) -> list[str]:
+async def unpack(directory: Path, chunks: AsyncIterable[bytes], advice: str = "") -> list[str]:
     _extract(b"".join([chunk async for chunk in chunks]), directory)
     await flush(directory)
     return []
