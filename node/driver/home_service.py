@@ -53,6 +53,7 @@ from scheduler.model.events import (
 )
 from scheduler.model.instance_volumes import LIFETIME
 from scheduler.model.job import Constraint, JobSpec, Operator, State
+from scheduler.model.job_warning import WarningText, as_advice, as_cost
 from scheduler.model.risk import Risk
 from scheduler.model.schedule import Schedule, ScheduleView
 from scheduler.model.service import ServiceView, service_key
@@ -202,7 +203,7 @@ class HomeService:
         spec = self._secrets.encrypt(owner, spec, files, keep_sources=keep_sources)
         return self._with_user_volumes(spec)
 
-    def with_current_secrets(self, owner: str, spec: JobSpec) -> tuple[JobSpec, list[str]]:
+    def with_current_secrets(self, owner: str, spec: JobSpec) -> tuple[JobSpec, list[WarningText]]:
         """Return a service's spec with the current contents of its stored secrets, and warnings."""
         return self._secrets.refresh(owner, spec)
 
@@ -359,7 +360,7 @@ class HomeService:
             forecast, places={}, start_in_s=None, why=explanation, needs_preemption=False, expected_nodes=()
         )
 
-    def warnings(self, owner: str, spec: JobSpec) -> Sequence[str]:
+    def warnings(self, owner: str, spec: JobSpec) -> Sequence[WarningText]:
         """Return the reasons why a job would stay pending even on an idle cluster."""
         return self.machine.warnings(owner, self._with_user_volumes(spec), trio.current_time())
 
@@ -368,13 +369,14 @@ class HomeService:
             return spec
         return implied.with_root_volume(resolve_names(self.machine, spec))
 
-    def volume_name_warnings(self, owner: str, spec: JobSpec) -> list[str]:
+    def volume_name_warnings(self, owner: str, spec: JobSpec) -> list[WarningText]:
         if self._volumes is None or not spec.files.volumes:
             return []
         registry = self._volumes.registry
-        return list(ambiguous_names(self.machine, spec, lambda name: bool(registry.node_of(owner, name))))
+        texts = ambiguous_names(self.machine, spec, lambda name: bool(registry.node_of(owner, name)))
+        return list(map(as_advice, texts))
 
-    async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[str]:
+    async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[WarningText]:
         """Return a warning for each subdirectory that a job mounts and its user volume does not have."""
         if self._volumes is None or not spec.files.volumes:
             return []
@@ -382,7 +384,7 @@ class HomeService:
 
     async def with_image_volumes(
         self, owner: str, spec: JobSpec, former: JobSpec | None, replicas: int
-    ) -> tuple[JobSpec, list[str], list[Risk]]:
+    ) -> tuple[JobSpec, list[WarningText], list[Risk]]:
         """Return a service's resolved spec with a volume for each `VOLUME` of its image, warnings and risks.
 
         `former` is the service's current spec. A volume that it has is never dropped because `replicas` has grown.
@@ -396,19 +398,18 @@ class HomeService:
             paths = list(stored_paths)
             if former is not None:
                 paths += former.deploy.image_volumes
-            warnings.append(f"cannot check whether the image has a VOLUME that needs a new volume: {error}")
+            warnings.append(as_advice(f"cannot check whether the image has a VOLUME that needs a new volume: {error}"))
         per_instance_paths: list[str] = []
         risks: list[Risk] = []
         for path in implied.unmounted(spec, paths):
             extended = implied.with_image_volume(spec, path)
             loss_warning = f"the files in the image's VOLUME {path} are lost when an instance restarts"
             if extended is None:
-                warnings.append(f"{loss_warning}: no volume can be mounted there")
-                continue
-            if path in stored_paths:
+                danger = f"{loss_warning}: no volume can be mounted there"
+            elif path in stored_paths:
                 spec = extended
                 continue
-            if replicas > 1 or spec.deploy.is_global:
+            elif replicas > 1 or spec.deploy.is_global:
                 per_instance_paths.append(path)
                 danger = f"each instance has its own volume for the image's VOLUME {path}. {LIFETIME}"
             elif reason := await self._volume_refusal(owner, extended):
@@ -416,12 +417,15 @@ class HomeService:
             else:
                 spec = extended
                 warnings.append(
-                    f"the image's VOLUME {path} is stored in the volume {spec.files.volumes[-1].folder}, which ties "
-                    "the service to one node. If its files are temporary, mount a tmpfs there"
+                    as_advice(
+                        f"the image's VOLUME {path} is stored in the volume "
+                        f"{spec.files.volumes[-1].folder}, which ties "
+                        "the service to one node. If its files are temporary, mount a tmpfs there"
+                    )
                 )
                 continue
             if implied.is_loss_accepted(spec, former, path):
-                warnings.append(danger)
+                warnings.append(as_cost(danger))
             else:
                 risks.append(implied.loss_risk(spec, path, danger))
         return implied.with_instance_volumes(spec, per_instance_paths), warnings, risks

@@ -21,6 +21,7 @@ from node.volumes.implied import image_change_risks
 from scheduler.model.errors import UnknownService
 from scheduler.model.events import DeployService
 from scheduler.model.job import JobSpec
+from scheduler.model.job_warning import as_advice
 from scheduler.model.service import ServiceView, service_key
 from scheduler.model.spec.files import ROOT_TARGET
 from scheduler.model.spec.networking import Protocol, Publish
@@ -106,7 +107,8 @@ class ServiceControl:
             replica_count = service.replicas or service.stopped_replicas
         spec, warnings, risks = await self._home.with_image_volumes(owner, spec, former, replica_count)
         fallback = "the deployed image" if spec.image_digest == lookup.running else "the last known image"
-        warnings += [f"{UNCHECKED_TAG} {spec.image}, so {fallback} is used: {reason}" for reason in lookup.unchecked]
+        for reason in lookup.unchecked:
+            warnings.append(as_advice(f"{UNCHECKED_TAG} {spec.image}, so {fallback} is used: {reason}"))
         check_risks(*risks, *image_change_risks(former, spec))
         event = DeployService(
             owner=owner,

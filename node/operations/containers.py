@@ -41,6 +41,7 @@ from node.operations.volumes import (
     volumes_of,
 )
 from scheduler.model.formatting import did_you_mean, format_size
+from scheduler.model.job_warning import as_advice
 from scheduler.model.system_container import container_of, describe_volume, root_volume_name, snapshot_volume_name
 
 INIT = "/sbin/init"
@@ -436,7 +437,7 @@ def plan_move(name: str, owner: str | None, node: str) -> Program[Plan]:
         key: volume["node"] for key, volume in (yield from volumes_of(owner)).items() if volume["node"] != node
     }
     if unavailable := container.unavailable_snapshots:
-        yield warning(f"These snapshots are unavailable and will not move: {', '.join(unavailable)}.")
+        yield warning(as_advice(f"These snapshots are unavailable and will not move: {', '.join(unavailable)}."))
     snapshots = (
         snapshot_volume_name(name, snapshot) for snapshot in container.snapshots if snapshot not in unavailable
     )
@@ -475,7 +476,9 @@ def plan_copy(name: str, owner: str | None, new_name: str, snapshot: str | None)
     yield from _check_new(create, [root])
     if shared_volumes := [volume for volume in container.volumes if volume != root_volume_name(name)]:
         yield warning(
-            f"{new_name} mounts the same volumes as {name}, which are not copied: {', '.join(shared_volumes)}."
+            as_advice(
+                f"{new_name} mounts the same volumes as {name}, which are not copied: {', '.join(shared_volumes)}."
+            )
         )
     later = [create, DeleteVolume(root, quiet=True, owner=owner, when=When.FAILURE)]
     if snapshot in container.unavailable_snapshots:

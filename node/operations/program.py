@@ -13,6 +13,7 @@ from fofoca.api import Request
 from fofoca.documents import ServiceDocument
 from fofoca.routes import API
 from node.base.errors import ApiProblem, UserSuspended
+from scheduler.model.job_warning import WarningText
 
 FAILED = "operation-failed"
 TEMPORARY = "try-again"
@@ -89,13 +90,13 @@ def progress(text: str) -> Line:
     return Line(LineKind.PROGRESS, text)
 
 
-def warning(text: str) -> Line:
+def warning(text: WarningText) -> Line:
     return Line(LineKind.WARNING, text)
 
 
 def warnings_of(response: ServiceDocument) -> Program[None]:
     for text in response.get("warnings", ()):
-        yield warning(text)
+        yield warning(WarningText(text))  # The agent has decided its kind.
 
 
 def problem(detail: str, code: str = "not-possible", status: int = 409, **members: Any) -> ApiProblem:

@@ -15,6 +15,7 @@ from node.operations.program import Plan, Program, Step, problem, progress, warn
 from node.operations.projects import Dependencies, RecordProject, stages_of
 from node.operations.services import AwaitServices, RemoveService, RollBack, Scale
 from scheduler.model.job import JobSpec
+from scheduler.model.job_warning import as_advice
 from scheduler.model.service import VERSION_HISTORY_MAX, Service
 
 
@@ -142,8 +143,11 @@ def _default_target(project: Project, services: Mapping[str, Service]) -> Projec
 def plan_no_rollback(name: str) -> Program[Plan]:
     """Plan the rollback of a failed deployment that a later one has replaced."""
     yield warning(
-        f"Nothing was rolled back, because a later deployment of {name} has replaced the failed one. To undo the later "
-        "one, roll back again. In a pipeline, use `fofoca compose up --rollback-on-failure`."
+        as_advice(
+            f"Nothing was rolled back, because a later deployment of {name} has replaced the failed "
+            "one. To undo the later "
+            "one, roll back again. In a pipeline, use `fofoca compose up --rollback-on-failure`."
+        )
     )
     return Plan([], project=name)
 

@@ -29,6 +29,7 @@ from node.operations.program import (
 from node.operations.services import AwaitJob, AwaitServices, Deploy, RemoveService, RunOnce, Scale
 from node.operations.volumes import DeleteVolume, check_deletion, volumes_of
 from scheduler.model.formatting import did_you_mean
+from scheduler.model.job_warning import WarningText, as_advice
 from scheduler.services.projects import qualified_name
 
 SERVICES_MAX = 1_000
@@ -188,7 +189,7 @@ def check_project(owner: str | None, body: ProjectBody, *, has_nat: bool = False
     return ProjectPlan(plans, volumes=placed["nodes"], would_fail=[])
 
 
-def _nat_warnings(service: ProjectService, body: ProjectBody) -> tuple[str, ...]:
+def _nat_warnings(service: ProjectService, body: ProjectBody) -> tuple[WarningText, ...]:
     """Return a warning if the services that depend on `service` may run on nodes that cannot reach it in `nat` mode."""
     definition = service.definition
     is_published = any(not (port.get("local") or port.get("loopback")) for port in service.ports.values())
@@ -199,15 +200,16 @@ def _nat_warnings(service: ProjectService, body: ProjectBody) -> tuple[str, ...]
     clients = [other.name for other in dependents if pins.isdisjoint(map(str, other.definition.get("constraints", ())))]
     if not clients or is_published or service.runs_once or is_on_every_node or not has_own_network:
         return ()
-    return (
+    text = (
         f"{', '.join(clients)} cannot reach {service.name} from another node, because network.mode is nat. Publish the "
         f"port of {service.name} with `ports`, place these services on one node with the constraint "
-        "`node.hostname == NODE`, or ask an operator for routed mode",
+        "`node.hostname == NODE`, or ask an operator for routed mode"
     )
+    return (as_advice(text),)
 
 
-def _tag_warnings(plan: ServiceDocument) -> tuple[str, ...]:
-    return tuple(text for text in plan.get("warnings", ()) if text.startswith(UNCHECKED_TAG))
+def _tag_warnings(plan: ServiceDocument) -> tuple[WarningText, ...]:
+    return tuple(as_advice(text) for text in plan.get("warnings", ()) if text.startswith(UNCHECKED_TAG))
 
 
 def _planned_pins(service: ProjectService, body: ProjectBody, plans: Mapping[str, ServiceDocument]) -> str | None:

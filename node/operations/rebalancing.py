@@ -9,6 +9,7 @@ from fofoca.documents import InstanceMoveBody
 from fofoca.routes import API
 from node.operations.program import FAILED, Memo, Pause, Plan, Program, Step, problem, result, unless_missing, warning
 from scheduler.model.condition import shorten_text
+from scheduler.model.job_warning import as_advice
 from scheduler.model.rebalance import RebalancePlan, Room
 
 KIND = "rebalance"
@@ -39,7 +40,7 @@ class MoveService(Step, frozen=True):
 
     def perform(self, memo: Memo) -> Program[None]:
         if self.room is not None and not (yield from _is_waiting(self.room.job)):
-            yield warning(f"Job {self.room.job} no longer waits, so the remaining moves are skipped.")
+            yield warning(as_advice(f"Job {self.room.job} no longer waits, so the remaining moves are skipped."))
             return
         affected = memo.get("affected", [])
         if self.service in affected or self.target in affected:
@@ -54,7 +55,7 @@ class MoveService(Step, frozen=True):
             raise problem(f"{message} Resolve the cause, and repeat the rebalance.", FAILED)
         memo["affected"] = sorted({*affected, self.service, self.source})
         memo["failures"] = memo.get("failures", 0) + 1
-        yield warning(message)
+        yield warning(as_advice(message))
 
     def _move(self, memo: Memo) -> Program[str]:
         """Request the move until it has finished, and return its failure or ""."""

@@ -27,6 +27,7 @@ from node.operations.program import (
 from node.operations.services import AwaitServices, Scale
 from node.operations.volumes import await_release, is_unavailable, require_node, run_transfer, volumes_of
 from scheduler.model.formatting import abbreviate_list, format_duration
+from scheduler.model.job_warning import as_advice, as_delay
 from scheduler.model.system_container import describe_volume
 
 VOLUMES_MAX = 200
@@ -100,7 +101,7 @@ class BackUpVolume(Step, frozen=True):
             yield from patiently(partial(run_transfer, self.name, self.owner, {"kind": "backup"}, memo))
         except ApiProblem as error:
             advice = f"Run `fofoca volume backup create {self.name}`."
-            yield warning(f"{error} Its latest backup still has the data from before the restore. {advice}")
+            yield warning(as_delay(f"{error} Its latest backup still has the data from before the restore. {advice}"))
 
 
 def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
@@ -145,8 +146,11 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
         unrestored = [name for name in service["volumes"] if (service["owner"], name) in unavailable - restored]
         if unrestored:
             yield warning(
-                f"{key} cannot start without the {describe_volume(unrestored[0])}, which is not restored. To start it "
-                f"with an empty one, run `fofoca volume rm --lost --owner {service['owner']} {unrestored[0]}`."
+                as_delay(
+                    f"{key} cannot start without the {describe_volume(unrestored[0])}, which is not "
+                    "restored. To start it "
+                    f"with an empty one, run `fofoca volume rm --lost --owner {service['owner']} {unrestored[0]}`."
+                )
             )
         else:
             awaited.setdefault(service["owner"], []).append(key)
@@ -182,9 +186,13 @@ def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[Restor
             if error.status == 404:
                 without_backups.append(f"{volume['owner']}/{volume['name']}")
             else:
-                warnings.append(f"{volume['owner']}'s {describe_volume(volume['name'])} is not restored. {error}")
+                warnings.append(
+                    as_advice(f"{volume['owner']}'s {describe_volume(volume['name'])} is not restored. {error}")
+                )
     if without_backups:
-        warnings.append(f"These volumes have no backups, and are not restored: {abbreviate_list(without_backups, 50)}.")
+        warnings.append(
+            as_advice(f"These volumes have no backups, and are not restored: {abbreviate_list(without_backups, 50)}.")
+        )
     if not steps:
         raise problem(f"No volume of {host} has a reachable backup. {' '.join(warnings[:3])}", FAILED)
     for text in warnings:

@@ -26,6 +26,7 @@ from node.operations.program import (
     warning,
     warnings_of,
 )
+from scheduler.model.job_warning import WarningText
 
 Versions = Sequence[tuple[str, int]]
 POLL_S = 10.0
@@ -44,7 +45,7 @@ class Deploy(Step, frozen=True):
     body: Definition
     shared: bool = False
     recreate: bool = False
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[WarningText, ...] = ()
     pins: str | None = None
 
     @property
@@ -178,7 +179,7 @@ class RunOnce(Step, frozen=True):
     name: str
     body: Definition
     key: str | None = None
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[WarningText, ...] = ()
     pins: str | None = None
 
     @property

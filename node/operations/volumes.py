@@ -33,6 +33,7 @@ from node.operations.program import (
 )
 from scheduler.model import released_reasons
 from scheduler.model.formatting import abbreviate_list, did_you_mean, format_size
+from scheduler.model.job_warning import as_advice, as_cost, as_delay
 from scheduler.model.reasons import MOVE_FAILED_CODE
 from scheduler.model.system_container import describe_volume
 
@@ -107,7 +108,7 @@ def run_transfer(name: str, owner: str | None, body: TransferBody, memo: Memo) -
         code = TEMPORARY if status.get("is_temporary") else FAILED
         raise problem(f"Cannot {verb} the volume {name}: {status['error'].rstrip('.')}.", code)
     for text in status["warnings"]:
-        yield warning(f"{name}: {text}")
+        yield warning(as_advice(f"{name}: {text}"))
     return status
 
 
@@ -117,7 +118,7 @@ def abandon_transfer(memo: Memo) -> Program[None]:
         if TRANSFER in memo:
             yield from unless_missing(API.delete(memo.pop(TRANSFER)))
     except ApiProblem as error:
-        yield warning(f"Cannot cancel the transfer, which expires in a minute: {error}")
+        yield warning(as_delay(f"Cannot cancel the transfer, which expires in a minute: {error}"))
 
 
 class CopyVolume(Step, frozen=True):
@@ -303,7 +304,9 @@ class AwaitRepositories(Step, frozen=True):
                 reason = policy["error"]
             else:
                 reason = "no other node can take them. Add a host"
-            yield warning(f"The backups of {describe(policy)} stay on {policy['repository']}: {reason.rstrip('.')}.")
+            yield warning(
+                as_cost(f"The backups of {describe(policy)} stay on {policy['repository']}: {reason.rstrip('.')}.")
+            )
 
 
 def _is_still_moving(backups: BackupPolicyDocument) -> bool:

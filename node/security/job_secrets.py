@@ -11,6 +11,7 @@ from cluster.gossip.encryption import KeyRing
 from node.base.errors import InvalidValue, NodeError
 from node.security.secret_box import SecretBox
 from scheduler.model.job import JobSpec
+from scheduler.model.job_warning import WarningText, as_advice
 from scheduler.model.spec.files import SECRET_BYTES_MAX, Config, Files, Secret
 
 PURPOSE = "job secrets"
@@ -51,12 +52,12 @@ class JobSecrets:
         )
         return msgspec.structs.replace(spec, files=files if keep_sources else files.without_secret_sources())
 
-    def refresh(self, owner: str, spec: JobSpec) -> tuple[JobSpec, list[str]]:
+    def refresh(self, owner: str, spec: JobSpec) -> tuple[JobSpec, list[WarningText]]:
         """Return an encrypted spec with the current contents of its stored secrets, and warnings.
 
         The spec retains its copy of a secret that was deleted, so that the service can still restart.
         """
-        warnings: list[str] = []
+        warnings: list[WarningText] = []
 
         def current(secret: _Kind) -> _Kind:
             if not secret.stored:
@@ -65,7 +66,9 @@ class JobSecrets:
             try:
                 return self._encrypt_one(owner, "files", reference, {secret.path: secret.sealed})
             except InvalidValue as error:
-                warnings.append(f"{spec.name} keeps its copy of the secret {secret.stored}. {error.expected}")
+                warnings.append(
+                    as_advice(f"{spec.name} keeps its copy of the secret {secret.stored}. {error.expected}")
+                )
                 return secret
 
         secrets = tuple(current(secret) for secret in spec.files.secrets)

@@ -15,6 +15,7 @@ import trio
 
 from node.base.errors import Conflict
 from node.base.processes import Process, start_process
+from scheduler.model.job_warning import WarningText, as_cost
 
 NO_TRANSFER = "The transfer does not exist. It has expired, or the node's agent was restarted."
 CHUNK_BYTES = 1 << 20
@@ -51,7 +52,7 @@ class TransferDocument(msgspec.Struct, kw_only=True):
     target: str = ""
     error: str = ""
     is_temporary: bool = False
-    warnings: list[str] = []
+    warnings: list[WarningText] = []
 
 
 class Transfer:
@@ -106,7 +107,7 @@ class Transfer:
             await self.finished.wait()
 
 
-async def pack(directory: Path, send: Callable[[bytes], Awaitable[object]], advice: str = "") -> list[str]:
+async def pack(directory: Path, send: Callable[[bytes], Awaitable[object]], advice: str = "") -> list[WarningText]:
     """Pass a directory's archive to `send` in chunks, and return the warnings. Raises Conflict on failure.
 
     With `advice`, which ends the error, an inexact copy is a failure.
@@ -126,17 +127,17 @@ async def pack(directory: Path, send: Callable[[bytes], Awaitable[object]], advi
     return await _run([sys.executable, "-I", "-S", str(WORKER), "pack", str(directory), advice], forward)
 
 
-async def unpack(directory: Path, chunks: AsyncIterable[bytes], advice: str = "") -> list[str]:
+async def unpack(directory: Path, chunks: AsyncIterable[bytes], advice: str = "") -> list[WarningText]:
     """Extract an archive into a new directory, and return the warnings. Raises Conflict on failure."""
     return await _extract("unpack", directory, chunks, advice)
 
 
-async def merge(directory: Path, chunks: AsyncIterable[bytes], advice: str = "") -> list[str]:
+async def merge(directory: Path, chunks: AsyncIterable[bytes], advice: str = "") -> list[WarningText]:
     """Like `unpack`, but for an existing volume. A failure or cancellation leaves its files unchanged."""
     return await _extract("merge", directory, chunks, advice)
 
 
-async def _extract(action: str, directory: Path, chunks: AsyncIterable[bytes], advice: str) -> list[str]:
+async def _extract(action: str, directory: Path, chunks: AsyncIterable[bytes], advice: str) -> list[WarningText]:
     async def feed(process: Process) -> None:
         assert process.stdin is not None
         with suppress(trio.BrokenResourceError):  # the worker has failed, and reports the reason
@@ -157,7 +158,9 @@ async def flush(directory: Path) -> None:
     await _run(["sync", "--file-system", str(directory)])
 
 
-async def _run(command: list[str], communicate: Callable[[Process], Awaitable[None]] | None = None) -> list[str]:
+async def _run(
+    command: list[str], communicate: Callable[[Process], Awaitable[None]] | None = None
+) -> list[WarningText]:
     """Run a worker, and return the lines of its stderr. Raises Conflict with the last line if the worker fails."""
     pipe = subprocess.PIPE
     process = await start_process(command, stdin=pipe, stdout=pipe, stderr=pipe, env={"LC_ALL": "C.UTF-8"})
@@ -172,7 +175,7 @@ async def _run(command: list[str], communicate: Callable[[Process], Awaitable[No
         lines = stderr.decode(errors="replace").splitlines()
         if code := await process.wait():
             raise Conflict(lines[-1] if lines else f"its worker process failed with status {code}")
-        return lines
+        return list(map(as_cost, lines))
     finally:
         with trio.CancelScope(shield=True):
             process.terminate()  # first, or a merge would take the end of its input for a complete archive

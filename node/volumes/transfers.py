@@ -39,6 +39,7 @@ from node.volumes.transfer import (
     unpack,
 )
 from node.volumes.user_volumes import UserVolumes
+from scheduler.model.job_warning import as_cost
 from scheduler.model.system_container import ROOT_LAYER, container_of
 
 TRANSFERS_MAX = 16
@@ -213,7 +214,9 @@ class VolumeTransfers:
                 await volumes.commit_move(former, entry)
                 if volumes.has_directory(owner, name) and await trio.Path(received).exists():
                     earlier_copy = await volumes.set_aside(path)
-                    transfer.status.warnings.append(f"its earlier files are now the volume {earlier_copy.name}")
+                    transfer.status.warnings.append(
+                        as_cost(f"its earlier files are now the volume {earlier_copy.name}")
+                    )
                 volumes.require_present(owner, name)
                 await volumes.mark_entries_created([volumes.registry.get(owner, name)], replaced=True)
 
@@ -348,7 +351,10 @@ class VolumeTransfers:
                 await self._peers.call(target, COMMIT_METHOD, new_entry, CALL_TIMEOUT_S)
             except (PeerError, Busy) as error:
                 transfer.status.warnings.append(
-                    f"the move is not confirmed ({error}), so {self._peers.name} retains a copy as a separate volume"
+                    as_cost(
+                        f"the move is not confirmed ({error}), so {self._peers.name} retains a copy "
+                        "as a separate volume"
+                    )
                 )
                 return
             await _discard(path)

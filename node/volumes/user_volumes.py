@@ -49,6 +49,7 @@ from node.volumes.root_limits import RootLimits, is_limited
 from scheduler.model.events import VolumesMoved
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobSpec
+from scheduler.model.job_warning import WarningText, as_advice
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.settings import AnySetting
 from scheduler.model.spec.files import VOLUME_UNAVAILABLE
@@ -218,7 +219,7 @@ class UserVolumes:
             if not subdirectories.may_create(spec) and subdirectories.is_absent(self.directory, owner, mount.folder):
                 raise VolumeError(subdirectories.describe_absent(mount, spec))
 
-    async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[str]:
+    async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[WarningText]:
         """Return a warning for each subdirectory that a resolved spec mounts and its existing volume lacks."""
         warnings = []
         for mount in subdirectories.mounts(spec):
@@ -227,7 +228,7 @@ class UserVolumes:
                 continue
             try:
                 if await self._peers.call(node, ABSENT_METHOD, f"{owner}\0{mount.folder}", TIMEOUT_S):
-                    warnings.append(subdirectories.describe_absent(mount, spec))
+                    warnings.append(as_advice(subdirectories.describe_absent(mount, spec)))
             except (PeerError, Busy) as error:
                 log.info("cannot check whether a volume has a directory", node=node, why=str(error))
         return warnings

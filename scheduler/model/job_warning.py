@@ -1,13 +1,14 @@
-"""Submission warnings, each with a message and a machine-readable code.
+"""The warnings of the agent, each with a message and optionally a machine-readable code.
 
-Most warnings are about jobs that would not start even with more free capacity.
+A warning reports a delay, a cost or advice, and is created by the function for that kind. If a result could be wrong
+or lost, refuse the request with a `Risk` instead. `fofoca/warning_kinds.py` is the same for the clients.
 """
 
 from __future__ import annotations
 
 import enum
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NewType
 
 
 class WarningCode(enum.StrEnum):
@@ -37,7 +38,6 @@ class WarningCode(enum.StrEnum):
     """The job requests a QOS, but the cluster has none."""
     PARTITION_IGNORED = "partition-ignored"
     """The job cannot use all of the partitions that it lists."""
-    """The job specifies an image, but may run on a node that does not use containers."""
     PRIVATE_DIRECTORY = "private-directory"
     """The script writes to a directory that exists only inside its container."""
     LAB_SCRIPT = "lab-script"
@@ -48,33 +48,47 @@ class WarningCode(enum.StrEnum):
     """The operator's submission rule has a message for the user."""
 
 
-class JobWarning(str):
-    """A warning message with a `code` attribute, which is "" if no code applies.
+WarningText = NewType("WarningText", str)
+"""A warning whose kind has been decided."""
 
-    `subject` is the quota or the dependency that the warning is about, if any.
-    """
 
+class _CodedWarning(str):
     __slots__ = ("code", "subject")
     code: str
     subject: str
 
-    def __new__(cls, text: str, code: str, subject: str = "") -> JobWarning:
-        """Create a string that also carries a warning code."""
-        warning = super().__new__(cls, text)
-        warning.code = code
-        warning.subject = subject
-        return warning
+
+def _warning(text: str, code: str = "", subject: str = "") -> WarningText:
+    """Return a warning. `subject` is the quota or the dependency that it is about, if any."""
+    if not code:
+        return WarningText(text)
+    warning = _CodedWarning(text)
+    warning.code = code
+    warning.subject = subject
+    return WarningText(warning)
+
+
+as_delay = _warning
+"""The work starts or finishes later than the user may expect."""
+as_cost = _warning
+"""The work uses more or gets less than the user may expect, or has a risk that the user has accepted."""
+as_advice = _warning
+"""The result is right, but a part of the request has no effect or could be better."""
+
+
+def with_prefix(prefix: str, warning: WarningText) -> WarningText:
+    return _warning(prefix + warning, warning_code(warning), warning_subject(warning))
 
 
 def warning_code(warning: str) -> str:
-    return warning.code if isinstance(warning, JobWarning) else ""
+    return warning.code if isinstance(warning, _CodedWarning) else ""
 
 
 def warning_subject(warning: str) -> str:
-    return warning.subject if isinstance(warning, JobWarning) else ""
+    return warning.subject if isinstance(warning, _CodedWarning) else ""
 
 
-def warning_fields(warnings: Sequence[str]) -> dict[str, Any]:
+def warning_fields(warnings: Sequence[WarningText]) -> dict[str, Any]:
     """Return the fields of an API document that report warnings, or nothing if there are none."""
     if not warnings:
         return {}

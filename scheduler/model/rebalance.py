@@ -8,6 +8,7 @@ import msgspec
 
 from scheduler.model.events import Event
 from scheduler.model.job import Constraint
+from scheduler.model.job_warning import WarningText
 from scheduler.model.resources import NOTHING, Resources
 
 SITE_PREFIX = "site "
@@ -123,7 +124,7 @@ class RebalancePlan(msgspec.Struct, frozen=True):
     empty_hosts: tuple[str, ...] = ()
     room: Room | None = None
     is_blocked: bool = False
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[WarningText, ...] = ()
 
 
 class MoveInstance(Event, frozen=True, gc=False):

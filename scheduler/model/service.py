@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from scheduler.model.condition import HealthState
 from scheduler.model.job import JobKind, JobSpec, State
+from scheduler.model.job_warning import WarningText
 from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.life import Restart
 from scheduler.model.spec.networking import HOST_NETWORK, PORTS_MAX
@@ -302,7 +303,7 @@ class ServiceView(msgspec.Struct, frozen=True, gc=False):
     """In a dry run, the number of additional instances that would start."""
     changes: tuple[str, ...] = ()
     """In a dry run, the fields that would change."""
-    warnings: tuple[str, ...] = ()
+    warnings: tuple[WarningText, ...] = ()
     """Warnings about possibly unintended parts of the deployed spec."""
     would_fail: str = ""
     """In a dry run, the reason why the deployment would fail, or "" if none is known."""

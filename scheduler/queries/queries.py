@@ -24,7 +24,7 @@ from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.events import ContainerEnded
 from scheduler.model.job import JobKind, JobRecord, JobSpec, State
 from scheduler.model.job_id import home_number
-from scheduler.model.job_warning import JobWarning, WarningCode
+from scheduler.model.job_warning import WarningCode, WarningText, as_advice, as_cost, as_delay
 from scheduler.model.messages import Draws
 from scheduler.model.ranges import Ranges
 from scheduler.model.resources import format_amount
@@ -485,7 +485,7 @@ class Queries(LedgerQueries, WorkloadQueries):
         feasible = (node for node in view.nodes() if view.is_feasible_on(node.name, spec.request, constraints))
         return {node.name: fits(spec.request, node.free) for node in feasible if node.usable}
 
-    def warnings(self, owner: str, spec: JobSpec, now: float) -> list[JobWarning]:
+    def warnings(self, owner: str, spec: JobSpec, now: float) -> list[WarningText]:
         """Return the reasons why a job would wait even in an idle cluster.
 
         A job that the policy rejects has no warnings.
@@ -505,7 +505,7 @@ class Queries(LedgerQueries, WorkloadQueries):
         if total is not None and total.get(LAYOUT_NODES):
             narrowest = total_on(queued, total.get(LAYOUT_NODES))
             limits += partition_violations(self._parts.settings.settings, owner, queued, narrowest)
-        warnings += [JobWarning(limit.text, WarningCode.BEYOND_LIMIT, limit.quota) for limit in limits]
+        warnings += [as_delay(limit.text, WarningCode.BEYOND_LIMIT, limit.quota) for limit in limits]
         has_default_time = spec.time_limit_s is None and queued.time_limit_s is not None
         budget = self._parts.job_policy.budget_behind_default(owner, queued) if has_default_time else None
         if budget:
@@ -518,10 +518,10 @@ class Queries(LedgerQueries, WorkloadQueries):
                 f"the job has no time limit, so it needs the whole budget of {quota}. {effect} "
                 "Set a time limit with --time."
             )
-            warnings.append(JobWarning(text, WarningCode.WHOLE_BUDGET))
+            warnings.append(as_cost(text, WarningCode.WHOLE_BUDGET))
         if spec.queueing.qos not in ("", DEFAULT_QOS) and not has_qos(self._parts.settings.settings):
             text = f"--qos={spec.queueing.qos} is ignored: the only QOS is {DEFAULT_QOS}"
-            warnings.append(JobWarning(text, WarningCode.QOS_IGNORED))
+            warnings.append(as_advice(text, WarningCode.QOS_IGNORED))
         warnings += self._memory_warnings(queued)
         plain = spec.gang is None and next(self._parts.settings.settings.of_kind(Partition), None) is None
         reserved = self._parts.job_policy.reservations.reserved_nodes(spec, now)
@@ -535,13 +535,13 @@ class Queries(LedgerQueries, WorkloadQueries):
         job = Job(JobRecord(0, owner, spec, unix_s), now)
         if causes := unschedulable_reasons(job, self._parts.diagnoses):
             warnings.append(
-                JobWarning(f"it waits until the cluster changes: {'; '.join(causes)}", WarningCode.NO_SUCH_NODE)
+                as_delay(f"it waits until the cluster changes: {'; '.join(causes)}", WarningCode.NO_SUCH_NODE)
             )
         elif reserved and (causes := unschedulable_reasons(job, self._parts.diagnoses, reserved)):
-            warnings.append(JobWarning(f"it waits until a reservation ends: {'; '.join(causes)}", WarningCode.RESERVED))
+            warnings.append(as_delay(f"it waits until a reservation ends: {'; '.join(causes)}", WarningCode.RESERVED))
         return warnings
 
-    def _memory_warnings(self, spec: JobSpec) -> list[JobWarning]:
+    def _memory_warnings(self, spec: JobSpec) -> list[WarningText]:
         amount = spec.node_request
         most_bytes = self._parts.view.physical_shortage(amount, requirements(spec))
         if not most_bytes:
@@ -552,7 +552,7 @@ class Queries(LedgerQueries, WorkloadQueries):
             f"the job requests {requested}, but no suitable node offers more than {most} of physical memory. "
             "If the job uses more, it is evicted and waits for a larger node. Lower --memory, or add such a node."
         )
-        return [JobWarning(text, WarningCode.BEYOND_MEMORY)]
+        return [as_cost(text, WarningCode.BEYOND_MEMORY)]
 
     def _as_queued(self, owner: str, spec: JobSpec, now: float) -> JobSpec:
         """Return the spec with its default QOS and time limit, or unchanged if the policy rejects it."""
@@ -563,11 +563,11 @@ class Queries(LedgerQueries, WorkloadQueries):
         except (InvalidSpec, OperationNotAllowed):
             return spec
 
-    def _missing_dependency_warning(self, dependency: Dependency, reason: str) -> JobWarning:
+    def _missing_dependency_warning(self, dependency: Dependency, reason: str) -> WarningText:
         home = self.home_of(home_number(dependency.job))
         code = WarningCode.HOME_AWAY if home else WarningCode.NEVER_MET
         subject = format_dependency(dependency)
-        return JobWarning(f"{subject}: {reason}", code, subject)
+        return as_delay(f"{subject}: {reason}", code, subject)
 
     def validate_for(self, owner: str, spec: JobSpec, unix_s: float) -> JobSpec:
         """Return the spec as it would be queued. Raises InvalidSpec if this owner could not submit it."""

@@ -9,6 +9,7 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 
 from scheduler.model.formatting import abbreviate_list, pluralize
+from scheduler.model.job_warning import WarningText, as_cost, as_delay
 from scheduler.model.rebalance import Demand, Inventory, Move, MoveCause, RebalancePlan, Room, Unmoved
 from scheduler.model.resources import Resources, format_amount
 from scheduler.placement.fit import fits
@@ -44,7 +45,7 @@ def plan_balance(
     overloaded = [host for host in layout.hosts if _overload(host)]
     stuck = [task for host in overloaded for task in helpful_tasks(_relief(host))]
     stuck += [task for tasks in layout.instances.values() for task in tasks if _better_hosts(layout, task)]
-    warnings = [f"{host.name} stays overloaded, because no moves can free enough there" for host in overloaded]
+    warnings = [as_cost(f"{host.name} stays overloaded, because no moves can free enough there") for host in overloaded]
     if moves:
         summary = f"{_count(len(moves), 'move')} can improve the placement."
     else:
@@ -255,14 +256,14 @@ def _obstacle(layout: Layout, task: Task) -> str:
     return "no suitable node has the capacity for its replacement"
 
 
-def _warnings(layout: Layout) -> tuple[str, ...]:
+def _warnings(layout: Layout) -> tuple[WarningText, ...]:
     warnings = []
     for service in sorted({step.task.resident.service for step in layout.steps}):
         tasks = layout.instances[service]
         if len(tasks) > 1 and len({task.host for task in tasks}) == 1:
-            warnings.append(f"all {len(tasks)} instances of {service} will run on {tasks[0].host.name}")
+            warnings.append(as_cost(f"all {len(tasks)} instances of {service} will run on {tasks[0].host.name}"))
     if len(layout.steps) > MOVES_MAX * 0.9:
-        warnings.append(f"a rebalance makes at most {MOVES_MAX:,} moves, so another one may find more")
+        warnings.append(as_delay(f"a rebalance makes at most {MOVES_MAX:,} moves, so another one may find more"))
     return tuple(warnings)
 
 

@@ -7,6 +7,7 @@ stopped.
 from __future__ import annotations
 
 from scheduler.model.job import JobSpec
+from scheduler.model.job_warning import WarningText, as_advice
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Membership
 
@@ -37,8 +38,9 @@ def replicas_for_request(spec: JobSpec | None, requested: int, current: int) -> 
     return requested
 
 
-def ignored_replicas(spec: JobSpec | None, requested: int | None) -> tuple[str, ...]:
+def ignored_replicas(spec: JobSpec | None, requested: int | None) -> tuple[WarningText, ...]:
     """Return a warning if a request names a number of replicas that has no effect."""
     if not is_global(spec) or requested is None or requested <= 1:
         return ()
-    return (f"a global service runs one instance on each node, so the request for {requested} replicas is ignored",)
+    text = f"a global service runs one instance on each node, so the request for {requested} replicas is ignored"
+    return (as_advice(text),)

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from scheduler.home.jobs import Job
 from scheduler.model.job import Constraint, JobSpec, Operator
+from scheduler.model.job_warning import WarningText, as_advice
 from scheduler.model.service import IMPLICIT_RULES, Service
 from scheduler.model.spec.health import Health, OnUnhealthy
 from scheduler.model.spec.life import Restart
@@ -157,11 +158,11 @@ def must_wait_for(unplaced: Job, spec: JobSpec, view: ClusterView, now: float, *
     return bool(view.best(spec.request, requirements(unplaced.spec), unplaced.id, count=1))
 
 
-def shared_node_warnings(service: Service, nodes: Sequence[str], view: ClusterView) -> tuple[str, ...]:
+def shared_node_warnings(service: Service, nodes: Sequence[str], view: ClusterView) -> tuple[WarningText, ...]:
     """Return a warning if all of a service's instances, which run on `nodes`, share one node of several."""
     if service.replicas < 2 or len(nodes) < service.replicas or len(set(nodes)) > 1 or view.alive_count < 2:
         return ()
-    return (f"all {len(nodes)} instances run on {nodes[0]}, so the service stops if that node fails",)
+    return (as_advice(f"all {len(nodes)} instances run on {nodes[0]}, so the service stops if that node fails"),)
 
 
 def spread_over(spec: JobSpec, view: ClusterView, nodes: Iterable[str]) -> list[Constraint]:

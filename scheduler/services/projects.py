@@ -16,6 +16,7 @@ from hashlib import blake2b
 from msgspec.structs import replace
 
 from scheduler.model.job import JobSpec
+from scheduler.model.job_warning import WarningText, as_advice
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.service import Service, is_service_name
 from scheduler.model.spec.deploy import Pull
@@ -109,7 +110,7 @@ def _has_alias(service: Service, name: str, project: str) -> bool:
     return project_of(service) == project and name in spec.deploy.aliases
 
 
-def alias_conflicts(service: Service, others: Iterable[Service]) -> list[str]:
+def alias_conflicts(service: Service, others: Iterable[Service]) -> list[WarningText]:
     """Return a warning for each alias that is also the name or an alias of another service in the project."""
     spec = service.spec_of(service.version) or service.versions[-1].spec
     warnings = []
@@ -119,7 +120,9 @@ def alias_conflicts(service: Service, others: Iterable[Service]) -> list[str]:
                 continue
             if peer.name == qualified_name(spec.project, alias) or _has_alias(peer, alias, spec.project):
                 warnings.append(
-                    f"the alias {alias} is also a name of {peer.name}, and resolves to only one of the two services"
+                    as_advice(
+                        f"the alias {alias} is also a name of {peer.name}, and resolves to only one of the two services"
+                    )
                 )
     return warnings
 

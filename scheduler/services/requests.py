@@ -26,6 +26,7 @@ from scheduler.model.events import (
 )
 from scheduler.model.formatting import pluralize
 from scheduler.model.job import JobSpec
+from scheduler.model.job_warning import WarningText, as_advice, as_delay
 from scheduler.model.messages import Draws
 from scheduler.model.notice import NoticeKind
 from scheduler.model.service import (
@@ -272,7 +273,7 @@ class ServiceRequests(Component):
         old: Service | None,
         new: Service,
         by: str,
-        warnings: tuple[str, ...] = (),
+        warnings: tuple[WarningText, ...] = (),
         request_key: str = "",
     ) -> Proposal:
         def answer(now: float) -> ServiceView:
@@ -362,7 +363,7 @@ class ServiceRequests(Component):
                             "or under `ports` in a Compose file."
                         )
 
-    def _warnings(self, old: Service | None, service: Service) -> tuple[str, ...]:
+    def _warnings(self, old: Service | None, service: Service) -> tuple[WarningText, ...]:
         """Return warnings about a changed image, ineffective aliases, and files shared with another project.
 
         Docker Compose gives each project its own volumes, so users do not expect shared files.
@@ -371,15 +372,16 @@ class ServiceRequests(Component):
         new_spec = service.spec_of(service.version)
         warnings = self._shared_file_warnings(service)
         if new_spec is not None and new_spec.deploy.aliases and not new_spec.project:
-            warnings = ("aliases have no effect outside a project; add --project", *warnings)
+            warnings = (as_advice("aliases have no effect outside a project; add --project"), *warnings)
         elif new_spec is not None:
             warnings = (*alias_conflicts(service, self._definitions.all(service.owner))[:WARNINGS_MAX], *warnings)
         if old_spec is not None and new_spec is not None and untagged(old_spec.image) != untagged(new_spec.image):
             rollback_hint = f"run `fofoca service rollback {service.name}` to restore it"
-            warnings = (f"{service.name} previously ran {old_spec.image or 'no image'}; {rollback_hint}", *warnings)
+            text = f"{service.name} previously ran {old_spec.image or 'no image'}; {rollback_hint}"
+            warnings = (as_advice(text), *warnings)
         return warnings
 
-    def _route_warnings(self, old: Service | None, new: Service, now: float) -> tuple[str, ...]:
+    def _route_warnings(self, old: Service | None, new: Service, now: float) -> tuple[WarningText, ...]:
         """Return a warning for each node whose published ports an update may break, because it cannot be notified."""
         table = self._controller.table
         if old is None or old.version == new.version:
@@ -392,15 +394,19 @@ class ServiceRequests(Component):
             if node.alive or node.power.may_be_off or node.name in self._view.removed:
                 continue
             if node.name not in silent_nodes:
-                warnings.append(f"{node.name} is unreachable; if its host is running, its ports will miss this update")
+                warnings.append(
+                    as_delay(f"{node.name} is unreachable; if its host is running, its ports will miss this update")
+                )
             elif node.membership is Membership.LEFT:
                 warnings.append(
-                    f"the agent of {node.name} was stopped; old instances serve its ports for at most "
-                    f"{SILENCE_S_MAX[Membership.LEFT] / 60:g} minutes after that"
+                    as_delay(
+                        f"the agent of {node.name} was stopped; old instances serve its ports for at most "
+                        f"{SILENCE_S_MAX[Membership.LEFT] / 60:g} minutes after that"
+                    )
                 )
         return tuple(warnings[:WARNINGS_MAX])
 
-    def _shared_file_warnings(self, service: Service) -> tuple[str, ...]:
+    def _shared_file_warnings(self, service: Service) -> tuple[WarningText, ...]:
         spec = service.versions[-1].spec
         project = spec.project
         others = self._definitions.all(service.owner) if project else []
@@ -409,8 +415,10 @@ class ServiceRequests(Component):
             other_spec = other.versions[-1].spec
             if other_spec.project not in ("", project) and share_files(spec, other_spec):
                 warnings.append(
-                    f"{other.name} in project {other_spec.project} uses the same files in a volume; "
-                    f"give this project its own directory, such as {spec.files.volumes[0].name}/{project}"
+                    as_advice(
+                        f"{other.name} in project {other_spec.project} uses the same files in a volume; "
+                        f"give this project its own directory, such as {spec.files.volumes[0].name}/{project}"
+                    )
                 )
         return tuple(warnings[:WARNINGS_MAX])
 

@@ -8,14 +8,14 @@ from __future__ import annotations
 import msgspec
 
 from scheduler.model.job import JobSpec
-from scheduler.model.job_warning import JobWarning, WarningCode
+from scheduler.model.job_warning import WarningCode, WarningText, as_cost
 
 
-def clamp_priority(spec: JobSpec, priority_max: int = 0) -> tuple[JobSpec, list[JobWarning]]:
+def clamp_priority(spec: JobSpec, priority_max: int = 0) -> tuple[JobSpec, list[WarningText]]:
     """Return the spec with its effective priority clamped to `priority_max`, and a warning for each changed value."""
     nice = spec.queueing.nice
     priority = spec.priority
-    warnings = list[JobWarning]()
+    warnings = list[WarningText]()
     if nice < 0:
         warnings.append(_clamped_warning("nice", nice, 0))
         nice = 0
@@ -28,6 +28,6 @@ def clamp_priority(spec: JobSpec, priority_max: int = 0) -> tuple[JobSpec, list[
     return msgspec.structs.replace(spec, priority=priority, queueing=queueing), warnings
 
 
-def _clamped_warning(name: str, requested: int, applied: int) -> JobWarning:
+def _clamped_warning(name: str, requested: int, applied: int) -> WarningText:
     text = f"{name} {requested} was changed to {applied}: only operators can put a job ahead of others"
-    return JobWarning(text, WarningCode.OPERATORS_ONLY)
+    return as_cost(text, WarningCode.OPERATORS_ONLY)

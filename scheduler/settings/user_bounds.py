@@ -11,7 +11,7 @@ from scheduler.model.allocated import whole_node
 from scheduler.model.errors import InvalidSpec, OperatorRequired
 from scheduler.model.formatting import format_duration
 from scheduler.model.job import JobKind, JobSpec
-from scheduler.model.job_warning import JobWarning, WarningCode
+from scheduler.model.job_warning import WarningCode, WarningText, as_cost
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Allowed, Policy
 from scheduler.settings.associations import charged_account
@@ -78,7 +78,7 @@ def exceeds(policy: Policy, spec: JobSpec) -> bool:
     return lowered != spec or (spec.security.nesting and policy.nesting is Allowed.OPERATORS)
 
 
-def clamp_stop_grace(policy: Policy, spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
+def clamp_stop_grace(policy: Policy, spec: JobSpec) -> tuple[JobSpec, list[WarningText]]:
     """Return the spec with an allowed stop grace period, and a warning if the user chose a longer one."""
     if spec.kind is JobKind.SERVICE:
         grace_max_s = policy.service_stop_grace_max_s
@@ -92,7 +92,7 @@ def clamp_stop_grace(policy: Policy, spec: JobSpec) -> tuple[JobSpec, list[JobWa
     return replace(spec, stop_grace_s=grace_max_s), warnings
 
 
-def clamp_limits(policy: Policy, spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
+def clamp_limits(policy: Policy, spec: JobSpec) -> tuple[JobSpec, list[WarningText]]:
     """Return the spec with the limits that `bursting` allows, and a warning for each chosen value that was lowered."""
     if policy.bursting:
         return spec, []
@@ -115,5 +115,5 @@ def clamp_limits(policy: Policy, spec: JobSpec) -> tuple[JobSpec, list[JobWarnin
     return replace(spec, limit=Resources(cpu_milli, memory_bytes), limits=limits), warnings
 
 
-def _warning(change: str) -> JobWarning:
-    return JobWarning(f"{change}, as this cluster's policy requires", WarningCode.OPERATORS_ONLY)
+def _warning(change: str) -> WarningText:
+    return as_cost(f"{change}, as this cluster's policy requires", WarningCode.OPERATORS_ONLY)

@@ -32,7 +32,7 @@ from node.host.set_aside import is_set_aside, set_aside_if_damaged
 from scheduler.core.shares import is_below_threshold
 from scheduler.model.errors import UnknownJob
 from scheduler.model.job import JobSpec
-from scheduler.model.job_warning import JobWarning, WarningCode
+from scheduler.model.job_warning import WarningCode, WarningText, as_advice
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.spec.notify import Notify, Occasion
 from scheduler.queries.job_list import JobFilter, ShownTasks
@@ -146,13 +146,13 @@ class Notifier:
         self._waiting: Counter[str] = Counter()
         self._wake = trio.Event()
 
-    def warning(self, spec: JobSpec) -> str:
-        """Return a warning if this host cannot send the job's email, or ""."""
+    def warning(self, spec: JobSpec) -> WarningText | None:
+        """Return a warning if this host cannot send the job's email."""
         program = self._settings.sendmail or mail.SENDMAIL
         if not spec.notify.mail or Path(program).exists():
-            return ""
+            return None
         text = f"no email will be sent: {program} does not exist on this node (notify.sendmail)"
-        return JobWarning(text, WarningCode.NOTIFICATION_UNAVAILABLE)
+        return as_advice(text, WarningCode.NOTIFICATION_UNAVAILABLE)
 
     def check(self, spec: JobSpec, of_host: bool) -> None:
         """Raise InvalidValue if this node may not notify one of the job's recipients.

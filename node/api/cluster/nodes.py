@@ -29,6 +29,7 @@ from node.images.exchange import ImageExchange
 from node.peers.fan_out import Targets
 from node.peers.gossip import GossipService
 from scheduler.model.formatting import abbreviate_list, did_you_mean
+from scheduler.model.job_warning import WarningText, as_delay
 from scheduler.model.reduction import Reducer
 from scheduler.model.released_names import RELEASED_NAMES
 from scheduler.model.risk import Risk, RiskCode
@@ -53,7 +54,7 @@ class DrainedDocument(NodeOrderDocument, frozen=True, kw_only=True):
     `warning_codes` has `local-volumes` or `no-capacity` for each warning.
     """
 
-    warnings: list[str]
+    warnings: list[WarningText]
     warning_codes: list[str]
 
 
@@ -292,15 +293,19 @@ async def drain(context: RequestContext) -> DrainedDocument:
         if volumes:
             codes.append("local-volumes")
             warnings.append(
-                f"{owner}'s {name} cannot move because its volumes ({volumes}) are on {node}, "
-                f"so it will stay down until you run `fofoca node uncordon {node}` "
-                f"or move the volumes with `fofoca node drain {node} --move-volumes`"
+                as_delay(
+                    f"{owner}'s {name} cannot move because its volumes ({volumes}) are on {node}, "
+                    f"so it will stay down until you run `fofoca node uncordon {node}` "
+                    f"or move the volumes with `fofoca node drain {node} --move-volumes`"
+                )
             )
         else:
             codes.append("no-capacity")
             warnings.append(
-                f"no other node has capacity for {owner}'s {name} ({count} to move), "
-                "so it will stop and wait for capacity"
+                as_delay(
+                    f"no other node has capacity for {owner}'s {name} ({count} to move), "
+                    "so it will stop and wait for capacity"
+                )
             )
     return DrainedDocument(node=node, accepting=False, draining=True, warnings=warnings, warning_codes=codes)
 

@@ -21,6 +21,7 @@ from node.base.errors import Conflict, NotFound, NotPermitted, shorten
 from node.driver.power_records import NOTE_KEY, PowerFacts
 from node.peers.gossip import GossipService
 from scheduler.model.formatting import abbreviate_list, did_you_mean
+from scheduler.model.job_warning import WarningText
 from scheduler.model.power import EXCLUDED_REASON, HostPower, PowerRequest, PowerState, requested
 from scheduler.model.risk import Risk, RiskCode
 
@@ -40,7 +41,7 @@ class SwitchedHostsDocument(msgspec.Struct, frozen=True):
     """The hosts of an accepted request, and warnings about the services that it will stop."""
 
     nodes: tuple[str, ...]
-    warnings: list[str] | msgspec.UnsetType = msgspec.UNSET
+    warnings: list[WarningText] | msgspec.UnsetType = msgspec.UNSET
 
 
 @route("GET /v1/power")

@@ -22,7 +22,7 @@ from node.store.store import Store
 from node.volumes import quota_setting
 from scheduler.model import settings
 from scheduler.model.formatting import abbreviate_list, did_you_mean
-from scheduler.model.job_warning import JobWarning
+from scheduler.model.job_warning import as_cost
 from scheduler.model.notice import NoticeKind
 from scheduler.model.risk import RiskCode
 from scheduler.model.settings import Account, Power, Setting
@@ -184,7 +184,7 @@ async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> l
     has_jobs_max = any(isinstance(value, Account) and value.jobs_max for value in values.values())
     if has_jobs_max and not context.services.policy.slurm_compatible:
         warning = "Without slurm_compatible, jobs_max has no effect on an account. Use submitted_jobs_max instead."
-        context.warnings.append(JobWarning(warning, UNENFORCED_LIMIT))
+        context.warnings.append(as_cost(warning, UNENFORCED_LIMIT))
     for value in values.values():
         if isinstance(value, Power):
             _warn_about_unknown_names(context, value)
@@ -200,7 +200,7 @@ def _warn_about_unknown_names(context: RequestContext, power: Power) -> None:
         if names:
             listed = abbreviate_list(names, NAMES_MAX)
             warning = f"{field} has no effect for {listed}, because no host has such a {noun}. Check the spelling."
-            context.warnings.append(JobWarning(warning, UNENFORCED_LIMIT))
+            context.warnings.append(as_cost(warning, UNENFORCED_LIMIT))
 
 
 def _new_value(name: str, change: SettingChangeBody, current_settings: Mapping[str, Setting]) -> Setting | None:
@@ -245,7 +245,7 @@ async def _commit(context: RequestContext, decisions: Mapping[str, Callable[[], 
         names = abbreviate_list(list(reasons), NAMES_MAX)
         reason = next(iter(reasons.values()))
         warning = f"These services can no longer start or replace instances: {names}. {reason.rstrip('.')}."
-        context.warnings.append(JobWarning(warning, RiskCode.IN_USE))
+        context.warnings.append(as_cost(warning, RiskCode.IN_USE))
 
 
 def _all(context: RequestContext) -> dict[str, Setting]:

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import errno
 import secrets
-from typing import Any
+from collections.abc import Sequence
+from typing import Any, cast
 
 import msgspec
 import trio
@@ -59,7 +60,7 @@ from scheduler.model.errors import (
     UnknownService,
     UpdateRefused,
 )
-from scheduler.model.job_warning import warning_fields, warning_subject
+from scheduler.model.job_warning import WarningText, warning_fields, warning_subject
 from scheduler.model.risk import ConfirmationRequired, UnacceptedRisks
 
 TYPE_PREFIX = "urn:fofoca:problem:"
@@ -191,7 +192,8 @@ def _members(error: Exception) -> dict[str, Any]:
     if isinstance(error, SchedulerError) and error.limit is not None:
         return {"limit": error.limit}
     if isinstance(error, WouldWait):
-        return warning_fields(error.warnings) | {"warning_subjects": list(map(warning_subject, error.warnings))}
+        warnings = cast("Sequence[WarningText]", error.warnings)
+        return warning_fields(warnings) | {"warning_subjects": list(map(warning_subject, warnings))}
     if isinstance(error, UnacceptedRisks):
         codes = [risk.code for risk in error.risks]
         return {

@@ -17,7 +17,7 @@ from node.api.framework.parameters import Parameter
 from node.api.framework.services import Services
 from node.base.errors import InvalidValue, NotPermitted, TooLarge
 from node.security.tokens import Principal, check_user_name
-from scheduler.model.job_warning import JobWarning
+from scheduler.model.job_warning import WarningText
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.ranges import Ranges
 from scheduler.model.risk import Consent, Risk, require_consent
@@ -55,7 +55,7 @@ class RequestContext:
     """The hosts whose data is missing from the response because they are switched off on purpose."""
     content: bytes | None = None
     """The body, once it has been read."""
-    warnings: list[JobWarning] = field(default_factory=list)
+    warnings: list[WarningText] = field(default_factory=list)
     """The warnings to add to the response, about the effects of a change that has been made."""
 
     def report_absent(self, silent: Iterable[str], sleeping: Iterable[str]) -> None:

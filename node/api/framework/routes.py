@@ -34,7 +34,7 @@ from node.peers.changes import track_unconfirmed
 from node.peers.method import Method
 from node.security.tokens import Role
 from scheduler.model.errors import SchedulerError
-from scheduler.model.job_warning import JobWarning
+from scheduler.model.job_warning import WarningText, warning_code
 
 READS = ("GET", "HEAD")
 BYTES = "application/octet-stream"
@@ -114,7 +114,7 @@ class Route:
                 context.headers[WARNINGS_HEADER] = json.dumps(context.warnings)
             elif context.warnings:
                 response = _with_warnings(response, context.warnings)
-                context.headers[RISKS_HEADER] = ",".join(warning.code for warning in context.warnings)
+                context.headers[RISKS_HEADER] = ",".join(map(warning_code, context.warnings))
             response = Response(msgspec.json.encode(response), status_code=self.status, media_type="application/json")
         response.headers.update(context.headers)
         for header, nodes in ((MISSING_HEADER, context.missing), (ASLEEP_HEADER, context.sleeping)):
@@ -140,14 +140,14 @@ async def report_unconfirmed(handle: Callable[[], Awaitable[Response]]) -> Respo
     raise unconfirmed[0]
 
 
-def _with_warnings(result: object, warnings: Sequence[JobWarning]) -> dict[str, Any]:
+def _with_warnings(result: object, warnings: Sequence[WarningText]) -> dict[str, Any]:
     """Return a response document with further warnings."""
     document: dict[str, Any] = msgspec.to_builtins(result)
     earlier_warnings = list(document.get("warnings", ()))
     codes = list(document.get("warning_codes") or [""] * len(earlier_warnings))
     return document | {
         "warnings": earlier_warnings + list(map(str, warnings)),
-        "warning_codes": codes + [warning.code for warning in warnings],
+        "warning_codes": codes + list(map(warning_code, warnings)),
     }
 
 

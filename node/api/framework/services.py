@@ -34,6 +34,7 @@ if TYPE_CHECKING:
     from node.volumes.user_volumes import UserVolumes
     from scheduler.settings.submit_rule import Submission
 from node.driver.host_views import Homes, Hosts
+from scheduler.model.job_warning import WarningText
 from scheduler.model.spec.user import HostUser
 
 
@@ -100,7 +101,7 @@ class AdmissionRules:
     """Whether the volume for sites' home directories is partitioned by owner."""
     check_notify: Callable[[JobSpec, bool], None]
     """Raises InvalidValue if the job's recipient is not allowed. The flag is true for operators and host users."""
-    notify_warning: Callable[[JobSpec], str]
+    notify_warning: Callable[[JobSpec], WarningText | None]
     """Returns a warning if this node cannot send the job's notifications."""
     ingress: IngressDirectory
     submit_rule: Callable[[Submission], Awaitable[Submission | str]] | None = None

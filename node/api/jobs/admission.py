@@ -28,7 +28,13 @@ from node.base.errors import InvalidValue, WouldWait
 from node.security.tokens import Role
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobSpec
-from scheduler.model.job_warning import JobWarning, WarningCode, warning_code
+from scheduler.model.job_warning import (
+    WarningCode,
+    WarningText,
+    as_advice,
+    as_delay,
+    warning_code,
+)
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.spec.files import Volume
 from scheduler.model.spec.gang import check as check_gang
@@ -64,7 +70,7 @@ async def admit(
     owner: str = "",
     dry_run: bool = False,
     submitter: Submitter | None = None,
-) -> tuple[Result, list[str]]:
+) -> tuple[Result, list[WarningText]]:
     """Apply defaults, permissions, the version check and limits to work. Return the result of `commit`, and warnings.
 
     A plain spec in `work` is new work. `owner` defaults to the caller.
@@ -76,7 +82,7 @@ async def admit(
     is_list = not isinstance(work, JobSpec | Change)
     submissions = [work] if isinstance(work, JobSpec | Change) else work
     changes: list[Change] = []
-    warnings: list[str] = []
+    warnings: list[WarningText] = []
     for index, submission in enumerate(submissions):
         change = submission if isinstance(submission, Change) else Change(submission)
         field_prefix = f"[{index}]." if is_list and kind is Work.JOB else ""
@@ -95,7 +101,7 @@ async def admit(
         warnings += spec_warnings
 
     is_plan = dry_run or (context.declares("plan") and context.flag("plan"))
-    wait_reasons: list[str] = []
+    wait_reasons: list[WarningText] = []
     if kind is not Work.SITE:
         defined_specs = [change.new for change in changes if change.source is Source.DEFINITION]
         if not is_plan:
@@ -134,10 +140,10 @@ def _request(context: RequestContext, kind: Work, owner: str) -> Request:
 
 async def _admit_change(
     context: RequestContext, kind: Work, request: Request, change: Change
-) -> tuple[JobSpec, list[JobWarning]]:
+) -> tuple[JobSpec, list[WarningText]]:
     """Return the new spec of a change with its defaults and within the caller's bounds, and warnings."""
     spec = change.new
-    warnings: list[JobWarning] = []
+    warnings: list[WarningText] = []
     if change.source is Source.DEFINITION:
         if kind in (Work.JOB, Work.SCHEDULE):
             # Of the work for another user, only a schedule gets the caller's host account.
@@ -214,9 +220,9 @@ def _with_host_user(context: RequestContext, spec: JobSpec) -> JobSpec:
     return spec
 
 
-def _shared_account_warning(account: str, owner: str) -> JobWarning:
+def _shared_account_warning(account: str, owner: str) -> WarningText:
     text = f"the jobs run as the local account {account}, so {owner} can read their output but cannot enter them"
-    return JobWarning(f"{text}. To avoid that, let {owner} create the schedule", "")
+    return as_advice(f"{text}. To avoid that, let {owner} create the schedule")
 
 
 def _with_network_mode(context: RequestContext, spec: JobSpec) -> JobSpec:
@@ -229,12 +235,12 @@ def _with_network_mode(context: RequestContext, spec: JobSpec) -> JobSpec:
     return replace(spec, network=HOST_NETWORK if use_host_network else BRIDGE)
 
 
-def _with_allowed_groups(spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
+def _with_allowed_groups(spec: JobSpec) -> tuple[JobSpec, list[WarningText]]:
     """Return the spec with no more groups of its host account than all nodes accept, and a warning if it lacks some."""
     if spec.user is None or len(spec.user.groups) < GROUPS_MAX:
         return spec, []
     text = f"the job runs with only the first {GROUPS_MAX} groups of your account"
-    warning = JobWarning(f"{text}, so it cannot access files of other groups", "")
+    warning = as_advice(f"{text}, so it cannot access files of other groups")
     user = replace(spec.user, groups=spec.user.groups[:GROUPS_MAX])
     return replace(spec, user=user), [warning]
 
@@ -243,7 +249,9 @@ def _with_allowed_groups(spec: JobSpec) -> tuple[JobSpec, list[JobWarning]]:
 
 
 @asynccontextmanager
-async def _host_names(request: Request, changes: Sequence[Change], *, is_plan: bool) -> AsyncIterator[list[str]]:
+async def _host_names(
+    request: Request, changes: Sequence[Change], *, is_plan: bool
+) -> AsyncIterator[list[WarningText]]:
     """Claim the host names of services, unless the block is refused. Yield a warning if no node would serve them."""
     ingress = request.services.admission.ingress
     chosen = [change.new for change in changes if change.source is not Source.STORED and change.affects(_INGRESS)]
@@ -251,10 +259,10 @@ async def _host_names(request: Request, changes: Sequence[Change], *, is_plan: b
     if not specs or not request.is_service:
         yield []
         return
-    warnings: list[str] = []
+    warnings: list[WarningText] = []
     if not ingress.settings.nodes:
         advice = "no node serves --ingress yet. An operator can run `fofoca ingress set --nodes NODE,...`"
-        warnings.append(JobWarning(advice, ""))
+        warnings.append(as_delay(advice))
     # The owner's deployments take turns, so that none relies on a claim that a refusal then withdraws.
     lock = request.services.merge_locks.setdefault(f"host names {request.owner}", trio.Lock())
     async with lock:
@@ -265,7 +273,7 @@ async def _host_names(request: Request, changes: Sequence[Change], *, is_plan: b
 
 async def _reasons_to_wait(
     context: RequestContext, request: Request, changes: Sequence[Change], *, is_list: bool
-) -> list[str]:
+) -> list[WarningText]:
     """Return the reasons why the work would stay pending. Raises WouldWait instead if the request is strict."""
     defined_specs = [change.new for change in changes if change.source is Source.DEFINITION]
     if request.is_service:
@@ -286,13 +294,13 @@ async def _reasons_to_wait(
 # --- Risks
 
 
-async def _check_subdirectories(context: RequestContext, owner: str, specs: Sequence[JobSpec]) -> list[str]:
+async def _check_subdirectories(context: RequestContext, owner: str, specs: Sequence[JobSpec]) -> list[WarningText]:
     """Return warnings for the mounts of subdirectories that a volume lacks.
 
     A read-only mount is a risk instead, because the task would find no data. This does not apply if an earlier job or
     another service of the project may still create the directory.
     """
-    warnings: list[str] = []
+    warnings: list[WarningText] = []
     dangers: dict[str, None] = {}
     written_volumes = {_volume_of(volume) for spec in specs for volume in spec.files.volumes if not volume.read_only}
     for spec in specs:

@@ -18,14 +18,14 @@ from node.base.errors import InvalidValue, NotPermitted
 from node.driver.service_control import ingress_hint
 from scheduler.model.errors import OperatorRequired
 from scheduler.model.job import JobSpec
-from scheduler.model.job_warning import JobWarning
+from scheduler.model.job_warning import WarningText
 from scheduler.model.settings import Policy
 from scheduler.model.spec.networking import Protocol
 from scheduler.settings import user_bounds
 from scheduler.settings.change import Change, Source
 from scheduler.settings.privilege import clamp_priority
 
-Lowered = tuple[JobSpec, list[JobWarning]]
+Lowered = tuple[JobSpec, list[WarningText]]
 """A spec within some bounds, and a warning for each chosen value that was lowered."""
 
 
@@ -57,7 +57,7 @@ class Check(NamedTuple):
 
 def run_checks(request: Request, change: Change) -> Lowered:
     """Return the admitted spec of a change, with warnings. Raises the error of the first check that refuses it."""
-    warnings: list[JobWarning] = []
+    warnings: list[WarningText] = []
     for check in CHECKS:
         applies_to_caller = request.is_regular_user or check.binds_operators
         if not applies_to_caller or not change.affects(check.fields):

@@ -27,7 +27,7 @@ from node.host.mounts import shared_directory
 from node.images import busybox
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobSpec
-from scheduler.model.job_warning import JobWarning, WarningCode
+from scheduler.model.job_warning import WarningCode, WarningText, as_advice
 from scheduler.model.placeholders import HOLD, SLEEP_SCRIPT
 from scheduler.model.spec.part import VARIABLE
 from scheduler.model.spec.script import Script
@@ -39,7 +39,7 @@ ACCOUNT_VARIABLES = re.compile(r"HOME|USER|LOGNAME|MAIL|XDG_.*")
 IMAGE_VARIABLES = re.compile(rf"{ACCOUNT_VARIABLES.pattern}|PATH|HOSTNAME|SHELL|SHLVL|TERM|TMPDIR|OLDPWD")
 """Matches the variables that would be wrong in an image."""
 
-Decision = tuple[JobSpec, list[JobWarning]]
+Decision = tuple[JobSpec, list[WarningText]]
 
 
 class Submitter(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -110,7 +110,7 @@ def with_context(context: RequestContext, spec: JobSpec, submitter: Submitter | 
         warnings = [] if spec.files.has_work_directory else [_without_directory(context, submitter)]
         if MANIFEST in spec.files.artifacts and caller.admin and not rules.shares_files:
             text = f"the command runs with the programs of the image {LAB_IMAGE}, which can differ from yours"
-            warnings.append(JobWarning(f"{text}. To use yours, start the lab with --shared-files", ""))
+            warnings.append(as_advice(f"{text}. To use yours, start the lab with --shared-files"))
         return replace(spec, image=LAB_IMAGE, env=tuple(sorted(env.items()))), warnings
     if not caller.admin or rules.admin_account is None:
         return spec, []  # The home node refuses a job without an image.
@@ -126,9 +126,9 @@ def _as_admin_account(context: RequestContext, spec: JobSpec, submitter: Submitt
     env = {name: value for name, value in submitter.env.items() if not ACCOUNT_VARIABLES.fullmatch(name)}
     warnings = list(_private_programs(context, command, submitter, account)) if rules.is_lab else []
     if rules.shares_files and (reason := shared_directory.unavailable_reason(Path(submitter.directory))):
-        warnings.append(JobWarning(f"the lab cannot share {submitter.directory}, because {reason}", ""))
+        warnings.append(as_advice(f"the lab cannot share {submitter.directory}, because {reason}"))
     if not spec.files.has_work_directory:
-        warnings.append(JobWarning(f"the command runs as the user {account}, who needs access to its files", ""))
+        warnings.append(as_advice(f"the command runs as the user {account}, who needs access to its files"))
         if rules.is_lab:
             warnings += _closed_directory(context, spec.script.directory if spec.script else submitter.directory)
     return _inheriting(replace(spec, image=HOST_IMAGE), replace(submitter, env=env)), warnings
@@ -184,17 +184,17 @@ def _in_shared_directory(context: RequestContext, spec: JobSpec, submitter: Subm
     if not shared_directory.is_protected(directory):
         return spec, []
     text = f"the job can only read {directory}, because it could otherwise gain root. To write files, use a project's "
-    return spec, [JobWarning(f"{text}own directory", "")]
+    return spec, [as_advice(f"{text}own directory")]
 
 
-def _without_directory(context: RequestContext, submitter: Submitter | None) -> JobWarning:
+def _without_directory(context: RequestContext, submitter: Submitter | None) -> WarningText:
     text = f"the command runs in the image {LAB_IMAGE}, without your directory"
     if not context.principal.admin:
-        return JobWarning(f"{text}. To send a copy of it with a job, add --sync", "")
+        return as_advice(f"{text}. To send a copy of it with a job, add --sync")
     if not context.services.admission.shares_files:
-        return JobWarning(f"{text}. To use your files and programs, start the lab with --shared-files", "")
+        return as_advice(f"{text}. To use your files and programs, start the lab with --shared-files")
     reason = submitter and shared_directory.unavailable_reason(Path(submitter.directory))
-    return JobWarning(f"{text}, because {reason}" if reason else text, "")
+    return as_advice(f"{text}, because {reason}" if reason else text)
 
 
 def _as_plain_process(context: RequestContext, spec: JobSpec, submitter: Submitter | None) -> Decision:
@@ -206,7 +206,7 @@ def _as_plain_process(context: RequestContext, spec: JobSpec, submitter: Submitt
         )
     warnings = []
     if submitter is not None and not spec.is_batch_script and spec.request.memory_bytes != JobBody().memory_bytes:
-        warnings.append(JobWarning("--memory is reserved but not enforced, because this lab has no containers", ""))
+        warnings.append(as_advice("--memory is reserved but not enforced, because this lab has no containers"))
     if spec.image == HOST_IMAGE and spec.is_batch_script:
         spec, warning = _with_output_in_logs(context, spec, submitter, stdout="", account="")
         warnings.append(warning)
@@ -234,7 +234,7 @@ def _as_script_of_nobody(
     return spec, [warning, *warnings]
 
 
-def _closed_directory(context: RequestContext, directory: str, *, may_sync: bool = False) -> Iterator[JobWarning]:
+def _closed_directory(context: RequestContext, directory: str, *, may_sync: bool = False) -> Iterator[WarningText]:
     """Warn if a job of the lab's owner cannot write to its directory. A schedule cannot have a copy instead."""
     if not directory or _is_open(context, directory, for_writing=True):
         return
@@ -247,12 +247,12 @@ def _closed_directory(context: RequestContext, directory: str, *, may_sync: bool
         advice = f"Run `{create} && chown -R nobody {target} && cd {target}`, and submit it there"
         advice += "" if is_project else " with its files"
         advice += "" if context.services.admission.shares_files else ", or start the lab with --shared-files"
-    yield JobWarning(f"the job {problem} {directory}, because it runs as the user nobody. {advice}", "")
+    yield as_advice(f"the job {problem} {directory}, because it runs as the user nobody. {advice}")
 
 
 def _with_output_in_logs(
     context: RequestContext, spec: JobSpec, submitter: Submitter | None, *, stdout: str, account: str
-) -> tuple[JobSpec, JobWarning]:
+) -> tuple[JobSpec, WarningText]:
     """Remove a script's output files, which only a local account can have. Return the spec and a warning."""
     script = spec.script
     assert script is not None
@@ -267,7 +267,7 @@ def _with_output_in_logs(
     text += "writes its output to `fofoca logs`"
     if ignored:
         text += f", so {' and '.join(ignored)} {'is' if len(ignored) == 1 else 'are'} ignored"
-    return replace(spec, script=replace(script, stdout=stdout, stderr="")), JobWarning(text, WarningCode.LAB_SCRIPT)
+    return replace(spec, script=replace(script, stdout=stdout, stderr="")), as_advice(text, WarningCode.LAB_SCRIPT)
 
 
 def _is_open(context: RequestContext, directory: str, *, for_writing: bool) -> bool:
@@ -290,7 +290,7 @@ def _is_open(context: RequestContext, directory: str, *, for_writing: bool) -> b
 
 def _private_programs(
     context: RequestContext, command: tuple[str, ...], submitter: Submitter, account: str
-) -> Iterator[JobWarning]:
+) -> Iterator[WarningText]:
     """Warn about the submitter's programs that another account cannot start, such as a Python below /root."""
     for program in programs(command):
         located = os.path.join(submitter.directory, program) if "/" in program else program
@@ -302,7 +302,7 @@ def _private_programs(
         if path and not is_copied and not all(_is_open(context, name, for_writing=False) for name in directories):
             text = f"the job runs as the user {account}, who cannot access {path}"
             text += "" if "/" in program else f". It uses the next {program} in PATH"
-            yield JobWarning(f"{text}. To use yours, start the lab with --shared-files", "")
+            yield as_advice(f"{text}. To use yours, start the lab with --shared-files")
 
 
 def _runs_in_busybox(spec: JobSpec, command: tuple[str, ...], submitter: Submitter | None) -> bool:

@@ -14,7 +14,7 @@ from node.host.accounts import group_names
 from scheduler.model.formatting import format_duration, format_size
 from scheduler.model.job import JobSpec
 from scheduler.model.job_name import job_name
-from scheduler.model.job_warning import JobWarning, WarningCode
+from scheduler.model.job_warning import WarningCode, as_advice, as_cost
 from scheduler.model.spec.queueing import Queueing
 from scheduler.settings.change import Change, Source
 from scheduler.settings.submit_rule import CHANGEABLE, Submission, submission_of, with_rule_changes
@@ -41,7 +41,7 @@ async def with_submit_rule(request: Request, change: Change) -> Lowered:
             changed = replace(original, notices=() if isinstance(changed, str) else changed.notices)
     if isinstance(changed, str):
         raise NotPermitted(f"The cluster's submission rule refused the request: {changed}", code=REFUSED)
-    notices = [JobWarning(text, WarningCode.RULE_NOTICE) for text in changed.notices]
+    notices = [as_advice(text, WarningCode.RULE_NOTICE) for text in changed.notices]
     fields = (field for field in CHANGEABLE if getattr(changed, field) != getattr(original, field))
     changes = ", ".join(_describe(changed, field) for field in fields)
     if not changes:
@@ -51,7 +51,7 @@ async def with_submit_rule(request: Request, change: Change) -> Lowered:
             f"Cannot start {change.new.name}: the cluster's submission rule now sets {changes}. Submit it again.",
             code=REFUSED,
         )
-    warning = JobWarning(f"the cluster's submission rule set {changes}", WarningCode.CHANGED_BY_RULE)
+    warning = as_cost(f"the cluster's submission rule set {changes}", WarningCode.CHANGED_BY_RULE)
     return with_rule_changes(change.new, original, changed), [*notices, warning]
 
 

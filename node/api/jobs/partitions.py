@@ -9,7 +9,12 @@ from node.api.jobs.admission_checks import Request
 from node.host.accounts import is_in_groups
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.job import JobKind, JobSpec
-from scheduler.model.job_warning import JobWarning, WarningCode, warning_code
+from scheduler.model.job_warning import (
+    WarningCode,
+    WarningText,
+    as_advice,
+    warning_code,
+)
 from scheduler.model.spec.part import require
 from scheduler.model.spec.queueing import check_partitions
 from scheduler.settings.job_policy import NOT_A_MEMBER
@@ -17,7 +22,9 @@ from scheduler.settings.job_policy import NOT_A_MEMBER
 _WOULD_NOT_START = (WarningCode.NO_SUCH_NODE, WarningCode.BEYOND_LIMIT)
 
 
-async def admit_partitions(request: Request, spec: JobSpec, queued: JobSpec | None) -> tuple[JobSpec, list[JobWarning]]:
+async def admit_partitions(
+    request: Request, spec: JobSpec, queued: JobSpec | None
+) -> tuple[JobSpec, list[WarningText]]:
     """Return the spec with the listed partitions that accept it, and a warning for each of the others.
 
     `queued` is the current spec of a job that is being updated. If no partition accepts the job, the error of the first
@@ -68,8 +75,8 @@ def _needs_its_range(request: Request, spec: JobSpec) -> bool:
     return settled.is_flexible or bool(settled.components) or settled.nodes > spec.gang.nodes
 
 
-def _warning(text: str) -> JobWarning:
-    return JobWarning(text, WarningCode.PARTITION_IGNORED)
+def _warning(text: str) -> WarningText:
+    return as_advice(text, WarningCode.PARTITION_IGNORED)
 
 
 def _in_partitions(spec: JobSpec, first: str, names: tuple[str, ...]) -> JobSpec:

@@ -15,6 +15,7 @@ from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
 from scheduler.model.formatting import format_duration, format_size
 from scheduler.model.job import JobSpec
+from scheduler.model.job_warning import WarningText, as_advice
 from scheduler.model.resize import resized
 
 
@@ -63,7 +64,7 @@ def describe_old_copies(specs: list[JobSpec], replacements: Mapping[str, tuple[s
             )
 
 
-def without_missed_deadlines(specs: list[JobSpec], unix_s: float) -> tuple[list[JobSpec], list[str]]:
+def without_missed_deadlines(specs: list[JobSpec], unix_s: float) -> tuple[list[JobSpec], list[WarningText]]:
     """Return the specs of a rerun without the deadlines that they can no longer meet, and a warning for each."""
     new_specs = []
     warnings = []
@@ -71,7 +72,9 @@ def without_missed_deadlines(specs: list[JobSpec], unix_s: float) -> tuple[list[
         deadline_unix_s = spec.queueing.deadline_unix_s
         if deadline_unix_s and unix_s >= latest_start_unix_s(spec):
             deadline = format_time(deadline_unix_s)
-            warnings.append(f"{spec.name} now has no deadline, because it can no longer finish by {deadline}")
+            warnings.append(
+                as_advice(f"{spec.name} now has no deadline, because it can no longer finish by {deadline}")
+            )
             new_specs.append(replace(spec, queueing=replace(spec.queueing, deadline_unix_s=0.0, time_min_s=0.0)))
         else:
             new_specs.append(spec)

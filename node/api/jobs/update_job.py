@@ -28,7 +28,7 @@ from scheduler.home.updates import UpdateStatus
 from scheduler.model.errors import JobBusy, UpdateRefused
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec, State
-from scheduler.model.job_warning import warning_fields
+from scheduler.model.job_warning import WarningText, as_delay, warning_fields
 from scheduler.model.options import OPTIONS
 from scheduler.model.ranges import Ranges
 from scheduler.model.resize import resized
@@ -107,7 +107,7 @@ async def update_job(context: RequestContext) -> TasksChangedDocument:
 
 async def _update_once(
     context: RequestContext, change: msgspec.Struct, selected_tasks: Ranges
-) -> tuple[UpdateStatus, list[str]]:
+) -> tuple[UpdateStatus, list[WarningText]]:
     """Apply the change to the job's current spec, which another update may have replaced since the request arrived."""
     job_id = context.job.id
     job = get_visible_job(context.services, context.principal, job_id)
@@ -126,7 +126,7 @@ async def _update_once(
     is_running = job.state is not State.PENDING
     update = job_update(job.spec, apply_update(job.spec, change, is_running=is_running), is_running=is_running)
     outcome, warnings = await admit(context, Work.JOB, update, commit, owner=job.owner)
-    return outcome, [*warnings, *excesses]
+    return outcome, [*warnings, *map(as_delay, excesses)]
 
 
 def apply_update(spec: JobSpec, change: msgspec.Struct, *, is_running: bool = False) -> JobSpec:

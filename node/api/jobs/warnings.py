@@ -19,7 +19,15 @@ from node.peers.dependents import UNKNOWN_JOBS_METHOD
 from scheduler.home.dependencies import DependencyState, JobProgress, evaluate, format_dependency
 from scheduler.model.file_patterns import is_shared_file
 from scheduler.model.job import DEFAULT_PIDS_MAX, JobKind, JobSpec
-from scheduler.model.job_warning import JobWarning, WarningCode, warning_code, warning_subject
+from scheduler.model.job_warning import (
+    WarningCode,
+    WarningText,
+    as_advice,
+    as_delay,
+    warning_code,
+    warning_subject,
+    with_prefix,
+)
 from scheduler.model.spec.gang import LISTED_PEERS_MAX
 from scheduler.model.spec.life import Restart
 from scheduler.model.spec.queueing import Dependency
@@ -27,24 +35,24 @@ from scheduler.model.spec.queueing import Dependency
 WARNINGS_MAX = 20
 
 
-async def warnings_of(context: RequestContext, owner: str, work: JobSpec | Sequence[JobSpec]) -> list[str]:
+async def warnings_of(context: RequestContext, owner: str, work: JobSpec | Sequence[JobSpec]) -> list[WarningText]:
     """Return up to `WARNINGS_MAX` warnings. For a list of jobs, each warning is prefixed with the job's index.
 
     Raises WouldWait if there are warnings and the request is strict.
     """
-    warnings: list[str] = []
-    advice: list[str] = []
+    warnings: list[WarningText] = []
+    advice: list[WarningText] = []
     specs = [work] if isinstance(work, JobSpec) else work
     for index, spec in enumerate(specs):
         job_warnings = [
             *await _scheduler_warnings(context, owner, spec),
             *await dependency_warnings(context, [spec]),
+            context.services.admission.notify_warning(spec),
         ]
-        job_warnings.append(context.services.admission.notify_warning(spec))
         for warning in filter(None, job_warnings):
             code = warning_code(warning)
             if not isinstance(work, JobSpec):
-                warning = JobWarning(f"[{index}]: {warning}", code, warning_subject(warning))
+                warning = with_prefix(f"[{index}]: ", warning)
             if code == WarningCode.BEYOND_MEMORY:  # Such a job does start, so a strict request accepts it.
                 advice.append(warning)
             else:
@@ -57,7 +65,7 @@ async def warnings_of(context: RequestContext, owner: str, work: JobSpec | Seque
     return warnings[:WARNINGS_MAX]
 
 
-async def _scheduler_warnings(context: RequestContext, owner: str, spec: JobSpec) -> list[str]:
+async def _scheduler_warnings(context: RequestContext, owner: str, spec: JobSpec) -> list[WarningText]:
     """Return the scheduler's warnings, except those about a removed home node whose job is still readable."""
     services = context.services
     warnings = list(services.jobs.warnings(owner, spec))
@@ -73,41 +81,41 @@ async def _scheduler_warnings(context: RequestContext, owner: str, spec: JobSpec
     return [warning for warning in warnings if warning_subject(warning) not in readable]
 
 
-def ineffective_options(services: Services, spec: JobSpec) -> Iterator[JobWarning]:
+def ineffective_options(services: Services, spec: JobSpec) -> Iterator[WarningText]:
     """Yield a warning for each option that is valid, but will not do what it says."""
     if spec.kind is JobKind.BATCH and spec.life.restart is Restart.ON_FAILURE:
-        yield JobWarning("--restart applies only to services. To retry a failed batch task, use --retries", "")
+        yield as_advice("--restart applies only to services. To retry a failed batch task, use --retries")
     if spec.files.artifacts and spec.is_batch_script and spec.gang is not None and spec.gang.nodes > 1:
-        yield JobWarning("--artifact stores only the files on the script's first node, so gather the results there", "")
+        yield as_advice("--artifact stores only the files on the script's first node, so gather the results there")
     if spec.script is not None and spec.gang is not None and spec.gang.nodes > 1 and not spec.has_leader:
         for name in filter(is_shared_file, dict.fromkeys((spec.script.stdout, spec.script.stderr))):
             text = f"only the first node writes {name}, and the others write {name}.1 and so on"
-            yield JobWarning(f"{text}, because NFS would lose lines. To choose the names, use %n, %N or %t", "")
+            yield as_advice(f"{text}, because NFS would lose lines. To choose the names, use %n, %N or %t")
     if spec.gang is not None and spec.gang.size > LISTED_PEERS_MAX:
         text = f"FOFOCA_PEERS is not set for more than {LISTED_PEERS_MAX:,} tasks"
-        yield JobWarning(f"{text}. The host name of rank N is job$FOFOCA_JOB_ID-N", "")
+        yield as_advice(f"{text}. The host name of rank N is job$FOFOCA_JOB_ID-N")
     for rule in spec.deploy.ingress_rules:
         if problem := host_name_problem(rule.host):
-            yield JobWarning(f"the ingress cannot serve {rule.host}, because {problem}. Check its spelling", "")
+            yield as_advice(f"the ingress cannot serve {rule.host}, because {problem}. Check its spelling")
     if not (services.admission.shares_files and spec.user == services.admission.admin_account):
         yield from _lost_files(spec)
     # Local accounts have a higher limit, and a default is not the user's choice.
     if spec.user is None and spec.script is None and spec.pids_max > max(DEFAULT_PIDS_MAX, services.admission.pids_max):
         limit = f"this node allows {services.admission.pids_max} processes per task"
-        yield JobWarning(f"--pids {spec.pids_max} may be lowered: {limit}. An operator can raise runtime.pids_max", "")
+        yield as_advice(f"--pids {spec.pids_max} may be lowered: {limit}. An operator can raise runtime.pids_max")
 
 
-def _lost_files(spec: JobSpec) -> Iterator[JobWarning]:
+def _lost_files(spec: JobSpec) -> Iterator[WarningText]:
     """Warn about a script's files. Without a local account, or under `srun` and `salloc`, it has no output file."""
     script = spec.script
     if spec.user is None or script is None or not script.has_text:
         return
     if script.stdout != os.devnull or script.stderr:
         for text in private_directory_warnings(script.directory, {"output": script.stdout, "error": script.stderr}):
-            yield JobWarning(text, WarningCode.PRIVATE_DIRECTORY)
+            yield as_advice(text, WarningCode.PRIVATE_DIRECTORY)
 
 
-async def dependency_warnings(context: RequestContext, specs: Sequence[JobSpec]) -> list[str]:
+async def dependency_warnings(context: RequestContext, specs: Sequence[JobSpec]) -> list[WarningText]:
     """Return the warnings about dependencies on jobs that other home nodes do not have."""
     dependencies = [dependency for spec in specs for dependency in spec.queueing.after]
     by_home: dict[str, dict[int, None]] = {}
@@ -133,9 +141,9 @@ async def _missing_jobs(context: RequestContext, home: str, ids: list[int]) -> l
     return [id_ for id_ in ids if not await job_may_exist(context, home, id_)]
 
 
-def _missing_job_warning(dependency: Dependency) -> str:
+def _missing_job_warning(dependency: Dependency) -> WarningText:
     is_unsatisfiable = evaluate(dependency, JobProgress(known=False), 0.0) is DependencyState.NEVER
     # The sbatch of release 0.2 recognizes this warning by "no such job" and "not waited for".
     consequence = "the dependency can never be satisfied" if is_unsatisfiable else "the dependency is ignored"
     text = f"{format_dependency(dependency)}: there is no such job, or it is no longer stored, so {consequence}"
-    return JobWarning(text, WarningCode.NEVER_MET if is_unsatisfiable else WarningCode.NOT_WAITED_FOR)
+    return as_delay(text, WarningCode.NEVER_MET if is_unsatisfiable else WarningCode.NOT_WAITED_FOR)

@@ -45,7 +45,7 @@ from scheduler.home.workflows import Step, plan_rerun
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.formatting import did_you_mean
 from scheduler.model.job import JobKind, JobSpec
-from scheduler.model.job_warning import warning_fields
+from scheduler.model.job_warning import WarningText, as_advice, warning_fields
 from scheduler.model.spec.queueing import DEPENDENCIES_MAX, Unmet
 from scheduler.settings.resubmission import as_submitted
 
@@ -102,7 +102,7 @@ class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     jobs: dict[str, int]
     home: str
     dependents: list[int] = []
-    warnings: list[str] = []
+    warnings: list[WarningText] = []
     warning_codes: list[str] = []
 
 
@@ -124,7 +124,7 @@ async def submit_workflow(context: RequestContext, body: WorkflowBody) -> NamedJ
 
 async def _submit_steps(
     context: RequestContext, body: WorkflowBody, steps: list[Step], key: str, check: Callable[[], None] = lambda: None
-) -> tuple[list[int], list[str]]:
+) -> tuple[list[int], list[WarningText]]:
     """Admit and submit new or corrected steps. `check` runs after the admission, and can refuse them."""
     requested = [step.spec for step in steps]
 
@@ -211,7 +211,9 @@ def _has_same_ids(context: RequestContext, body: RerunBody) -> bool:
     return not body.new_ids
 
 
-def _requested_specs(context: RequestContext, body: RerunBody, steps: list[Step]) -> tuple[list[JobSpec], list[str]]:
+def _requested_specs(
+    context: RequestContext, body: RerunBody, steps: list[Step]
+) -> tuple[list[JobSpec], list[WarningText]]:
     """Return the specs to admit for the steps of a rerun, and the warnings about them."""
     home = context.services.jobs
     specs = [as_submitted(home.machine.cluster_settings, step.spec) for step in steps]
@@ -222,7 +224,7 @@ def _requested_specs(context: RequestContext, body: RerunBody, steps: list[Step]
     for spec in specs if body.uploads else ():
         action = f"replace the files of job {context.job.id}"
         require_account(context.services.admission, context.principal, spec, action)
-    warnings += describe_old_copies(specs, body.uploads)
+    warnings += map(as_advice, describe_old_copies(specs, body.uploads))
     specs = [with_uploads(spec, body.uploads) for spec in specs]
     if body.hold:
         specs[0] = replace(specs[0], queueing=replace(specs[0].queueing, hold=True))
@@ -287,7 +289,7 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
 
     await _wait_for_checkpoints(services.jobs, context.job.id)
     ids = await services.jobs.submitted_with(owner, body.key)
-    warnings = list[str]()
+    warnings = list[WarningText]()
     related_jobs = await _with_relatives(services.jobs, context.job.id)
     if not ids and body.failed and not tasks:
         table = related_jobs()
@@ -295,7 +297,7 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
         earlier_rerun = earlier_rerun or completing_rerun(table, table[context.job.id])
         if earlier_rerun is not None:
             ids = [earlier_rerun.id]
-            warnings = [_describe_earlier_rerun(context.job.id, earlier_rerun, body)]
+            warnings = [as_advice(_describe_earlier_rerun(context.job.id, earlier_rerun, body))]
     if not ids:
         workflow = secrets.token_hex(8)
 
@@ -326,15 +328,18 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
             ids, warnings = await _submit_steps(context, body.workflow, corrected, body.key, require_same_plan)
         else:
             requested, notes = _requested_specs(context, body, steps)
-            notes += describe_lost_increases(table, table[context.job.id], [step.spec for step in steps], requested)
+            planned = [step.spec for step in steps]
+            notes += map(as_advice, describe_lost_increases(table, table[context.job.id], planned, requested))
             requested = [await without_lost_checkpoints(services.files, owner, spec) for spec in requested]
             work = requested[0] if len(requested) == 1 else requested
             ids, warnings = await admit(context, Work.RERUN, work, commit, owner=owner)
             warnings = [*warnings, *notes]
         table = related_jobs()
         warnings += [
-            f"the tasks of job {array.id} that its aftercorr dependency cancelled were not submitted again "
-            f"(run `fofoca job rerun {array.id} --failed` once that job has finished)"
+            as_advice(
+                f"the tasks of job {array.id} that its aftercorr dependency cancelled were not submitted again "
+                f"(run `fofoca job rerun {array.id} --failed` once that job has finished)"
+            )
             for array in arrays_with_cancelled_tasks(table, table[context.job.id])
         ]
     first_job = await services.jobs.find(ids[0])

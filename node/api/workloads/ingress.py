@@ -27,6 +27,7 @@ from node.features.ingress.directory import (
 )
 from node.security.tokens import check_user_name
 from scheduler.model.formatting import abbreviate_list, did_you_mean
+from scheduler.model.job_warning import WarningText, as_advice
 from scheduler.model.spec.ingress import HOST_NAME
 
 if TYPE_CHECKING:
@@ -54,7 +55,7 @@ class IngressDocument(msgspec.Struct, frozen=True):
     problems: dict[str, str]
     root_certificate: str
     closing_websockets: list[str] = []
-    warnings: list[str] = []
+    warnings: list[WarningText] = []
 
 
 class IngressBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -141,7 +142,9 @@ async def show(context: RequestContext, *, directory: IngressDirectory) -> Ingre
     return IngressDocument(msgspec.structs.replace(settings, domains=domains), problems, root, closing, warnings)
 
 
-def _proxy_warnings(context: RequestContext, directory: IngressDirectory, settings: IngressSettings) -> list[str]:
+def _proxy_warnings(
+    context: RequestContext, directory: IngressDirectory, settings: IngressSettings
+) -> list[WarningText]:
     hosts = {node: report.address for node, report in directory.current_reports().items()}
     services = context.services
     for status in services.jobs.machine.nodes():
@@ -160,8 +163,10 @@ def _proxy_warnings(context: RequestContext, directory: IngressDirectory, settin
         else:
             continue
         warnings.append(
-            f"The trusted network {network} includes {risk} can forge X-Forwarded-For. "
-            "List only your proxies in --trusted-proxies."
+            as_advice(
+                f"The trusted network {network} includes {risk} can forge X-Forwarded-For. "
+                "List only your proxies in --trusted-proxies."
+            )
         )
     return warnings
 

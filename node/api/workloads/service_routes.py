@@ -33,7 +33,10 @@ from node.images.tag_lookup import TagLookup
 from scheduler.model.events import RemoveService, RollBackService, ScaleService
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobKind, JobSpec, State
-from scheduler.model.job_warning import JobWarning, warning_fields
+from scheduler.model.job_warning import (
+    as_cost,
+    warning_fields,
+)
 from scheduler.model.risk import RiskRefused
 from scheduler.model.service import (
     REPLICAS_MAX,
@@ -519,7 +522,7 @@ async def _with_consent(
             return await change(True)
     if mounts and not context.flag("shared"):
         risks = shared_volume_risks(old, view.service, (other.service for other in services.all_of(owner)))
-        context.warnings += [JobWarning(risk.danger, risk.code) for risk in risks]
+        context.warnings += [as_cost(risk.danger, risk.code) for risk in risks]
     return view
 
 

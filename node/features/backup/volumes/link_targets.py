@@ -8,6 +8,7 @@ from pathlib import Path
 from node.base.plain_text import printable
 from node.features.backup.volumes.restic import Restic, run_program
 from scheduler.model.formatting import abbreviate_list
+from scheduler.model.job_warning import WarningText, as_advice
 
 EXACT_SINCE = (0, 16)
 NAMED_MAX = 5
@@ -30,12 +31,13 @@ async def backup_warning(restic: Restic, volume: Path) -> str:
     )
 
 
-async def restore_warnings(volume: Path) -> list[str]:
+async def restore_warnings(volume: Path) -> list[WarningText]:
     """Return a warning if restored links have the mark of an altered target. Raises OSError."""
     altered = [path for path, target in await _non_ascii_links(volume) if REPLACEMENT in target]
     if not altered:
         return []
-    return [f"restic before 0.16 alters targets that are not UTF-8, so check these symbolic links: {_listed(altered)}"]
+    text = "restic before 0.16 alters targets that are not UTF-8, so check these symbolic links"
+    return [as_advice(f"{text}: {_listed(altered)}")]
 
 
 async def _non_ascii_links(directory: Path) -> list[tuple[bytes, bytes]]:

@@ -36,6 +36,7 @@ from node.volumes.transfer import Transfer
 from node.volumes.transfers import VolumeTransfers
 from node.volumes.user_volumes import UserVolumes
 from scheduler.model import released_reasons
+from scheduler.model.job_warning import as_advice, as_cost
 from scheduler.model.reasons import MOVE_FAILED_CODE
 
 CHECK_S = 2.0
@@ -220,9 +221,9 @@ class VolumeBackups:
             await work()
             status = self.catalogue.status(entry.key)
             if status.damage_unix_s != earlier.damage_unix_s:
-                transfer.status.warnings.append(status.damage)
+                transfer.status.warnings.append(as_advice(status.damage))
             if status.inexact:
-                transfer.status.warnings.append(status.inexact)
+                transfer.status.warnings.append(as_advice(status.inexact))
 
         return self._transfers.start(entry.owner, entry.name, run)
 
@@ -389,7 +390,7 @@ class VolumeBackups:
             self._interrupt_verification(key)
             async with self._locks.held(key):  # The repository must not move or be pruned meanwhile.
                 warnings = await restorer.fetch(self.catalogue, key, backup, directory, is_partial=is_partial)
-            transfer.status.warnings += warnings
+            transfer.status.warnings += map(as_cost, warnings)
             transfer.status.warnings += await link_targets.restore_warnings(directory / TOP)
             return directory / TOP
 
