@@ -12,7 +12,6 @@ enum { MARK_TAG = 0x15, MARK_TAG_SHIFT = 58, MARK_PID_SHIFT = 36, MARK_STEP_SHIF
 enum {
     MARKED = 1,
     MARK_LAUNCHER = 2,    /* the process is the parent of tasks, and delivers their signals */
-    MARK_COMPATIBLE = 4,  /* the job runs with the policy's slurm_compatible */
     MARK_MPI_LAUNCHER = 8 /* the process is the parent of an MPI library's launcher, or of its daemon */
 };
 

@@ -260,13 +260,10 @@ static int is_simple(int count, char **arguments) {
                 }
                 break;
             case 'm':
-                if (is_compatible() && strcmp(optarg, "block") && strcmp(optarg, "cyclic")) {
+                if (strcmp(optarg, "block") && strcmp(optarg, "cyclic")) {
                     return 0;
                 }
-                distribution = strcmp(optarg, "cyclic") ? "block" : "cyclic";
-                if (strcmp(optarg, "block") && strcmp(optarg, "cyclic") && strcmp(optarg, "block:block")) {
-                    note_ignored(found, index);
-                }
+                distribution = optarg;
                 break;
             case 'O':
                 overcommit = passed = 1;
@@ -282,9 +279,7 @@ static int is_simple(int count, char **arguments) {
             case MEMORY_PER_CPU:
                 passed = 1;
                 is_memory_per_cpu = found == MEMORY_PER_CPU;
-                if (!is_compatible()) {
-                    note_ignored(found, index);
-                } else if ((memory_mb = parse_megabytes(optarg)) < 0) {
+                if ((memory_mb = parse_megabytes(optarg)) < 0) {
                     return 0;
                 }
                 break;
@@ -312,7 +307,7 @@ static int is_simple(int count, char **arguments) {
     }
     int first_node_cpus;
     count_cpus(&first_node_cpus, 1);
-    if (is_compatible() && !overcommit && (int64_t)self.tasks * cpus > first_node_cpus) {
+    if (!overcommit && (int64_t)self.tasks * cpus > first_node_cpus) {
         return 0; /* fofoca-slurm finds a larger node, or rejects the step */
     }
     /* Follow the job's mode, to preserve output from before a requeue. */

@@ -56,26 +56,9 @@ int is_termination(int number) {
 
 static int is_warning(int number, int to_all_steps) {
     if (is_termination(number)) {
-        return to_all_steps && is_compatible(); /* as in --signal=TERM@60 */
+        return to_all_steps; /* as in --signal=TERM@60 */
     }
     return number != SIGKILL && number != SIGSTOP && number != SIGTSTP && number != SIGCONT && number != SIGWINCH;
-}
-
-static int handles_signal(pid_t pid, int number) {
-    char line[256];
-    unsigned long long handled = 0, mask;
-    snprintf(line, sizeof line, "/proc/%d/status", pid);
-    FILE *status = fopen(line, "re");
-    if (!status) {
-        return 0;
-    }
-    while (fgets(line, sizeof line, status)) {
-        if (sscanf(line, "SigCgt: %llx", &mask) == 1 || sscanf(line, "SigBlk: %llx", &mask) == 1) {
-            handled |= mask;
-        }
-    }
-    fclose(status);
-    return handled >> (number - 1) & 1;
 }
 
 pid_t *list_children(pid_t parent, size_t *count) {
@@ -113,7 +96,7 @@ static void signal_tree(pid_t pid, int depth, int number, int to_all_steps) {
     /* List the children first, because they get another parent if the signal kills this one. */
     size_t count = 0;
     pid_t *children = is_nested_step || depth == DEPTH_MAX ? NULL : list_children(pid, &count);
-    if (depth == 0 || !is_warning(number, to_all_steps) || (!is_compatible() && handles_signal(pid, number))) {
+    if (depth == 0 || !is_warning(number, to_all_steps)) {
         kill(pid, number);
     } else if (spared.count < SPARED_MAX) {
         spared.pids[spared.count++] = pid;

@@ -17,7 +17,7 @@ int send_request(pid_t pid, int request);
 /* Deliver a signal to the tasks. `to_all_steps` means that the launchers of nested steps receive it themselves.
  *
  * A signal that stops or continues a step also reaches the tasks' descendants. Any other is a warning, which must not
- * kill a task's workers. It reaches only those that handle it, and none with slurm_compatible. */
+ * kill a task's workers. It reaches only the task itself. */
 void signal_tasks(int number, int to_all_steps);
 
 /* If a warning has killed the task, send it to the workers that were spared. They would otherwise outlive the step. */

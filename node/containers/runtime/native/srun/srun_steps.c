@@ -59,7 +59,7 @@ static int64_t mark_offset(pid_t pid) {
 }
 
 void mark_process(unsigned step, int flags) {
-    flags |= MARKED | (is_compatible() ? MARK_COMPATIBLE : 0);
+    flags |= MARKED;
     int64_t offset = mark_offset(getpid()) + ((int64_t)step << MARK_STEP_SHIFT) + flags;
     struct flock range = {.l_type = F_RDLCK, .l_whence = SEEK_SET, .l_start = offset, .l_len = 1};
     open_list();

@@ -37,10 +37,6 @@ int timeout_until(int64_t deadline_ms, int timeout_ms) {
     return left_ms < INT_MAX ? left_ms : INT_MAX;
 }
 
-int is_compatible(void) {
-    return env_number("SLURM_FOFOCA_COMPATIBLE", 0);
-}
-
 void close_file(int *file) {
     if (*file >= 0) {
         close(*file);

@@ -17,9 +17,6 @@ int is_due(int64_t deadline_ms);
 /* Return a timeout for poll() that ends at the deadline, or after `timeout_ms` if that is earlier and not -1. */
 int timeout_until(int64_t deadline_ms, int timeout_ms);
 
-/* Return whether the job runs with the policy's slurm_compatible. */
-int is_compatible(void);
-
 /* Close a descriptor unless it is -1, and set it to -1. */
 void close_file(int *file);
 

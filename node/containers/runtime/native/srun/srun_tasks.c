@@ -98,7 +98,7 @@ static void start(struct task *task, int local) {
     sigprocmask(SIG_SETMASK, &none, NULL);
     signal(SIGPIPE, SIG_DFL);
     /* A shell ignores SIGINT and SIGQUIT for `srun ... &`, but Slurm's tasks inherit no disposition from srun. */
-    for (int number = is_compatible() ? 1 : NSIG; number < NSIG; number++) {
+    for (int number = 1; number < NSIG; number++) {
         signal(number, SIG_DFL);
     }
     prctl(PR_SET_PDEATHSIG, SIGKILL); /* a task must not outlive its srun */
@@ -123,7 +123,7 @@ static void start(struct task *task, int local) {
         set_soft_limits(self.limits);
     }
     /* As in Slurm, a task inherits no other files of the script. An MPI rank needs those of its launcher. */
-    if (self.record && is_compatible()) {
+    if (self.record) {
         if (pmi_file > 3) {
             syscall(SYS_close_range, 3, pmi_file - 1, 0);
         }
@@ -289,7 +289,7 @@ static void on_signal(const struct signalfd_siginfo *info) {
         on_request(info->ssi_int);
     } else if (is_from_supervisor || info->ssi_signo == SIGTTIN) {
         return;
-    } else if (info->ssi_signo == SIGINT && self.record && is_compatible()) {
+    } else if (info->ssi_signo == SIGINT && self.record) {
         on_interrupt();
     } else {
         signal_tasks(info->ssi_signo, 0);
@@ -359,7 +359,7 @@ void handle_events(void) {
     if (is_due(wait_deadline())) {
         queue_message("First task exited %ds ago", self.wait_s);
         report_states();
-        terminate(is_compatible() ? SIGKILL : SIGTERM);
+        terminate(SIGKILL);
     }
     if (is_due(self.kill_at_ms)) {
         self.kill_at_ms = 0;

@@ -85,13 +85,11 @@ int signal_process(int pid, int number, enum target target) {
         }
         return mark ? send_request(pid, REQUEST_JOB_ENDING) : kill(pid, number) == 0;
     }
-    if ((mark & MARK_LAUNCHER) && (target == STEPS || (mark & MARK_COMPATIBLE))) {
+    if (mark & MARK_LAUNCHER) {
         return send_request(pid, REQUEST_ALL_STEPS + number);
     }
-    /* Without slurm_compatible, steps on other nodes do not count. They may be the daemons of a script's mpirun, whose
-     * local ranks are in no step. */
     if (target == STEPS) {
-        return (mark & MARK_COMPATIBLE) != 0;
+        return mark != 0;
     }
-    return mark || (inherited_mark(parent) & MARK_COMPATIBLE) || kill(pid, number) == 0;
+    return mark || inherited_mark(parent) || kill(pid, number) == 0;
 }
