@@ -473,7 +473,6 @@ class FoundJobDocument(TypedDict):
     operator_holds: NotRequired[str]
     imposed_constraints: NotRequired[list[int]]
     eligible_unix_s: NotRequired[float]
-    slurm_compatible: NotRequired[bool]
     aliases: NotRequired[list[JobAliasDocument]]
     steps: NotRequired[list[TaskStepsDocument]]
     partition: str
@@ -758,7 +757,6 @@ class JobSummaryDocument(TypedDict):
     operator_holds: NotRequired[str]
     imposed_constraints: NotRequired[list[int]]
     eligible_unix_s: NotRequired[float]
-    slurm_compatible: NotRequired[bool]
     aliases: NotRequired[list[JobAliasDocument]]
     steps: NotRequired[list[TaskStepsDocument]]
 
@@ -1093,7 +1091,6 @@ class PolicyDocument(TypedDict):
     strict_resize: bool
     inherit_sandbox: bool
     rerun_new_ids: bool
-    slurm_compatible: bool
     reserve_usage: bool
 
 class PortDocument(TypedDict):

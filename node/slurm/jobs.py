@@ -355,9 +355,7 @@ class JobRow:
 
     @property
     def memory_per_cpu_bytes(self) -> int:
-        """The requested memory per core under `slurm_compatible`, or 0 if the amount per node is to be shown."""
-        if not self.job.get("slurm_compatible"):
-            return 0
+        """The requested memory per core, or 0 if the amount per node is to be shown."""
         size = self.asked.get("memory_per_cpu_bytes", 0)
         # An update, a resize or a partition's maximum can replace the submitted amount.
         is_current = size * self.requested_cpus == self.total_memory_bytes(requested=True)

@@ -15,7 +15,7 @@ import msgspec
 
 from scheduler.core.clock import format_time
 from scheduler.home.dependencies import rerun_hint
-from scheduler.home.explain_layouts import describe_missing_slots, describe_unused_shape
+from scheduler.home.explain_layouts import describe_missing_slots
 from scheduler.home.job_constraints import next_task_constraints
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
@@ -47,13 +47,11 @@ from scheduler.placement.diagnosis import (
     ReservedNodeMap,
 )
 from scheduler.placement.fit import first_unmet, fits
-from scheduler.placement.flexible import LayoutSearch, search_in
+from scheduler.placement.flexible import search_in
 from scheduler.placement.node import Node
 from scheduler.placement.requirements import describe_missing, failover_host, requirements
 from scheduler.placement.topology import rule_in, topology_constraints
-from scheduler.settings.fixed_layouts import with_unused_shape
 from scheduler.settings.imposed_constraints import named_exclusions
-from scheduler.settings.inherited import has_earlier_constraints
 from scheduler.settings.job_limits import describe_exceeded_quotas
 from scheduler.settings.quota_texts import describe_limit
 from scheduler.settings.quotas import HELD, UNKNOWN_USAGE
@@ -168,8 +166,6 @@ def explain(
             valid_position = position if diagnosis.able and not unschedulable else -1
             queue_text = _position(valid_position, waiting, _describe_leader(view)) if names_leader else []
             node_causes = _node_causes(job, diagnosis, view, reserved)
-            if settings is not None and has_earlier_constraints(settings, job.spec):
-                node_causes.append("without the policy slurm_compatible, it keeps its partition's earlier constraints")
             causes = _home_fault(view) or [*quota_reasons, *unfit, *node_causes, *queue_text]
         summary = f"{pending} {pluralize('task', pending)} waiting: {'; '.join(causes)}"
     else:
@@ -210,14 +206,8 @@ def _node_causes(job: Job, diagnosis: Diagnosis, view: ClusterView, reserved: Re
     """Return the reasons why the nodes cannot run a waiting job now."""
     components = _describe_components(job, view, reserved, when_idle=False)
     if components and diagnosis.able:
-        causes = [components, *(str(group) for group in diagnosis.disabled() if group.why in (ASLEEP, WAKING))]
-    else:
-        causes = describe_causes(job, diagnosis)
-    flexible = None if job.tasks else with_unused_shape(job.spec)
-    if flexible and flexible.gang and diagnosis.fitting < flexible.gang.nodes:
-        search = LayoutSearch(flexible.gang.shape(flexible.request), rule_in(requirements(job.spec)))
-        causes += describe_unused_shape(search, _permitted_nodes(job, view, reserved))
-    return causes
+        return [components, *(str(group) for group in diagnosis.disabled() if group.why in (ASLEEP, WAKING))]
+    return describe_causes(job, diagnosis)
 
 
 def explain_from_ledger(job: Job, home: str) -> Explanation:

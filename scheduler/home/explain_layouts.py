@@ -1,4 +1,4 @@
-"""Explain why a flexible gang does not fit, and when `slurm_compatible` would start a job with a fixed layout."""
+"""Explain why a flexible gang does not fit."""
 
 from __future__ import annotations
 
@@ -40,13 +40,3 @@ def describe_missing_slots(
                 text += " (--max-nodes allows more nodes)"
             return text
     return f"the job needs {node_range}, but no such set of nodes can hold its tasks {when}"
-
-
-def describe_unused_shape(search: LayoutSearch, nodes: Sequence[Node]) -> list[str]:
-    """Return a hint if the free capacity would hold the job in the shape that the policy did not allow."""
-    shares = search.within(nodes, attrgetter("free"))
-    if not shares:
-        return []
-    return [
-        f"with the policy slurm_compatible, such a job could be spread over the free capacity of {len(shares)} nodes"
-    ]

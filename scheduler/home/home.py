@@ -61,7 +61,6 @@ from scheduler.home.task_ranges import HomeRanges
 from scheduler.home.topology_spread import TopologySpread
 from scheduler.home.topology_waits import TopologyWaits
 from scheduler.home.unfit_nodes import UnfitNodes
-from scheduler.home.unused_shapes import restored_shapes
 from scheduler.home.update_policy import permitted_update
 from scheduler.home.updates import JobUpdates
 from scheduler.home.usage import UsageCounters
@@ -312,8 +311,6 @@ class Home(Component):
     def on_settings(self, fx: Effects) -> None:
         self._changed.update(dict.fromkeys(job.id for job in self.meters.on_settings(fx)))
         self.quotas.on_settings()
-        for job, spec in restored_shapes(self._job_policy, self._view, self._jobs.values()):
-            self._replace_spec(fx, job, spec)
         self._review_unfinished(fx)
         self.reserved_nodes.reconcile(fx)
 

@@ -19,8 +19,6 @@ def without_home_only_fields(spec: JobSpec) -> JobSpec:
     gang = spec.gang
     if gang is not None and (gang.within or gang.prefer_within or gang.components):
         spec = replace(spec, gang=Gang(nodes=gang.nodes, tasks_per_node=gang.tasks_per_node))
-    if spec.unused_shape is not None:
-        spec = replace(spec, unused_shape=None)
     if spec.queueing.after:
         spec = replace(spec, queueing=replace(spec.queueing, after=()))
     return spec

@@ -14,8 +14,8 @@ from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import EXCLUSIVE_CORES
 from scheduler.placement.cluster_view import ClusterView
+from scheduler.placement.needed_nodes import with_needed_nodes
 from scheduler.placement.requirements import requirements
-from scheduler.settings.fixed_layouts import spread_if_too_large, with_needed_nodes
 from scheduler.settings.imposed_constraints import without_reserved_nodes
 from scheduler.settings.inherited import with_terms
 from scheduler.settings.job_policy import JobPolicy
@@ -50,8 +50,6 @@ def permitted_update(
         old.constraints,
         old.queueing.partition,
     )
-    if may_not_fit and not (job.tasks or job.ranges):
-        new = spread_if_too_large(new, view)
     if new.gang is not None and (may_not_fit or new.gang != old.gang):
         new = with_needed_nodes(new, requirements(new), view)
     if event.operator:

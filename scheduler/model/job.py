@@ -25,7 +25,7 @@ from scheduler.model.reasons import Limit
 from scheduler.model.resources import Resources
 from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.files import Files
-from scheduler.model.spec.gang import Gang, UnusedShape
+from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.life import Life
 from scheduler.model.spec.limits import Limits
 from scheduler.model.spec.networking import HOST_NETWORK, Networking
@@ -270,8 +270,6 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
     """An identifier that the jobs of one workflow share, or "". Users cannot set this field."""
     origin: Origin | None = None
     """The job that this rerun of a script continues. Users cannot set this field."""
-    unused_shape: UnusedShape | None = None
-    """The shape that the job would have with `Policy.slurm_compatible`. Users cannot set this field."""
     nodes_needed: int = 0
     """The fewest idle nodes that hold the gang, if its range starts lower. Only lists use this estimate."""
     site: SiteMemory | None = None

@@ -15,7 +15,7 @@ from scheduler.model.allocated import GPU, SCRIPT_LIMIT_BYTES_MIN
 from scheduler.model.job import JobSpec
 from scheduler.model.request_variables import TOTAL_GPUS, without_gpu_variables
 from scheduler.model.resources import WHOLE_NODE, Resources
-from scheduler.model.spec.gang import GANG_NODES_MAX, ONE_GPU, Gang, GangAmount, UnusedShape
+from scheduler.model.spec.gang import GANG_NODES_MAX, ONE_GPU, Gang, GangAmount
 from scheduler.model.spec.part import require
 from scheduler.model.spec.sizing import MemoryUnit, Sizing
 
@@ -97,7 +97,7 @@ def _with_node_amount(spec: JobSpec, field: str, amount: int, *, is_scaled: bool
         gang = replace(gang, per_task=replace(gang.per_task, **{field: 0}))
         if gang.gpus:
             gang = replace(gang, per_gpu=replace(gang.per_gpu, **{field: 0}))
-    return replace(spec, request=replace(spec.request, **{field: amount}), gang=gang, unused_shape=None)
+    return replace(spec, request=replace(spec.request, **{field: amount}), gang=gang)
 
 
 def _with_memory_unit(spec: JobSpec, unit: MemoryUnit, *, has_started: bool) -> JobSpec:
@@ -149,7 +149,7 @@ def _with_extra(spec: JobSpec, extra: Mapping[str, int]) -> JobSpec:
         if gpus and TOTAL_GPUS in dict(spec.env) and (gang is None or not gang.nodes_max):
             env = tuple(sorted((*env, (TOTAL_GPUS, str(gpus * (gang.nodes if gang else 1))))))
         spec = replace(spec, sizing=replace(sizing, total_gpus=0, has_task_gpus=False, tasks_per_gpu=0), env=env)
-    return replace(spec, request=replace(request, extra=tuple(sorted(counts.items()))), gang=gang, unused_shape=None)
+    return replace(spec, request=replace(request, extra=tuple(sorted(counts.items()))), gang=gang)
 
 
 def _without(extra: Mapping[str, int], names: set[str]) -> dict[str, int]:
@@ -204,7 +204,6 @@ def _with_fixed_counts(spec: JobSpec, gang: Gang, nodes: int | None, tasks: int 
     script = spec.script
     assert script is not None
     sizing = spec.sizing or _UNKNOWN_SIZING
-    unused_shape = _resized_unused_shape(spec.unused_shape, tasks) if nodes is None else None
     nodes = gang.nodes if nodes is None else nodes
     expected = "A heterogeneous or unevenly spread job cannot be resized. Submit it again."
     require(not (sizing.is_heterogeneous or gang.components), "gang.nodes", nodes, expected)
@@ -222,7 +221,6 @@ def _with_fixed_counts(spec: JobSpec, gang: Gang, nodes: int | None, tasks: int 
         spec,
         request=_scaled(spec.request, sizing, tasks=task_factor, gpus=gpu_factor),
         sizing=replace(sizing, tasks_per_node=per_node) if sizing.tasks_per_node else spec.sizing,
-        unused_shape=unused_shape,
         gang=replace(gang, nodes=nodes) if nodes * gang.tasks_per_node > 1 else None,
         script=replace(script, tasks=tasks),
     )
@@ -230,13 +228,6 @@ def _with_fixed_counts(spec: JobSpec, gang: Gang, nodes: int | None, tasks: int 
 
 def _has_total_tasks(sizing: Sizing) -> bool:
     return sizing.has_task_count and not (sizing.tasks_per_node or sizing.tasks_per_gpu)
-
-
-def _resized_unused_shape(unused: UnusedShape | None, tasks: int | None) -> UnusedShape | None:
-    """Return the job's flexible request with another task count, or None if its other counts could contradict that."""
-    if unused is None or unused.gang.tasks_per_node_max or unused.gang.gpus or not unused.gang.tasks:
-        return None
-    return replace(unused, gang=_flexible_gang(unused.gang, nodes=None, tasks=tasks))
 
 
 def _with_range(spec: JobSpec, nodes_max: int) -> JobSpec:
@@ -253,7 +244,7 @@ def _with_range(spec: JobSpec, nodes_max: int) -> JobSpec:
     require(not sizing.total_gpus, "gang.nodes_max", nodes_max, expected)
     per_node = ceil(Fraction(spec.script.tasks, gang.nodes))
     if not _has_total_tasks(sizing):
-        return replace(spec, gang=replace(ranged, tasks_per_node=per_node, per_task=GangAmount()), unused_shape=None)
+        return replace(spec, gang=replace(ranged, tasks_per_node=per_node, per_task=GangAmount()))
 
     def on_node(tasks: int) -> Resources:
         factor = Fraction(tasks, per_node)
@@ -266,4 +257,4 @@ def _with_range(spec: JobSpec, nodes_max: int) -> JobSpec:
         extra={name: count for name, count in step.extra if count},
     )
     ranged = replace(ranged, tasks=spec.script.tasks, per_task=per_task)
-    return replace(spec, gang=ranged, request=on_node(1), unused_shape=None)
+    return replace(spec, gang=ranged, request=on_node(1))

@@ -306,8 +306,6 @@ class Policy(Setting, frozen=True, tag="policy", forbid_unknown_fields=False):
     """Whether the jobs and schedules that a sandboxed job submits get the sandbox too."""
     rerun_new_ids: bool = False
     """Whether a rerun of failed tasks gets its own Slurm IDs by default, instead of those of its first job."""
-    slurm_compatible: bool = False
-    """Whether the Slurm commands behave as Slurm's do wherever earlier releases differed."""
     reserve_usage: bool = False
     """Whether new tasks must fit beside the measured usage of a Compose service without memory keys."""
 
@@ -368,7 +366,6 @@ _NEWEST_FIELDS: dict[type[Setting], tuple[str, ...]] = {
         "strict_resize",
         "inherit_sandbox",
         "rerun_new_ids",
-        "slurm_compatible",
         "reserve_usage",
     ),
     Safety: ("final_removal",),
@@ -415,7 +412,6 @@ FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
     (Preemption, "warn_signal"): 7,
     (Preemption, "by_qos"): 7,
     (Policy, "rerun_new_ids"): 8,
-    (Policy, "slurm_compatible"): 8,
     (Policy, "reserve_usage"): 9,
     (Partition, "mpi"): 10,
     (Power, "start_rate"): 10,

@@ -19,7 +19,6 @@ _SET_BY_THE_AGENT = (
     Option("", "workflow", API_ONLY, "The job's workflow.", fast=TEMPLATE, since=4),
     # Earlier releases ignore this field, so reruns remain possible during an upgrade.
     Option("", "origin", API_ONLY, "The job that a rerun continues.", fast=RANGE),
-    Option("", "unused_shape", API_ONLY, "The shape that the policy did not allow.", fast=TEMPLATE),
     Option("", "nodes_needed", API_ONLY, "The estimated size of a flexible gang.", fast=TEMPLATE),
     Option("", "user", API_ONLY, "The host account.", fast=RANGE, since=2),
     Option("", "attached", API_ONLY, "A client that reads the output.", since=2),

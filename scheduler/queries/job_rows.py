@@ -238,7 +238,6 @@ class JobRows:
         former_partitions.discard(spec.queueing.partition)
         return replace(
             summary,
-            slurm_compatible=settings.policy.slurm_compatible,
             qos_priority=policy.priority(spec) - spec.priority,
             billing_weights=dict(billing_weights(settings, spec.queueing.partition)),
             imposed_constraints=imposed_constraints(settings, spec),

@@ -35,6 +35,7 @@ from scheduler.model.task_range import RangeId
 from scheduler.model.timeline import Timeline
 from scheduler.model.validate import validate
 from scheduler.placement.fit import fits
+from scheduler.placement.needed_nodes import with_needed_nodes
 from scheduler.placement.requirements import requirements
 from scheduler.queries.forecast import Forecast, QuotaHeadroom, cpu_milli_on, earliest_start, find_stranded, places_now
 from scheduler.queries.held_jobs import held_jobs
@@ -62,7 +63,6 @@ from scheduler.queries.views import (
 )
 from scheduler.queries.workload_queries import WorkloadQueries
 from scheduler.settings.associations import charged_account, has_qos
-from scheduler.settings.fixed_layouts import settle_layout, with_needed_nodes
 from scheduler.settings.inherited import without_inherited
 from scheduler.settings.job_limits import describe_exceeded_quotas, exceeded_quotas, partition_violations
 from scheduler.settings.job_policy import can_requeue
@@ -444,17 +444,12 @@ class Queries(LedgerQueries, WorkloadQueries):
             cpu_milli=cpu_milli_on(spec, tuple(placements) or nodes, view),
         )
 
-    def with_settled_layout(self, owner: str, spec: JobSpec) -> JobSpec:
-        """Fix the layout of a valid gang if the policy or the cluster version requires that."""
+    def with_needed_nodes(self, owner: str, spec: JobSpec) -> JobSpec:
+        """Return a valid spec with the number of nodes that its gang needs in its partition."""
         if spec.gang is None or spec.gang.per_task is None:
             return spec
         queued = self._as_queued(owner, spec, self._parts.clock.now)
-        if any(bound.dimension == "min-nodes" for bound in partition_violations(self.cluster_settings, owner, queued)):
-            spec = replace(spec, gang=replace(spec.gang, range_is_optional=False))
-        constraints = requirements(queued)
-        is_compatible = self.cluster_settings.policy.slurm_compatible
-        settled = settle_layout(spec, constraints, self._parts.view, slurm_compatible=is_compatible)
-        return with_needed_nodes(settled, constraints, self._parts.view)
+        return with_needed_nodes(spec, requirements(queued), self._parts.view)
 
     def feasible_nodes(self, owner: str, spec: JobSpec, now: float, *, or_asleep: bool = False) -> list[str]:
         """Return the nodes that could run a task of this job if they were empty. Raises InvalidSpec like `forecast`."""

@@ -125,7 +125,6 @@ class JobSummary(JobFacts, frozen=True):
     """The IDs in the list request that select this job, other than its own."""
     eligible_unix_s: float | None = None
     """The time from which the job may start, if that is not its submission. 0 means that it is not eligible."""
-    slurm_compatible: bool = False
 
 
 class JobView(JobFacts, frozen=True):

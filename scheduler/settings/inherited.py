@@ -28,12 +28,7 @@ def inherit(spec: JobSpec, partition: Partition) -> JobSpec:
 
 
 def with_current_partition(settings: ClusterSettings, spec: JobSpec) -> JobSpec:
-    """Return a queued spec with the current values of its partition. A deleted partition leaves its last ones.
-
-    Earlier releases promised that a change affects only later submissions, so this needs `slurm_compatible`.
-    """
-    if not settings.policy.slurm_compatible:
-        return spec
+    """Return a queued spec with the current values of its partition. A deleted partition leaves its last ones."""
     partition = settings.get(Partition, spec.queueing.partition)
     if partition is None or spec.queueing.inherited == _record(partition.constraints, partition.priority):
         return spec
@@ -41,14 +36,6 @@ def with_current_partition(settings: ClusterSettings, spec: JobSpec) -> JobSpec:
     if len(positions_of(inherited.constraints, spec)) < len(inherited.constraints):
         return spec  # A job of release 0.6 has older constraints, which cannot be distinguished from its owner's.
     return inherit(without_inherited(spec, inherited), partition)
-
-
-def has_earlier_constraints(settings: ClusterSettings, spec: JobSpec) -> bool:
-    """Return whether the constraints of a spec's partition have changed since the spec got them."""
-    partition = settings.get(Partition, spec.queueing.partition)
-    if partition is None or spec.queueing.inherited is None:
-        return False
-    return spec.queueing.inherited.constraints != _record(partition.constraints, partition.priority).constraints
 
 
 def with_terms(spec: JobSpec, terms: AttemptTerms | None) -> JobSpec:

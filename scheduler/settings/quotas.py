@@ -151,7 +151,7 @@ def quota_limits(settings: ClusterSettings, name: str) -> Limits:
         limits = {**_per_user_limits(path), **scaled_amounts(qos.user_resources_max if qos is not None else {})}
     value = quota_setting(settings, name)
     if value is not None:
-        limits = {JOBS: value.running_jobs_max, SUBMITTED: _submitted_jobs_max(settings, value), **limits}
+        limits = {JOBS: value.running_jobs_max, SUBMITTED: _submitted_jobs_max(value), **limits}
         for dimension, minutes in value.minutes_max.items():
             limits[dimension + MINUTES] = _budget_amount(dimension, minutes)
         for dimension, minutes in value.run_minutes_max.items():
@@ -250,10 +250,10 @@ def _enforced_quotas(
     return enforced
 
 
-def _submitted_jobs_max(settings: ClusterSettings, value: Limited) -> int | None:
-    """Return a setting's limit of unfinished jobs. An account's `jobs_max` counts only with `slurm_compatible`."""
+def _submitted_jobs_max(value: Limited) -> int | None:
+    """Return a setting's limit of unfinished jobs. An account's `jobs_max` counts as one too."""
     maximum = value.submitted_jobs_max
-    if isinstance(value, Account) and value.jobs_max and settings.policy.slurm_compatible:
+    if isinstance(value, Account) and value.jobs_max:
         return value.jobs_max if maximum is None else min(maximum, value.jobs_max)
     return maximum
 
@@ -264,7 +264,7 @@ def limits_submissions(settings: ClusterSettings) -> bool:
     values = [entry.value for entry in settings.entries() if isinstance(entry.value, Limited)]
     per_user = (group.user_submitted_jobs_max for group in values if isinstance(group, Group))
     per_account = (setting.account_submitted_jobs_max for setting in values if isinstance(setting, Qos))
-    in_total = (_submitted_jobs_max(settings, setting) for setting in values)
+    in_total = (_submitted_jobs_max(setting) for setting in values)
     return any(limit is not None for limit in (*per_user, *per_account, *in_total))
 
 

@@ -7,7 +7,7 @@ import random
 from msgspec.structs import replace
 
 from scheduler.model.job import Constraint, JobKind, JobSpec, Operator
-from scheduler.model.settings import AnySetting, Partition, Policy, Qos
+from scheduler.model.settings import AnySetting, Partition, Qos
 
 NARROW = "narrow"
 WIDE = "wide"
@@ -20,7 +20,6 @@ def partition_settings(seed: int, nodes: tuple[str, ...], now: float) -> dict[st
     members = tuple(sorted(rng.sample(nodes, max(1, len(nodes) // 2))))
     narrow = Partition(constraints=(Constraint("node", Operator.IN, members),), priority=rng.randint(-1, 3), qos=NARROW)
     return {
-        "policy/default": Policy(slurm_compatible=True),
         f"partition/{WIDE}": Partition(),
         f"qos/{NARROW}": Qos(running_jobs_max=3),
         f"partition/{NARROW}": narrow,

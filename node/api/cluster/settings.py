@@ -25,7 +25,7 @@ from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.job_warning import as_cost
 from scheduler.model.notice import NoticeKind
 from scheduler.model.risk import RiskCode
-from scheduler.model.settings import Account, Power, Setting
+from scheduler.model.settings import Power, Setting
 
 UNENFORCED_LIMIT = "unenforced-limit"
 NAMES_MAX = 10
@@ -181,10 +181,6 @@ async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> l
         decisions[name] = partial(decide, name, change)
     if decisions:
         await _commit(context, decisions)
-    has_jobs_max = any(isinstance(value, Account) and value.jobs_max for value in values.values())
-    if has_jobs_max and not context.services.policy.slurm_compatible:
-        warning = "Without slurm_compatible, jobs_max has no effect on an account. Use submitted_jobs_max instead."
-        context.warnings.append(as_cost(warning, UNENFORCED_LIMIT))
     for value in values.values():
         if isinstance(value, Power):
             _warn_about_unknown_names(context, value)

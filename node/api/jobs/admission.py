@@ -167,7 +167,7 @@ async def _admit_change(
         spec, partition_warnings = await admit_partitions(request, spec, queued)
         warnings += partition_warnings
     if change.source is Source.DEFINITION and kind in (Work.JOB, Work.RERUN, Work.SCHEDULE):
-        spec = context.services.jobs.machine.with_settled_layout(request.owner, spec)
+        spec = context.services.jobs.machine.with_needed_nodes(request.owner, spec)
     spec, check_warnings = run_checks(request, replace(change, new=spec))
     warnings += check_warnings
     require_version(spec, context.services.jobs.machine.version)

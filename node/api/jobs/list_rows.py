@@ -22,7 +22,7 @@ from scheduler.queries.job_rows import LongRow, Row
 from scheduler.queries.views import JobSummary
 
 SPLIT_ROWS = 2_000
-ALWAYS_SENT = ("id", "submitted_unix_s", "ended_unix_s", "aliases", "eligible_unix_s", "slurm_compatible")
+ALWAYS_SENT = ("id", "submitted_unix_s", "ended_unix_s", "aliases", "eligible_unix_s")
 """The fields with which a node merges and filters the lists of other nodes, and a client selects its rows."""
 IMPLIED_FIELDS = {
     "asked.flexible": "asked.nodes",

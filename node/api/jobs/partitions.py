@@ -39,7 +39,7 @@ async def admit_partitions(
     is_batch = spec.kind is JobKind.BATCH and not request.is_service and not request.is_site
     require(is_batch, "queueing.partition", ",".join(names), "Only a batch job can list several partitions.")
     warnings = []
-    preferences: dict[str, tuple[bool, bool, int]] = {}
+    preferences: dict[str, tuple[bool, int]] = {}
     errors: list[Exception] = []
     for name in names:
         try:
@@ -55,24 +55,14 @@ async def admit_partitions(
     return _in_partitions(spec, preferred_name, usable_names), warnings
 
 
-async def _preference(request: Request, spec: JobSpec, queued: JobSpec | None) -> tuple[bool, bool, int]:
+async def _preference(request: Request, spec: JobSpec, queued: JobSpec | None) -> tuple[bool, int]:
     """Return a sort key for the job's partition, where the smallest is tried first. Raises if it refuses the job."""
     await _check_groups(request, spec)
     jobs = request.services.jobs
     tier = jobs.machine.admitted_tier(request.owner, spec, queued)
     warnings = jobs.warnings(request.owner, spec) if queued is None else ()
     would_not_start = any(warning_code(warning) in _WOULD_NOT_START for warning in warnings)
-    return would_not_start, _needs_its_range(request, spec), -tier
-
-
-def _needs_its_range(request: Request, spec: JobSpec) -> bool:
-    """Return whether a job with an optional range would not get equal shares on its fewest nodes in its partition."""
-    if spec.gang is None or not spec.gang.range_is_optional:
-        return False
-    settled = request.services.jobs.machine.with_settled_layout(request.owner, spec).gang
-    if settled is None:
-        return False
-    return settled.is_flexible or bool(settled.components) or settled.nodes > spec.gang.nodes
+    return would_not_start, -tier
 
 
 def _warning(text: str) -> WarningText:

@@ -466,7 +466,6 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     `imposed_constraints` has the positions in `asked.constraints` that the partition or reservation has added.
     `aliases` has the requested `ids` that select this job or one of its tasks, other than its own ID.
     `eligible_unix_s` is present if a hold, dependency or start time has delayed the job. It is 0 while it is unknown.
-    `slurm_compatible` is present if the policy has this setting.
     `steps` is the response of GET /v1/jobs/ID/steps. It may be present if the request has `steps=1`.
     """
 
@@ -501,7 +500,6 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     operator_holds: str | msgspec.UnsetType = msgspec.UNSET
     imposed_constraints: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
     eligible_unix_s: float | msgspec.UnsetType = msgspec.UNSET
-    slurm_compatible: bool | msgspec.UnsetType = msgspec.UNSET
     aliases: tuple[JobAlias, ...] | msgspec.UnsetType = msgspec.UNSET
     steps: list[TaskStepsDocument] | msgspec.UnsetType = msgspec.UNSET
 

@@ -105,7 +105,6 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         operator_holds=job.operator_holds or msgspec.UNSET,
         imposed_constraints=job.imposed_constraints or msgspec.UNSET,
         eligible_unix_s=msgspec.UNSET if job.eligible_unix_s is None else job.eligible_unix_s,
-        slurm_compatible=job.slurm_compatible or msgspec.UNSET,
         aliases=job.aliases or msgspec.UNSET,
     )
 

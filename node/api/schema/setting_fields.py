@@ -19,6 +19,7 @@ from scheduler.model.spec.networking import ALWAYS_ISOLATED
 KINDS: dict[str, type[Setting]] = {**settings.KINDS, quota_setting.KIND: VolumeQuota}
 ALWAYS_TRUE = {
     ("policy", "isolate_projects"): ALWAYS_ISOLATED,
+    ("policy", "slurm_compatible"): "The Slurm commands always follow Slurm. Remove this field.",
     ("safety", "refuse_risky"): "Risky operations always need consent. Remove this field, and pass each risk's option.",
 }
 """The deleted switches, with the reason why they cannot be false. Scripts for release 0.10 may still set them."""

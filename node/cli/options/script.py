@@ -16,9 +16,8 @@ from node.base.notation.output_paths import missing_directory_warnings, private_
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
-from node.slurm.commands.submission import with_compatibility, with_default_memory
+from node.slurm.commands.submission import with_default_memory
 from node.slurm.options.directives import check_script, script_components
-from node.slurm.options.flexible import FLEXIBLE_OPTION
 from node.slurm.options.foreign_directives import foreign_options
 from node.slurm.options.host_files import expand_host_files
 from node.slurm.options.option_parser import OptionError, check_support
@@ -57,19 +56,16 @@ def script_body(
     except OptionError as error:
         raise CommandError(f"{path}: {error}") from None
     site = Site(lambda method, path, body: connect.agents().request(method, path, body).json())
-    translated, warnings = foreign_options(text, parsed.values, site)
+    translated, warnings = foreign_options(text, parsed.values)
     output.print_warnings({"warnings": [f"{path}: {warning}" for warning in warnings]})
     options = parsed.values | translated
     if export:
         options["export"] = export
     _warn(path, options, overrides, strict)
-    options = with_compatibility(site, options)
     if is_exclusive:
         options.setdefault("exclusive", "")
     if memory_bytes is not None:
         options["mem"] = f"{max(1, memory_bytes >> 20)}M"
-    if memory_bytes is not None or has_size:  # These options describe equal nodes.
-        options.pop(FLEXIBLE_OPTION, None)
     if not later_components:
         options = _with_partition_memory(site, options, partition)
     submission = Submission(
@@ -91,7 +87,8 @@ def script_body(
         submission = submission._replace(login=login_environment, niceness=niceness)
     first_component = expand_host_files(options)
     other_components = [expand_host_files(component.values) for component in later_components]
-    return job_body(first_component, submission, other_components)
+    has_equal_nodes = memory_bytes is not None or has_size
+    return job_body(first_component, submission, other_components, has_equal_nodes=has_equal_nodes)
 
 
 def _with_partition_memory(site: Site, directives: Mapping[str, str], partition: str) -> dict[str, str]:

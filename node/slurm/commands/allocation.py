@@ -25,7 +25,6 @@ from node.slurm.agent_client import with_retries
 from node.slurm.commands.session_guard import guarded
 from node.slurm.commands.submission import dry_run, print_warnings, submit, submit_line, with_site_defaults
 from node.slurm.options.components import ignored_in_later_components
-from node.slurm.options.flexible import listed_nodes
 from node.slurm.options.option_parser import OptionError, OptionTable, ParsedOptions
 from node.slurm.options.option_warnings import ignored_options
 from node.slurm.options.request import Submission, job_body
@@ -63,12 +62,7 @@ class AllocationRequest(NamedTuple):
 
     def body(self, site: Site) -> dict[str, Any]:
         """Return the request body. Raises InvalidValue."""
-        options = with_site_defaults(site, self.options)
-        if self.program == "srun" and "nodes" not in options and not site.slurm_compatible:
-            listed = len(listed_nodes(options))
-            if 1 < listed <= int(options.get("ntasks", listed)):  # Its step runs on all listed nodes.
-                options["nodes"] = str(listed)
-        return job_body(options, self.submission, self.others)
+        return job_body(with_site_defaults(site, self.options), self.submission, self.others)
 
 
 def allocation_request(

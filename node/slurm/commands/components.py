@@ -34,7 +34,6 @@ from node.slurm.options.steps import (
     kills_on_bad_exit,
     step_request,
 )
-from node.slurm.site_settings import is_compatible_job
 
 _OF_ONE_STEP = re.compile(r"%[0-9]*[sJ]")
 """Matches the placeholders with which each component's step has its own output file."""
@@ -70,7 +69,7 @@ def enter_job(allocation: SlurmAllocation, commands: Sequence[ParsedOptions]) ->
 def on_named_component(allocation: SlurmAllocation, job: str) -> SlurmAllocation:
     """Restrict an allocation to the component that --jobid names by its offset or its own ID, if it names one."""
     variables = allocation.variables
-    if VARIABLE in variables and is_compatible_job(variables):
+    if VARIABLE in variables:
         for index in range(variables[VARIABLE].count(",") + 1):
             if job.endswith(f"+{index}") or job == variables.get(f"SLURM_JOB_ID_HET_GROUP_{index}"):
                 return SlurmAllocation.read(step_environment(variables, index))
@@ -116,8 +115,6 @@ def _select_steps(commands: Sequence[ParsedOptions]) -> list[_Step]:
                 )
             for index in range(first, last + 1):
                 steps.append(_Step(index, ParsedOptions({**parsed.values, "het-group": str(index)}, parsed.words)))
-    if not is_compatible_job(os.environ):
-        return steps
     if len({step.component for step in steps}) < len(steps):
         raise OptionError("fatal: Duplicate het groups in single srun not supported")
     return sorted(steps, key=lambda step: step.component)

@@ -34,7 +34,6 @@ from node.slurm.output.accounting import (
     COLUMNS,
     DEFAULT,
     LONG,
-    SLURM_LONG,
     UNITS,
     AccountingRecord,
     fields,
@@ -43,7 +42,6 @@ from node.slurm.output.accounting import (
 from node.slurm.output.columns import Field, print_field_names, print_lines, record_table
 from node.slurm.output.job_columns import format_timestamp, group_name
 from node.slurm.own_job import parse_current_job
-from node.slurm.site_settings import Site
 from node.slurm.step_fetcher import StepFetcher
 from node.slurm.syntax import parse_time
 from scheduler.model.ranges import Ranges
@@ -105,7 +103,7 @@ def _columns(parsed: ParsedOptions) -> list[Field[AccountingRecord]]:
     if "brief" in parsed:
         default_format = BRIEF
     elif "long" in parsed:
-        default_format = SLURM_LONG if Site(AgentClient().request).slurm_compatible else LONG
+        default_format = LONG
     else:
         default_format = DEFAULT
     unit = parsed.get("units").upper()
@@ -143,7 +141,8 @@ def _select_records(parsed: ParsedOptions, job_fields: str | None) -> Iterator[A
         query["active_since"] = int(since_s)
     agent = AgentClient()
     if "endtime" in parsed and int(since_s) > until_s:
-        _report_reversed_interval(agent, since_s, until_s)
+        start, end = format_timestamp(since_s), format_timestamp(until_s)
+        raise OptionError(f"error: The start time ({start}) is after the end time ({end}). Use an earlier --starttime.")
     needs_steps = "allocations" not in parsed or "derived" in ",".join(parsed.lists.get("format", ())).lower()
     steps_of = StepFetcher(agent) if needs_steps else None
     if needs_steps:
@@ -166,27 +165,17 @@ def _select_records(parsed: ParsedOptions, job_fields: str | None) -> Iterator[A
     agent.warn_about_history()
 
 
-def _report_reversed_interval(agent: AgentClient, since_s: float, until_s: float) -> None:
-    """Print a warning. Raises OptionError instead under `slurm_compatible`."""
-    start = format_timestamp(since_s)
-    end = format_timestamp(until_s)
-    message = f"The start time ({start}) is after the end time ({end}). Use an earlier --starttime."
-    if Site(agent.request).slurm_compatible:
-        raise OptionError(f"error: {message}")
-    print(f"sacct: warning: {message}", file=sys.stderr)
-
-
 def _is_in_interval(line: JobRow, since_s: float, until_s: float, *, is_named: bool) -> bool:
     """Return whether a job belongs to an interval. In Slurm, a job that is not named must have been eligible."""
     job = line.job
     first_unix_s = job["submitted_unix_s"]
-    if job.get("slurm_compatible"):
-        if is_named and job["ended_unix_s"] and int(job["ended_unix_s"]) < since_s:
+    if is_named:
+        if job["ended_unix_s"] and int(job["ended_unix_s"]) < since_s:
             return False
-        if not is_named and line.state != "CANCELLED":
-            first_unix_s = line.eligible_unix_s
-        elif not is_named:
-            first_unix_s = min(line.eligible_unix_s or inf, line.end_unix_s or first_unix_s)
+    elif line.state == "CANCELLED":
+        first_unix_s = min(line.eligible_unix_s or inf, line.end_unix_s or first_unix_s)
+    else:
+        first_unix_s = line.eligible_unix_s
     return bool(first_unix_s) and int(first_unix_s) <= until_s
 
 

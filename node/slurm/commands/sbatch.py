@@ -57,7 +57,7 @@ def main(arguments: Sequence[str]) -> int:
         print('Try "sbatch --help" for more information', file=sys.stderr)
         return BAD_OPTION
     site = Site(AgentClient().request)
-    components = _effective_options(site, text, command_components, directive_components)
+    components = _effective_options(text, command_components, directive_components)
     options, *later_components = (component.values for component in components)
     print_warnings(
         "sbatch",
@@ -90,7 +90,7 @@ def _warn_about_missing_directories(body: Mapping[str, Any]) -> None:
 
 
 def _effective_options(
-    site: Site, text: str, typed: Sequence[ParsedOptions], directives: Sequence[ParsedOptions]
+    text: str, typed: Sequence[ParsedOptions], directives: Sequence[ParsedOptions]
 ) -> list[ParsedOptions]:
     """Return the options of each component. As in Slurm, #PBS and #BSUB take precedence over #SBATCH."""
     from_variables = from_environment("SBATCH", SBATCH, os.environ)
@@ -100,7 +100,7 @@ def _effective_options(
         options = {**directives[0].values, **from_variables, **typed[0].values}
         if "ignore-pbs" in directives[0]:  # SBATCH_IGNORE_PBS=0 does not revoke it.
             options["ignore-pbs"] = ""
-        translated, warnings = foreign_options(text, options, site)
+        translated, warnings = foreign_options(text, options)
         print_warnings("sbatch", warnings, options)
         directives[0].values |= translated
     return effective_options(SBATCH, typed, from_variables, directives)
@@ -186,13 +186,12 @@ def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
     if finished_job["state"] == "succeeded":
         return 0
     finished_job = with_all_tasks(finished_job, lambda first: agent.get_job(job, first=first))
-    site = Site(agent.request)
-    return max((_exit_code(task, site) for task in finished_job["tasks"]), default=1)
+    return max(map(_exit_code, finished_job["tasks"]), default=1)
 
 
-def _exit_code(task: TaskDocument, site: Site) -> int:
+def _exit_code(task: TaskDocument) -> int:
     """Return the exit code of `--wait` for one task. Slurm's is 1 for a script that died by a signal."""
     result = task.get("result")
-    if result and result["signal"] and site.slurm_compatible:
+    if result and result["signal"]:
         return 1
     return task["exit_code"] or (0 if task["state"] == "succeeded" else 1)

@@ -379,8 +379,7 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
         start_unix_s = 0.0
     try:
         nodes_max = len(agent.list_nodes()) if "NumNodes" in fields else 0
-        is_compatible = bool(listed[0].get("slurm_compatible"))
-        body = job_changes.change_body(fields, spec, nodes_max, start_unix_s, is_compatible=is_compatible)
+        body = job_changes.change_body(fields, spec, nodes_max, start_unix_s)
         if fields.keys() & job_changes.NODE_CHOICES:
             body["constraints"] = job_changes.changed_constraints(fields, agent.get_job(listed[0]["id"]))
         updated = Site(agent.request).update_job(_selector(job), body)

@@ -16,7 +16,7 @@ from node.base.notation.timezone import local_timezone
 from node.base.terminal.streams import print_file
 from node.host.login_environment import login_environment
 from node.slurm.agent_client import AgentClient, current_user
-from node.slurm.commands.submission import with_compatibility, with_default_memory, with_default_requeue
+from node.slurm.commands.submission import with_default_memory, with_default_requeue
 from node.slurm.options.crontab import CrontabEntry, entries
 from node.slurm.options.option_parser import OptionError, check_support, table_of
 from node.slurm.options.request import Submission, job_body
@@ -102,7 +102,7 @@ def _body(agent: AgentClient, entry: CrontabEntry) -> dict[str, Any]:
     site = Site(agent.request)
     try:
         options = with_default_memory(site, {"export": "NONE", **entry.options.values})
-        body = job_body(with_default_requeue(site, with_compatibility(site, options)), submission)
+        body = job_body(with_default_requeue(site, options), submission)
     except InvalidValue as error:
         raise OptionError(f"error: line {entry.line}: {error}") from None
     timezone = entry.variables.get("CRON_TZ") or local_timezone()

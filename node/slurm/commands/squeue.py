@@ -32,10 +32,9 @@ from node.slurm.options.option_parser import Option, OptionError, ParsedOptions,
 from node.slurm.output.columns import by_letters, by_names, print_lines, sort_items, table
 from node.slurm.output.job_columns import BY_LETTER, BY_NAME, SORT_KEYS
 from node.slurm.own_job import parse_current_job
-from node.slurm.site_settings import Site
 
 MIN_JOB_AGE_S = 300.0
-"""Slurm's MinJobAge: how long squeue lists a finished job. It applies to named jobs only with `slurm_compatible`."""
+"""Slurm's MinJobAge: how long squeue lists a finished job."""
 DEFAULT = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R"
 LONG = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R"
 ESTIMATE_COLUMNS = ("START_TIME", "END_TIME")
@@ -93,8 +92,7 @@ def _show(parsed: ParsedOptions) -> int:
         query["fields"] = fields_for(field.column.header for field in fields)
     jobs = agent.jobs(**query)
     missing = agent.missing
-    site = Site(agent.request)
-    if wanted and all(_has_expired(job, site) for job in jobs) and not _known(agent, site, wanted):
+    if wanted and all(_has_expired(job) for job in jobs) and not _known(agent, wanted):
         print("slurm_load_jobs error: Invalid job id specified", file=sys.stderr)
         return 1
     for name in unknown_users(parsed.each("user"), jobs):
@@ -107,7 +105,7 @@ def _show(parsed: ParsedOptions) -> int:
         add_forecast(agent, jobs)
     selectors = ResolvedIds(jobs).current_runs(*wanted) if wanted else []
     rows = sorted(
-        _select_rows(parsed, selectors, (line for job in jobs if not _has_expired(job, site) for line in lines(job))),
+        _select_rows(parsed, selectors, (line for job in jobs if not _has_expired(job) for line in lines(job))),
         key=_order,
     )
     if order := parsed.get("sort"):
@@ -147,16 +145,11 @@ def _steps(agent: AgentClient, parsed: ParsedOptions, shown: Iterable[JobRow]) -
 
 
 def _check_nodes(parsed: ParsedOptions) -> None:
-    """Report an unknown name in --nodelist. Raises OptionError under `slurm_compatible`."""
-    agent = AgentClient()
-    known = {node["name"] for node in agent.list_nodes()}
-    unknown = [name for name in expand_hosts(",".join(parsed.each("nodelist"))) if name not in known]
-    if not unknown:
-        return
-    message = f"Invalid node name {unknown[0]}"
-    if Site(agent.request).slurm_compatible:
-        raise OptionError(f"error: {message}")
-    print(f"squeue: warning: {message}", file=sys.stderr)
+    """Raise OptionError for an unknown name in --nodelist."""
+    known = {node["name"] for node in AgentClient().list_nodes()}
+    for name in expand_hosts(",".join(parsed.each("nodelist"))):
+        if name not in known:
+            raise OptionError(f"error: Invalid node name {name}")
 
 
 def states(parsed: ParsedOptions) -> frozenset[str]:
@@ -184,17 +177,17 @@ def _query(parsed: ParsedOptions, wanted: list[tuple[int, Any]]) -> dict[str, Qu
     return query
 
 
-def _has_expired(job: ListedJob, site: Site) -> bool:
+def _has_expired(job: ListedJob) -> bool:
     """Return whether Slurm would have forgotten a job. Workflow engines wait until `squeue -j` fails."""
-    return 0 < job.get("ended_unix_s", 0) < time.time() - MIN_JOB_AGE_S and site.slurm_compatible
+    return 0 < job.get("ended_unix_s", 0) < time.time() - MIN_JOB_AGE_S
 
 
-def _known(agent: AgentClient, site: Site, wanted: list[tuple[int, Any]]) -> bool:
+def _known(agent: AgentClient, wanted: list[tuple[int, Any]]) -> bool:
     """Return whether a requested job exists. As in Slurm, a list of several IDs is never an error."""
     if len(wanted) > 1:
         return True
     job, _ = wanted[0]
-    return not all(_has_expired(run, site) for run in agent.jobs(ids=job, reruns=1, tasks="live"))
+    return not all(_has_expired(run) for run in agent.jobs(ids=job, reruns=1, tasks="live"))
 
 
 def _select_rows(parsed: ParsedOptions, wanted: Sequence[JobSelector], shown: Iterable[JobRow]) -> Iterator[JobRow]:

@@ -25,7 +25,6 @@ from node.slurm.options.programs import with_prolog_and_epilog
 from node.slurm.options.sbatch_options import SRUN, from_environment
 from node.slurm.options.steps import PROGRAM, SlurmAllocation, describe_options, ignored_option_warnings, step_request
 from node.slurm.own_job import parse_current_job
-from node.slurm.site_settings import is_compatible_job
 
 OPTIONS_APPLIED = "FOFOCA_OPTIONS_APPLIED"
 """This variable is set for the steps of a heterogeneous job that was created from the same options."""
@@ -82,11 +81,6 @@ def _in_existing_job(parsed: ParsedOptions, job: str) -> int:
         allocation = SlurmAllocation.read(os.environ)
     else:
         allocation = _other_allocation(agents, job)
-    if not is_compatible_job(allocation.variables) and not options_applied:
-        ignored = [name for name in ("mem", "mem-per-cpu") if name in parsed]
-        print_warnings(
-            "srun", [f"--{name} is ignored: a step uses its job's settings" for name in ignored], parsed.values
-        )
     if "immediate" in parsed and not options_applied:
         print_warnings("srun", ["--immediate is ignored: a step waits for its job's resources"], parsed.values)
     if "test-only" in parsed:
@@ -97,10 +91,8 @@ def _in_existing_job(parsed: ParsedOptions, job: str) -> int:
 
 def _run(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions) -> int:
     environment = _environment(parsed, allocation)
-    if "bcast" in parsed and is_compatible_job(allocation.variables):
+    if "bcast" in parsed:
         parsed.words = [_broadcast(agents, allocation, parsed), *parsed.words[1:]]
-    elif "bcast" in parsed:
-        print_warnings("srun", ["--bcast is ignored without the policy's slurm_compatible: use sbcast"], parsed.values)
     if "pty" in parsed:
         from node.slurm.commands.terminal import pty_step
 

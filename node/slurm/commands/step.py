@@ -44,7 +44,7 @@ from node.slurm.options.steps import (
     step_variables,
 )
 from node.slurm.options.ulimits import current_limits, encode_limits
-from node.slurm.site_settings import Site, is_compatible_job
+from node.slurm.site_settings import Site
 from node.slurm.syntax import parse_memory, parse_time
 
 PRESERVED_VARIABLES = frozenset({"SLURM_NTASKS", "SLURM_NPROCS", "SLURM_NNODES"})
@@ -100,13 +100,12 @@ def _prepare_mpi(
     return request._replace(cyclic=False), "", True
 
 
-def step_limits(parsed: ParsedOptions, request: StepRequest, *, is_compatible: bool) -> StepLimits:
-    """Return a step's limits. Steps reserve memory only with slurm_compatible."""
+def step_limits(parsed: ParsedOptions, request: StepRequest) -> StepLimits:
     memory_bytes = 0
     task_bytes = 0
-    if is_compatible and "mem" in parsed:
+    if "mem" in parsed:
         memory_bytes = parse_memory(parsed.get("mem"))
-    elif is_compatible and "mem-per-cpu" in parsed:
+    elif "mem-per-cpu" in parsed:
         task_bytes = request.cpus_per_task * parse_memory(parsed.get("mem-per-cpu"), "mem-per-cpu")
         memory_bytes = task_bytes * max(request.tasks_per_node)
     time_s = int(parse_time(parsed.get("time", "0")) or 0)
@@ -142,7 +141,6 @@ def _claim(
     control: StepControl,
 ) -> StepClaim:
     overlaps = "overlap" in parsed or "oversubscribe" in parsed or "SLURM_STEP_ID" in os.environ
-    is_compatible = is_compatible_job(allocation.variables)
     options = gpu_options(parsed.values, allocation.variables)
     planned_gpus = [node.wanted or 0 for node in gpus_on_nodes(parsed, request, allocation)]
     total_gpus = sum(planned_gpus) if divisible_gpus(options) else 0
@@ -153,7 +151,7 @@ def _claim(
         overlaps=overlaps,
         whole="whole" in parsed,
         gpus=GpuRequest(planned_gpus, gpus_of_task(options), total_gpus),
-        limits=step_limits(parsed, request, is_compatible=is_compatible),
+        limits=step_limits(parsed, request),
         on_event=control.on_claim_event,
     )
     if claim.reports_events:  # Otherwise each part enforces the limit.
@@ -183,7 +181,7 @@ def run_step(
         request = request.pinned()
     propagate = _propagate(agents, allocation, parsed, is_in_job=containers.local_index is not None)
     limits = encode_limits(current_limits(), propagate)
-    control = StepControl(parsed, is_compatible=is_compatible_job(allocation.variables))
+    control = StepControl(parsed)
     claim = _claim(containers, allocation, parsed, request, name, control)
     code = 1
     stack = ExitStack()

@@ -48,11 +48,10 @@ class _Worker:
 class StepControl:
     """The event loop of a step. Signal handlers and other threads only add actions to its queue."""
 
-    def __init__(self, parsed: ParsedOptions, *, is_compatible: bool) -> None:
+    def __init__(self, parsed: ParsedOptions) -> None:
         self._kills_on_failure = kills_on_bad_exit(parsed)
         self._quits_on_interrupt = "quit-on-interrupt" in parsed
-        self._prints_status = is_compatible and "disable-status" not in parsed
-        self._is_compatible = is_compatible
+        self._prints_status = "disable-status" not in parsed
         self._is_quiet = "quiet" in parsed
         self._wait_s = int(parsed.get("wait")) if parsed.get("wait").isdecimal() else 0
         self._has_task_exited = False
@@ -88,7 +87,7 @@ class StepControl:
             self._actions.put(partial(self._signal, int(number)))
         elif kind == "ending":
             self._actions.put(self._on_job_ending)
-            if self._is_compatible and not self._is_quiet:  # The loop may have ended already.
+            if not self._is_quiet:  # The loop may have ended already.
                 print_messages(["Job step aborted: its job is being stopped"])
 
     def wait(self, parts: Sequence[StepPart], step_id: str, first_node: str) -> int:
@@ -164,8 +163,7 @@ class StepControl:
             self._print("interrupt (one more within 1 sec to abort)")
             self._for_each_part(lambda part: part.request(REQUEST_STATUS))
         else:
-            if self._is_compatible:
-                self._print(sending)
+            self._print(sending)
             self._signal(signal.SIGINT)
 
     def _on_time_limit(self) -> None:

@@ -9,8 +9,7 @@ from typing import Any
 
 from fofoca.documents import PartitionDocument, SubmittedDocument
 from node.base.errors import ApiProblem
-from node.slurm.options.flexible import FLEXIBLE_OPTION
-from node.slurm.options.option_warnings import NEED_NODE_SUPPORT, compatibility_warnings, node_warnings
+from node.slurm.options.option_warnings import NEED_NODE_SUPPORT, node_warnings
 from node.slurm.options.request import check_in_order
 from node.slurm.options.submission_messages import (
     NEVER_MET,
@@ -21,7 +20,7 @@ from node.slurm.options.submission_messages import (
     rejection_for,
     unschedulable_rejection,
 )
-from node.slurm.site_settings import COMPATIBLE_OPTION, DEFAULT_MPI_OPTION, DEFAULT_PARTITION, Site
+from node.slurm.site_settings import DEFAULT_MPI_OPTION, DEFAULT_PARTITION, Site
 from node.slurm.syntax import parse_memory
 
 PRINTED_WARNINGS = (
@@ -103,29 +102,18 @@ def with_default_memory(site: Site, options: Mapping[str, str]) -> dict[str, str
     return dict(options)
 
 
-def with_compatibility(site: Site, options: Mapping[str, str]) -> dict[str, str]:
-    """Return the options with the cluster's `slurm_compatible`, or warn about those that have no effect without it."""
-    check_in_order(options)
-    if site.slurm_compatible:
-        return {**options, COMPATIBLE_OPTION: "", FLEXIBLE_OPTION: ""}
-    print_warnings(os.path.basename(sys.argv[0]), compatibility_warnings(options), options)
-    return dict(options)
-
-
 def with_site_defaults(site: Site, options: Mapping[str, str], *, sets_memory: bool = True) -> dict[str, str]:
     """Return the options of sbatch, srun or salloc with everything that the cluster's settings add."""
-    options = with_default_propagate(site, supported_by_nodes(site, with_compatibility(site, options)))
-    if COMPATIBLE_OPTION in options and "," in options.get("partition", ""):
+    check_in_order(options)
+    options = with_default_propagate(site, supported_by_nodes(site, options))
+    if "," in options.get("partition", ""):
         known = {"", DEFAULT_PARTITION, *(partition["name"] for partition in site.partitions)}
         if unknown := [name for name in options["partition"].split(",") if name not in known]:
             options["partition"] = unknown[0]  # Slurm rejects the job, but the agent would skip this name in a list.
     partition = None if "image" in options else _partition_of(site, options)  # An image has no PMI server.
     if partition and partition.get("mpi"):
         options[DEFAULT_MPI_OPTION] = partition["mpi"]
-    if sets_memory:
-        options = with_default_memory(site, options)
-    has_total = options.get("ntasks", "1") != "1" or "gpus" in options
-    return {**options, FLEXIBLE_OPTION: ""} if has_total else options
+    return with_default_memory(site, options) if sets_memory else options
 
 
 def submit(site: Site, body: Mapping[str, Any], failed: str) -> int:

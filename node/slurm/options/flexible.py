@@ -9,10 +9,7 @@ from typing import Any
 from node.base.notation.host_lists import expand_hosts
 from node.slurm.options.distribution import arbitrary_hosts, parse_distribution
 from node.slurm.options.sizes import GPU, gpus_of_task, node_range, number, requested_extras, sizes, total_gpus
-from node.slurm.site_settings import COMPATIBLE_OPTION
 
-FLEXIBLE_OPTION = "flexible"
-"""An internal option that permits a flexible gang. Without it, the job gets the fewest nodes, all of one size."""
 NODES_MAX = 999
 """The most nodes of a gang. Importing the scheduler's constant would slow down every submission."""
 _PER_TASK = ("cpus-per-task", "gpus-per-task", "tres-per-task", "cpus-per-gpu", "mem-per-cpu", "mem-per-gpu")
@@ -26,9 +23,6 @@ def with_implied_counts(given: Mapping[str, str]) -> dict[str, str]:
     per_gpu = number(options, "ntasks-per-gpu")
     if tasks and per_gpu and not requested_extras(options, nodes=1, tasks=1)[GPU]:
         options["gpus"] = str(-(-tasks // per_gpu))
-    if COMPATIBLE_OPTION not in options:
-        return options
-
     parse_distribution(options.get("distribution") or "block")
     if hosts := arbitrary_hosts(options)[:tasks]:
         cpus = max(Counter(hosts).values()) * (number(options, "cpus-per-task") or 1)
@@ -46,16 +40,17 @@ def listed_nodes(options: Mapping[str, str]) -> list[str]:
     return list(dict.fromkeys(expand_hosts(options["nodelist"]))) if options.get("nodelist") else []
 
 
-def flexible_sizes(options: Mapping[str, str]) -> tuple[dict[str, Any], int]:
+def flexible_sizes(options: Mapping[str, str], *, has_equal_nodes: bool = False) -> tuple[dict[str, Any], int]:
     """Like `sizes`, but return a flexible gang if the options permit more than one layout.
 
-    The amounts and the number of tasks are then those of the smallest node and the fewest nodes.
+    The amounts and the number of tasks are then those of the smallest node and the fewest nodes. With
+    `has_equal_nodes`, the job always gets the fewest nodes, all of one size.
     """
     nodes_min, nodes_max = node_counts(options)
     even, tasks = sizes({**options, "nodes": str(nodes_min)})
     gang = _totals(options, nodes_min, nodes_max)
     has_one_gpu_type = "," not in options.get("gpus", "")
-    if not has_one_gpu_type or _has_one_layout(gang):
+    if has_equal_nodes or not has_one_gpu_type or _has_one_layout(gang):
         return even, tasks
 
     smallest = {**options, "nodes": "1"}
@@ -71,16 +66,13 @@ def flexible_sizes(options: Mapping[str, str]) -> tuple[dict[str, Any], int]:
     if "gpus" in gang:
         gang["per_gpu"] = _amount(smallest, ("gpus", *_PER_GPU), has_cpus="cpus-per-gpu" in options)
     has_range = "-" in options.get("nodes", "") and "use-min-nodes" not in options
-    if COMPATIBLE_OPTION not in options:
-        gang["range_is_optional"] = True
-    elif has_range or "spread-job" in options:
+    if has_range or "spread-job" in options:
         gang["prefer_most_nodes"] = True
     return {**sizes(smallest)[0], "gang": gang}, tasks
 
 
 def node_counts(options: Mapping[str, str]) -> tuple[int, int]:
     """Return the fewest and the most nodes that the options permit."""
-    is_compatible = COMPATIBLE_OPTION in options
     tasks = number(options, "ntasks")
     per_node = number(options, "ntasks-per-node")
     gpus = total_gpus(options)
@@ -89,18 +81,14 @@ def node_counts(options: Mapping[str, str]) -> tuple[int, int]:
         nodes_min, nodes_max = node_range(options["nodes"])
     elif tasks and per_node:
         nodes_min = -(-tasks // per_node)
-        nodes_max = max(nodes_min, listed) if is_compatible else tasks
+        nodes_max = max(nodes_min, listed)
     else:
         nodes_min = 1
         nodes_max = tasks or max(1, gpus, listed)
     nodes_min = min(nodes_min, tasks or nodes_min)
-    nodes_max = min(nodes_max, tasks or nodes_max, NODES_MAX)
-    if is_compatible:
-        nodes_max = min(nodes_max, gpus or nodes_max)
-        if listed <= nodes_max:  # A longer list offers a choice.
-            nodes_min = max(nodes_min, listed)
-    elif not (tasks or gpus):  # More nodes would not make the job fit.
-        nodes_max = nodes_min
+    nodes_max = min(nodes_max, tasks or nodes_max, gpus or nodes_max, NODES_MAX)
+    if listed <= nodes_max:  # A longer list offers a choice.
+        nodes_min = max(nodes_min, listed)
     return nodes_min, max(nodes_min, nodes_max)
 
 
@@ -114,16 +102,13 @@ def _totals(options: Mapping[str, str], nodes_min: int, nodes_max: int) -> dict[
     if gpus > nodes_min:  # Otherwise each node gets one.
         gang["gpus"] = gpus
         nodes_max = min(nodes_max, gpus)
-    # A fixed layout rounds the GPUs up, which must not add tasks to those of --ntasks.
-    may_gain_gpus = COMPATIBLE_OPTION not in options and gpus % nodes_min != 0
-    follows_gpus = tasks is None or (tasks == gpus * (per_gpu or 0) and not may_gain_gpus)
+    follows_gpus = tasks is None or tasks == gpus * (per_gpu or 0)
     if "gpus" in gang and per_gpu and not per_node and follows_gpus:
         gang["tasks_per_gpu"] = per_gpu
     elif tasks:
         gang["tasks"] = tasks
         if per_node:
-            enough_nodes = nodes_max if COMPATIBLE_OPTION in options else nodes_min
-            gang["tasks_per_node_max"] = max(per_node, -(-tasks // enough_nodes))
+            gang["tasks_per_node_max"] = max(per_node, -(-tasks // nodes_max))
     return gang
 
 

@@ -1,7 +1,4 @@
-"""Translate the common `#PBS` and `#BSUB` directives to sbatch's options, and report all others.
-
-Earlier releases treated these lines as comments, so they apply only under the policy's `slurm_compatible`.
-"""
+"""Translate the common `#PBS` and `#BSUB` directives to sbatch's options, and report all others."""
 
 from __future__ import annotations
 
@@ -11,7 +8,6 @@ import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from node.slurm.options.directives import leading_comments
-from node.slurm.site_settings import Site
 
 Options = dict[str, str]
 Translation = tuple[str, Options | None]
@@ -49,15 +45,12 @@ _BSUB_NAMES = {"-cwd": "chdir", "-P": "account", "-q": "partition"}
 _BSUB_FILES = {"-e": "error", "-eo": "error", "-o": "output", "-oo": "output"}
 
 
-def foreign_options(script: str, options: Mapping[str, str], site: Site) -> tuple[Options, list[str]]:
+def foreign_options(script: str, options: Mapping[str, str]) -> tuple[Options, list[str]]:
     """Return the options of a script's foreign directives, and warnings. `options` are those from other sources."""
     if options.get("ignore-pbs", "0").lower() not in ("0", "no"):
         return {}, []
     matches = [(number, match) for number, line in leading_comments(script) if (match := _DIRECTIVE.match(line))]
     prefixes = {match[1] for _, match in matches}
-    if prefixes and not site.slurm_compatible:
-        advice = "use #SBATCH, or ask an operator to set the policy's slurm_compatible"
-        return {}, [f"{prefix} lines are ignored: {advice}" for prefix in sorted(prefixes)]
     translated: Options = {}
     warnings = []
     for number, match in matches:

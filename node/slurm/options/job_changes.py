@@ -41,15 +41,13 @@ def change_body(
     spec: AskedDocument,
     nodes_max: int,
     start_unix_s: float = 0.0,
-    *,
-    is_compatible: bool = False,
 ) -> dict[str, Any]:
     """Return the request body for the changed `fields`.
 
     `spec` is the job's current specification, and `nodes_max` is the number of nodes in the cluster. Raises
     InvalidValue or OptionError for an invalid value.
     """
-    body: dict[str, Any] = {"queueing": {}, "script": {}, **_sizes(fields, spec, nodes_max, is_compatible)}
+    body: dict[str, Any] = {"queueing": {}, "script": {}, **_sizes(fields, spec, nodes_max)}
     for name, value in fields.items():
         match name:
             case "TimeLimit" | "EndTime":
@@ -99,7 +97,7 @@ def changed_constraints(fields: Mapping[str, str], job: JobDocument) -> list[str
     return constraints
 
 
-def _sizes(fields: Mapping[str, str], spec: AskedDocument, nodes_max: int, is_compatible: bool) -> dict[str, Any]:
+def _sizes(fields: Mapping[str, str], spec: AskedDocument, nodes_max: int) -> dict[str, Any]:
     """Convert size changes. Slurm counts cores across all nodes, whereas Fofoca's amounts are per node."""
     body: dict[str, Any] = {}
     nodes = spec.get("nodes") or 1
@@ -109,7 +107,7 @@ def _sizes(fields: Mapping[str, str], spec: AskedDocument, nodes_max: int, is_co
         if nodes > nodes_max:
             raise InvalidValue("NumNodes", nodes, f"The cluster has only {nodes_max} nodes.")
         body["gang"] = {"nodes": nodes}
-        if is_compatible and "-" in fields["NumNodes"]:  # Otherwise a job gets the fewest nodes of a range.
+        if "-" in fields["NumNodes"]:
             body["gang"]["nodes_max"] = min(node_range(fields["NumNodes"])[1], NODES_MAX)
     gang = spec.get("flexible") or {}
     per_task = gang.get("per_task") or {}

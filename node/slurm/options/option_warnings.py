@@ -54,16 +54,6 @@ def value_warnings(options: Mapping[str, str]) -> Iterator[str]:
         yield "--time-min is ignored: only a --deadline shortens the time limit"
 
 
-def compatibility_warnings(options: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each option that has an effect only with the policy's `slurm_compatible`."""
-    condition = "unless the cluster sets slurm_compatible"
-    across_nodes, *_ = options.get("distribution", "").lower().replace(",", ":").split(":")
-    if across_nodes not in ("", "*", "block", "cyclic"):
-        yield f"--distribution={options['distribution']} is ignored: nodes get blocks of tasks {condition}"
-    if "spread-job" in options:
-        yield f"--spread-job is ignored: a job gets the fewest nodes {condition}"
-
-
 def node_warnings(options: Mapping[str, str], nodes: Sequence[NodeDocument]) -> Iterator[tuple[str, str]]:
     """Yield the name of each option that the cluster's nodes are not configured for, with a warning."""
     labels = [node["labels"] for node in nodes if node.get("labels")]

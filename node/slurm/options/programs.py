@@ -24,7 +24,7 @@ $("$before")
 END
 trap : INT TERM HUP USR1 USR2
 "$@"; code=$?
-if [ -z "$SLURM_FOFOCA_COMPATIBLE" ] || [ "$after" = : ]; then "$after"; exit $code; fi
+if [ "$after" = : ]; then exit $code; fi
 timeout -s KILL 5 "$after" & wait $! 2>/dev/null
 [ $? != 137 ] || echo "srun: error: TaskEpilog failed status=9: an epilog is killed after 5 seconds" >&2
 exit $code

@@ -25,12 +25,12 @@ from node.base.notation.job_syntax import (
 )
 from node.slurm.options import ulimits
 from node.slurm.options.components import combine_components, listed_components, with_all_memory, with_shared_time
-from node.slurm.options.flexible import FLEXIBLE_OPTION, flexible_sizes, listed_nodes, with_implied_counts
+from node.slurm.options.flexible import flexible_sizes, listed_nodes, with_implied_counts
 from node.slurm.options.grammar import array_expression, feature_expression, mail_events
 from node.slurm.options.option_warnings import NETWORKS
-from node.slurm.options.sizes import MEMORY_OPTIONS, NUMBERS, node_range, number, sizes, sizing
+from node.slurm.options.sizes import MEMORY_OPTIONS, NUMBERS, node_range, number, sizing
 from node.slurm.own_job import current_dependencies
-from node.slurm.site_settings import COMPATIBLE_OPTION, COMPATIBLE_VARIABLE, DEFAULT_MPI_OPTION, DEFAULT_PARTITION
+from node.slurm.site_settings import DEFAULT_MPI_OPTION, DEFAULT_PARTITION
 from node.slurm.syntax import parse_memory, parse_time
 from scheduler.model.job_name import job_name
 
@@ -83,7 +83,11 @@ class Submission(NamedTuple):
 
 
 def job_body(
-    options: Mapping[str, str], submission: Submission, others: Sequence[Mapping[str, str]] = ()
+    options: Mapping[str, str],
+    submission: Submission,
+    others: Sequence[Mapping[str, str]] = (),
+    *,
+    has_equal_nodes: bool = False,
 ) -> dict[str, Any]:
     """Return the request body, omitting everything that was not requested. Raises InvalidValue for an invalid option.
 
@@ -114,11 +118,10 @@ def job_body(
     }
     if "time" in options:
         body["time_limit_s"] = parse_time(options["time"]) or None  # as in Slurm, 0 means no limit
-    size, body["script"]["tasks"] = flexible_sizes(options) if FLEXIBLE_OPTION in options else sizes(options)
+    size, body["script"]["tasks"] = flexible_sizes(options, has_equal_nodes=has_equal_nodes)
     body["env"] |= _option_variables(options, submission.directory)
     body["sizing"] = sizing(whole_job, has_components=bool(others))
-    if COMPATIBLE_OPTION in options:
-        body["env"][COMPATIBLE_VARIABLE] = "1"
+    body["env"]["SLURM_FOFOCA_COMPATIBLE"] = "1"  # Without it, steps on a node of release 0.10 differ from Slurm's.
     if options.get(DEFAULT_MPI_OPTION):
         body["env"].setdefault("SLURM_MPI_TYPE", options[DEFAULT_MPI_OPTION])
     if submission.line:
@@ -127,8 +130,7 @@ def job_body(
     if others:
         size, body["script"]["tasks"], variables = combine_components([options, *others])
         body["env"] |= variables
-        if COMPATIBLE_OPTION in options:
-            body["script"]["components"] = listed_components([options, *others], variables[job_components.VARIABLE])
+        body["script"]["components"] = listed_components([options, *others], variables[job_components.VARIABLE])
     body |= size
     body["constraints"] = node_constraints(options)
     if body["gang"] is not None:
@@ -147,7 +149,7 @@ def _needs_other_nodes(options: Mapping[str, str], gang: GangDocument | None, li
     if gang is None:
         return False
     nodes = gang.get("nodes", 1)
-    can_grow = COMPATIBLE_OPTION in options and gang.get("nodes_max", 0) > nodes and not _topology(options)
+    can_grow = gang.get("nodes_max", 0) > nodes and not _topology(options)
     return 0 < listed < nodes or (listed == nodes and can_grow)
 
 

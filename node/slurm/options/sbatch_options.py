@@ -24,7 +24,7 @@ def _refused(explanation: str, *names: str, value: ValueMode = ValueMode.REQUIRE
 
 SIZES = [
     Option("ntasks", "n", why="number of tasks that srun can start, on as many nodes as needed"),
-    Option("nodes", "N", why="number of nodes, or a range (the most that are free with slurm_compatible)"),
+    Option("nodes", "N", why="number of nodes, or a range (the most that are free)"),
     Option("spread-job", value=ValueMode.NONE, why="use as many nodes as possible"),
     Option("use-min-nodes", value=ValueMode.NONE, why="use the fewest nodes of a range"),
     Option("ntasks-per-node", why="number of tasks per node (default: 1)"),

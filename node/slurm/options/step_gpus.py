@@ -16,7 +16,6 @@ from node.base.notation.host_lists import parse_repeated_counts
 from node.base.notation.task_layout import NODE_GPUS_VARIABLE
 from node.slurm.options.option_parser import OptionError
 from node.slurm.options.sizes import GPU, gpus_of_task, requested_extras, total_gpus
-from node.slurm.site_settings import is_compatible_job
 from scheduler.model.layout import distribute_tasks
 
 GPU_OPTIONS = ("gpus", "gpus-per-node", "gpus-per-socket", "gpus-per-task", "gres", "tres-per-task")
@@ -71,7 +70,7 @@ def gpu_options(step_options: Mapping[str, str], variables: Mapping[str, str]) -
         options |= {option: variables[name] for name, option in INHERITED_VARIABLES.items() if name in variables}
     if "SLURM_GPU_BIND" in variables:
         options.setdefault("gpu-bind", variables["SLURM_GPU_BIND"])
-    elif "SLURM_NTASKS_PER_GPU" in variables and is_compatible_job(variables):
+    elif "SLURM_NTASKS_PER_GPU" in variables:
         options.setdefault("gpu-bind", f"single:{variables['SLURM_NTASKS_PER_GPU']}")
     return options
 
@@ -82,19 +81,17 @@ def divisible_gpus(options: Mapping[str, str]) -> int:
     return 0 if requested_extras(others, nodes=1, tasks=1)[GPU] else total_gpus(options)
 
 
-def step_gpus(
-    options: Mapping[str, str], job: str, tasks: Sequence[int], of_nodes: Sequence[int], *, rounds_up: bool = True
-) -> list[NodeGpus]:
+def step_gpus(options: Mapping[str, str], job: str, tasks: Sequence[int], of_nodes: Sequence[int]) -> list[NodeGpus]:
     """Return a step's GPUs on each node, given its tasks and the job's GPUs there. Raises OptionError or InvalidValue.
 
-    `options` come from `gpu_options`. With `rounds_up`, a total of GPUs becomes equal shares if those fit.
+    `options` come from `gpu_options`.
     """
     if options.keys().isdisjoint(GPU_OPTIONS):
         return [NodeGpus(count, None, of_node) for count, of_node in zip(tasks, of_nodes, strict=True)]
     wanted = [requested_extras(options, len(tasks), count * len(tasks))[GPU] for count in tasks]
     if total_gpus(options) and wanted[0] > min(of_nodes):
         wanted = distribute_tasks(total_gpus(options), of_nodes)
-    elif divisible_gpus(options) > len(tasks) and not rounds_up:
+    elif divisible_gpus(options) > len(tasks):
         wanted = distribute_tasks(divisible_gpus(options), of_nodes)
     for count, of_node in zip(wanted, of_nodes, strict=True):
         if count > of_node:

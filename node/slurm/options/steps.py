@@ -20,11 +20,10 @@ from node.base.notation.host_lists import expand_hosts, format_repeated_counts, 
 from node.base.notation.task_ranges import format_ranges, parse_job
 from node.slurm.options.distribution import Distribution, arbitrary_hosts, parse_distribution
 from node.slurm.options.option_parser import OptionError, OptionSupport, OptionTable, ParsedOptions, check_support
-from node.slurm.options.option_warnings import compatibility_warnings, value_warnings
+from node.slurm.options.option_warnings import value_warnings
 from node.slurm.options.sizes import GPU, gpus_of_task, node_range, requested_extras, total_gpus
 from node.slurm.options.step_gpus import NodeGpus, gpu_options, job_gpus, step_gpus
 from node.slurm.own_job import current_id
-from node.slurm.site_settings import is_compatible_job
 from node.slurm.syntax import parse_time
 from scheduler.model.layout import Counts, Slots, choose_layout, distribute_tasks
 from scheduler.model.ranges import union_ranges
@@ -150,7 +149,6 @@ def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequ
     """Compute a step's share of its job. Raises OptionError, with srun's message, if the job cannot provide it."""
     if "time" in parsed:
         parse_time(parsed.get("time"))  # validate before a step ID is used up
-    is_compatible = is_compatible_job(allocation.variables)
     distribution = _distribution(parsed, allocation)
     first_rank, _, all_tasks = allocation.variables.get(RANKS_VARIABLE, "0,0").partition(",")
     cpus_per_task = _number(parsed, "cpus-per-task") or _job_number(allocation, "SLURM_CPUS_PER_TASK")
@@ -158,7 +156,7 @@ def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequ
     request = _on_hosts(parsed, allocation, hosts) if hosts else _choose_nodes(parsed, allocation, cpus_per_task)
     if max(request.tasks_per_node) > TASKS_MAX:
         raise OptionError(f"error: at most {TASKS_MAX} tasks of a step run on one node")
-    if is_compatible and "ntasks" in parsed and "overcommit" not in parsed:
+    if "ntasks" in parsed and "overcommit" not in parsed:
         _check_cpus(request, allocation, _number(parsed, "cpus-per-task") or 1)
     return request._replace(
         first_rank=int(first_rank),
@@ -171,10 +169,7 @@ def step_request(parsed: ParsedOptions, allocation: SlurmAllocation) -> StepRequ
 
 def _distribution(parsed: ParsedOptions, allocation: SlurmAllocation) -> Distribution:
     text = parsed.get("distribution") or allocation.variables.get("SLURM_DISTRIBUTION") or "block"
-    if not is_compatible_job(allocation.variables):
-        is_cyclic = text.split(":")[0].split(",")[0].lower() == "cyclic"
-        text = "cyclic" if is_cyclic else "block"
-    elif text == "plane":
+    if text == "plane":
         text = f"plane={_job_number(allocation, 'SLURM_DIST_PLANESIZE')}"
     return parse_distribution(text)
 
@@ -268,7 +263,7 @@ def _counts(parsed: ParsedOptions, allocation: SlurmAllocation, capacity: Sequen
         if nodes_min > len(capacity):
             raise allocation.refusal(TOO_MANY_NODES)
         nodes_max = min(nodes_max, len(capacity))
-        takes_most = is_compatible_job(allocation.variables) and "use-min-nodes" not in parsed
+        takes_most = "use-min-nodes" not in parsed
         nodes_min = nodes_max if takes_most else max(nodes_min, required)
     else:
         nodes_min = required or len(capacity)
@@ -299,10 +294,7 @@ def gpus_on_nodes(
     options = gpu_options(parsed.values, allocation.variables)
     if request.gpus:
         return list(map(NodeGpus, request.tasks_per_node, request.gpus, of_nodes))
-    is_compatible = is_compatible_job(allocation.variables)
-    return step_gpus(
-        options, allocation.job, request.tasks_per_node, of_nodes[: request.node_count], rounds_up=not is_compatible
-    )
+    return step_gpus(options, allocation.job, request.tasks_per_node, of_nodes[: request.node_count])
 
 
 def node_variables(
@@ -330,8 +322,6 @@ def ignored_option_warnings(parsed: ParsedOptions, table: OptionTable) -> list[s
     used = (name for name in parsed.values if table.options[name].meaning is OptionSupport.USED)
     others = [f"--{name}" for name in used if name not in STEP_OPTIONS]
     warnings += value_warnings({name: parsed.get(name) for name in ("distribution", "hint") if name in parsed})
-    if not is_compatible_job(os.environ):
-        warnings += compatibility_warnings({"distribution": parsed.get("distribution")})
     return warnings + [f"{name} is ignored: a step uses its job's settings" for name in others]
 
 

@@ -125,7 +125,6 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     policy = settings["policy", "default"] = {
         "require_association": bool(enforced - {"nojobs", "nosteps"}),
         "stop_grace_max_s": kill_wait_s,
-        "slurm_compatible": True,
     }
     if site.enforces_limits:
         policy |= {"services": "unlimited", "freeze": "operators", "resize": "operators", "bursting": False}

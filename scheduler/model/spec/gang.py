@@ -27,7 +27,6 @@ _RESOURCE = re.compile(_WORD)
 _DOMAINS = re.compile(rf"{_WORD}|{_WORD}(={_WORD})?(\|{_WORD}(={_WORD})?){{1,63}}")
 _PREREQUISITES = {
     "prefer_most_nodes": "nodes_max",
-    "range_is_optional": "nodes_max",
     "tasks_per_node_max": "tasks",
     "gpus": "per_task",
     "tasks_per_gpu": "gpus",
@@ -95,7 +94,7 @@ class Gang(Part, frozen=True):
     prefer_most_nodes: bool = False
     """Whether to take as many nodes of the range as have capacity, instead of as few as possible."""
     range_is_optional: bool = False
-    """Whether the range of nodes applies only with `Policy.slurm_compatible`, or if `nodes` idle nodes are too few."""
+    """This field has no effect. Clients and stored specs of releases up to 0.10 have it."""
     tasks: int = 0
     """The total of tasks. 0 means `tasks_per_node` on each node."""
     tasks_per_node_max: int = 0
@@ -146,14 +145,6 @@ class Gang(Part, frozen=True):
             )
         per_gpu = self.per_gpu.request if self.gpus else NOTHING
         return Shape(counts, request, self.per_task.request, tasks_per_node_max, per_gpu, self.tasks_per_gpu)
-
-
-class UnusedShape(Part, frozen=True):
-    """The fields of a job's spec before it was given a fixed layout."""
-
-    gang: Gang
-    request: Resources
-    limit: Resources
 
 
 def check(gang: Gang, request: Resources) -> None:

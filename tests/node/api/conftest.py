@@ -296,7 +296,7 @@ class FakeJobs:
         explanation = Explanation(0, State.PENDING, "it would run", 1, 1, 1)
         return Forecast({self.name: 1}, 0.0, 0, explanation)
 
-    def with_settled_layout(self, owner: str, spec: JobSpec) -> JobSpec:
+    def with_needed_nodes(self, owner: str, spec: JobSpec) -> JobSpec:
         assert spec.gang is None or spec.gang.per_task is None, "Test flexible gangs with simulated agents."
         return spec
 
