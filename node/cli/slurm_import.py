@@ -7,14 +7,16 @@ from typing import Any
 
 from fofoca.documents import NodeDocument
 from node.base.errors import InvalidValue
+from node.base.plain_text import printable
 from node.cli.slurm_files import read_site
 from node.command_support.exit_codes import CommandError
 from node.slurm.associations import AccountTree
 from node.slurm.site_import.account_dump import Settings, attach_to_root, read_dump
-from node.slurm.site_import.hazard import Hazard
+from node.slurm.site_import.hazard import Hazard, Loss
 from node.slurm.site_import.live_import import add_live_rules, close_references
 from node.slurm.site_import.node_import import add_default_memory, missing_nodes
 from node.slurm.site_import.slurm_conf import DEFAULT_MEMORY
+from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.settings import FIELD_VERSIONS, KINDS
 from sim.text_files import read_text
 
@@ -78,7 +80,7 @@ def _retained_fields(imported: Settings, settings: Settings) -> list[str]:
         ]
         for switch in ("preemptible", "requeue"):
             if settings[kind, name].get(switch) is False and switch not in fields:
-                notes.append(Hazard(f"partition {name}: {switch}=true (an import removes nothing, so set it yourself)"))
+                notes.append(Loss(f"partition {name}: {switch}=true (an import removes nothing, so set it yourself)"))
         if kind == "partition" and retained:
             notes.append(f"partition {name}: the absence of {', '.join(retained)} (an import removes nothing)")
     return notes
@@ -127,6 +129,13 @@ def format_differences(skipped: Sequence[str]) -> Iterator[str]:
             yield ""
 
 
+def import_risks(skipped: Sequence[str]) -> Iterator[Risk]:
+    """Yield a risk if jobs can lose work because of the differences."""
+    if losses := [note.partition(" (")[0] for note in skipped if isinstance(note, Loss)]:
+        danger = f"Jobs can be killed, repeated or set up differently, because the import omits: {'; '.join(losses)}."
+        yield Risk(RiskCode.SLURM_DIFFERENCES, printable(danger), "Follow the advice in the list above.")
+
+
 def import_warnings(settings: Settings) -> Iterator[str]:
     """Yield a warning for each imported rule that works as in Slurm, but can lose work."""
     names = [f"{kind}/{name}" for (kind, name), fields in settings.items() if fields.get("preempt_notice_s")]
@@ -165,7 +174,7 @@ def _retained_rules(rules: Mapping[str, str], imported: Settings, tree: AccountT
             yield f"the absence of {directive} (an import removes nothing, so {field} stays {current_s:g})"
     mode = tree.fields("preemption", "default").get("mode", "off")
     if mode != "off" and "mode" not in imported.get(("preemption", "default"), {}):
-        yield Hazard(f"the absence of preemption (an import removes nothing, so preemption/default keeps mode={mode})")
+        yield Loss(f"the absence of preemption (an import removes nothing, so preemption/default keeps mode={mode})")
 
 
 def _merged(kind: str, fields: dict[str, Any], imported: dict[str, Any]) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from fofoca.routes import API, DocumentApi
 from fofoca.transport.http_connection import BadResponse, Connection
 from fofoca.transport.json_body import encode_body
 from node.base.errors import AgentUnreachable, ApiProblem, NoAgent, NodeError, is_outcome_unknown
+from node.command_support.exit_codes import TEMPORARY_FAILURE
 from node.command_support.task_pages import TASKS_PER_PAGE, tasks_from
 
 if TYPE_CHECKING:
@@ -116,6 +117,7 @@ class AgentClient(DocumentApi):
         self._choose_socket()
         self.missing = ""
         """The nodes that did not contribute to the last response or job list."""
+        self._lacks_records = False
         self._headers: Mapping[str, str] = {}
         self._truncated_at: str | None = None
         self._notes: dict[str, None] = {}
@@ -208,6 +210,7 @@ class AgentClient(DocumentApi):
             after = self._headers[NEXT_AFTER]
         if missing:
             warn(f"no response from {missing}: events recorded there may be missing")
+            self._lacks_records = True
         return events
 
     def queued_jobs(self) -> dict[int, WaitingDocument]:
@@ -220,6 +223,11 @@ class AgentClient(DocumentApi):
             if len(page) < QUEUED_PER_PAGE:
                 return queue
             first += QUEUED_PER_PAGE * 9 // 10  # Pages overlap, because jobs leave the queue between requests.
+
+    @property
+    def listing_code(self) -> int:
+        """The exit code of a command that has printed the lists. Scripts assume that an unlisted job has finished."""
+        return TEMPORARY_FAILURE if self._lacks_records else 0
 
     def warn_about_history(self) -> None:
         """Print which expired or unreachable jobs the responses so far have lacked."""
@@ -249,6 +257,7 @@ class AgentClient(DocumentApi):
                 failed_homes.add(job["home"])
             warn(f"no response from {job['home']}: only {TASKS_PER_PAGE:,} tasks of job {job['id']} are listed")
         self.missing = ",".join(sorted({*filter(None, missing.split(",")), *failed_homes}))
+        self._lacks_records |= bool(self.missing)
         return listed
 
     def _further_tasks(self, job: ListedJob, final_states: Iterable[str]) -> list[TaskDocument]:

@@ -33,6 +33,7 @@ class RiskCode(enum.StrEnum):
     SPLIT_KEYS = "split-keys"
     INEXACT_COPY = "inexact-copy"
     SHARED_OUTPUT = "shared-output"
+    SLURM_DIFFERENCES = "slurm-differences"
 
 
 class Risk(NamedTuple):

@@ -85,7 +85,7 @@ def _limits() -> Iterator[Case]:
         if kind in ("user", "account"):
             yield from cases(pair(), name, tasks_max=1, cpu_milli_max=2000, memory_bytes_max=3 * GIB)
     yield from cases(pair(), "user/ana", jobs_max=1)
-    yield from cases(changed(pair(), "policy/default", slurm_compatible=True), "account/a", jobs_max=1)
+    yield from cases(pair(), "account/a", jobs_max=1)
     yield from cases(pair(), "qos/q", user_resources_max={"cpu": 2}, account_resources_max={"cpu": 2})
     yield from cases(pair(), "qos/q", account_running_jobs_max=1, account_submitted_jobs_max=1)
     yield from cases(pair(), "qos/q", job_resources_min={"cpu": 3})

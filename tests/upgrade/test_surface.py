@@ -81,6 +81,9 @@ def test_every_released_name_exists_and_accepts_same_input(before: Surface, now:
     assert len(before) > 1000
     removed = {"answered JobDocument.warnings"}  # It was present only if a node ignored the job's image.
     removed |= {"written safety.refuse_risky", "written policy.isolate_projects"}  # They still accept true.
+    removed |= {
+        name for name in before if name.endswith((".slurm_compatible", ".unused_shape")) or "UnusedShape" in name
+    }
     assert {name for name in before if name not in now} <= removed
     assert [
         f"{name}: {change}"

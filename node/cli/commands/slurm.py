@@ -73,10 +73,18 @@ def import_site(conf: str, dump: str | None, qos: str | None, plan: bool) -> Non
     """Apply the partitions, defaults, accounts, QOS and limits of a Slurm site to this cluster.
 
     Each directive that cannot be honoured is listed. A partition with an access rule that Fofoca lacks is closed.
-    Nothing is removed, and the command can be repeated.
+    If a difference can kill or repeat jobs, the command asks on a terminal, and otherwise requires
+    `--accept-risk slurm-differences`. Nothing is removed, and the command can be repeated.
     """
     from node.cli.commands.settings import format_fields
-    from node.cli.slurm_import import format_differences, import_warnings, remove_inactive_fields, site_settings
+    from node.cli.slurm_import import (
+        format_differences,
+        import_risks,
+        import_warnings,
+        remove_inactive_fields,
+        site_settings,
+    )
+    from node.command_support.risk_prompt import TERMINAL
     from node.slurm import settings_writer
     from node.slurm.associations import AccountTree
 
@@ -88,6 +96,7 @@ def import_site(conf: str, dump: str | None, qos: str | None, plan: bool) -> Non
     for line in (*format_differences(skipped), *import_warnings(settings)):
         print(printable(line), file=sys.stderr)
     if not plan:
+        TERMINAL.check_risks(*import_risks(skipped))
         settings_writer.replace_all(agents, changes)
     for key, fields in changes:
         is_reopened = fields.get("open") is True and tree.fields(*key).get("open") is False

@@ -16,11 +16,12 @@ from node.base.notation.output_paths import missing_directory_warnings, private_
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.slurm.cluster_name import check_cluster_names
 from node.slurm.commands.submission import with_default_memory
+from node.slurm.options.command_line import effective_options
 from node.slurm.options.directives import check_script, script_components
 from node.slurm.options.foreign_directives import foreign_options
-from node.slurm.options.host_files import expand_host_files
-from node.slurm.options.option_parser import OptionError, check_support
+from node.slurm.options.option_parser import OptionError
 from node.slurm.options.option_warnings import ignored_options
 from node.slurm.options.request import Submission, job_body, submission_warnings
 from node.slurm.options.sbatch_options import SBATCH
@@ -46,19 +47,21 @@ def script_body(
     `is_exclusive` are its --partition, --memory and --exclusive, and
     `has_size` is whether it sets another amount or a gang.
     """
+    site = Site(lambda method, path, body: connect.agents().request(method, path, body).json())
     try:
         text = check_script(path.read_bytes())
-        parsed, *later_components = script_components(text)
+        directives = script_components(text)
+        translated, warnings = foreign_options(text, directives[0].values)
+        directives[0].values |= translated
+        parsed, *later_components = effective_options(SBATCH, [], {}, directives)
         for component in (parsed, *later_components):
-            check_support(component, SBATCH)
+            check_cluster_names(component.get("clusters"), "--clusters", lambda: site.get_identity()["cluster"])
     except OSError as error:
         raise CommandError(f"{path}: {error.strerror}") from None
     except OptionError as error:
-        raise CommandError(f"{path}: {error}") from None
-    site = Site(lambda method, path, body: connect.agents().request(method, path, body).json())
-    translated, warnings = foreign_options(text, parsed.values)
+        raise CommandError(f"{path}: {str(error).removeprefix('error: ')}") from None
     output.print_warnings({"warnings": [f"{path}: {warning}" for warning in warnings]})
-    options = parsed.values | translated
+    options = parsed.values
     if export:
         options["export"] = export
     _warn(path, options, overrides, strict)
@@ -85,10 +88,9 @@ def script_body(
 
         niceness = os.getpriority(os.PRIO_PROCESS, 0)
         submission = submission._replace(login=login_environment, niceness=niceness)
-    first_component = expand_host_files(options)
-    other_components = [expand_host_files(component.values) for component in later_components]
+    other_components = [component.values for component in later_components]
     has_equal_nodes = memory_bytes is not None or has_size
-    return job_body(first_component, submission, other_components, has_equal_nodes=has_equal_nodes)
+    return job_body(options, submission, other_components, has_equal_nodes=has_equal_nodes)
 
 
 def _with_partition_memory(site: Site, directives: Mapping[str, str], partition: str) -> dict[str, str]:

@@ -22,6 +22,7 @@ from node.command_support.exec_session import ExecSession
 from node.command_support.exit_codes import raise_signalled
 from node.command_support.waiting import is_retryable
 from node.slurm.agent_client import with_retries
+from node.slurm.cluster_name import require_own_cluster
 from node.slurm.commands.session_guard import guarded
 from node.slurm.commands.submission import dry_run, print_warnings, submit, submit_line, with_site_defaults
 from node.slurm.options.components import ignored_in_later_components
@@ -69,6 +70,8 @@ def allocation_request(
     program: str, components: Sequence[ParsedOptions], table: OptionTable, name: str, text: str = HOLD
 ) -> AllocationRequest:
     """Build the request for nodes from the effective options of each component, and print their warnings."""
+    for component in components:
+        require_own_cluster(component.values)
     options, *others = (dict(component.values) for component in components)
     warnings = [warning for component in components for warning in ignored_options(component.values, table)]
     if program == "srun":  # Each component's step applies its own options.

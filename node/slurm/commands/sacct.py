@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import re
-import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime
@@ -16,6 +15,7 @@ from node.base.errors import InvalidValue
 from node.base.terminal.streams import print_file
 from node.slurm.agent_client import AgentClient, current_user
 from node.slurm.brief_lists import fields_for
+from node.slurm.cluster_name import require_own_cluster
 from node.slurm.jobs import JobRow, ListedJob, read_states
 from node.slurm.options.job_selection import (
     ResolvedIds,
@@ -28,7 +28,7 @@ from node.slurm.options.job_selection import (
     one_row_per_element,
     only_owner,
 )
-from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
+from node.slurm.options.option_parser import OptionError, ParsedOptions, ValueMode, check_support, refused, table_of
 from node.slurm.output.accounting import (
     BRIEF,
     COLUMNS,
@@ -47,16 +47,21 @@ from node.slurm.syntax import parse_time
 from scheduler.model.ranges import Ranges
 
 OPTIONS = table_of(
-    values="accounts/A array-jobs clusters/M constraints/C delimiter endtime/E file/f flags/F format/o gid/g group "
+    values="accounts/A array-jobs clusters/M constraints/C delimiter endtime/E format/o gid/g group "
     "jobs/j name ncpus/I nnodes/i nodelist/N partition/r qos/q reason/R starttime/S state/s timelimit-max/K "
-    "timelimit-min/k uid units user/u wckeys/W",
+    "timelimit-min/k uid units user/u",
     flags="allclusters/L allocations/X allusers/a brief/b completion/c duplicates/D helpformat/e long/l noheader/n "
-    "noconvert parsable/p parsable2/P truncate/T verbose/v expand-patterns env-vars batch-script/B use-local-uid "
+    "noconvert parsable/p parsable2/P truncate/T verbose/v expand-patterns batch-script/B use-local-uid "
     "federation local array help/h usage",
     optional="json yaml",
+    others=[
+        *refused("there are no such files. Omit it to list this cluster's jobs", "file/f"),
+        *refused("jobs have no scheduling flags. Omit it, or select jobs with --state", "flags/F"),
+        *refused("jobs have no workload keys. Use --accounts or --name", "wckeys/W"),
+        *refused("the variables of jobs are private", "env-vars", value=ValueMode.NONE),
+    ],
 )
 HELP_HEADING = "Usage: sacct [<OPTION>]\n\nValid <OPTION> values are:"
-IGNORED = frozenset({"flags", "file", "completion", "env-vars"})
 RECORD_FILTERS = frozenset(
     {"nnodes", "ncpus", "timelimit-min", "timelimit-max", "reason", "constraints", "group", "gid"}
 )
@@ -72,30 +77,33 @@ StepSelector = tuple[int, Ranges, str]
 def main(arguments: Sequence[str]) -> int:
     """Print the records."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    require_own_cluster(parsed.values)
     if parsed.words:
         raise OptionError(f"error: Invalid argument: {parsed.words[0]}")
     if "helpformat" in parsed:
         print_field_names([column.header for column, _ in COLUMNS.values()])
         return 0
     if "timelimit-max" in parsed and "timelimit-min" not in parsed:
-        print("sacct: warning: --timelimit-max has no effect without --timelimit-min", file=sys.stderr)
-    for name in sorted(parsed.values.keys() & IGNORED):
-        print(f"sacct: warning: --{name} is not supported, and has no effect", file=sys.stderr)
+        raise OptionError(
+            "error: --timelimit-max needs --timelimit-min. Add --timelimit-min=0:01 for all lower limits."
+        )
+    check_support(parsed, OPTIONS)
     is_table = not parsed.values.keys() & {"batch-script", "json", "yaml"}
     columns = _columns(parsed) if is_table else []
     is_brief = is_table and not parsed.values.keys() & {"jobs", *RECORD_FILTERS}
     job_fields = fields_for(field.column.header for field in columns) if is_brief else None
-    selected = _select_records(parsed, job_fields)
+    agent = AgentClient()
+    selected = _select_records(agent, parsed, job_fields)
     shown = chain(list(islice(selected, 1)), selected)  # An error must come before the table's header.
     if "batch-script" in parsed:
-        return _print_scripts({record.line.job["id"] for record in shown})
-    if "json" in parsed or "yaml" in parsed:
+        _print_scripts({record.line.job["id"] for record in shown})
+    elif "json" in parsed or "yaml" in parsed:
         from node.slurm.output.documents import jobs_document
 
         print(jobs_document([record.line for record in shown if not record.step]))
-        return 0
-    print_lines(record_table(columns, shown, parsed))
-    return 0
+    else:
+        print_lines(record_table(columns, shown, parsed))
+    return agent.listing_code
 
 
 def _columns(parsed: ParsedOptions) -> list[Field[AccountingRecord]]:
@@ -112,15 +120,14 @@ def _columns(parsed: ParsedOptions) -> list[Field[AccountingRecord]]:
     return fields(",".join(formats) or default_format, unit)
 
 
-def _print_scripts(jobs: Iterable[int]) -> int:
+def _print_scripts(jobs: Iterable[int]) -> None:
     """Print the scripts of jobs (`-B`)."""
     for job in sorted(jobs):
         title = f"Batch Script for {job}"
         print_file(f"{title}\n{'-' * 80}\n{AgentClient().script(job)}\n")
-    return 0
 
 
-def _select_records(parsed: ParsedOptions, job_fields: str | None) -> Iterator[AccountingRecord]:
+def _select_records(agent: AgentClient, parsed: ParsedOptions, job_fields: str | None) -> Iterator[AccountingRecord]:
     selectors = [_parse_selector(word) for word in named_jobs(parsed)]
     query: dict[str, QueryValue] = {"tasks": "all", "fields": job_fields}
     if selectors:
@@ -139,7 +146,6 @@ def _select_records(parsed: ParsedOptions, job_fields: str | None) -> Iterator[A
     until_s = _timestamp_option(parsed, "endtime", since_s if is_instant else now_s + 1)
     if since_s:
         query["active_since"] = int(since_s)
-    agent = AgentClient()
     if "endtime" in parsed and int(since_s) > until_s:
         start, end = format_timestamp(since_s), format_timestamp(until_s)
         raise OptionError(f"error: The start time ({start}) is after the end time ({end}). Use an earlier --starttime.")

@@ -8,22 +8,31 @@ from typing import Any
 
 from node.slurm.agent_client import AgentClient
 from node.slurm.associations import AccountTree
-from node.slurm.cluster_name import GENERIC_NAME, cluster_name
+from node.slurm.cluster_name import check_cluster_names, cluster_name, require_own_cluster
 from node.slurm.commands.sacctmgr_changes import change
 from node.slurm.commands.sacctmgr_files import dump, load
 from node.slurm.limit_words import UNSUPPORTED, WORDS, format_word, tres_name
-from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
+from node.slurm.options.option_parser import (
+    OptionError,
+    ParsedOptions,
+    ValueMode,
+    check_support,
+    ignored,
+    refused,
+    table_of,
+)
 from node.slurm.output.columns import Column, by_widths, normalize_name, record_table
 from node.slurm.output.job_columns import format_timestamp
 from node.slurm.output.node_outages import outages
 
 OPTIONS = table_of(
-    flags="quiet/Q immediate/i noheader/n parsable/p parsable2/P associations/s readonly/r oneliner/o verbose/v help/h "
-    "usage",
-    optional="json",
+    flags="quiet/Q immediate/i noheader/n parsable/p parsable2/P associations/s readonly/r help/h usage",
+    others=[
+        *ignored("each record is on one line", "oneliner/o", value=ValueMode.NONE),
+        *ignored("there are no further details", "verbose/v", value=ValueMode.NONE),
+        *refused("use `fofoca settings show --json`", "json", value=ValueMode.OPTIONAL),
+    ],
 )
-IGNORED = {"json": "use `fofoca settings show --json`", "oneliner": "each record is on one line",
-           "verbose": "there are no further details"}  # fmt: skip
 Row = Mapping[str, str]
 _WIDTHS = {
     "Account": 10, "Admin": 9, "Cluster": 10, "ControlHost": 15, "ControlPort": 12, "DefaultAccount": 10, "Descr": 20,
@@ -63,11 +72,11 @@ VERBS = {"add": "add", "create": "add", "modify": "modify", "update": "modify", 
 def main(arguments: Sequence[str]) -> int:
     """Run `show` or `list` to read, or `add`, `modify` or `delete` to change accounts, users and QOS."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    require_own_cluster(parsed.values)
     if not parsed.words:
         raise OptionError("error: Interactive mode is not supported. Specify a command, such as `show account`.")
-    for name, reason in IGNORED.items():
-        if name in parsed:
-            print(f"sacctmgr: --{name} is ignored: {reason}", file=sys.stderr)
+    for warning in check_support(parsed, OPTIONS):
+        print(f"sacctmgr: {warning}", file=sys.stderr)
     typed_verb, *words = parsed.words
     verbs = {verb for name, verb in VERBS.items() if name.startswith(typed_verb.lower())}
     common_verbs = verbs - {"load", "dump"}
@@ -115,8 +124,8 @@ def _show(kind: str, words: Sequence[str], parsed: ParsedOptions) -> int:
     with_associations = "associations" in parsed or "withassoc" in flags or "withassociations" in flags
     assignments = (word.split("=", 1) for word in words if "=" in word)
     conditions = {normalize_name(name): value for name, value in assignments}
-    if GENERIC_NAME in conditions.get("cluster", "").lower().split(","):
-        del conditions["cluster"]
+    for name in ("cluster", "clusters"):
+        check_cluster_names(conditions.pop(name, ""), "Cluster=")
     if entry_names := [word for word in words if "=" not in word and word.lower() not in FLAGS]:
         conditions["name"] = ",".join(entry_names)
     default_format = DEFAULTS[kind]
@@ -128,8 +137,9 @@ def _show(kind: str, words: Sequence[str], parsed: ParsedOptions) -> int:
     if unknown := [name for name in conditions if name not in COLUMNS and name.removesuffix("s") not in COLUMNS]:
         raise OptionError(f"error: Unknown condition: {unknown[0]}={conditions[unknown[0]]}")
     if "withdeleted" in flags:
-        print("sacctmgr: WithDeleted is ignored: deleted entries are not stored", file=sys.stderr)
-    rows = _rows(kind, with_associations, flags)
+        raise OptionError("error: WithDeleted is not supported: deleted entries are not stored. Omit it.")
+    agent = AgentClient()
+    rows = _rows(agent, kind, with_associations, flags)
     for name, wanted in conditions.items():
         rows = [row for row in rows if _matches(row, name, wanted, flags)]
     if "tree" in flags:
@@ -137,7 +147,7 @@ def _show(kind: str, words: Sequence[str], parsed: ParsedOptions) -> int:
         columns = [field._replace(right=False) if field.column.header == "Account" else field for field in columns]
     for text in record_table(columns, rows, parsed):
         print(text)
-    return 0
+    return agent.listing_code
 
 
 def _matches(row: Row, name: str, value: str, flags: set[str]) -> bool:
@@ -153,7 +163,7 @@ def _matches(row: Row, name: str, value: str, flags: set[str]) -> bool:
     return any(part in wanted for part in row_value.lower().split(","))
 
 
-def _rows(kind: str, with_associations: bool, flags: set[str]) -> list[Row]:
+def _rows(agent: AgentClient, kind: str, with_associations: bool, flags: set[str]) -> list[Row]:
     if kind == "cluster":
         return [{"cluster": cluster_name(), "name": cluster_name(), "controlhost": "127.0.0.1", "controlport": "8642"}]
     if kind == "event":

@@ -16,6 +16,7 @@ from node.command_support.repeated_commands import require_own_process
 from node.command_support.task_pages import with_all_tasks
 from node.host.login_environment import login_environment
 from node.slurm.agent_client import AgentClient
+from node.slurm.cluster_name import require_own_cluster
 from node.slurm.commands.submission import (
     dry_run,
     print_warnings,
@@ -58,7 +59,11 @@ def main(arguments: Sequence[str]) -> int:
         return BAD_OPTION
     site = Site(AgentClient().request)
     components = _effective_options(text, command_components, directive_components)
+    for component in components:
+        require_own_cluster(component.values)
     options, *later_components = (component.values for component in components)
+    if "wait" not in options and any("wait" in later for later in later_components):
+        raise OptionError("error: --wait applies to the whole job. Set it on the first component.")
     print_warnings(
         "sbatch",
         [line for component in (options, *later_components) for line in ignored_options(component, SBATCH)],

@@ -9,6 +9,7 @@ import os
 import stat
 from collections.abc import Sequence
 
+from node.slurm.cluster_name import require_own_cluster
 from node.slurm.commands.broadcast_script import RECEIVE_SCRIPT
 from node.slurm.commands.srun import main as srun
 from node.slurm.options.option_parser import OptionError, table_of
@@ -24,6 +25,7 @@ USAGE = "Usage: sbcast [-CfFjpstvV] [--exclude] SOURCE DEST"
 def main(arguments: Sequence[str]) -> int:
     """Copy the file and return the highest exit code of all nodes."""
     parsed = OPTIONS.parse(arguments)
+    require_own_cluster(parsed.values)
     if len(parsed.words) != 2:
         raise OptionError(f"error: Need two file names, have {len(parsed.words)} names")
     source, target = parsed.words

@@ -16,6 +16,7 @@ from node.base.notation.task_ranges import ELEMENTS_FROM
 from node.command_support.repeated_commands import require_own_process
 from node.slurm.agent_client import AgentClient, current_user, unknown_users
 from node.slurm.brief_lists import BRIEF_FIELDS
+from node.slurm.cluster_name import require_own_cluster
 from node.slurm.job_listing import lines
 from node.slurm.jobs import UNFINISHED, JobRow, read_states
 from node.slurm.options.job_selection import (
@@ -30,15 +31,15 @@ from node.slurm.options.job_selection import (
     matches_selector,
     only_owner,
 )
-from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
+from node.slurm.options.option_parser import OptionError, ParsedOptions, check_support, refused, table_of
 from node.slurm.own_job import parse_current_job
 from node.slurm.syntax import parse_signal
 from scheduler.model.ranges import intersect_ranges, union_ranges
 
 OPTIONS = table_of(
-    values="account/A jobname/n name clusters/M partition/p qos/q reservation/R signal/s state/t user/u "
-    "nodelist/w wckey",
+    values="account/A jobname/n name clusters/M partition/p qos/q reservation/R signal/s state/t user/u nodelist/w",
     flags="batch/b full/f hurry/H interactive/i quiet/Q verbose/v ctld cron/c me help usage",
+    others=refused("jobs have no workload keys. Use --account or --name", "wckey"),
 )
 USAGE = f"Usage: scancel {OPTIONS.usage_text()} [--help] [--usage] [job_id[_array_id][.step_id]]"
 INVALID_ID = "Invalid job id specified"
@@ -49,7 +50,7 @@ EXIT_NO_STEP = 3
 _STEP = re.compile(r"(\d{1,19}(?:[_+]\d{1,10})?)\.(\d{1,9})", re.ASCII)
 START_TIMEOUT_S = 5.0
 POLL_S = 0.1
-FILTERS = ("account", "jobname", "name", "partition", "reservation", "state", "user", "nodelist", "me", "qos", "wckey")
+FILTERS = ("account", "jobname", "name", "partition", "reservation", "state", "user", "nodelist", "me", "qos")
 
 
 class _Step(NamedTuple):
@@ -60,6 +61,8 @@ class _Step(NamedTuple):
 
 def _parse(arguments: Sequence[str]) -> ParsedOptions:
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    check_support(parsed, OPTIONS)
+    require_own_cluster(parsed.values)
     if "interactive" in parsed:
         require_own_process()
     return parsed

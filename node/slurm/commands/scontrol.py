@@ -15,6 +15,7 @@ from node.base.notation.task_ranges import format_ranges
 from node.base.terminal.streams import print_file
 from node.command_support.repeated_commands import require_own_process
 from node.slurm.agent_client import AgentClient, ClusterUnreachable
+from node.slurm.cluster_name import require_own_cluster
 from node.slurm.commands import scontrol_power, scontrol_reservations, scontrol_steps
 from node.slurm.commands.scontrol_prompt import REQUEUE_SIGNALS, run_prompt
 from node.slurm.commands.scontrol_show import show
@@ -30,7 +31,7 @@ from node.slurm.options.job_selection import (
     matches_selector,
     split_job_list,
 )
-from node.slurm.options.option_parser import HelpRequested, OptionError, table_of
+from node.slurm.options.option_parser import HelpRequested, OptionError, check_support, refused, table_of
 from node.slurm.options.submission_messages import print_response_warnings
 from node.slurm.own_job import parse_current_job
 from node.slurm.site_settings import Site
@@ -40,9 +41,10 @@ from scheduler.model.ranges import Ranges, ranges_contain, subtract_ranges, unio
 from scheduler.model.reasons import SET_DOWN
 
 OPTIONS = table_of(
-    values="clusters/M uid/u",
+    values="clusters/M",
     flags="all/a details/d future/F help/h hide local oneliner/o quiet/Q sibling verbose/v federation",
     optional="json yaml",
+    others=refused("a change has the permissions of its caller. Run the command as that user", "uid/u"),
 )
 
 
@@ -92,6 +94,8 @@ CANNOT_SUSPEND = ("not-permitted", "unknown-route", "not-found", "version-too-lo
 
 def main(arguments: Sequence[str]) -> int:
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    check_support(parsed, OPTIONS)
+    require_own_cluster(parsed.values)
     if not parsed.words:
         require_own_process()
         return run_prompt(arguments)

@@ -16,9 +16,12 @@ from node.base.notation.timezone import local_timezone
 from node.base.terminal.streams import print_file
 from node.host.login_environment import login_environment
 from node.slurm.agent_client import AgentClient, current_user
-from node.slurm.commands.submission import with_default_memory, with_default_requeue
+from node.slurm.cluster_name import check_cluster_names, require_own_cluster
+from node.slurm.commands.submission import print_warnings, with_default_memory, with_default_requeue
+from node.slurm.options.command_line import effective_options
 from node.slurm.options.crontab import CrontabEntry, entries
-from node.slurm.options.option_parser import OptionError, check_support, table_of
+from node.slurm.options.option_parser import OptionError, table_of
+from node.slurm.options.option_warnings import ignored_options
 from node.slurm.options.request import Submission, job_body
 from node.slurm.options.sbatch_options import SBATCH
 from node.slurm.site_settings import Site
@@ -35,6 +38,7 @@ EXAMPLE = (
 def main(arguments: Sequence[str]) -> int:
     """Install, edit, list or remove the user's crontab. Operators can list and remove other users' crontabs."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    require_own_cluster(parsed.values)
     agent = AgentClient()
     user = parsed.get("user") or current_user()
     owner = user if "user" in parsed else None
@@ -95,16 +99,18 @@ def _install(agent: AgentClient, text: str, installed: Sequence[ScheduleDocument
 
 def _body(agent: AgentClient, entry: CrontabEntry) -> dict[str, Any]:
     """Build the request for an entry: a batch job in the user's home directory with a login environment."""
-    check_support(entry.options, SBATCH)
     home = os.path.expanduser("~")
     name = os.path.basename(entry.command.split()[0])
     submission = Submission(entry.script(), name, home, login=login_environment)
     site = Site(agent.request)
     try:
-        options = with_default_memory(site, {"export": "NONE", **entry.options.values})
+        (parsed,) = effective_options(SBATCH, [], {}, [entry.options])
+        check_cluster_names(parsed.get("clusters"), "--clusters")
+        print_warnings("scrontab", ignored_options(parsed.values, SBATCH), parsed.values)
+        options = with_default_memory(site, {"export": "NONE", **parsed.values})
         body = job_body(with_default_requeue(site, options), submission)
-    except InvalidValue as error:
-        raise OptionError(f"error: line {entry.line}: {error}") from None
+    except (InvalidValue, OptionError) as error:
+        raise OptionError(f"error: line {entry.line}: {str(error).removeprefix('error: ')}") from None
     timezone = entry.variables.get("CRON_TZ") or local_timezone()
     return {**body, "every": entry.every, "timezone": timezone, "source": entry.source}
 

@@ -9,6 +9,7 @@ import time
 from collections.abc import Sequence
 
 from node.slurm.agent_client import UNFINISHED, AgentClient
+from node.slurm.cluster_name import require_own_cluster
 from node.slurm.job_listing import lines
 from node.slurm.options.option_parser import OptionError, table_of
 
@@ -18,6 +19,7 @@ RULE = "*" * 55
 
 def main(arguments: Sequence[str]) -> int:
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    require_own_cluster(parsed.values)
     if parsed.words:
         raise OptionError(f"error: Unexpected argument {parsed.words[0]!r}. This command takes only options.")
     jobs = AgentClient().jobs(state=",".join(UNFINISHED), tasks="live")

@@ -12,7 +12,7 @@ from node.base.errors import InvalidValue
 from node.base.notation.task_ranges import format_ranges
 from node.command_support.task_pages import tasks_from
 from node.slurm.agent_client import AgentClient
-from node.slurm.cluster_name import cluster_name
+from node.slurm.cluster_name import cluster_name, require_own_cluster
 from node.slurm.job_listing import lines
 from node.slurm.jobs import UNFINISHED, JobRow, ListedJob
 from node.slurm.options.job_selection import ResolvedIds, matches_selector
@@ -33,6 +33,7 @@ FAILURES = ("FAILED", "TIMEOUT", "OUT_OF_MEMORY", "NODE_FAIL")
 def main(arguments: Sequence[str]) -> int:
     """Print a report for each job or array element."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    require_own_cluster(parsed.values)
     if not parsed.words:
         raise OptionError("error: Specify a job ID, such as 1001 or 1001_3.")
     code = 0

@@ -12,6 +12,7 @@ from node.base.notation.host_lists import compress_hosts, expand_hosts
 from node.base.terminal.streams import verbatim
 from node.command_support.repeated_commands import require_own_process
 from node.slurm.agent_client import AgentClient
+from node.slurm.cluster_name import require_own_cluster
 from node.slurm.commands.heading import print_date, print_options
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.output.columns import Field, by_letters, by_names, sort_items, table
@@ -50,6 +51,7 @@ OPTIONS = table_of(
 def main(arguments: Sequence[str]) -> int:
     """Print each partition's nodes grouped by state, or one row per node."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    require_own_cluster(parsed.values)
     if "iterate" in parsed:
         require_own_process()
     if parsed.words:

@@ -15,7 +15,7 @@ from fofoca.documents import WaitingDocument
 from node.base.notation.task_ranges import parse_job
 from node.slurm.agent_client import AgentClient
 from node.slurm.associations import AccountTree
-from node.slurm.cluster_name import cluster_name
+from node.slurm.cluster_name import cluster_name, require_own_cluster
 from node.slurm.job_listing import lines
 from node.slurm.jobs import JobRow
 from node.slurm.options.job_selection import ResolvedIds, by_job, is_selected, named_jobs, narrowed
@@ -116,6 +116,7 @@ def _passes_filters(line: JobRow, parsed: ParsedOptions) -> bool:
 def main(arguments: Sequence[str]) -> int:
     """Print each pending job's priority and its factors, in the order of the queue."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    require_own_cluster(parsed.values)
     wanted = [parse_job(word) for word in named_jobs(parsed) + parsed.words]
     if "long" in parsed:
         default_format = LONG

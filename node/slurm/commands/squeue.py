@@ -11,9 +11,11 @@ from typing import Any
 from fofoca.api import QueryValue
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import expand_hosts
+from node.command_support.exit_codes import TEMPORARY_FAILURE
 from node.command_support.repeated_commands import require_own_process
 from node.slurm.agent_client import AgentClient, current_user, missing_jobs_warning, unknown_users
 from node.slurm.brief_lists import fields_for
+from node.slurm.cluster_name import require_own_cluster
 from node.slurm.commands.heading import print_date, print_options
 from node.slurm.job_listing import lines
 from node.slurm.jobs import COMPACT, UNFINISHED, JobRow, ListedJob, read_states
@@ -60,6 +62,7 @@ VARIABLES = {
 def main(arguments: Sequence[str]) -> int:
     """Print the queue once, or repeatedly with --iterate."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    require_own_cluster(parsed.values)
     if "iterate" in parsed:
         require_own_process()
     if parsed.words and "steps" in parsed:
@@ -74,7 +77,7 @@ def main(arguments: Sequence[str]) -> int:
     print_options(parsed, OPTIONS)
     while True:
         code = _show(parsed)
-        if "iterate" not in parsed or not parsed.get("iterate").isdecimal() or code:
+        if "iterate" not in parsed or not parsed.get("iterate").isdecimal() or code not in (0, TEMPORARY_FAILURE):
             return code
         sys.stdout.flush()
         time.sleep(max(1, int(parsed.get("iterate"))))
@@ -118,10 +121,10 @@ def _show(parsed: ParsedOptions) -> int:
         from node.slurm.output.documents import jobs_document
 
         print(jobs_document(rows, missing_jobs_warning(missing) if missing else ""))
-        return 0
+        return agent.listing_code
     print_date(parsed)
     print_lines(table(fields, rows, header="noheader" not in parsed))
-    return 0
+    return agent.listing_code
 
 
 def _job(word: str) -> tuple[int, Any]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import calendar
-import sys
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -13,15 +12,16 @@ from typing import Literal, NamedTuple
 from fofoca.documents import UsageDocument
 from node.base.errors import InvalidValue
 from node.base.notation.timestamps import parse_timestamp
+from node.command_support.exit_codes import TEMPORARY_FAILURE
 from node.slurm.agent_client import AgentClient, warn
 from node.slurm.associations import ROOT, AccountTree
-from node.slurm.cluster_name import cluster_name
+from node.slurm.cluster_name import check_cluster_names, cluster_name, require_own_cluster
 from node.slurm.limit_words import resource_name, tres_name
 from node.slurm.options.option_parser import OptionError, table_of
 from node.slurm.output.columns import Column, by_widths, normalize_name, record_table
 
 OPTIONS = table_of(
-    values="cluster/M clusters tres/T time/t",
+    values="clusters/M tres/T time/t",
     flags="all_clusters/a federation local noheader/n parsable/p parsable2/P quiet/Q verbose/v help/h usage",
 )
 DAY_S = 86_400
@@ -98,10 +98,13 @@ MORE_HELP = f"\n\nReports: {_NAMES}\nReport options: start=TIME end=TIME account
 def main(arguments: Sequence[str]) -> int:
     """Print a report. The default period is yesterday."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    require_own_cluster(parsed.values)
     assignments = (word.split("=", 1) for word in parsed.words if "=" in word)
     options = {normalize_name(name): value for name, value in assignments}
+    for name in ("cluster", "clusters"):
+        check_cluster_names(options.pop(name, ""), "Clusters=")
     if unknown := sorted(options.keys() - {"start", "end", "accounts", "account", "users", "user", "format"}):
-        print(f"sreport: {unknown[0]}={options[unknown[0]]} is ignored: it is not supported", file=sys.stderr)
+        raise OptionError(f"error: Unknown condition: {unknown[0]}. Use start, end, accounts, users or format.")
     names = [word.lower() for word in parsed.words if "=" not in word]
     is_total = len(names) == 2 and len(names[1]) > 1 and all(map(str.startswith, UTILIZATION.split(), names))
     report = _UTILIZATION if is_total else _report(names)
@@ -120,8 +123,8 @@ def main(arguments: Sequence[str]) -> int:
         raise OptionError(f"error: Unsupported time unit {parsed.get('time')!r}. Use one of {', '.join(UNITS)}.")
     agent = AgentClient()
     usage = agent.list_usage(first=_day(start_s), last=_day(end_s - 1))
-    if agent.missing:
-        warn(f"no response from {agent.missing}: recent usage of jobs submitted there may be missing")
+    if missing := agent.missing:
+        warn(f"no response from {missing}: recent usage of jobs submitted there may be missing")
     agent.warn_about_history()
     tree = AccountTree([*_former_accounts(usage), *agent.list_settings()])
     used = {name: _used(usage, options, name, tree) for name in _resources(parsed.each("tres"), usage)}
@@ -143,7 +146,7 @@ def main(arguments: Sequence[str]) -> int:
     columns = _columns(UNITS[unit])
     for text in record_table(by_widths(options.get("format") or default_format, columns), rows, parsed):
         print(text)
-    return 0
+    return TEMPORARY_FAILURE if missing else 0
 
 
 def _former_accounts(usage: Iterable[UsageDocument]) -> Iterator[dict[str, str]]:
@@ -164,8 +167,8 @@ def _report(words: Sequence[str]) -> ReportDefinition:
 def _day_boundary(unix_s: float, name: str, now_s: float) -> float:
     """Return the UTC midnight that replaces the `start` or `end` of a period, because usage is recorded by UTC day.
 
-    A local midnight stands for its date, so that consecutive reports do not overlap in any time zone. Other times widen
-    the period, with a warning.
+    A local midnight stands for its date, so that consecutive reports do not overlap in any time zone. Raises
+    OptionError for any other time, except for an end that is not in the past.
     """
     local = time.localtime(unix_s)
     if local.tm_hour == local.tm_min == local.tm_sec == 0:
@@ -173,8 +176,8 @@ def _day_boundary(unix_s: float, name: str, now_s: float) -> float:
     # The start is rounded down, and the end is rounded up.
     boundary_s = unix_s - unix_s % DAY_S if name == "start" else unix_s + -unix_s % DAY_S
     if boundary_s != unix_s and (name == "start" or unix_s < now_s - 1):
-        warning = f"{name} is rounded to {_day(boundary_s)}T00:00:00 UTC, because usage is recorded by whole days"
-        print(f"sreport: warning: {warning}", file=sys.stderr)
+        advice = f"Use a date, such as {name}={_day(boundary_s)}, or use sacct"
+        raise OptionError(f"error: The {name} is within a day, but usage is recorded by whole days. {advice}.")
     return boundary_s
 
 

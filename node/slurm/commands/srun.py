@@ -12,6 +12,7 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from fofoca.transport.agents import Agents
+from node.slurm.cluster_name import check_cluster_names
 from node.slurm.commands.components import enter_job, is_heterogeneous, on_named_component, run_on_components
 from node.slurm.commands.job_containers import step_agents
 from node.slurm.commands.mpi import LAUNCHER_VARIABLE
@@ -23,7 +24,14 @@ from node.slurm.options.option_parser import OptionError, ParsedOptions
 from node.slurm.options.programs import command as programs
 from node.slurm.options.programs import with_prolog_and_epilog
 from node.slurm.options.sbatch_options import SRUN, from_environment
-from node.slurm.options.steps import PROGRAM, SlurmAllocation, describe_options, ignored_option_warnings, step_request
+from node.slurm.options.steps import (
+    PROGRAM,
+    UNAVAILABLE,
+    SlurmAllocation,
+    describe_options,
+    ignored_option_warnings,
+    step_request,
+)
 from node.slurm.own_job import parse_current_job
 
 OPTIONS_APPLIED = "FOFOCA_OPTIONS_APPLIED"
@@ -48,6 +56,8 @@ def main(arguments: Sequence[str]) -> int:
         raise OptionError("fatal: No command given to execute.")
     if not job:
         return _in_new_job(components)
+    for component in components:  # A step runs in its job, whichever cluster SLURM_CLUSTERS names.
+        check_cluster_names(component.get("clusters"), "--clusters")
     if is_heterogeneous(components):
         if job != os.environ.get("SLURM_JOB_ID"):
             enter_job(_other_allocation(step_agents(), job), components)
@@ -81,12 +91,27 @@ def _in_existing_job(parsed: ParsedOptions, job: str) -> int:
         allocation = SlurmAllocation.read(os.environ)
     else:
         allocation = _other_allocation(agents, job)
+    if "constraint" in parsed:
+        _exclude_nodes_without_features(agents, allocation, parsed)
     if "immediate" in parsed and not options_applied:
         print_warnings("srun", ["--immediate is ignored: a step waits for its job's resources"], parsed.values)
     if "test-only" in parsed:
         step_request(parsed, allocation)  # Only validate the options.
         return 0
     return _run(agents, allocation, parsed)
+
+
+def _exclude_nodes_without_features(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions) -> None:
+    """Apply a step's --constraint by adding to its --exclude."""
+    from node.api.schema.syntax import parse_constraints
+    from node.slurm.options.request import node_constraints
+    from scheduler.placement.fit import first_unmet
+
+    rules = tuple(rule for text in node_constraints(parsed.values) for rule in parse_constraints(text))
+    suitable = {node["name"] for node in agents.list_nodes().json() if first_unmet(rules, node["labels"]) is None}
+    if suitable.isdisjoint(allocation.shown):
+        raise allocation.refusal(f"{UNAVAILABLE} (--constraint leaves none of the job's nodes)")
+    parsed.values["exclude"] = ",".join(name for name in allocation.shown if name not in suitable)
 
 
 def _run(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions) -> int:

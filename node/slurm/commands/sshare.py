@@ -10,7 +10,7 @@ from fofoca.documents import SharesViewDocument
 from node.base.terminal.streams import verbatim
 from node.slurm.agent_client import AgentClient, current_user
 from node.slurm.associations import ROOT, AccountTree
-from node.slurm.cluster_name import cluster_name
+from node.slurm.cluster_name import cluster_name, require_own_cluster
 from node.slurm.limit_words import format_tres
 from node.slurm.options.option_parser import Option, ParsedOptions, ValueMode, table_of
 from node.slurm.output.columns import Column, by_widths, normalize_name, print_field_names, record_table
@@ -79,6 +79,7 @@ COLUMNS = {normalize_name(name): (Column(name, value), width) for name, width, v
 def main(arguments: Sequence[str]) -> int:
     """Print accounts and their users, with their configured shares and their decayed usage."""
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    require_own_cluster(parsed.values)
     if "helpformat" in parsed:
         print_field_names([column.header for column, _ in COLUMNS.values()])
         return 0

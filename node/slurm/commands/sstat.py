@@ -9,6 +9,7 @@ from functools import partial
 from node.base.errors import ClientError, NodeError
 from node.base.terminal.streams import verbatim
 from node.slurm.agent_client import AgentClient, warn
+from node.slurm.cluster_name import require_own_cluster
 from node.slurm.commands.job_containers import JobContainers, step_agents
 from node.slurm.commands.step_usage import total_usage
 from node.slurm.jobs import UNFINISHED
@@ -32,6 +33,7 @@ CONCURRENT_NODES_MAX = 16
 
 def main(arguments: Sequence[str]) -> int:
     parsed = OPTIONS.parse(arguments, anywhere=True)
+    require_own_cluster(parsed.values)
     if "helpformat" in parsed:
         # Slurm's sstat spells one name differently from its sacct.
         print_field_names([column.header.replace("NodeList", "Nodelist") for column, _ in COLUMNS.values()])

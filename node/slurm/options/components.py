@@ -15,7 +15,8 @@ INHERITED = ("mem",)
 """The size options of the first component that also apply to the following ones."""
 MUST_MATCH = (
     "partition", "constraint", "nodelist", "exclude", "reservation", "account", "qos", "exclusive", "time", "begin",
-    "dependency", "hold", "licenses", "image", "sandbox", "deadline",
+    "dependency", "hold", "licenses", "image", "sandbox", "deadline", "network", "tmp", "signal", "requeue",
+    "oom-kill-step", "kill-on-invalid-dep",
 )  # fmt: skip
 SIZE_OPTIONS = frozenset({
     "nodes", "ntasks", "ntasks-per-node", "ntasks-per-gpu", "cpus-per-task", "cpus-per-gpu", "mincpus", "overcommit",

@@ -1,4 +1,4 @@
-"""Translate the common `#PBS` and `#BSUB` directives to sbatch's options, and report all others."""
+"""Translate the common `#PBS` and `#BSUB` directives to sbatch's options."""
 
 from __future__ import annotations
 
@@ -8,13 +8,16 @@ import shlex
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 from node.slurm.options.directives import leading_comments
+from node.slurm.options.option_parser import OptionError
 
 Options = dict[str, str]
 Translation = tuple[str, Options | None]
 """A part of a directive as it was written, and its options, or None if it is not supported."""
 
 _DIRECTIVE = re.compile(r"(#PBS|#BSUB)\s*(-.*)")
-_LONG_FLAGS = ("-cwd", "-env", "-eo", "-ext", "-mig", "-nnodes", "-network", "-oo", "-outdir", "-Jd", "-We")
+_TUNING = re.compile(r"#PBS (-[ckmpz]|-l place=)|#BSUB -(B|N|u|Jd|We|sp)\b")
+"""Matches the directives without a translation that affect only mail, priority, placement or spooling."""
+_LONG_FLAGS = ("-cwd", "-env", "-eo", "-ext", "-mig", "-nnodes", "-network", "-oo", "-outdir", "-sp", "-Jd", "-We")
 """The flags of LSF that would otherwise be read as a supported letter with an attached value."""
 _PBS_NAMES = {"-A": "account", "-J": "array", "-M": "mail-user", "-N": "job-name", "-q": "partition", "-t": "array"}
 _PBS_FILES = {"-e": "error", "-o": "output"}
@@ -36,6 +39,7 @@ _PBS_FIXED: dict[str, Options] = {
     "-r n": {"requeue": "no"},
     "-r y": {"requeue": "yes"},
     "-V": {},  # sbatch exports all variables by default.
+    "-j n": {},
     "-j oe": {_JOINED: ""},
 }
 _PBS_MAIL = {"a": "FAIL", "b": "BEGIN", "e": "END", "n": "NONE"}
@@ -46,30 +50,40 @@ _BSUB_FILES = {"-e": "error", "-eo": "error", "-o": "output", "-oo": "output"}
 
 
 def foreign_options(script: str, options: Mapping[str, str]) -> tuple[Options, list[str]]:
-    """Return the options of a script's foreign directives, and warnings. `options` are those from other sources."""
+    """Return the options of a script's foreign directives, and warnings. `options` are those from other sources.
+
+    Raises OptionError if ignoring a directive could change the job's result.
+    """
     if options.get("ignore-pbs", "0").lower() not in ("0", "no"):
         return {}, []
     matches = [(number, match) for number, line in leading_comments(script) if (match := _DIRECTIVE.match(line))]
     prefixes = {match[1] for _, match in matches}
+    if len(prefixes) > 1:
+        raise _refusal("The script has both #PBS and #BSUB lines. Remove one kind")
+    shebang = re.split(r"[\s/]", script.partition("\n")[0])
     translated: Options = {}
     warnings = []
     for number, match in matches:
         prefix, arguments = match.groups()
-        if prefix == "#PBS" and "#BSUB" in prefixes:  # As in Slurm, only one kind applies.
-            warnings.append(f"line {number}: #PBS is ignored: the script also has #BSUB lines")
-            continue
         for text, values in _translate(arguments, _pbs if prefix == "#PBS" else _bsub):
-            if values is None:
-                warnings.append(f"line {number}: {prefix} {text} is ignored: it is not supported, so use #SBATCH")
-            else:
+            directive = f"{prefix} {text}"
+            if values is not None:
                 translated |= values
+            elif _TUNING.match(directive):
+                warnings.append(f"line {number}: {directive} is ignored: it is not supported, so use #SBATCH")
+            elif not (directive.startswith("#PBS -S ") and os.path.basename(text[3:]) in shebang):
+                raise _refusal(f"line {number}: {directive} is not supported. Use #SBATCH")
     if prefixes == {"#PBS"}:
         _adjust_pbs_files(translated)
         if (minutes := translated.get("time", "")).isdecimal():
             warnings.append(f"#PBS -l walltime={minutes} means minutes, as in Slurm: write HH:MM:SS instead")
     if prefixes:
-        warnings += _unset_variable_warnings(script)
+        _check_variables(script)
     return translated, warnings
+
+
+def _refusal(reason: str) -> OptionError:
+    return OptionError(f"error: {reason}, or add `#SBATCH --ignore-pbs` to treat all #PBS and #BSUB lines as comments.")
 
 
 def _adjust_pbs_files(options: Options) -> None:
@@ -81,13 +95,14 @@ def _adjust_pbs_files(options: Options) -> None:
             options[name] += "-%a"
 
 
-def _unset_variable_warnings(script: str) -> Iterator[str]:
-    """Report the variables of PBS and LSF that the script's commands read. Slurm does not set them either."""
+def _check_variables(script: str) -> None:
+    """Raise OptionError if a command reads a variable of PBS or LSF, which would be empty, without a default."""
     commands = "\n".join(line for line in script.split("\n") if not line.lstrip().startswith("#"))
     names = {braced or plain for braced, plain in _VARIABLE.findall(commands)}
     for name in sorted(names):
         if name.startswith(("PBS_", "LSB_")) and f"{name}=" not in commands:
-            yield f"${name} is not set in the job: use {_REPLACEMENTS.get(name, 'the matching SLURM_ variable')}"
+            replacement = _REPLACEMENTS.get(name, "the matching SLURM_ variable")
+            raise _refusal(f"${name} is not set in the job. Use {replacement}, write ${{{name}:-}} if it may be empty")
 
 
 def _pbs_file(flag: str, value: str) -> Options | None:

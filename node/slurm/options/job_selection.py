@@ -27,7 +27,6 @@ FILTERS: Mapping[str, Callable[[JobRow, Collection[str]], bool]] = {
     "account accounts": lambda line, names: (line.asked.get("account") or "root") in names,
     "reservation": lambda line, names: line.asked.get("reservation", "") in names,
     "qos": lambda line, names: line.qos in names,
-    "wckey wckeys": lambda _line, _names: False,  # jobs never have a wckey
     "licenses": lambda line, names: any(
         licence.partition(":")[0] in line.asked.get("licences", {}) for licence in names
     ),

@@ -229,6 +229,15 @@ def used(*names: str, value: ValueMode = ValueMode.REQUIRED) -> list[Option]:
     return [Option(name, short, value) for name, _, short in (spelling.partition("/") for spelling in names)]
 
 
+def ignored(explanation: str, *names: str, value: ValueMode = ValueMode.REQUIRED) -> list[Option]:
+    """Return options that cause only a warning. Use this only if ignoring them can neither change nor hide a result."""
+    return [option._replace(meaning=OptionSupport.IGNORED, why=explanation) for option in used(*names, value=value)]
+
+
+def refused(explanation: str, *names: str, value: ValueMode = ValueMode.REQUIRED) -> list[Option]:
+    return [option._replace(meaning=OptionSupport.REFUSED, why=explanation) for option in used(*names, value=value)]
+
+
 def table_of(values: str = "", flags: str = "", optional: str = "", others: Iterable[Option] = ()) -> OptionTable:
     """Return a table of supported options from the names of those with a required value, no value and an optional
     value.

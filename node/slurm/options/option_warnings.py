@@ -7,7 +7,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from fofoca.documents import NodeDocument
 from node.slurm.options.grammar import ignored_mail_types
 from node.slurm.options.option_parser import OptionSupport, OptionTable
-from node.slurm.options.sizes import MEMORY_OPTIONS
 
 NETWORKS = ("host", "bridge", "none")
 """The --network values that Fofoca uses. Other values configure switches in Slurm."""
@@ -21,9 +20,7 @@ def ignored_options(options: Mapping[str, str], table: OptionTable) -> list[str]
     """Return a warning for each option or value of a new job that has no effect."""
     given = (table.options[name] for name in options)
     warnings = [
-        f"--{option.name} is ignored: {option.why}"
-        for option in given
-        if option.meaning in (OptionSupport.IGNORED, OptionSupport.REFUSED)  # only variables can set a rejected option
+        f"--{option.name} is ignored: {option.why}" for option in given if option.meaning is OptionSupport.IGNORED
     ]
     return [*warnings, *value_warnings(options)]
 
@@ -47,9 +44,6 @@ def value_warnings(options: Mapping[str, str]) -> Iterator[str]:
             yield f"--mail-type={word} is ignored: no mail is sent for this event"
     for word in ignored_mail_types(options.get("mail-type", "")):
         yield f"--mail-type={word} is ignored: the events are BEGIN, END, FAIL, REQUEUE and ALL"
-    memory_options = [name for name in MEMORY_OPTIONS if name in options]
-    for name in memory_options[1:]:
-        yield f"--{name} is ignored: --{memory_options[0]} takes precedence, and Slurm refuses this combination"
     if "time-min" in options and "deadline" not in options:
         yield "--time-min is ignored: only a --deadline shortens the time limit"
 

@@ -7,19 +7,21 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from node.slurm.options.option_parser import HELP, Option, OptionSupport, OptionTable, ValueMode, used
-
-
-def _ignored(explanation: str, *names: str, value: ValueMode = ValueMode.REQUIRED) -> list[Option]:
-    return [option._replace(meaning=OptionSupport.IGNORED, why=explanation) for option in used(*names, value=value)]
+from node.slurm.options.option_parser import (
+    HELP,
+    Option,
+    OptionError,
+    OptionSupport,
+    OptionTable,
+    ValueMode,
+    ignored,
+    refused,
+    used,
+)
 
 
 def _inherent(explanation: str, *names: str, value: ValueMode = ValueMode.NONE) -> list[Option]:
     return [option._replace(meaning=OptionSupport.INHERENT, why=explanation) for option in used(*names, value=value)]
-
-
-def _refused(explanation: str, *names: str, value: ValueMode = ValueMode.REQUIRED) -> list[Option]:
-    return [option._replace(meaning=OptionSupport.REFUSED, why=explanation) for option in used(*names, value=value)]
 
 
 SIZES = [
@@ -54,28 +56,31 @@ REQUEST = (
         Option("tasks-per-node", same_as="ntasks-per-node"),
         Option("deadline", why="remove the job once it can no longer finish by this time"),
         Option("time-min", why="shortest time limit to accept in order to meet --deadline"),
+        Option("clusters", "M", why="name of this cluster, or all"),
         Option("cluster", same_as="clusters"),
     ]
-    + _ignored("Fofoca has no such setting", "core-spec/S", "cpu-freq", "gpu-freq", "gres-flags", "mem-bind",
-                   "power", "sockets-per-node", "thread-spec", "extra-node-info/B", "tres-bind", "segment", "context")
-    + _ignored("the node chooses the job's cores", "cores-per-socket", "ntasks-per-core", "ntasks-per-socket")
-    + _ignored("it is only a preference", "prefer")
-    + _ignored("nodes are chosen by switch, not by name", "contiguous", value=ValueMode.NONE)
-    + _ignored("Fofoca has no such setting", "consolidate-segments", "spread-segments", value=ValueMode.NONE)
-    + _ignored("there is only one cluster", "clusters/M", "cluster-constraint")
-    + _ignored("it only affects Slurm's accounting records", "wckey", "profile", "acctg-freq", "extra", "mcs-label")
-    + _ignored("capacity is shared according to resource requests", "oversubscribe/s", value=ValueMode.NONE)
-    + _ignored("nodes need no preparation", "reboot", "stepmgr", value=ValueMode.NONE)
-    + _ignored("jobs find free ports themselves", "resv-ports", value=ValueMode.OPTIONAL)
-    + _ignored("a job starts when all its nodes are ready", "delay-boot", "wait-all-nodes")
-    + _ignored("tasks on a failed node are stopped or requeued", "no-kill/k", value=ValueMode.OPTIONAL)
-    + _refused("there are no burst buffers", "bb", "bbf")
-    + _refused("use --image with an image of this cluster", "container", "container-id")
-    + _refused("jobs run as the submitting user", "uid", "gid")
-    + _refused("use --ntasks", "ntasks-per-tres")
+    + ignored("Fofoca has no such setting", "core-spec/S", "cpu-freq", "gpu-freq", "gres-flags", "mem-bind",
+              "power", "sockets-per-node", "thread-spec", "extra-node-info/B", "segment")
+    + ignored("the node chooses the job's cores", "cores-per-socket", "ntasks-per-core", "ntasks-per-socket")
+    + ignored("it is only a preference", "prefer")
+    + ignored("nodes are chosen by switch, not by name", "contiguous", value=ValueMode.NONE)
+    + ignored("Fofoca has no such setting", "consolidate-segments", "spread-segments", value=ValueMode.NONE)
+    + ignored("it only affects Slurm's accounting records", "wckey", "profile", "acctg-freq", "extra", "mcs-label")
+    + ignored("capacity is shared according to resource requests", "oversubscribe/s", value=ValueMode.NONE)
+    + ignored("nodes need no preparation", "reboot", "stepmgr", value=ValueMode.NONE)
+    + ignored("jobs find free ports themselves", "resv-ports", value=ValueMode.OPTIONAL)
+    + ignored("a job starts when all its nodes are ready", "delay-boot", "wait-all-nodes")
+    + ignored("tasks on a failed node are stopped or requeued", "no-kill/k", value=ValueMode.OPTIONAL)
+    + refused("there are no burst buffers", "bb", "bbf")
+    + refused("use --image with an image of this cluster", "container", "container-id")
+    + refused("jobs run as the submitting user", "uid", "gid")
+    + refused("there is only one cluster, so omit it", "cluster-constraint")
+    + refused("jobs get no SELinux context of their own. Use --sandbox", "context")
+    + refused("use --gpu-bind", "tres-bind")
+    + refused("use --ntasks", "ntasks-per-tres")
 )  # fmt: skip
 
-NO_LOGIN = _ignored("--export selects the job's variables", "get-user-env", value=ValueMode.OPTIONAL)
+NO_LOGIN = ignored("--export selects the job's variables", "get-user-env", value=ValueMode.OPTIONAL)
 IMAGE = used("image") + used("sandbox", value=ValueMode.NONE)
 """Fofoca's extensions. They run the job in an image instead of on the node's own software, or confine it as in one."""
 
@@ -86,8 +91,8 @@ SBATCH = OptionTable(
     + used("kill-on-invalid-dep")
     + used("get-user-env", value=ValueMode.OPTIONAL)
     + used("parsable", "test-only", "wait/W", value=ValueMode.NONE)
-    + _ignored("it is only a preference", "batch")
-    + _refused("list the variables in --export", "export-file")
+    + refused("use --constraint, which applies to all nodes", "batch")
+    + refused("list the variables in --export", "export-file")
     + [Option("ignore-pbs", value=ValueMode.NONE, why="treat #PBS and #BSUB lines as comments")]
 )
 
@@ -104,13 +109,13 @@ SRUN = OptionTable(
     + used("disable-status/X", value=ValueMode.NONE)
     + used("bcast", value=ValueMode.OPTIONAL)
     + _inherent("srun always behaves this way", "interactive", "unbuffered/u", "external-launcher")
-    + _ignored("--bcast copies only the program, uncompressed", "bcast-exclude", "compress",
-                   "send-libs", value=ValueMode.OPTIONAL)
-    + _ignored("messages use the nodes' existing connections", "accel-bind", "msg-timeout", "slurmd-debug",
-                   "threads/T", "treewidth")
-    + _refused("every step must belong to a job", "no-allocate/Z", value=ValueMode.NONE)
+    + ignored("--bcast copies only the program, uncompressed", "bcast-exclude", "compress", value=ValueMode.OPTIONAL)
+    + refused("--bcast copies only the program. Copy its libraries with sbcast", "send-libs", value=ValueMode.OPTIONAL)
+    + ignored("messages use the nodes' existing connections", "accel-bind", "msg-timeout", "slurmd-debug",
+              "threads/T", "treewidth")
+    + refused("every step must belong to a job", "no-allocate/Z", value=ValueMode.NONE)
     + [Option("pack-group", same_as="het-group")]
-    + _refused("X11 forwarding is not available", "x11", value=ValueMode.OPTIONAL)
+    + refused("X11 forwarding is not available", "x11", value=ValueMode.OPTIONAL)
 )  # fmt: skip
 
 SALLOC = OptionTable(
@@ -122,7 +127,7 @@ SALLOC = OptionTable(
     + used("kill-on-invalid-dep")
     + [Option("wait", "W", same_as="immediate")]
     + _inherent("the bell only rings with --bell", "no-bell")
-    + _refused("X11 forwarding is not available", "x11", value=ValueMode.OPTIONAL)
+    + refused("X11 forwarding is not available", "x11", value=ValueMode.OPTIONAL)
 )
 
 HELP_SECTIONS = {
@@ -143,10 +148,12 @@ _VARIABLES = {
     "SRUN_MULTI": "multi-prog",
 }  # fmt: skip
 """Variables whose names differ from those of their options."""
+_WITHOUT_VARIABLE = (*HELP, "uid", "gid")
+"""Slurm reads no variable for these options. Installations use SLURM_UID for the account of its daemons."""
 
 
 def from_environment(prefix: str, table: OptionTable, environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the options set by variables such as SBATCH_PARTITION. The command line takes precedence over them."""
+    """Return the options set by variables such as SBATCH_PARTITION. Raises OptionError for a rejected option."""
     options: dict[str, str] = {}
     for name, value in environment.items():
         if not name.startswith(f"{prefix}_"):
@@ -155,7 +162,11 @@ def from_environment(prefix: str, table: OptionTable, environment: Mapping[str, 
             continue  # Every step exports its log level, and only those above the default of 3 are verbose.
         suffix = name.removeprefix(f"{prefix}_")
         option = _VARIABLES.get(suffix, suffix.lower().replace("_", "-"))
-        if option in table.options and option not in HELP:
+        if option not in table.options or option in _WITHOUT_VARIABLE:
+            continue
+        if table.options[option].meaning is not OptionSupport.REFUSED:
             canonical_name, canonical_value = table.canonical(option, value)
             options[canonical_name] = canonical_value
+        elif value:
+            raise OptionError(f"{name} sets --{option}, which is not supported: {table.options[option].why}")
     return options

@@ -26,7 +26,6 @@ NUMBERS = frozenset({
     "ntasks-per-socket", "priority", "threads-per-core",
 })  # fmt: skip
 MEMORY_OPTIONS = ("mem", "mem-per-cpu", "mem-per-gpu")
-"""In the order of their precedence."""
 GRES_EXPECTED = "Use a comma-separated list of NAME[:TYPE][:COUNT], such as gpu:2 or gpu:a100:2."
 _GRES = re.compile(
     r"(?:gres[/:](?=[a-z]))?(?P<name>[a-z][\w.-]*)"
@@ -131,7 +130,8 @@ def requested_extras(options: Mapping[str, str], nodes: int, tasks: int) -> Coun
     tasks_per_node = -(-tasks // nodes)
     counts = _counted(options, "gres")
     if not counts[GPU]:  # as in Slurm, --gres takes precedence
-        counts |= _counted(options, "gpus-per-node") | _counted(options, "gpus-per-socket")
+        sockets = number(options, "sockets-per-node") if "gpus-per-socket" in options else None
+        counts |= _counted(options, "gpus-per-node") | _counted(options, "gpus-per-socket", sockets or 1)
     counts |= _counted(options, "gpus-per-task", tasks_per_node) | _counted(
         options, "tres-per-task", tasks_per_node
     )  # both describe the same devices

@@ -20,9 +20,9 @@ from node.base.notation.host_lists import expand_hosts, format_repeated_counts, 
 from node.base.notation.task_ranges import format_ranges, parse_job
 from node.slurm.options.distribution import Distribution, arbitrary_hosts, parse_distribution
 from node.slurm.options.option_parser import OptionError, OptionSupport, OptionTable, ParsedOptions, check_support
-from node.slurm.options.option_warnings import value_warnings
+from node.slurm.options.option_warnings import NETWORKS, value_warnings
 from node.slurm.options.sizes import GPU, gpus_of_task, node_range, requested_extras, total_gpus
-from node.slurm.options.step_gpus import NodeGpus, gpu_options, job_gpus, step_gpus
+from node.slurm.options.step_gpus import GPU_OPTIONS, NodeGpus, gpu_options, job_gpus, step_gpus
 from node.slurm.own_job import current_id
 from node.slurm.syntax import parse_time
 from scheduler.model.layout import Counts, Slots, choose_layout, distribute_tasks
@@ -319,10 +319,20 @@ def ignored_option_warnings(parsed: ParsedOptions, table: OptionTable) -> list[s
     warnings = check_support(parsed, table)
     for name in parsed.values.keys() & {"image", "sandbox"}:
         raise OptionError(f"--{name} is not supported: a step uses its job's {name}")
+    if parsed.get("network") in NETWORKS:
+        raise OptionError("--network is not supported: a step uses its job's network")
+    if "ntasks-per-gpu" in parsed and not _repeats_tasks_per_gpu(parsed):
+        raise OptionError("--ntasks-per-gpu of a step is not supported: use --ntasks and --gpu-bind=single:N")
     used = (name for name in parsed.values if table.options[name].meaning is OptionSupport.USED)
-    others = [f"--{name}" for name in used if name not in STEP_OPTIONS]
+    others = [f"--{name}" for name in used if name not in (*STEP_OPTIONS, "clusters", "constraint", "ntasks-per-gpu")]
     warnings += value_warnings({name: parsed.get(name) for name in ("distribution", "hint") if name in parsed})
     return warnings + [f"{name} is ignored: a step uses its job's settings" for name in others]
+
+
+def _repeats_tasks_per_gpu(parsed: ParsedOptions) -> bool:
+    """Return whether a step's --ntasks-per-gpu has the effect that it inherits from its job anyway."""
+    is_resized = "ntasks" not in parsed and not parsed.values.keys().isdisjoint(("nodes", *GPU_OPTIONS))
+    return parsed.get("ntasks-per-gpu") == os.environ.get("SLURM_NTASKS_PER_GPU") and not is_resized
 
 
 def describe_options(parsed: ParsedOptions) -> list[str]:

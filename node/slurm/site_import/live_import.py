@@ -18,7 +18,7 @@ from node.slurm.site_import.account_dump import Settings
 from node.slurm.site_import.association_import import close_qos
 from node.slurm.site_import.conf_defaults import UNLIMITED, has_effect
 from node.slurm.site_import.conf_keys import IMPORTED
-from node.slurm.site_import.hazard import Hazard
+from node.slurm.site_import.hazard import Hazard, Loss
 from node.slurm.site_import.slurm_conf import SlurmSite, is_true, parse_number
 from scheduler.model.settings import LOST_GRACE_MAX_S
 
@@ -55,19 +55,22 @@ _OF_DAEMONS = re.compile(
     "|crypto|accountingstor|defaultstorage|statesave|schedlog|slurmsched).*|.*timeout|grestypes|minjobage|fastschedule"
     "|firstjobid|maxjobid|treewidth|cachegroups|schedulerport|switchtype|waittime|enforcepartlimits"
 )
-_HAZARDS = {
+_LOSSES = {
     "prolog|epilog|healthcheckprogram": "set [hooks] in each node's agent.toml",
     "(task|srun)(prolog|epilog)|(prolog|epilog)slurmctld": "jobs run without this program",
     "jobsubmitplugins|clifilterplugins": "jobs get none of the limits and partitions that the plugins choose",
     "overtimelimit": "jobs are stopped at their time limit",
+    "killonbadexit": "pass --kill-on-bad-exit to srun",
+}
+"""The advice for the directives whose absence can kill a job or change its result."""
+_HAZARDS = {
     "def(mem|cpu)pergpu": "jobs must pass --mem-per-gpu or --cpus-per-gpu",
     "oversubscribe|shared": "jobs never share cores, and need --exclusive to get whole nodes",
     "requeueexit.*": "such jobs fail, unless they call `scontrol requeue`",
     "dependencyparameters": "a job whose dependency fails stays pending without --kill-on-invalid-dep=yes",
-    "killonbadexit": "pass --kill-on-bad-exit to srun",
     _RESTRICTIONS: "the partition is closed until you set open=true",
 }
-"""The advice for the directives whose absence can kill, repeat or block a job."""
+"""The advice for the directives whose absence can block a job, or make it fail visibly."""
 _ADVICE = {
     "healthcheck.*": "set [hooks] in each node's agent.toml",
     "taskplugin.*": "set limits.dedicated_cores in each node's agent.toml",
@@ -120,7 +123,7 @@ def add_live_rules(site: SlurmSite, settings: Settings) -> Iterator[str]:
     yield from (Hazard(close_qos(name, settings["qos", name])) for name in site.reservation_qos)
     kill_wait_s = _seconds(site.rules, "killwait", KILL_WAIT_S)
     if kill_wait_s > KILL_WAIT_S:
-        yield Hazard(f"KillWait={site.rules['killwait']} (sbatch jobs are killed {KILL_WAIT_S} seconds after SIGTERM)")
+        yield Loss(f"KillWait={site.rules['killwait']} (sbatch jobs are killed {KILL_WAIT_S} seconds after SIGTERM)")
     enforced = site.enforcement
     policy = settings["policy", "default"] = {
         "require_association": bool(enforced - {"nojobs", "nosteps"}),
@@ -158,7 +161,7 @@ def _propagated_limits(rules: Mapping[str, str]) -> str | None:
 def _add_node_failure_rules(site: SlurmSite, settings: Settings) -> Iterator[Hazard]:
     timeout_s = _seconds(site.rules, "slurmdtimeout", SLURMD_TIMEOUT_S)
     if not 0 < timeout_s <= LOST_GRACE_MAX_S:
-        yield Hazard(f"SlurmdTimeout={timeout_s} (jobs wait at most one day for an unreachable node)")
+        yield Loss(f"SlurmdTimeout={timeout_s} (jobs wait at most one day for an unreachable node)")
         timeout_s = LOST_GRACE_MAX_S
     settings["policy", "default"]["batch_lost_grace_s"] = timeout_s
     if not parse_number(site.rules, "jobrequeue", default=1):
@@ -219,7 +222,9 @@ def _unused(where: str, kind: str, pairs: Mapping[str, str]) -> Iterator[str]:
         is_warning_signal = (key, value.lower()) == ("preemptparameters", "send_user_signal")
         is_known = _is_imported(kind, key) or configures_daemons or is_warning_signal
         if not is_known and has_effect(key, value):
-            if advice := _advice(_HAZARDS, key):
+            if advice := _advice(_LOSSES, key):
+                yield Loss(f"{where}{key}={value}{advice}")
+            elif advice := _advice(_HAZARDS, key):
                 yield Hazard(f"{where}{key}={value}{advice}")
             else:
                 yield f"{where}{key}={value}{_advice(_ADVICE, key)}"

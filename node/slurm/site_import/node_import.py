@@ -11,7 +11,7 @@ from node.base.notation.host_lists import compress_hosts
 from node.slurm.associations import AccountTree
 from node.slurm.options.sizes import MEMORY_PER_CORE_BYTES
 from node.slurm.site_import.account_dump import Settings
-from node.slurm.site_import.hazard import Hazard
+from node.slurm.site_import.hazard import Hazard, Loss
 from node.slurm.site_import.slurm_conf import DEFAULT_MEMORY, SlurmSite
 
 MIB = 1 << 20
@@ -89,12 +89,12 @@ def add_default_memory(
             partition["memory_per_cpu_bytes"] = size // MIB * MIB
         partitions_by_default.setdefault(_describe_default(partition), []).append(name)
     for default, names in partitions_by_default.items():
-        yield Hazard(
+        yield Loss(
             f"unlimited memory for jobs without --mem in {', '.join(names)} (such a job is killed above {default}. "
             "Set DefMemPerCPU to change that)"
         )
     if not site.counts_memory:
-        yield Hazard("scheduling without memory (a job waits until its memory is free, and is killed if it uses more)")
+        yield Loss("scheduling without memory (a job waits until its memory is free, and is killed if it uses more)")
 
 
 def _default_memory(fields: Mapping[str, Any]) -> dict[str, int]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from node.slurm.site_import.hazard import Hazard
+from node.slurm.site_import.hazard import Hazard, Loss
 from node.slurm.syntax import parse_time
 from scheduler.model.settings import PREEMPTIONS_MAX
 
@@ -53,7 +53,7 @@ def import_preemption(
         elif mode == "cancel":
             partition["requeue"] = False
             effect = "sbatch defaults to --no-requeue instead, and other jobs run again after a preemption"
-            hazards.append(Hazard(f"{where} ({effect})"))
+            hazards.append(Loss(f"{where} ({effect})"))
     if freezes:
         hazards.append(Hazard("the preemption of exclusive and multi-node jobs (higher tiers wait for them)"))
     return _setting(rules, freezes=freezes), hazards

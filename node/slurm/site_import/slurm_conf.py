@@ -18,7 +18,7 @@ from node.base.notation.host_lists import compress_hosts, expand_hosts
 from node.slurm.limit_words import resource_name
 from node.slurm.site_import.conf_defaults import SELECT_TYPE, has_effect
 from node.slurm.site_import.conf_keys import is_accounted_for
-from node.slurm.site_import.hazard import Hazard
+from node.slurm.site_import.hazard import Hazard, Loss
 from node.slurm.site_import.preemption_import import import_preemption
 from node.slurm.syntax import parse_time
 from scheduler.model.settings import TIER_MAX, Ranking
@@ -145,7 +145,7 @@ def read_slurm_conf(text: str, included: Callable[[str], str | None] = lambda _p
         elif kind == "nodeset":
             node_sets[pairs[kind]] = pairs
         elif kind == "include":
-            site.skip(Hazard(f"include={pairs[kind]} (unreadable file)"))
+            site.skip(Loss(f"include={pairs[kind]} (unreadable file)"))
         else:
             rules |= pairs
     if not site.nodes:
@@ -305,7 +305,7 @@ def _available(site: SlurmSite, down: Iterable[str]) -> list[SlurmNodes]:
     if names:
         site.not_taken.append(f"{len(names)} nodes such as {min(names)} (their state is down, drained or future)")
         site.not_taken_live.append(
-            Hazard(f"the state of the nodes {compress_hosts(sorted(names))} (run `fofoca node drain`)")
+            Loss(f"the state of the nodes {compress_hosts(sorted(names))} (run `fofoca node drain`)")
         )
     groups = (group._replace(names=tuple(name for name in group.names if name not in names)) for group in site.nodes)
     available = [group for group in groups if group.names]

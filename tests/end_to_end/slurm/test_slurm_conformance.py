@@ -39,11 +39,6 @@ KNOWN_DIFFERENCES = {
 """Maps each row of the manual's table of differences to the cases whose output differs for that reason."""
 
 
-NEEDS_SETTING = {
-    "a heterogeneous job",
-    "squeue -h -j $held -o '%A|%a|%b|%C|%c|%D|%f|%F|%g|%h|%H|%I|%J|%j|%k|%K|%l|%m|%n|%N|%O|%y|%x'",
-}
-"""Commands whose output matches only with `slurm_compatible`, which is off in this lab."""
 DEPENDS_ON_OTHER_JOBS = {
     "sacct -n -X -s R -S now-1hour -E now -o jobname | sort | uniq | head -5",
     "sshare -h -P -u $USER -o account,user",
@@ -89,7 +84,7 @@ def test_scripts_and_commands_match_slurm_reference(ana: User, as_ana: list[str]
     reference = read_reference(ANSWERS)
     known_to_differ = {question for questions in KNOWN_DIFFERENCES.values() for question in questions}
     assert set(answers) == set(reference)
-    compared = reference.keys() - known_to_differ - NEEDS_SETTING - DEPENDS_ON_OTHER_JOBS
+    compared = reference.keys() - known_to_differ - DEPENDS_ON_OTHER_JOBS
     differing = [
         case for case in compared if comparable_lines(case, answers[case]) != comparable_lines(case, reference[case])
     ]

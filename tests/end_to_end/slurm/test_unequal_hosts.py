@@ -80,7 +80,6 @@ def test_array_of_mpi_jobs_is_requeued_into_another_layout(ana: User) -> None:
     subprocess.run(["mpicc.openmpi", "-o", ana.home / "program", ana.write("program.c", MPI)], check=True)
     ana.write("job.sh", MPI_ARRAY)
     layouts = ana.write("layouts", "")
-    ana.fofoca.ok("settings", "set", "policy/default", "slurm_compatible=true")
     try:
         ana.shell("for n in 1 2; do sbatch -J other -w n$n -c$n --mem=50M --wrap 'sleep 600'; done")
         eventually("three cores are taken", lambda: ana.shell("squeue -h -n other -o %t").out == "R\nR\n")
@@ -92,7 +91,6 @@ def test_array_of_mpi_jobs_is_requeued_into_another_layout(ana: User) -> None:
     finally:
         ana.shell("scancel --me")
         ana.fofoca("lab", "start", "n3")
-        ana.fofoca.ok("settings", "set", "policy/default", "slurm_compatible=false")
     assert layouts.read_text().splitlines() == ["1: 1 n1 3 n3, 4 6", "2: 1 n1 3 n3, 4 6", "2: 2 n1 2 n2, 4 6"]
     attempts = ana.shell(f"sacct -nXPD -o state,alloccpus,nodelist -j {job}_2").out.split()
     assert attempts == ["NODE_FAIL|4|n[1,3]", "COMPLETED|4|n[1-2]"]

@@ -85,7 +85,7 @@ def test_each_partition_and_qos_has_its_own_grace_time(import_site):
 def test_suspension_includes_jobs_with_time_limits_once_the_upgrade_has_finished(import_site):
     settings, _ = import_site(f"{PREEMPTS}SUSPEND,GANG")
     assert settings["preemption", "default"]["freeze_timed"]
-    assert [note.split()[0] for note in remove_inactive_fields(settings, 6)] == ["freeze_timed", "slurm_compatible"]
+    assert [note.split()[0] for note in remove_inactive_fields(settings, 6)] == ["freeze_timed"]
 
 
 @pytest.mark.parametrize("partition", ["", "PriorityTier=10"])

@@ -272,7 +272,7 @@ def test_default_memory_fits_the_nodes_that_have_joined(tmp_path: Path):
 
 def test_import_during_an_upgrade_lists_the_fields_that_must_wait(tmp_path: Path):
     settings, _ = imported(tmp_path, "JobRequeue=0", "PartitionName=p Nodes=n1")
-    assert [note.split()[0] for note in remove_inactive_fields(settings, 6)] == ["slurm_compatible"]
+    assert remove_inactive_fields(settings, 6) == []
     assert [note.split()[0] for note in remove_inactive_fields(settings, 5)] == ["requeue", "batch_lost_grace_s"]
     assert "requeue" not in settings["partition", "p"]
 

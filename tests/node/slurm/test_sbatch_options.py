@@ -12,7 +12,6 @@ import pytest
 
 from node.base.errors import InvalidValue
 from node.slurm.commands import allocation, components, salloc, sbatch, squeue, srun, step, step_control
-from node.slurm.options.flexible import FLEXIBLE_OPTION
 from node.slurm.options.host_files import expand_host_files
 from node.slurm.options.option_parser import (
     HELP,
@@ -36,7 +35,6 @@ from node.slurm.options.steps import (
     step_request,
 )
 from node.slurm.options.ulimits import encode_limits
-from node.slurm.site_settings import COMPATIBLE_OPTION
 
 TABLES = {"sbatch": SBATCH, "srun": SRUN, "salloc": SALLOC}
 IN_JOBS = {
@@ -89,7 +87,7 @@ def body(table: OptionTable, arguments: Sequence[str]) -> dict[str, Any]:
     submission = Submission(text="#!/bin/sh\n", name="job.sh", directory="/home/ana", environment={"HOME": "/home/ana"})
     submission = submission._replace(limits={"STACK": 8 << 20})
     options = expand_host_files(table.parse(arguments).values)
-    return job_body(options | {COMPATIBLE_OPTION: "", FLEXIBLE_OPTION: ""}, submission)
+    return job_body(options, submission)
 
 
 def step_of(arguments: Sequence[str]) -> object:

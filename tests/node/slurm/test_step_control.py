@@ -29,7 +29,6 @@ from node.slurm.options.sbatch_options import SRUN
 from node.slurm.options.steps import StepRequest, encode_launch_spec
 from tests.waiting import eventually
 
-COMPATIBLE = {"SLURM_FOFOCA_COMPATIBLE": "1"}
 WITH_WORKER = "sleep 600 & echo $!; wait"
 
 
@@ -76,17 +75,14 @@ def test_file_patterns_expand_alike(job, pattern, name):
     assert os.listdir(job.directory) == [name]
 
 
-@pytest.mark.parametrize(("variables", "flags"), [({}, ()), (COMPATIBLE, ("-X",))])
-def test_ctrl_c_reaches_the_tasks(job, start, variables, flags):
-    job.environment |= variables
-    step = start(*flags, "env", "--default-signal", "sh", "-c", "echo; exec sleep 600")
+def test_ctrl_c_reaches_the_tasks(job, start):
+    step = start("-X", "env", "--default-signal", "sh", "-c", "echo; exec sleep 600")
     step.stdout.readline()
     step.send_signal(signal.SIGINT)
     assert step.wait(30) == 130
 
 
 def test_ctrl_c_prints_the_status_and_aborts_when_repeated(job, start):
-    job.environment |= COMPATIBLE
     step = start("sh", "-c", WITH_WORKER)
     step.stdout.readline()
     step.send_signal(signal.SIGINT)
@@ -136,7 +132,7 @@ def test_changed_time_limit_is_recorded_and_enforced(job, start):
 
 @pytest.mark.parametrize("memory", ["--mem=1G", "--mem=1024", "--mem-per-cpu=1024mb"])
 def test_steps_take_turns_with_memory(job, start, memory):
-    job.environment |= {**COMPATIBLE, "SLURM_MEM_PER_NODE": "1030"}
+    job.environment |= {"SLURM_MEM_PER_NODE": "1030"}
     first = start(memory, "sh", "-c", "echo; cat")
     first.stdout.readline()
     assert job("--mem=6", "true") == (0, [], "")
@@ -218,10 +214,7 @@ def test_hanging_task_epilog_is_killed(tmp_path):
     epilog.write_text("#!/bin/sh\nsleep 60\n")
     epilog.chmod(0o755)
     words = with_prolog_and_epilog(["true"], "", str(epilog))
-    assert (
-        b"TaskEpilog failed"
-        in subprocess.run(words, env=COMPATIBLE, capture_output=True, timeout=30, check=True).stderr
-    )
+    assert b"TaskEpilog failed" in subprocess.run(words, capture_output=True, timeout=30, check=True).stderr
 
 
 def test_processes_are_listed_with_their_step_and_rank(job):

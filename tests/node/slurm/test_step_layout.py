@@ -11,10 +11,8 @@ from node.slurm.options.option_parser import OptionError
 from node.slurm.options.sbatch_options import SRUN
 from node.slurm.options.step_gpus import with_visible_gpus
 from node.slurm.options.steps import SlurmAllocation, gpus_on_nodes, step_request
-from node.slurm.site_settings import COMPATIBLE_VARIABLE
 
 JOB = {"SLURM_JOB_ID": "1", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_JOB_CPUS_PER_NODE": "4(x3)"}
-COMPATIBLE = {COMPATIBLE_VARIABLE: "1"}
 RECORDED = {"SLURM_NTASKS": "6", "SLURM_TASKS_PER_NODE": "4,1(x2)"}
 GPUS = {NODE_GPUS_VARIABLE: "1,4,2"}
 
@@ -26,12 +24,11 @@ GPUS = {NODE_GPUS_VARIABLE: "1,4,2"}
         ("-N1 -n2 -x n2", {}, (0, 2), [[0, 1]]),
         ("-N2 -w n3", {}, (2, 0), [[0], [1]]),
         ("-n1 -w n3,n2", {}, (2, 1), [[0]]),
-        ("-N1-3", {}, (), [[0]]),
-        ("-N1-3 -n5", {}, (), [[0, 1, 2], [3, 4]]),
-        ("-N1-9", COMPATIBLE, (), [[0], [1], [2]]),
-        ("-N2 -n6 -m plane=2", {}, (), [[0, 1, 2], [3, 4, 5]]),
-        ("-N2 -n6 -m plane=2", COMPATIBLE, (), [[0, 1, 4], [2, 3, 5]]),
-        ("-m arbitrary -w n3,n1,n3", COMPATIBLE, (2, 0), [[0, 2], [1]]),
+        ("-N1-3 --use-min-nodes", {}, (), [[0]]),
+        ("-N1-3 -n5 --use-min-nodes", {}, (), [[0, 1, 2], [3, 4]]),
+        ("-N1-9", {}, (), [[0], [1], [2]]),
+        ("-N2 -n6 -m plane=2", {}, (), [[0, 1, 4], [2, 3, 5]]),
+        ("-m arbitrary -w n3,n1,n3", {}, (2, 0), [[0, 2], [1]]),
         ("", RECORDED, (0, 1, 2), [[0, 1, 2, 3], [4], [5]]),
         ("-n1 --gpus=2", GPUS, (1, 2), [[0]]),
         ("-n1 --gres=gpu:3", GPUS, (1,), [[0]]),
@@ -54,7 +51,7 @@ def test_step_gets_its_nodes_and_ranks(line, variables, nodes, ranks):
 )
 def test_step_that_the_job_cannot_provide_is_refused(line, message):
     with pytest.raises(OptionError, match=message):
-        step_request(SRUN.parse(line.split()), SlurmAllocation.read(JOB | COMPATIBLE))
+        step_request(SRUN.parse(line.split()), SlurmAllocation.read(JOB))
 
 
 def test_distribution_gets_its_defaults():

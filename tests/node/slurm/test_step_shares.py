@@ -20,7 +20,6 @@ UNEVEN = {
     "SLURM_JOB_CPUS_PER_NODE": "8,4",
     "SLURM_FOFOCA_GPUS_PER_NODE": "4,2",
     "SLURM_MEM_PER_CPU": "100",
-    "SLURM_FOFOCA_COMPATIBLE": "1",
 }
 BUSY_TASK = "import os; held = b'x' * (50 << 20); open('/dev/zero', 'rb').read(8 << 20); sum(range(3_000_000))"
 
@@ -37,7 +36,7 @@ def claim(job, monkeypatch):
 
     def claim(line):
         parsed = SRUN.parse(line.split())
-        control = StepControl(parsed, is_compatible=True)
+        control = StepControl(parsed)
         request = step_request(parsed, allocation)
         claims.append(step._claim(SimpleNamespace(local_index=0), allocation, parsed, request, "name", control))
         return claims[-1]

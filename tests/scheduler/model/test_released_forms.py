@@ -206,7 +206,11 @@ def test_previous_release_enforces_the_isolation_that_this_one_requests(code, tm
 
 @pytest.mark.parametrize(
     ("kind", "deleted", "retained"),
-    [(Policy, "isolate_projects", "strict_resize"), (Safety, "refuse_risky", "final_removal")],
+    [
+        (Policy, "isolate_projects", "strict_resize"),
+        (Policy, "slurm_compatible", "strict_resize"),
+        (Safety, "refuse_risky", "final_removal"),
+    ],
 )
 def test_setting_with_a_deleted_switch_opens(code, kind, deleted, retained):
     script = f"""
@@ -217,3 +221,17 @@ sys.stdout.buffer.write(msgspec.msgpack.encode(SettingEntry("kind/default", 1, 1
 """
     stored = output_of(code[10], script, b"")
     assert msgspec.msgpack.decode(stored, type=SettingEntry).value == kind(**{retained: True})
+
+
+def test_job_with_an_unused_shape_opens_with_its_fixed_layout(code):
+    script = """
+import sys, msgspec
+from scheduler.model.job import JobSpec
+from scheduler.model.resources import Resources
+from scheduler.model.spec.gang import Gang, UnusedShape
+unused = UnusedShape(Gang(nodes_max=4, tasks=4), Resources(1000, 1), Resources(0, 0))
+spec = JobSpec(name="a", image="host", argv=("true",), request=Resources(4000, 4), unused_shape=unused)
+sys.stdout.buffer.write(msgspec.msgpack.encode(spec))
+"""
+    spec = msgspec.msgpack.decode(output_of(code[10], script, b""), type=JobSpec)
+    assert (spec.gang, spec.request.cpu_milli) == (None, 4000)

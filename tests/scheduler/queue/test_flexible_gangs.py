@@ -10,7 +10,7 @@ from scheduler.home.history import ended_tasks
 from scheduler.home.jobs import Job
 from scheduler.model.events import CancelJob, RequeueJob
 from scheduler.model.job import ArrayRange, Constraint, JobRecord, JobSpec, Operator, State
-from scheduler.model.settings import Partition, Policy, User
+from scheduler.model.settings import Partition, User
 from scheduler.model.spec.gang import Gang, GangAmount
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import Result, TaskRecord
@@ -141,18 +141,6 @@ def test_history_has_the_size_of_each_member() -> None:
     rows, _ = ended_tasks(cluster.agent("n1")._parts.home.jobs, owner=None, after=(0, 0), count=10)
     assert [(row.cpu_milli, row.nodes) for row in rows] == [(1000, 2), (750, 2)]
     assert rows[0].total == (1750, 7 * SPEC.request.memory_bytes, 0)
-
-
-def test_optional_range_needs_slurm_compatible_unless_one_node_is_too_small() -> None:
-    cluster = Cluster(run_mean_s=1e6)
-    occupy(cluster, n1=2, n2=2, n3=2)
-    agent = cluster.agent("n1")
-    assert agent.with_settled_layout("user", flexible(5, range_is_optional=True)).gang == flexible(5).gang
-    confined = agent.with_settled_layout("user", flexible(4, range_is_optional=True))
-    assert (confined.gang, confined.request.cpu_milli) == (None, 1000)
-    assert "slurm_compatible" in agent.explain(cluster.submit("n1", confined)).summary
-    set_setting(cluster, "policy/default", Policy(slurm_compatible=True))
-    assert agent.with_settled_layout("user", flexible(4, range_is_optional=True)) == flexible(4)
 
 
 def test_element_has_the_state_and_exit_code_of_its_failed_member() -> None:

@@ -161,8 +161,6 @@ class Job:
 
     def in_current_partition(self, spec: JobSpec, settings: dict[str, Any]) -> JobSpec:
         """Add the partition's constraints and priority. A deleted partition leaves its last ones."""
-        if not getattr(settings.get("policy/default"), "slurm_compatible", False):
-            settings = self._settings.at(self.submitted_unix_s)
         key = id(spec), id(settings)
         if key not in self._partition_specs:
             name = f"partition/{spec.queueing.partition}"

@@ -91,7 +91,6 @@ def test_usage_of_each_attempt_includes_all_ranks(shell: Shell) -> None:
 @with_shell
 def test_element_that_cannot_start_preempts_nothing(shell: Shell) -> None:
     shell.start_cluster([HostSpec(config={"resources": {"extra": {"gpu": count}}}) for count in "014"], ha=True)
-    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
     shell.ok("settings", "set", "partition/urgent", "tier=5")
     shell.ok("settings", "set", "preemption/default", "mode=requeue", "run_min=10s")
     ana = shell.login("ana")

@@ -44,7 +44,6 @@ def start_site(shell: Shell, limit: str = "") -> Shell:
         resources = {"reserve_cpu_milli": 0, "reserve_memory_bytes": 0, "extra": {"gpu": str(gpus)} if gpus else {}}
         hosts.append(HostSpec(cores, mib * MIB, {"resources": resources}))
     shell.start_cluster(hosts)
-    shell.output("fofoca settings set policy/default slurm_compatible=true")
     shell.output("fofoca settings set partition/main default=true")
     if limit:
         shell.output(f"fofoca settings set {limit}")

@@ -8,11 +8,10 @@ from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 
 
-def start(shell: Shell, *, compatible: bool) -> Shell:
+def start(shell: Shell) -> Shell:
     """Start nodes with 6, 4 and 4 free cores and with 4, 2 and 0 GPUs. Return the shell of a regular user."""
     gpus = [{"resources": {"extra": {"gpu": count}}} for count in "42"]
     shell.start_cluster([HostSpec(8, 32 << 30, gpus[0]), HostSpec(4, 32 << 30, gpus[1]), HostSpec(4, 32 << 30)])
-    shell.ok("settings", "set", "policy/default", f"slurm_compatible={str(compatible).lower()}")
     ana = shell.login("ana")
     ana.output("sbatch -w n1 -c2 --wrap true")
     shell.advance(2)
@@ -36,8 +35,8 @@ def outcome(user: Shell, options: str) -> str:
 
 
 @with_shell
-def test_compatible_cluster_fits_requests_to_the_free_resources(shell: Shell) -> None:
-    ana = start(shell, compatible=True)
+def test_cluster_fits_requests_to_the_free_resources(shell: Shell) -> None:
+    ana = start(shell)
     expected = {
         "-n8": "2 8 4G",
         "-n13 --mem=1G": "3 13 3G",
@@ -52,25 +51,8 @@ def test_compatible_cluster_fits_requests_to_the_free_resources(shell: Shell) ->
         "--gpus=5 --cpus-per-gpu=2": "2 10 5G 5",
         "--gpus=4 --gpus-per-node=2": "2 2 1G 4",
         "-n10 --ntasks-per-gpu=2": "2 10 5G 5",
+        "-n1 --gpus-per-socket=2 --sockets-per-node=2": "1 1 512M 4",
         "--array=7 -n10": "2 10 5G",
-    }
-    assert {options: outcome(ana, options) for options in expected} == expected
-
-
-@with_shell
-def test_released_requests_keep_their_layout_without_the_setting(shell: Shell) -> None:
-    ana = start(shell, compatible=False)
-    expected = {
-        "-n8": "PENDING",
-        "-N2-4": "2 2 1G",
-        "-N2-4 -n6": "2 6 3G",
-        "-w n2,n3": "1 1 512M",
-        "-n2 --spread-job": "1 2 1G",
-        "-n8 -x n1": "2 8 4G",
-        "-n14": "3 14 7G",
-        "--gpus=6": "2 2 1G 6",
-        "-n2 --ntasks-per-gpu=1": "1 2 1G 2",
-        "-N2 -n6 --gpus=3 --ntasks-per-gpu=2": "2 6 3G 4",
     }
     assert {options: outcome(ana, options) for options in expected} == expected
     shell.ok("node", "cordon", "n3")
@@ -78,8 +60,28 @@ def test_released_requests_keep_their_layout_without_the_setting(shell: Shell) -
 
 
 @with_shell
+def test_script_with_equal_nodes_gets_all_listed_nodes(shell: Shell) -> None:
+    ana = start(shell)
+    (script := ana.home / "job.sh").write_text("#!/bin/sh\n#SBATCH -w n2,n3 -n4\ntrue\n")
+    job = int(ana.output(f"fofoca submit --memory 1G {script}"))
+    shell.advance(2)
+    assert ana.output(f"squeue -h -o %N,%C -j {job}") == "n[2-3],4"
+    assert "flexible" not in shell.job(job)["asked"]
+
+
+@with_shell
+def test_scripts_and_clients_of_release_0_10_can_still_name_the_setting(shell: Shell) -> None:
+    start(shell)
+    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
+    assert "always follow Slurm" in shell("settings", "set", "policy/default", "slurm_compatible=false").err
+    gang = {"nodes_max": 8, "tasks": 8, "per_task": {"cpu_milli": 1000}, "range_is_optional": True}
+    job = shell.api().submit_job({"argv": ["sleep", "600"], "image": "busybox", "gang": gang}).json()["id"]
+    assert len(shell.wait_for_task(job, "running")["layout"]) == 2
+
+
+@with_shell
 def test_waiting_job_can_be_resized(shell: Shell) -> None:
-    ana = start(shell, compatible=True)
+    ana = start(shell)
     changes = {"NumTasks=10": "2|10|5G", "NumNodes=3": "3|4|2G", "MinMemoryCPU=1024": "1|4|4G"}
     changes |= {"MinMemoryNode=1024": "1|4|1G", "NumCPUs=8": "2|8|2G"}
     for change, expected in changes.items():
@@ -96,7 +98,7 @@ def test_waiting_job_can_be_resized(shell: Shell) -> None:
 
 @with_shell
 def test_native_clients_request_totals(shell: Shell) -> None:
-    start(shell, compatible=False)
+    start(shell)
     job = int(shell.output("fofoca submit --total-tasks 10 --max-nodes 3 --array 5 -- sleep 600"))
     shell.advance(3)
     shown = shell.output(f"fofoca job show {job}")
@@ -112,19 +114,8 @@ def test_native_clients_request_totals(shell: Shell) -> None:
 
 
 @with_shell
-def test_waiting_job_starts_when_the_setting_is_switched_on(shell: Shell) -> None:
-    ana = start(shell, compatible=False)
-    job = int(ana.output("sbatch --parsable -n8 --wrap true"))
-    shell.advance(3)
-    assert not shell.running(job)
-    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
-    shell.advance(3)
-    assert ana.output(f"squeue -h -j {job} -o '%t %D %C'") == "R 2 8"
-
-
-@with_shell
 def test_reports_use_the_layout(shell: Shell) -> None:
-    ana = start(shell, compatible=True)
+    ana = start(shell)
     job = int(ana.output("sbatch --parsable -H -a0 -n6 -G6 --wrap true"))
     assert "multiple of 6" in ana.run(f"scontrol update JobId={job} NumCPUs=8").err
     ana.output(f"scontrol release {job}")
@@ -157,7 +148,6 @@ def test_exclusive_job_takes_the_nodes_that_its_limit_allows(shell: Shell) -> No
 @with_shell
 def test_preemption_uses_all_nodes_of_its_first_victim(shell: Shell) -> None:
     shell.start_cluster([HostSpec(4), HostSpec(8), HostSpec(6), HostSpec(2)])
-    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
     shell.ok("settings", "set", "partition/urgent", "tier=10")
     shell.ok("settings", "set", "preemption/default", "mode=requeue", "run_min=1s", "patience=1s")
     ana = shell.login("ana")
@@ -182,7 +172,7 @@ def test_job_that_exceeds_every_switch_starts_after_its_timeout(shell: Shell) ->
 
 @with_shell
 def test_job_above_a_limit_reports_that_limit(shell: Shell) -> None:
-    ana = start(shell, compatible=True)
+    ana = start(shell)
     shell.ok("settings", "set", "partition/narrow", "job_resources_max=nodes=1")
     shell.ok("settings", "set", "user/ana", "cpu_max=12")
     shell.advance(2)
@@ -197,14 +187,13 @@ def test_job_above_a_limit_reports_that_limit(shell: Shell) -> None:
 
 
 @with_shell
-def test_job_that_cannot_run_on_one_node_spreads_without_the_policy(shell: Shell) -> None:
-    ana = start(shell, compatible=False)
+def test_job_that_cannot_run_on_one_node_spreads(shell: Shell) -> None:
+    ana = start(shell)
     shell.ok("settings", "set", "partition/wide", "job_resources_min=nodes=2")
     shell.ok("settings", "set", "partition/small", "constraints=node in (n2, n3)")
     shell.advance(2)
     assert outcome(ana, "-p wide -n4") == "2 4 2G"
     for options, update, expected in (
-        ("-n8", "NumTasks=7", "PD 1 7"),
         ("-n8", "NumTasks=9", "R 2 9"),
         ("-n8", "Partition=small", "R 2 8"),
         ("-n8 --array=0", "Partition=small", "R 2 8"),
@@ -220,7 +209,7 @@ def test_job_that_cannot_run_on_one_node_spreads_without_the_policy(shell: Shell
 
 @with_shell
 def test_pending_job_shows_the_nodes_that_it_needs(shell: Shell) -> None:
-    ana = start(shell, compatible=False)
+    ana = start(shell)
     job = ana.output("sbatch --parsable --hold -n14 --mem=1G --wrap true")
     assert ana.output(f"squeue -h -o %D,%C,%m -j {job}") == "3,14,1G"
     for tasks, nodes in ((10, "2"), (8, "1")):
@@ -230,7 +219,7 @@ def test_pending_job_shows_the_nodes_that_it_needs(shell: Shell) -> None:
 
 @with_shell
 def test_rerun_shows_the_nodes_that_its_new_memory_needs(shell: Shell) -> None:
-    ana = start(shell, compatible=True)
+    ana = start(shell)
     job = ana.output("sbatch --parsable --hold -n8 --mem-per-cpu=8G --wrap true")
     assert ana.output("squeue -h -t pending -o %D") != "1"
     ana.output(f"scancel {job}")

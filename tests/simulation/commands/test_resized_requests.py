@@ -78,7 +78,6 @@ def test_submission_update_and_rerun_give_equal_jobs(shell: Shell, tmp_path: Pat
 @with_shell
 def test_successive_updates_equal_one_submission(shell: Shell) -> None:
     ana = start_site(shell)
-    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
     per_gpu = "--cpus-per-gpu=2 --mem-per-gpu=1G"
     for before, changes, after in (
         ("-N1 -n2 --mem-per-cpu=100", "MinMemoryNode=900 NumTasks=4", "-N1 -n4 --mem=900"),

@@ -133,7 +133,6 @@ def test_each_array_element_has_the_terms_of_its_own_partition(shell: Shell) -> 
 @with_shell
 def test_waiting_job_follows_the_nodes_and_priority_of_its_partition(shell: Shell) -> None:
     ana = start_site(shell)
-    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
     running = submit(ana, "-p short -c2")
     in_long = submit(ana, "-p long -c4")
     earlier = submit(ana, "-p long -c4")
@@ -153,7 +152,6 @@ def test_waiting_job_follows_the_nodes_and_priority_of_its_partition(shell: Shel
 @with_shell
 def test_explanation_names_all_partitions(shell: Shell) -> None:
     ana = start_site(shell)
-    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
     submit(ana, "-p short -c2")
     submit(ana, "-p long -c4")
     job = submit(ana, "-p short,long -c2")

@@ -25,11 +25,9 @@ PARAMETERS = (
 )
 
 
-def start(shell: Shell, *, compatible: bool = False) -> Shell:
+def start(shell: Shell) -> Shell:
     """Start one node, and return the shell of a regular user."""
     shell.start_cluster([HostSpec()])
-    if compatible:
-        shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
     return shell.login("ana")
 
 
@@ -65,8 +63,7 @@ def test_scontrol_shows_each_imported_value(shell: Shell) -> None:
 def test_job_shows_its_request(shell: Shell) -> None:
     ana = start(shell)
     job = sbatch(ana, "--hold --tmp=3 --ntasks-per-node=2 --mem-per-cpu=100 --time=1-0")
-    assert ana.output("squeue -h -O 'mintmpdisk: ,ntpernode: ,minmemory: ,timelimit:3'") == "3M 2 200M 1-00:00:00"
-    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
+    assert ana.output("squeue -h -O 'mintmpdisk: ,ntpernode: ,minmemory: ,timelimit:3'") == "3M 2 100M 1-00:00:00"
     assert shown(ana, job)["MinMemoryCPU"] == "100M"
     ana.output(f"scontrol update JobId={job} MinMemoryNode=300")
     assert shown(ana, job)["MinMemoryNode"] == "300M"
@@ -79,7 +76,7 @@ def test_job_shows_its_request(shell: Shell) -> None:
 
 @with_shell
 def test_eligible_time_is_stored_and_selects_jobs(shell: Shell) -> None:
-    ana = start(shell, compatible=True)
+    ana = start(shell)
     first = sbatch(ana)
     second = sbatch(ana, f"-d afterok:{first}")
     submitted = shown(ana, second)["SubmitTime"]
@@ -97,14 +94,12 @@ def test_eligible_time_is_stored_and_selects_jobs(shell: Shell) -> None:
 
 
 @with_shell
-def test_filter_that_cannot_match_fails_only_with_the_setting(shell: Shell) -> None:
+def test_filter_that_cannot_match_fails(shell: Shell) -> None:
     ana = start(shell)
-    for setting, code in (("false", 0), ("true", 1)):
-        shell.ok("settings", "set", "policy/default", f"slurm_compatible={setting}")
-        for command, text in (("squeue -w n9", "name n9"), ("sacct -S now -E now-1hour", "after the end time")):
-            result = ana.run(command)
-            assert result.code == code
-            assert text in result.err
+    for command, text in (("squeue -w n9", "name n9"), ("sacct -S now -E now-1hour", "after the end time")):
+        result = ana.run(command)
+        assert result.code == 1
+        assert text in result.err
 
 
 @with_shell
@@ -173,12 +168,11 @@ def test_array_of_multi_node_jobs_lists_the_nodes_of_each_element(shell: Shell) 
 
 
 @with_shell
-def test_squeue_forgets_a_named_job_after_min_job_age_if_compatible(shell: Shell) -> None:
+def test_squeue_forgets_a_named_job_after_min_job_age(shell: Shell) -> None:
     ana = start(shell)
     job = sbatch(ana)
     shell.finish(job, 1)
     shell.advance(200)
-    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
     assert ana.output(f"squeue -h -t all -o %T -j {job}") == "FAILED"
     assert ana.run(f"squeue -j {job}").code == 0
     shell.advance(110)
@@ -186,8 +180,6 @@ def test_squeue_forgets_a_named_job_after_min_job_age_if_compatible(shell: Shell
         result = ana.run(f"squeue {options} -j {job}")
         assert (result.code, result.err) == (1, "slurm_load_jobs error: Invalid job id specified\n")
     assert ana.output(f"squeue -h -t all -j {job},{job}") == ""
-    shell.ok("settings", "set", "policy/default", "slurm_compatible=false")
-    assert ana.output(f"squeue -h -t all -o %T -j {job}") == "FAILED"
 
 
 @with_shell
@@ -211,6 +203,4 @@ def test_sacct_names_the_failed_node_and_has_slurms_long_format(shell: Shell) ->
     shell.cluster.hosts["n3"].power_cut()
     shell.advance(400)
     assert ana.output(f"sacct -nPX -o state,failednode -j {job}") == "NODE_FAIL|n3"
-    assert ana.output(f"sacct -nPX --long -j {job}").count("|") == 12
-    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
     assert ana.output(f"sacct -nPX --long -j {job}").count("|") == 53

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import pytest
+
+from node.host.slurm_commands import SLURM_COMMANDS
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 
@@ -14,10 +17,6 @@ def start(shell: Shell, nodes: int = 1) -> Shell:
     return shell.login("ana")
 
 
-def make_compatible(shell: Shell) -> None:
-    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
-
-
 def hold(user: Shell, options: str) -> int:
     return int(user.output(f"sbatch --parsable --hold {options} --wrap true"))
 
@@ -25,9 +24,6 @@ def hold(user: Shell, options: str) -> int:
 @with_shell
 def test_each_id_of_a_component_selects_its_own_row(shell: Shell) -> None:
     ana = start(shell, nodes=3)
-    whole = hold(ana, COMPONENTS)
-    assert ana.output(f"squeue -h -j {whole}+1 -o %i,%D,%C").split() == [f"{whole},3,4"]
-    make_compatible(shell)
     job = hold(ana, COMPONENTS)
     first_id, second_id = ana.output(f"squeue -h -j {job} -o %A").split()
     assert job == int(first_id) < int(second_id) < hold(ana, "")
@@ -74,15 +70,13 @@ def test_deadline_shortens_the_limit_of_elements_with_several_partitions(shell: 
 
 
 @with_shell
-def test_pbs_lines_apply_only_under_the_setting(shell: Shell) -> None:
+def test_pbs_lines_apply(shell: Shell) -> None:
     ana = start(shell)
     script = ana.home / "job.sh"
     script.write_text("#!/bin/sh\n#PBS -N fit -l walltime=00:07:00\n#PBS -k oe\ntrue\n")
-    assert "#PBS lines are ignored" in ana.run(f"sbatch -H {script}").err
-    make_compatible(shell)
     assert "line 3: #PBS -k oe is ignored" in ana.run(f"sbatch -H -J typed {script}").err
     assert "#PBS" not in ana.run(f"sbatch -H --ignore-pbs {script}").err
-    assert ana.output("squeue -h -o %j,%l").split() == ["job.sh,UNLIMITED", "typed,7:00", "job.sh,UNLIMITED"]
+    assert ana.output("squeue -h -o %j,%l").split() == ["typed,7:00", "job.sh,UNLIMITED"]
     ana.ok("submit", "--hold", script)
     assert ana.output("squeue -h -n fit -o %l") == "7:00"
 
@@ -97,6 +91,82 @@ def test_sbatch_accepts_slurms_forms_of_values(shell: Shell) -> None:
     assert ana.output("squeue -h -o %K,%f").split() == ["1-3%2,ib&GPU_MEM=12GB"]
     assert "Invalid job array specification" in ana.run("sbatch -n1 : -a0-1 --wrap true").err
     shell.ok("settings", "set", "partition/main", "default=true")
-    hold(ana, "-p main,none")
-    make_compatible(shell)
     assert "invalid partition specified: none" in ana.run("sbatch -p main,none --wrap true").err
+
+
+@with_shell
+def test_other_cluster_is_refused(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+    ana = start(shell)
+    job = hold(ana, "")
+    (ana.home / "job.sh").write_text("#!/bin/sh\n#SBATCH -M other\ntrue\n")
+    (ana.home / "crontab").write_text("#SCRON -M other\n@daily true\n")
+    lines = [f"{name} -M all,other" for name in ("squeue", "sacct", "sinfo", "sprio", "sshare", "sreport", "scontrol")]
+    lines += [f"scancel -M other {job}", "sbatch job.sh", "fofoca submit job.sh", "scrontab crontab"]
+    lines += ["sbatch -n1 : -M other --wrap true", "srun -M other true", "srun --jobid=1 -M other true"]
+    lines += ["salloc --cluster=other true", "sreport user top Clusters=other", "sacctmgr show user cluster=other"]
+    lines += ["sacctmgr add account a cluster=other", "sacctmgr dump other", "sacctmgr load crontab cluster=other"]
+    for line in lines:
+        result = ana.run(line)
+        assert result.code == 1, line
+        assert "No cluster 'other'" in result.err, line
+    own_name = ana.output("squeue -h -O cluster")
+    monkeypatch.setenv("SLURM_CLUSTERS", "other")
+    for name in SLURM_COMMANDS:
+        assert "in SLURM_CLUSTERS" in ana.run("sbatch --wrap true" if name == "sbatch" else f"{name} true").err, name
+    for name in (own_name.upper(), "fofoca", "all"):
+        assert ana.output(f"squeue -h -o %i -M {name}") == str(job)
+    assert not ana.run(f"sbatch -M {own_name} --wrap true").err
+
+
+@with_shell
+def test_option_that_would_change_or_hide_a_result_is_refused(shell: Shell) -> None:
+    ana = start(shell, nodes=2)
+    (ana.home / "job.sh").write_text("#!/bin/sh\n#PBS -t 1-4\nfit $PBS_ARRAYID\n")
+    for line, advice in {
+        "sbatch job.sh": "$SLURM_ARRAY_TASK_ID",
+        "fofoca submit job.sh": "--ignore-pbs",
+        "sbatch --mem=1G --mem-per-cpu=1G --wrap true": "mutually exclusive",
+        "sbatch -N1 --cores-per-socket=2 --wrap true": "Add --ntasks",
+        "sbatch -B 1:2 --wrap true": "Add --ntasks",
+        "sbatch -n1 : --wait --wrap true": "first component",
+        "sbatch -n1 : --no-requeue --wrap true": "first component",
+        "sacct --flags=SchedSubmit": "--state",
+        "sacct --wckeys=a": "--accounts",
+        "sacct -K 5": "--timelimit-min",
+        "scancel --wckey=a": "--account",
+        "scontrol --uid=ben ping": "as that user",
+        "sacctmgr --json show user": "fofoca settings",
+        "sacctmgr show user WithDeleted": "not stored",
+        "sreport user top Wckeys=a": "Unknown condition",
+        "sreport user top start=2020-01-01T05:00": "start=2020-01-01",
+    }.items():
+        result = ana.run(line)
+        assert (result.code, result.out) == (1, ""), line
+        assert advice in result.err, line
+    assert ana.output("squeue -h") == ""
+
+
+@with_shell
+def test_list_without_the_jobs_of_a_failed_node_fails(shell: Shell) -> None:
+    ana = start(shell, nodes=2)
+    job = hold(ana, "")
+    shell.cluster.hosts["n2"].power_cut()
+    shell.advance(120)
+    assert ana.run("squeue -h -o %i").out.split() == [str(job)]
+    for line in ("squeue", "squeue --json", "sacct", "sreport user top", "sacctmgr show event"):
+        assert shell.run(line).code == 75, line
+    assert ana.run(f"squeue -j {job}").code == 0
+
+
+@with_shell
+def test_import_needs_consent_if_jobs_could_lose_work(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    site = "SelectType=select/cons_tres\nSelectTypeParameters=CR_CPU_Memory\nDefMemPerCPU=512\nNodeName=n1\n"
+    (conf := shell.home / "slurm.conf").write_text(f"{site}PartitionName=main Nodes=n1\nTaskProlog=/etc/prolog\n")
+    shell.ok("slurm", "import", conf, "--plan")
+    assert "omits: taskprolog=/etc/prolog." in shell("slurm", "import", conf).err
+    assert shell.output("sinfo -h -o %R") == "all"
+    shell.ok("slurm", "import", conf, "--accept-risk", "slurm-differences")
+    assert shell.output("sinfo -h -o %R") == "main"
+    conf.write_text(f"{site}PartitionName=main Nodes=n1 State=DRAIN\n")
+    shell.ok("slurm", "import", conf)

@@ -136,14 +136,11 @@ def test_account_limit_without_effect_names_its_replacement(shell: Shell) -> Non
 
 
 @with_shell
-def test_slurm_compatible_enforces_the_jobs_max_of_an_account(shell: Shell) -> None:
+def test_jobs_max_of_an_account_is_enforced(shell: Shell) -> None:
     shell.start_cluster(HOSTS)
     shell.ok("settings", "set", "account/physics", "jobs_max=1")
     submit = "sbatch -H -A physics --wrap true"
     ana = shell.login("ana")
-    assert [ana.run(submit).code for _ in range(2)] == [0, 0]
-    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
-    assert not shell.ok("settings", "set", "account/physics", "jobs_max=3").err
     assert [ana.run(submit).code for _ in range(2)] == [0, 1]
 
 

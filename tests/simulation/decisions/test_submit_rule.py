@@ -107,7 +107,6 @@ def start_unequal(shell):
     shell.start_cluster([HostSpec(2, 4 * GIB, config | {"resources": resources}), large])
     shell.ok("settings", "set", "partition/batch", "default=true")
     shell.ok("settings", "set", "partition/small", "constraints=node=n1")
-    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
     shell.advance(3)
     return shell.login("ana")
 

@@ -43,7 +43,6 @@ def powered(shell):
 @with_shell
 def test_gang_is_accepted_and_explained_while_its_hosts_start(shell):
     start(shell)
-    shell.ok("settings", "set", "policy/default", "slurm_compatible=true")
     submitted = shell.at("n2")("submit", "--image", IMAGE, "--nodes", "4", "--", "exit", "0")
     assert "waits until" not in submitted.err
     job = submitted.out.split()[0]

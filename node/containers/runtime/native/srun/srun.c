@@ -314,7 +314,7 @@ static int is_simple(int count, char **arguments) {
     const char *mode = getenv("SLURM_OPEN_MODE");
     self.append = mode && *mode == 'a';
     const char *variables[] = {"SRUN_EXPORT_ENV",     "SLURM_EXPORT_ENV",  "SLURM_GPUS_PER_TASK", "SLURM_GPU_BIND",
-                               "SLURM_TRES_PER_TASK", "FOFOCA_COMPONENTS", "SLURM_KILL_BAD_EXIT"};
+                               "SLURM_TRES_PER_TASK", "FOFOCA_COMPONENTS", "SLURM_KILL_BAD_EXIT", "SRUN_CONTAINER"};
     for (size_t each = 0; each < sizeof variables / sizeof *variables; each++) {
         const char *value = getenv(variables[each]);
         int is_overridden = export_list && strstr(variables[each], "_EXPORT_ENV");
