@@ -167,16 +167,16 @@ def _rows(agent: AgentClient, kind: str, with_associations: bool, flags: set[str
     if kind == "cluster":
         return [{"cluster": cluster_name(), "name": cluster_name(), "controlhost": "127.0.0.1", "controlport": "8642"}]
     if kind == "event":
-        return list(event_rows(AgentClient()))
+        return list(event_rows(agent))
     if kind == "transaction":
-        return list(transaction_rows(AgentClient()))
+        return list(transaction_rows(agent))
     if kind == "tres":
-        extras = {name for node in AgentClient().list_nodes() for name in node["allocatable"].get("extra", {})}
+        extras = {name for node in agent.list_nodes() for name in node["allocatable"].get("extra", {})}
         names = (
             tres_name(resource).partition("/") for resource in ("cpu", "memory", "nodes", "billing", *sorted(extras))
         )
         return [{"type": type_, "name": name} for type_, _, name in names]
-    tree = AccountTree(AgentClient().list_settings())
+    tree = AccountTree(agent.list_settings())
     if kind == "qos":
         return [
             {**_values({"priority": 0, "usage_factor": 1.0} | tree.fields("qos", name)), "qos": name, "name": name}

@@ -41,7 +41,8 @@ def test_srun_creates_job_with_components_of_different_sizes(ana: User) -> None:
     line = (
         "srun -Q -J mixed --mem=50M : -n2 --mem=80M printenv SLURM_PROCID | sort; sacct -XnP --name mixed -o alloctres"
     )
-    assert output_of(ana, line).split() == ["0", "1", "2", "billing=3,cpu=3,mem=130M,node=2"]
+    sizes = ["billing=1,cpu=1,mem=50M,node=1", "billing=2,cpu=2,mem=80M,node=1"]
+    assert output_of(ana, line).split() == ["0", "1", "2", *sizes]
 
 
 def test_nodes_advertise_the_features_that_earlier_releases_lack(ana: User) -> None:

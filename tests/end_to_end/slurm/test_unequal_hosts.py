@@ -36,6 +36,12 @@ def large_third_node(users: tuple[User, User]) -> Iterator[None]:
         resize(2)
 
 
+def test_step_runs_only_on_the_nodes_of_its_constraint(ana: User) -> None:
+    steps = "srun -C node=n2 hostname; srun -C node=n3 -x n1 hostname || echo refused"
+    result = ana.shell(f"sbatch -QW -w n1,n2 --mem=50M -o out -e /dev/null --wrap '{steps}'; cat out")
+    assert result.out.split() == ["n2", "refused"]
+
+
 def test_tasks_use_all_cores_of_unequal_nodes(ana: User) -> None:
     assert "using 8 processors" in ana.shell("sbatch --test-only -n8 --wrap true").err
     assert ana.shell("sbatch -n9 --wrap true").code == 1

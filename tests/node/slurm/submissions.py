@@ -11,7 +11,9 @@ from scheduler.model.job import JobSpec
 
 
 def submitted(options: str) -> JobSpec:
+    """Return the spec of a job on equal nodes, whose amounts do not depend on a placement."""
     submission = Submission(text="#!/bin/sh\n", name="job", directory="/home/ana")
-    spec = read_submission(json.dumps(job_body(SBATCH.parse(options.split()).values, submission)).encode())
+    body = job_body(SBATCH.parse(options.split()).values, submission, has_equal_nodes=True)
+    spec = read_submission(json.dumps(body).encode())
     assert isinstance(spec, JobSpec)
     return spec

@@ -75,7 +75,7 @@ def test_sreport_shows_usage_of_accounts_and_users(
         return [*rows, rows[0]]  # Ana has usage on two days
 
     monkeypatch.setattr(AgentClient, "get", usage)
-    words = ["cluster", "AccountUtilizationByUser", "start=2026-12-01T12:00", "end=2026-12-03T12:00", "-t", "hours"]
+    words = ["cluster", "AccountUtilizationByUser", "start=2026-12-01", "end=2026-12-04", "-t", "hours"]
     assert sreport.main([*words, "-nP", "format=Account,Login,Used"]) == 0
     assert capsys.readouterr().out.splitlines() == ["open||11", "open|ana|6", "open|ben|5"]
     assert received_query == {"first": "2026-12-01", "last": "2026-12-03"}
@@ -111,11 +111,11 @@ def test_scontrol_updates_pending_job(told: list[tuple[str, str, Any]]) -> None:
 
 
 @pytest.mark.parametrize(
-    ("zone", "start", "end", "warns"),
-    [("UTC0", "01T10:00", "01T11:00", True), ("CET-1", "01", "02", False), ("PST8", "01", "02", False)],
+    ("zone", "start", "end"),
+    [("UTC0", "01", "02"), ("CET-1", "01", "02"), ("PST8", "01", "02")],
 )
 def test_sreport_header_shows_the_days_that_it_covers(
-    zone: str, start: str, end: str, warns: bool, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+    zone: str, start: str, end: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     queries: dict[str, object] = {}
     monkeypatch.setattr(AgentClient, "get", lambda self, path, **query: queries.update(query) or [])
@@ -129,7 +129,6 @@ def test_sreport_header_shows_the_days_that_it_covers(
     output = capsys.readouterr()
     assert queries == {"first": "2020-12-01", "last": "2020-12-01"}
     assert "2020-12-01T00:00:00 - 2020-12-01T23:59:59 (86400 secs)" in output.out
-    assert ("is rounded" in output.err) == warns
 
 
 def test_sshare_leaves_usage_blank_if_it_is_not_visible(

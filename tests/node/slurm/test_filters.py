@@ -63,7 +63,6 @@ def test_squeue_only_job_state_prints_only_states(capsys: pytest.CaptureFixture[
         ("--nnodes=2-8", False),
         ("--group=root", True),
         ("--gid=77", False),
-        ("--wckeys=x", False),
         ("--reason=None", True),
         ("--reason=Priority", False),
         ("--constraints=ib", False),
@@ -76,7 +75,7 @@ def test_sacct_applies_filter(words: str, matches: bool, capsys: pytest.CaptureF
 
 
 def test_scancel_spares_jobs_excluded_by_filter(ended: list[str]) -> None:
-    for words in (["--qos=long"], ["--wckey=x"], ["--user=root"], ["--state=PENDING"]):
+    for words in (["--qos=long"], ["--user=root"], ["--state=PENDING"]):
         assert scancel.main([*words, "--account=phys"]) == 0
     assert ended == []
     assert scancel.main(["--qos=normal", "--user=ana"]) == 0

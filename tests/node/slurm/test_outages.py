@@ -64,7 +64,7 @@ def test_command_waits_for_restarting_agent(
     starts = threading.Timer(0.1, serve)
     starts.start()
     try:
-        assert program.run("squeue", options) == 0
+        assert program.run("squeue", options) == 75  # The jobs of n7 are missing.
     finally:
         starts.join()
     out, err = capsys.readouterr()

@@ -29,7 +29,7 @@ TEXT = "#!/bin/sh\n"
 
 def body(*words: str, **fields: Any) -> dict[str, Any]:
     submission = {"text": TEXT, "name": "job.sh", "directory": "/home/ana", **fields}
-    return job_body(SBATCH.parse(words, anywhere=True).values, Submission(**submission))
+    return job_body(SBATCH.parse(words, anywhere=True).values, Submission(**submission), has_equal_nodes=True)
 
 
 @pytest.mark.parametrize(

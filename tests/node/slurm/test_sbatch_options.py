@@ -11,6 +11,7 @@ from typing import Any
 import pytest
 
 from node.base.errors import InvalidValue
+from node.slurm import cluster_name
 from node.slurm.commands import allocation, components, salloc, sbatch, squeue, srun, step, step_control
 from node.slurm.options.host_files import expand_host_files
 from node.slurm.options.option_parser import (
@@ -66,7 +67,8 @@ IN_STEPS = {
     "hint": "nomultithread", "threads-per-core": "1",
 }  # fmt: skip
 OF_PROGRAMS: dict[str, tuple[ModuleType, ...]] = {
-    "sbatch": (sbatch,), "srun": (srun, step, step_control, allocation, components), "salloc": (salloc, allocation),
+    "sbatch": (sbatch, cluster_name), "srun": (srun, step, step_control, allocation, components),
+    "salloc": (salloc, allocation, cluster_name),
 }  # fmt: skip
 """The modules in which each command handles options itself. Such an option's name appears in their source."""
 

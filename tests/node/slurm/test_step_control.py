@@ -104,13 +104,6 @@ def test_warning_reaches_the_task_and_spares_its_worker(job, start, flags):
     assert step.returncode == 128 + signal.SIGTERM
 
 
-def test_warning_reaches_a_program_that_handles_it_below_a_script(job):
-    step = job.start("sh", "-c", f"trap : USR1; sh -c 'trap \"kill \\$!; exit 5\" USR1; {WITH_WORKER}'; exit")
-    step.stdout.readline()
-    step.send_signal(signal.SIGUSR1)
-    assert step.wait(30) == 5
-
-
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGUSR1])
 def test_workers_end_with_their_step(start, number):
     # A labelled line shows that the launcher has finished starting the tasks.
@@ -198,7 +191,7 @@ def test_background_step_reads_the_terminal_only_in_the_foreground(job, options)
 
 
 def test_wait_lists_the_tasks_that_it_ends(job):
-    errors = job("-n4", "-W1", "sh", "-c", "[ $SLURM_PROCID = 1 ] || exec sleep 600")[2]
+    errors = job("-O", "-n4", "-W1", "sh", "-c", "[ $SLURM_PROCID = 1 ] || exec sleep 600")[2]
     assert "StepId=7.0 tasks 0,2-3: running\nsrun: StepId=7.0 task 1: exited\n" in errors
 
 

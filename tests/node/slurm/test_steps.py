@@ -22,7 +22,9 @@ from node.slurm.options.steps import SlurmAllocation, encode_launch_spec, step_r
 from tests.node.slurm.launcher import Job
 from tests.waiting import eventually
 
-ALLOCATION = SlurmAllocation.read({"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_NTASKS": "5"})
+ALLOCATION = SlurmAllocation.read(
+    {"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]", "SLURM_NTASKS": "5", "SLURM_OVERCOMMIT": "1"}
+)
 
 
 @pytest.mark.parametrize(
@@ -108,7 +110,7 @@ def test_long_job_name_is_complete_in_output_file_names(job: Job) -> None:
 
 
 def test_each_task_gets_its_rank_and_step_exits_with_highest_code(job: Job) -> None:
-    code, out, err = job("-n3", "sh", "-c", "echo $SLURM_PROCID/$SLURM_NTASKS $SLURM_STEP_ID; exit $SLURM_PROCID")
+    code, out, err = job("-On3", "sh", "-c", "echo $SLURM_PROCID/$SLURM_NTASKS $SLURM_STEP_ID; exit $SLURM_PROCID")
     assert (code, out) == (2, ["0/3 0", "1/3 0", "2/3 0"])
     assert sorted(err.splitlines()) == [f"srun: error: n1: task {r}: Exited with exit code {r}" for r in (1, 2)]
     assert job("-Q", "sh", "-c", "kill -9 $$") == (137, [], "")
@@ -117,7 +119,7 @@ def test_each_task_gets_its_rank_and_step_exits_with_highest_code(job: Job) -> N
 
 def test_identical_task_failures_are_reported_in_one_line_while_others_run(job: Job) -> None:
     wait = "until [ -e go ]; do sleep 0.01; done"
-    step = job.start("-n4", "sh", "-c", f"[ $SLURM_PROCID = 2 ] && {wait} && exit 3; exit 3")
+    step = job.start("-On4", "sh", "-c", f"[ $SLURM_PROCID = 2 ] && {wait} && exit 3; exit 3")
     assert step.stderr is not None
     reported: list[int] = []
     while len(reported) < 3:
@@ -128,7 +130,7 @@ def test_identical_task_failures_are_reported_in_one_line_while_others_run(job: 
         [0, 1, 3],
         "srun: error: n1: task 2: Exited with exit code 3\n",
     )
-    assert len(job("-n16", "nothing-like-this")[2].split("Exited")) < 16
+    assert len(job("-On16", "nothing-like-this")[2].split("Exited")) < 16
 
 
 def test_mpi_launcher_daemons_do_not_count_as_step(job: Job) -> None:
@@ -300,7 +302,7 @@ def test_corrupted_step_list_is_read_within_bounds(tmp_path: Path) -> None:
 
 def test_step_runs_once_per_node_when_job_sets_no_task_count() -> None:
     plain = SlurmAllocation.read({"SLURM_JOB_ID": "7", "SLURM_JOB_NODELIST": "n[1-3]"})
-    requests = [step_request(SRUN.parse([*words.split(), "true"]), plain) for words in ("", "-N1", "-N2", "-n5")]
+    requests = [step_request(SRUN.parse([*words.split(), "true"]), plain) for words in ("", "-N1", "-N2", "-On5")]
     assert [(request.tasks, request.node_count) for request in requests] == [(3, 3), (1, 1), (2, 2), (5, 3)]
 
 
@@ -336,7 +338,7 @@ def test_concurrent_steps_get_different_cpus(dedicated: Job) -> None:
 def test_listed_cpus_are_assigned_in_rank_order(dedicated: Job) -> None:
     first, second = CPUS[:2]
     for option in (f"verbose,map_cpu:{second},{first}", f"mask_cpu:{1 << second:#x}*1,{1 << first:#x},v"):
-        _, out, err = dedicated("-n3", "-l", f"--cpu-bind={option}", *PRINT_CPUS)
+        _, out, err = dedicated("-On3", "-l", f"--cpu-bind={option}", *PRINT_CPUS)
         assert out == [f"0: {second}", f"1: {first}", f"2: {second}"]
         assert err.count("cpu-bind=") == 3
 
@@ -348,10 +350,21 @@ def test_invalid_binding_fails(dedicated: Job, option: str) -> None:
     assert "srun: error: " in err
 
 
+@pytest.mark.parametrize("options", ["--network=none", "--ntasks-per-gpu=1", "--ntasks-per-gpu=2 --gpus=1", "-n3"])
+def test_step_that_would_differ_from_its_request_is_refused(job: Job, options: str) -> None:
+    job.environment |= {"SLURM_NTASKS_PER_GPU": "2", "SLURM_GPUS_ON_NODE": "2"}
+    assert job(*options.split(), "echo", "ran")[:2] == (1, [])
+
+
+def test_step_can_repeat_the_options_of_its_job(job: Job) -> None:
+    job.environment |= {"SLURM_NTASKS_PER_GPU": "2", "SLURM_OVERCOMMIT": "1"}
+    assert job("-n3", "--ntasks-per-gpu=2", "--clusters=all", "echo", "ran") == (0, ["ran"] * 3, "")
+
+
 def test_options_without_effect_are_reported(job: Job) -> None:
     assert "--cpu-bind is ignored: the job has no dedicated cores on n1" in job("--cpu-bind=cores", "true")[2]
-    assert job("--mem=1G", "-p", "long", "true")[2].count(" is ignored: ") == 2
-    assert job("--cpu-bind=none", "-u", "true")[2] == job("-Q", "--mem=1G", "true")[2] == ""
+    assert job("--mem-bind=local", "-p", "long", "true")[2].count(" is ignored: ") == 2
+    assert job("--cpu-bind=none", "-u", "true")[2] == job("-Q", "--mem-bind=local", "true")[2] == ""
 
 
 def test_task_whose_directory_is_missing_does_not_stay_in_that_of_srun(job: Job) -> None:

@@ -199,8 +199,9 @@ def test_job_that_cannot_run_on_one_node_spreads(shell: Shell) -> None:
         ("-n8 --array=0", "Partition=small", "R 2 8"),
         ("-n8 -N1", "Partition=small", "PD 1 8"),
     ):
-        job = ana.output(f"sbatch --parsable {options} --wrap true")
+        job = ana.output(f"sbatch --parsable --hold {options} --wrap true")
         ana.output(f"scontrol update job={job} {update}")
+        ana.output(f"scontrol release {job}")
         shell.advance(2)
         assert ana.output(f"squeue -h -o '%t %D %C' -j {job}") == expected, (options, update)
         ana.output(f"scancel {job}")

@@ -47,7 +47,7 @@ def test_scontrol_shows_each_imported_value(shell: Shell) -> None:
     partitions = [f"PartitionName={name} {fields}" for name, fields in PARTITIONS.items()]
     (shell.home / "slurm.conf").write_text("\n".join([*PARAMETERS.split(), "NodeName=n1", *partitions]))
     (shell.home / "qos.txt").write_text("Name|Priority\nsmall|0\n")
-    shell.ok("slurm", "import", "slurm.conf", "--qos", "qos.txt")
+    shell.ok("slurm", "import", "slurm.conf", "--qos", "qos.txt", "--accept-risk", "slurm-differences")
     for name, fields in PARTITIONS.items():
         assert set(fields.split()) <= set(ana.output(f"scontrol show partition {name}").split())
     configuration = re.sub(" += ", "=", ana.output("scontrol show config"))

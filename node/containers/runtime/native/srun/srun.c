@@ -307,7 +307,7 @@ static int is_simple(int count, char **arguments) {
     }
     int first_node_cpus;
     count_cpus(&first_node_cpus, 1);
-    if (!overcommit && (int64_t)self.tasks * cpus > first_node_cpus) {
+    if (!overcommit && !getenv("SLURM_OVERCOMMIT") && (int64_t)self.tasks * cpus > first_node_cpus) {
         return 0; /* fofoca-slurm finds a larger node, or rejects the step */
     }
     /* Follow the job's mode, to preserve output from before a requeue. */
