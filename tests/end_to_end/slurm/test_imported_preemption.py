@@ -31,7 +31,7 @@ Importer = Callable[[str], None]
 def import_site(ana: User, ben: User, tmp_path: Path) -> Iterator[Importer]:
     def run(rules: str) -> None:
         (tmp_path / "slurm.conf").write_text(SITE + rules)
-        ana.fofoca.ok("slurm", "import", tmp_path / "slurm.conf")
+        ana.fofoca.ok("slurm", "import", tmp_path / "slurm.conf", "--accept-risk", "slurm-differences")
 
     before = ana.fofoca.ok("settings", "show", "--json").json
     yield run

@@ -34,6 +34,7 @@ def site(ana: User, ben: User, tmp_path: Path) -> Iterator[None]:
     try:
         assert "would be changed" in ana.fofoca.ok(*command, "--plan").out
         assert ana.fofoca.ok("settings", "show", "--json").json == before
+        command += ("--accept-risk", "slurm-differences")
         ana.fofoca.ok(*command)
         assert ana.fofoca.ok(*command).out.startswith("0 of ")
         yield

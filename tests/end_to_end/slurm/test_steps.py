@@ -389,8 +389,8 @@ each() {{
 }}
 each 3 {launcher} ./program | cut -c-4
 each 3 srun --mpi={served} -l ./program
-each 2 srun -n2 -N1 ./program | cut -c-4
-SLURM_MPI_TYPE={served} each 2 srun -n2 -N1 env ./program | cut -c-4  # as a program that only loads its library
+each 2 srun -On2 -N1 ./program | cut -c-4
+SLURM_MPI_TYPE={served} each 2 srun -On2 -N1 env ./program | cut -c-4  # as a program that only loads its library
 """,
         )
         on_three = ["0: 3", "1: 3", "2: 3", "0: 0: 3 0/3", "1: 1: 3 1/3", "2: 2: 3 2/3"]

@@ -59,7 +59,7 @@ def submit_alone(user: Shell, options: str) -> tuple[str, dict[str, int]]:
 @with_shell
 def test_requests_get_slurms_outcome_and_no_more_resources(shell: Shell, state: str) -> None:
     shell.start_cluster([host(*node) for node in NODES])
-    shell.ok("slurm", "import", LAYOUTS / "site.conf")
+    shell.ok("slurm", "import", LAYOUTS / "site.conf", "--accept-risk", "slurm-differences")
     ana = shell.login("ana")
     shell.output("sacctmgr -i add account users")
     shell.output("sacctmgr -i add user ana account=users")
