@@ -279,7 +279,7 @@ def test_import_reads_the_power_saving_of_slurm(shell):
         "SuspendProgram=/sbin/off\nResumeProgram=/sbin/on\nSuspendTime=900\nResumeTimeout=300\nSuspendExcNodes=n[1-2]\n"
         "NodeName=n1 CPUs=4\nPartitionName=all Nodes=n1\nPartitionName=debug Nodes=n1 SuspendTime=INFINITE\n"
     )
-    imported = shell("slurm", "import", "slurm.conf")
+    imported = shell.ok("slurm", "import", "slurm.conf", "--accept-risk", "slurm-differences")
     assert "power/default enabled=true" in imported.out + imported.err
     (setting,) = shell.api().list_settings_of_kind("power").json()
     expected = {"idle_s": 900, "boot_timeout_s": 300, "excluded_nodes": ["n1", "n2"], "excluded_partitions": ["debug"]}

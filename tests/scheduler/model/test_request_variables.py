@@ -62,7 +62,8 @@ def test_agent_without_sizing_gets_an_equivalent_submission(options: str) -> Non
             raise ApiProblem(400, {"field": "sizing", "detail": detail})
         return read_submission(json.dumps(body).encode())
 
-    body = job_body(SBATCH.parse(options.split()).values, Submission("#!/bin/sh\n", "job", "/home/ana"))
+    submission = Submission("#!/bin/sh\n", "job", "/home/ana")
+    body = job_body(SBATCH.parse(options.split()).values, submission, has_equal_nodes=True)
     assert Site(old_agent).request("POST", "/v1/jobs", body) == submitted(options)
 
 

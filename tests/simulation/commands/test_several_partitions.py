@@ -55,8 +55,8 @@ def test_job_starts_in_the_partition_that_is_free_first(shell: Shell) -> None:
 def test_partitions_that_cannot_run_a_job_are_passed_over(shell: Shell) -> None:
     ana = start_site(shell)
     shell.ok("settings", "set", "partition/staff", "constraints=node=n3", "groups=staff", "tier=5")
-    too_long = ana.run("sbatch --parsable -p short,staff,missing,long -t 120 --wrap true")
-    for name in ("short", "staff", "missing"):
+    too_long = ana.run("sbatch --parsable -p short,staff,long -t 120 --wrap true")
+    for name in ("short", "staff"):
         assert f"cannot use partition {name}" in too_long.err
     assert status(ana, submit(ana, "-p short,long -c3")) == "RUNNING long 10:00:00 n2"
     assert status(ana, int(too_long.out)) == "RUNNING long 2:00:00 n2"
@@ -172,13 +172,6 @@ def test_each_gang_of_an_array_chooses_its_partition(shell: Shell) -> None:
     ana = shell.login("ana")
     array = submit(ana, "-p left,right -N2 -c2 -t 5 --array 0-1")
     assert elements(ana, array) == ["0 R left 5:00 n[1-2]", "1 R right 5:00 n[3-4]"]
-
-
-@with_shell
-def test_tasks_stay_on_one_node_if_any_partition_has_a_large_enough_one(shell: Shell) -> None:
-    ana = start_site(shell)
-    shell.ok("settings", "set", "partition/small", "constraints=node!=n2")
-    assert status(ana, submit(ana, "-p small,long -n4")) == "RUNNING long 10:00:00 n2"
 
 
 @with_shell

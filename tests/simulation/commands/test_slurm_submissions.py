@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from node.host.slurm_commands import SLURM_COMMANDS
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
@@ -95,7 +93,7 @@ def test_sbatch_accepts_slurms_forms_of_values(shell: Shell) -> None:
 
 
 @with_shell
-def test_other_cluster_is_refused(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_other_cluster_is_refused(shell: Shell) -> None:
     ana = start(shell)
     job = hold(ana, "")
     (ana.home / "job.sh").write_text("#!/bin/sh\n#SBATCH -M other\ntrue\n")
@@ -110,7 +108,7 @@ def test_other_cluster_is_refused(shell: Shell, monkeypatch: pytest.MonkeyPatch)
         assert result.code, line
         assert "No cluster 'other'" in result.err, line
     own_name = ana.output("squeue -h -O cluster")
-    monkeypatch.setenv("SLURM_CLUSTERS", "other")
+    ana.environment["SLURM_CLUSTERS"] = "other"
     for name in SLURM_COMMANDS:
         assert "in SLURM_CLUSTERS" in ana.run("sbatch --wrap true" if name == "sbatch" else f"{name} true").err, name
     for name in (own_name.upper(), "fofoca", "all"):

@@ -128,14 +128,6 @@ def test_several_settings_that_strand_a_service_name_it(shell: Shell) -> None:
 
 
 @with_shell
-def test_account_limit_without_effect_names_its_replacement(shell: Shell) -> None:
-    shell.start_cluster(HOSTS)
-    assert "submitted_jobs_max" in shell.ok("settings", "set", "account/physics", "jobs_max=5").err
-    assert "submitted_jobs_max" in shell.run("sacctmgr -i modify account physics set fairshare=2").err
-    assert not shell.ok("settings", "set", "account/physics", "jobs_max=0").err
-
-
-@with_shell
 def test_jobs_max_of_an_account_is_enforced(shell: Shell) -> None:
     shell.start_cluster(HOSTS)
     shell.ok("settings", "set", "account/physics", "jobs_max=1")

@@ -36,6 +36,7 @@ def start_site(shell: Shell) -> Shell:
     command = "fofoca slurm import slurm.conf --sacctmgr-dump site.cfg"
     assert "would be changed" in shell.output(f"{command} --plan")
     assert shell.ok("settings", "show", "--json").json == []
+    command += " --accept-risk slurm-differences"
     shell.output(command)
     assert shell.output(command).startswith("0 of ")
     return shell.login("ana")
