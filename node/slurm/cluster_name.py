@@ -19,10 +19,7 @@ def cluster_name() -> str:
 
 def require_own_cluster(options: Mapping[str, str]) -> None:
     """Raise OptionError if --clusters, or else SLURM_CLUSTERS, names another cluster."""
-    if "clusters" in options:
-        check_cluster_names(options["clusters"], "--clusters")
-    else:
-        check_cluster_names(os.environ.get("SLURM_CLUSTERS", ""), "SLURM_CLUSTERS")
+    check_cluster_names(options.get("clusters", os.environ.get("SLURM_CLUSTERS", "")), "--clusters or SLURM_CLUSTERS")
 
 
 def check_cluster_names(names: str, source: str, own_name: Callable[[], str] = cluster_name) -> None:

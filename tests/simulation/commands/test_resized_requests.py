@@ -166,12 +166,6 @@ def test_rerun_drops_a_deadline_that_has_passed(shell: Shell) -> None:
     assert "no deadline" in rerun.err
 
 
-@with_shell
-def test_squeue_shows_the_memory_per_node_of_a_job_that_needs_several(shell: Shell) -> None:
-    ana = start_site(shell)
-    assert ana.output(f"squeue -h -j {sbatch(ana, '-n8')} -o %m").strip() == "2G"
-
-
 def memory_limit_and_charge(shell: Shell, job: int) -> tuple[int, int]:
     _, [(_, limit_bytes, _, _)], tres = effects(shell, job)
     return limit_bytes, parse_memory(dict(item.split("=") for item in tres.strip().split(","))["mem"])

@@ -110,7 +110,7 @@ def test_other_cluster_is_refused(shell: Shell) -> None:
     own_name = ana.output("squeue -h -O cluster")
     ana.environment["SLURM_CLUSTERS"] = "other"
     for name in SLURM_COMMANDS:
-        assert "in SLURM_CLUSTERS" in ana.run("sbatch --wrap true" if name == "sbatch" else f"{name} true").err, name
+        assert "SLURM_CLUSTERS" in ana.run("sbatch --wrap true" if name == "sbatch" else f"{name} true").err, name
     for name in (own_name.upper(), "fofoca", "all"):
         assert ana.output(f"squeue -h -o %i -M {name}") == str(job)
     assert not ana.run(f"sbatch -M {own_name} --wrap true").err
