@@ -16,8 +16,8 @@ from node.base.notation.output_paths import missing_directory_warnings, private_
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
-from node.slurm.cluster_name import check_cluster_names
 from node.slurm.commands.submission import with_default_memory
+from node.slurm.options.clusters import check_cluster_names
 from node.slurm.options.command_line import effective_options
 from node.slurm.options.directives import check_script, script_components
 from node.slurm.options.foreign_directives import foreign_options

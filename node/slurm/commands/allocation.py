@@ -22,7 +22,7 @@ from node.command_support.exec_session import ExecSession
 from node.command_support.exit_codes import raise_signalled
 from node.command_support.waiting import is_retryable
 from node.slurm.agent_client import with_retries
-from node.slurm.cluster_name import require_own_cluster
+from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.commands.session_guard import guarded
 from node.slurm.commands.submission import dry_run, print_warnings, submit, submit_line, with_site_defaults
 from node.slurm.options.components import ignored_in_later_components

@@ -15,7 +15,7 @@ from node.base.errors import InvalidValue
 from node.base.terminal.streams import print_file
 from node.slurm.agent_client import AgentClient, current_user
 from node.slurm.brief_lists import fields_for
-from node.slurm.cluster_name import require_own_cluster
+from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.jobs import JobRow, ListedJob, read_states
 from node.slurm.options.job_selection import (
     ResolvedIds,

@@ -8,10 +8,12 @@ from typing import Any
 
 from node.slurm.agent_client import AgentClient
 from node.slurm.associations import AccountTree
-from node.slurm.cluster_name import check_cluster_names, cluster_name, require_own_cluster
+from node.slurm.cluster_name import cluster_name
+from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.commands.sacctmgr_changes import change
 from node.slurm.commands.sacctmgr_files import dump, load
 from node.slurm.limit_words import UNSUPPORTED, WORDS, format_word, tres_name
+from node.slurm.options.clusters import check_cluster_names
 from node.slurm.options.option_parser import (
     OptionError,
     ParsedOptions,
@@ -125,7 +127,7 @@ def _show(kind: str, words: Sequence[str], parsed: ParsedOptions) -> int:
     assignments = (word.split("=", 1) for word in words if "=" in word)
     conditions = {normalize_name(name): value for name, value in assignments}
     for name in ("cluster", "clusters"):
-        check_cluster_names(conditions.pop(name, ""), "Cluster=")
+        check_cluster_names(conditions.pop(name, ""), "Cluster=", cluster_name)
     if entry_names := [word for word in words if "=" not in word and word.lower() not in FLAGS]:
         conditions["name"] = ",".join(entry_names)
     default_format = DEFAULTS[kind]

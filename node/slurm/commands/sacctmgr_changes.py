@@ -15,8 +15,9 @@ from node.base.errors import ApiProblem, InvalidValue
 from node.slurm import settings_writer
 from node.slurm.agent_client import AgentClient
 from node.slurm.associations import ROOT, AccountTree
-from node.slurm.cluster_name import check_cluster_names
+from node.slurm.cluster_name import cluster_name
 from node.slurm.limit_words import Fields, find_word, limited_gres, set_word, tres_name
+from node.slurm.options.clusters import check_cluster_names
 from node.slurm.options.option_parser import OptionError
 from scheduler.model.user_names import USER_NAME, USER_NAME_EXPECTED
 
@@ -61,7 +62,7 @@ class Command:
         key = name.lower().removesuffix("s")
         selects = self.verb == "add" or not is_setting
         if key == "cluster":
-            check_cluster_names(text, "Cluster=")
+            check_cluster_names(text, "Cluster=", cluster_name)
         elif selects and key in ("name", self.kind.removesuffix("s")):
             self.names += self._names(self.kind, text)
         elif selects and key == "account" and self.kind in ("user", "coordinator"):

@@ -10,7 +10,8 @@ from node.base.errors import InvalidValue
 from node.slurm import settings_writer
 from node.slurm.agent_client import AgentClient
 from node.slurm.associations import AccountTree
-from node.slurm.cluster_name import check_cluster_names, cluster_name
+from node.slurm.cluster_name import cluster_name
+from node.slurm.options.clusters import check_cluster_names
 from node.slurm.options.option_parser import OptionError
 
 FILE_BYTES_MAX = 16 << 20
@@ -23,7 +24,7 @@ def _arguments(words: Sequence[str]) -> tuple[str, list[str]]:
         raise OptionError(f"error: Unknown option: {unknown[0]}")
     for name, equals, value in pairs:
         if equals and name.lower() == "cluster":
-            check_cluster_names(value, "Cluster=")
+            check_cluster_names(value, "Cluster=", cluster_name)
     path = next((value for name, equals, value in pairs if equals and name.lower() == "file"), "")
     return path, [name for name, equals, _ in pairs if not equals]
 
@@ -71,7 +72,7 @@ def dump(words: Sequence[str]) -> int:
 
     path, positionals = _arguments(words)
     name = positionals[0] if positionals else cluster_name()
-    check_cluster_names(name, "`sacctmgr dump`")
+    check_cluster_names(name, "`sacctmgr dump`", cluster_name)
     path = path or f"{name}.cfg"
     tree = AccountTree(AgentClient().list_settings())
     lines = format_dump(name, tree)

@@ -16,7 +16,7 @@ from node.command_support.repeated_commands import require_own_process
 from node.command_support.task_pages import with_all_tasks
 from node.host.login_environment import login_environment
 from node.slurm.agent_client import AgentClient
-from node.slurm.cluster_name import require_own_cluster
+from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.commands.submission import (
     dry_run,
     print_warnings,

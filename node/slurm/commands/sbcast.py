@@ -9,8 +9,8 @@ import os
 import stat
 from collections.abc import Sequence
 
-from node.slurm.cluster_name import require_own_cluster
 from node.slurm.commands.broadcast_script import RECEIVE_SCRIPT
+from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.commands.srun import main as srun
 from node.slurm.options.option_parser import OptionError, table_of
 

@@ -16,7 +16,7 @@ from node.base.notation.task_ranges import ELEMENTS_FROM
 from node.command_support.repeated_commands import require_own_process
 from node.slurm.agent_client import AgentClient, current_user, unknown_users
 from node.slurm.brief_lists import BRIEF_FIELDS
-from node.slurm.cluster_name import require_own_cluster
+from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.job_listing import lines
 from node.slurm.jobs import UNFINISHED, JobRow, read_states
 from node.slurm.options.job_selection import (

@@ -15,8 +15,8 @@ from node.base.notation.task_ranges import format_ranges
 from node.base.terminal.streams import print_file
 from node.command_support.repeated_commands import require_own_process
 from node.slurm.agent_client import AgentClient, ClusterUnreachable
-from node.slurm.cluster_name import require_own_cluster
 from node.slurm.commands import scontrol_power, scontrol_reservations, scontrol_steps
+from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.commands.scontrol_prompt import REQUEUE_SIGNALS, run_prompt
 from node.slurm.commands.scontrol_show import show
 from node.slurm.commands.scontrol_top import top

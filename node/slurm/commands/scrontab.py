@@ -16,8 +16,10 @@ from node.base.notation.timezone import local_timezone
 from node.base.terminal.streams import print_file
 from node.host.login_environment import login_environment
 from node.slurm.agent_client import AgentClient, current_user
-from node.slurm.cluster_name import check_cluster_names, require_own_cluster
+from node.slurm.cluster_name import cluster_name
+from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.commands.submission import print_warnings, with_default_memory, with_default_requeue
+from node.slurm.options.clusters import check_cluster_names
 from node.slurm.options.command_line import effective_options
 from node.slurm.options.crontab import CrontabEntry, entries
 from node.slurm.options.option_parser import OptionError, table_of
@@ -105,7 +107,7 @@ def _body(agent: AgentClient, entry: CrontabEntry) -> dict[str, Any]:
     site = Site(agent.request)
     try:
         (parsed,) = effective_options(SBATCH, [], {}, [entry.options])
-        check_cluster_names(parsed.get("clusters"), "--clusters")
+        check_cluster_names(parsed.get("clusters"), "--clusters", cluster_name)
         print_warnings("scrontab", ignored_options(parsed.values, SBATCH), parsed.values)
         options = with_default_memory(site, {"export": "NONE", **parsed.values})
         body = job_body(with_default_requeue(site, options), submission)

@@ -9,7 +9,7 @@ import time
 from collections.abc import Sequence
 
 from node.slurm.agent_client import UNFINISHED, AgentClient
-from node.slurm.cluster_name import require_own_cluster
+from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.job_listing import lines
 from node.slurm.options.option_parser import OptionError, table_of
 

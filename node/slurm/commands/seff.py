@@ -12,7 +12,8 @@ from node.base.errors import InvalidValue
 from node.base.notation.task_ranges import format_ranges
 from node.command_support.task_pages import tasks_from
 from node.slurm.agent_client import AgentClient
-from node.slurm.cluster_name import cluster_name, require_own_cluster
+from node.slurm.cluster_name import cluster_name
+from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.job_listing import lines
 from node.slurm.jobs import UNFINISHED, JobRow, ListedJob
 from node.slurm.options.job_selection import ResolvedIds, matches_selector

@@ -12,8 +12,8 @@ from node.base.notation.host_lists import compress_hosts, expand_hosts
 from node.base.terminal.streams import verbatim
 from node.command_support.repeated_commands import require_own_process
 from node.slurm.agent_client import AgentClient
-from node.slurm.cluster_name import require_own_cluster
 from node.slurm.commands.heading import print_date, print_options
+from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.options.option_parser import OptionError, ParsedOptions, table_of
 from node.slurm.output.columns import Field, by_letters, by_names, sort_items, table
 from node.slurm.output.job_columns import format_timestamp

@@ -15,7 +15,8 @@ from fofoca.documents import WaitingDocument
 from node.base.notation.task_ranges import parse_job
 from node.slurm.agent_client import AgentClient
 from node.slurm.associations import AccountTree
-from node.slurm.cluster_name import cluster_name, require_own_cluster
+from node.slurm.cluster_name import cluster_name
+from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.job_listing import lines
 from node.slurm.jobs import JobRow
 from node.slurm.options.job_selection import ResolvedIds, by_job, is_selected, named_jobs, narrowed

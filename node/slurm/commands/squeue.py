@@ -15,8 +15,8 @@ from node.command_support.exit_codes import TEMPORARY_FAILURE
 from node.command_support.repeated_commands import require_own_process
 from node.slurm.agent_client import AgentClient, current_user, missing_jobs_warning, unknown_users
 from node.slurm.brief_lists import fields_for
-from node.slurm.cluster_name import require_own_cluster
 from node.slurm.commands.heading import print_date, print_options
+from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.job_listing import lines
 from node.slurm.jobs import COMPACT, UNFINISHED, JobRow, ListedJob, read_states
 from node.slurm.options.job_selection import (

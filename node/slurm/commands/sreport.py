@@ -15,8 +15,10 @@ from node.base.notation.timestamps import parse_timestamp
 from node.command_support.exit_codes import TEMPORARY_FAILURE
 from node.slurm.agent_client import AgentClient, warn
 from node.slurm.associations import ROOT, AccountTree
-from node.slurm.cluster_name import check_cluster_names, cluster_name, require_own_cluster
+from node.slurm.cluster_name import cluster_name
+from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.limit_words import resource_name, tres_name
+from node.slurm.options.clusters import check_cluster_names
 from node.slurm.options.option_parser import OptionError, table_of
 from node.slurm.output.columns import Column, by_widths, normalize_name, record_table
 
@@ -102,7 +104,7 @@ def main(arguments: Sequence[str]) -> int:
     assignments = (word.split("=", 1) for word in parsed.words if "=" in word)
     options = {normalize_name(name): value for name, value in assignments}
     for name in ("cluster", "clusters"):
-        check_cluster_names(options.pop(name, ""), "Clusters=")
+        check_cluster_names(options.pop(name, ""), "Clusters=", cluster_name)
     if unknown := sorted(options.keys() - {"start", "end", "accounts", "account", "users", "user", "format"}):
         raise OptionError(f"error: Unknown condition: {unknown[0]}. Use start, end, accounts, users or format.")
     names = [word.lower() for word in parsed.words if "=" not in word]

@@ -12,13 +12,14 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from fofoca.transport.agents import Agents
-from node.slurm.cluster_name import check_cluster_names
+from node.slurm.cluster_name import cluster_name
 from node.slurm.commands.components import enter_job, is_heterogeneous, on_named_component, run_on_components
 from node.slurm.commands.job_containers import step_agents
 from node.slurm.commands.mpi import LAUNCHER_VARIABLE
 from node.slurm.commands.step import run_step
 from node.slurm.commands.step_parts import print_messages
 from node.slurm.commands.submission import print_warnings
+from node.slurm.options.clusters import check_cluster_names
 from node.slurm.options.command_line import effective_options, parse_components
 from node.slurm.options.option_parser import OptionError, ParsedOptions
 from node.slurm.options.programs import command as programs
@@ -57,7 +58,7 @@ def main(arguments: Sequence[str]) -> int:
     if not job:
         return _in_new_job(components)
     for component in components:  # A step runs in its job, whichever cluster SLURM_CLUSTERS names.
-        check_cluster_names(component.get("clusters"), "--clusters")
+        check_cluster_names(component.get("clusters"), "--clusters", cluster_name)
     if is_heterogeneous(components):
         if job != os.environ.get("SLURM_JOB_ID"):
             enter_job(_other_allocation(step_agents(), job), components)

@@ -10,7 +10,8 @@ from fofoca.documents import SharesViewDocument
 from node.base.terminal.streams import verbatim
 from node.slurm.agent_client import AgentClient, current_user
 from node.slurm.associations import ROOT, AccountTree
-from node.slurm.cluster_name import cluster_name, require_own_cluster
+from node.slurm.cluster_name import cluster_name
+from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.limit_words import format_tres
 from node.slurm.options.option_parser import Option, ParsedOptions, ValueMode, table_of
 from node.slurm.output.columns import Column, by_widths, normalize_name, print_field_names, record_table

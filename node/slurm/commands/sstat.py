@@ -9,8 +9,8 @@ from functools import partial
 from node.base.errors import ClientError, NodeError
 from node.base.terminal.streams import verbatim
 from node.slurm.agent_client import AgentClient, warn
-from node.slurm.cluster_name import require_own_cluster
 from node.slurm.commands.job_containers import JobContainers, step_agents
+from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.commands.step_usage import total_usage
 from node.slurm.jobs import UNFINISHED
 from node.slurm.options.job_selection import ResolvedIds, matches_selector, named_jobs

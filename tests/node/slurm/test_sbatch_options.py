@@ -11,8 +11,7 @@ from typing import Any
 import pytest
 
 from node.base.errors import InvalidValue
-from node.slurm import cluster_name
-from node.slurm.commands import allocation, components, salloc, sbatch, squeue, srun, step, step_control
+from node.slurm.commands import allocation, components, own_cluster, salloc, sbatch, squeue, srun, step, step_control
 from node.slurm.options.host_files import expand_host_files
 from node.slurm.options.option_parser import (
     HELP,
@@ -67,8 +66,8 @@ IN_STEPS = {
     "hint": "nomultithread", "threads-per-core": "1",
 }  # fmt: skip
 OF_PROGRAMS: dict[str, tuple[ModuleType, ...]] = {
-    "sbatch": (sbatch, cluster_name), "srun": (srun, step, step_control, allocation, components),
-    "salloc": (salloc, allocation, cluster_name),
+    "sbatch": (sbatch, own_cluster), "srun": (srun, step, step_control, allocation, components),
+    "salloc": (salloc, allocation, own_cluster),
 }  # fmt: skip
 """The modules in which each command handles options itself. Such an option's name appears in their source."""
 

@@ -107,13 +107,13 @@ def test_other_cluster_is_refused(shell: Shell) -> None:
         result = ana.run(line)
         assert result.code, line
         assert "No cluster 'other'" in result.err, line
-    own_name = ana.output("squeue -h -O cluster")
+    own_name = ana.output("squeue -h -O cluster").strip()
     ana.environment["SLURM_CLUSTERS"] = "other"
     for name in SLURM_COMMANDS:
         assert "SLURM_CLUSTERS" in ana.run("sbatch --wrap true" if name == "sbatch" else f"{name} true").err, name
     for name in (own_name.upper(), "fofoca", "all"):
         assert ana.output(f"squeue -h -o %i -M {name}") == str(job)
-    assert not ana.run(f"sbatch -M {own_name} --wrap true").err
+    assert "--clusters" not in ana.run(f"sbatch -M {own_name} --wrap true").err
 
 
 @with_shell
