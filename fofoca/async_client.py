@@ -275,7 +275,7 @@ class AsyncJob:
 
     async def follow(self, task: int | None = None, *, rank: int = 0, stream: Stream = "both") -> AsyncIterator[str]:
         """See `Job.follow`."""
-        position = LogPosition(task, stream, rank=rank)
+        position = LogPosition(task, stream, rank=rank, needs_all=True)
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         while not position.is_complete:
             data = await self._run(self._operations.next_output(self.id, position, follow=True))

@@ -317,7 +317,7 @@ class Job:
 
     def follow(self, task: int | None = None, *, rank: int = 0, stream: Stream = "both") -> Iterator[str]:
         """Yield pieces of a task's output as they are written, until the task has finished."""
-        position = LogPosition(task, stream, rank=rank)
+        position = LogPosition(task, stream, rank=rank, needs_all=True)
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         while not position.is_complete:
             data = self._run(self._operations.next_output(self.id, position, follow=True))

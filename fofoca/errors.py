@@ -14,6 +14,7 @@ ClientError
 ├── SubmissionUnknown     a submission may or may not have created a job
 ├── WaitTimeout           a job did not finish in time, and continues to run
 ├── ArchiveError          local files cannot be packed or extracted (archives.py)
+├── IncompleteResults     output or files are missing, or differ from those of a local run
 ├── WorkflowError         a workflow file is invalid (workflows.py)
 ├── RemoteError           a function raised an exception that cannot be pickled
 └── JobFailed             a job finished without succeeding
@@ -24,9 +25,13 @@ ClientError
 
 from __future__ import annotations
 
-from typing import Any
+from collections.abc import Sequence
+from typing import TYPE_CHECKING, Any
 
 from fofoca.redaction import shorten
+
+if TYPE_CHECKING:
+    from pathlib import Path
 
 OUTCOME_UNKNOWN = "outcome-unknown"
 
@@ -158,6 +163,16 @@ class PythonMismatch(JobFailed):
 
 class ResultLost(ClientError):
     """A call has succeeded, but its result was released, or the cluster no longer has it."""
+
+
+class IncompleteResults(ClientError):
+    """Some output or files are missing, or differ from those of a local run. `paths` has the files that arrived."""
+
+    exit_code = 74
+
+    def __init__(self, message: str, paths: Sequence[Path] = ()) -> None:
+        super().__init__(message)
+        self.paths = list(paths)
 
 
 class RemoteError(ClientError):

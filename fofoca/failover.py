@@ -55,6 +55,7 @@ class Failover:
         consent: str = "",
     ) -> None:
         self._consent = consent
+        agents.accepted_risks = [code.strip() for code in consent.split(",")]
         self.clock = clock
         self._agents = agents
         self._retry_s = retry_s

@@ -5,19 +5,23 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import IO
+from typing import IO, TYPE_CHECKING
 
 from fofoca.archives import Archive, ArchiveError, extract, pack_path, spool_files
 from fofoca.documents import JobDocument
 from fofoca.errors import AgentUnreachable, ClientError
 from fofoca.ranks import is_gang_array, task_label
+from fofoca.risks import MISSING_RESULTS, Danger, require_complete
 from fofoca.routes import API
 from fofoca.sync_manifest import MANIFEST
 from fofoca.transport.agents import Agents
+
+if TYPE_CHECKING:
+    from fofoca.sync_cache import SyncCache
 
 STALL_TIMEOUT_S = 120.0
 COPY_BYTES_PER_S_MIN = 1 << 20
@@ -104,21 +108,22 @@ def download(
     directory: str | os.PathLike[str],
     progress: Progress | None = None,
     warn: Warn = lambda _text: None,
+    dangers: Iterable[Danger] = (),
 ) -> list[Path]:
     """Download the artifacts of a job's finished tasks into a directory, and return the paths of the files.
 
     `job_id` can select tasks, as in "12001.0-9". Each task of an array or a gang gets a subdirectory that is named
     after its index, or ELEMENT/RANK in an array of gangs. The results of `--sync` are merged into the directory instead
-    (see `merge_results`). Raises NoArtifacts, or ClientError if the artifacts cannot be fetched or written.
+    (see `merge_results`). Raises NoArtifacts, or ClientError if the artifacts cannot be fetched or written. Raises
+    IncompleteResults afterwards if there are `dangers`, or if the directory differs from that of a local run.
     """
-    import tempfile
-
     from fofoca.result_names import ResultNames
-    from fofoca.sync_cache import SyncCache
     from fofoca.sync_results import merge_results
 
-    job, digests, checkpoints = _stored_artifacts(agents, job_id, warn)
-    if not (digests or checkpoints):
+    job, digests, checkpoints, is_stopping = _stored_artifacts(agents, job_id)
+    text = f"Cancelled tasks have not stored their results yet. Run `fofoca job download {job_id}` later."
+    dangers = [*dangers, *([Danger(MISSING_RESULTS, text)] if is_stopping else [])]
+    if not (digests or checkpoints or is_stopping):
         raise NoArtifacts(_describe_no_artifacts(job))
     has_many_tasks = bool(job["asked"].get("array") or job["asked"].get("nodes"))
     is_script = bool(job["asked"].get("directory")) and not job["asked"].get("command")  # Only rank 0 has artifacts.
@@ -146,14 +151,18 @@ def download(
                     paths += [Path(directory, path) for path in names]
                     continue
                 if not staged:
-                    os.makedirs(directory, exist_ok=True)
-                    local_names.remember(SyncCache(Path(directory).resolve()).originals)
-                    staging = cleanup.enter_context(tempfile.TemporaryDirectory(prefix=".fofoca-", dir=directory))
+                    known, staging = cleanup.enter_context(_staging(Path(directory)))
+                    local_names.remember(known.originals)
                 staged[label] = Path(staging, str(index))
                 write(chunks, staged[label], digest, skip=CALL_JOURNAL)
             if staged:
-                manifest = job["asked"].get("sync_manifest", "")
-                paths += merge_results(staged, Path(directory), job["id"], warn, manifest, local_names.originals)
+                merged, differences = merge_results(
+                    staged, Path(directory), job["id"], known, warn, local_names.originals
+                )
+                paths += merged
+                dangers += differences
+        if staged and "." not in str(job_id):
+            _settle(job, Path(directory))
     except OSError as error:
         raise ArchiveError(
             f"Cannot write {error.filename2 or error.filename or directory}: {error.strerror}."
@@ -161,21 +170,45 @@ def download(
     finally:
         for text in local_names.warnings():
             warn(f"job {job['id']}: {text}")
+    require_complete(agents, dangers, warn, paths)
     return paths
 
 
-def _stored_artifacts(
-    agents: Agents, job_id: int | str, warn: Warn
-) -> tuple[JobDocument, dict[int, str], dict[int, str]]:
+@contextmanager
+def _staging(directory: Path) -> Iterator[tuple[SyncCache, Path]]:
+    """Lock a directory of `--sync`, and provide its record and an empty subdirectory."""
+    import shutil
+
+    from fofoca.sync_cache import SyncCache
+
+    directory.mkdir(parents=True, exist_ok=True)
+    with SyncCache.locked(directory.resolve()) as known:
+        staging = directory / known.staging_name
+        shutil.rmtree(staging, ignore_errors=True)
+        staging.mkdir(mode=0o700)
+        try:
+            yield known, staging
+        finally:
+            shutil.rmtree(staging, ignore_errors=True)
+
+
+def _settle(job: JobDocument, directory: Path) -> None:
+    """Record that a job's results have arrived. If the user has chosen another directory, they stay only there."""
+    from fofoca.sync_cache import SyncCache
+
+    for root in () if job["state"] in ("pending", "running") else {directory.resolve(), Path.cwd()}:
+        with SyncCache.locked(root) as known:
+            known.settle(job["id"], job["asked"].get("sync_manifest", ""))
+
+
+def _stored_artifacts(agents: Agents, job_id: int | str) -> tuple[JobDocument, dict[int, str], dict[int, str], bool]:
     """Like `_artifacts`, but wait for the results of cancelled tasks."""
     job, digests, checkpoints, is_stopping = _artifacts(agents, job_id)
     deadline = time.monotonic() + STOP_WAIT_S
     while is_stopping and time.monotonic() < deadline:
         time.sleep(STOP_POLL_S)
         job, digests, checkpoints, is_stopping = _artifacts(agents, job_id)
-    if is_stopping:
-        warn(f"cancelled tasks have not stored their results yet. Run `fofoca job download {job_id}` later")
-    return job, digests, checkpoints
+    return job, digests, checkpoints, is_stopping
 
 
 def _starts_with_manifest(chunks: Iterator[bytes]) -> tuple[bool, Iterator[bytes]]:
@@ -187,9 +220,11 @@ def _starts_with_manifest(chunks: Iterator[bytes]) -> tuple[bool, Iterator[bytes
     return head.startswith(marker), chain((head,), chunks)
 
 
-def unsuccessful_tasks(counts: Mapping[str, int]) -> str:
-    """Describe the tasks that have not succeeded, as in "2 failed, 1 running". Return "" if there are none."""
-    return ", ".join(f"{count} {state}" for state, count in counts.items() if count and state != "succeeded")
+def unsuccessful_tasks(job_id: int, counts: Mapping[str, int]) -> list[Danger]:
+    """Describe the tasks that have not succeeded, if there are any."""
+    tasks = ", ".join(f"{count} {state}" for state, count in counts.items() if count and state != "succeeded")
+    text = f"The artifacts of job {job_id} were downloaded, but may be incomplete, because of these tasks: {tasks}."
+    return [Danger(MISSING_RESULTS, text)] if tasks else []
 
 
 def spool_artifacts(agents: Agents, digest: str, prefix: str) -> dict[str, IO[bytes]]:

@@ -66,18 +66,24 @@ def _git(directory: Path, *arguments: str) -> str:
     return os.fsdecode(subprocess.run([program, *arguments], cwd=directory, capture_output=True, check=False).stdout)
 
 
+def read_text(path: Path) -> str:
+    content = path.read_bytes()
+    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return content.decode("utf-16", "replace")
+    return content.decode("utf-8-sig", "surrogateescape")
+
+
 def read_rules(directory: Path, name: str = ".gitignore") -> list[Rule]:
     """Return the rules of an absolute directory's ignore file, if it has one. Raises OSError if that is unreadable."""
     if not os.path.isfile(directory / name):
         return []
-    content = (directory / name).read_bytes()
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        text = content.decode("utf-16", "replace")
-    else:
-        text = content.decode("utf-8-sig", "surrogateescape")
+    text = read_text(directory / name)
     if IS_WINDOWS and name == OWN_FILE:  # No letter needs an escape, so such a backslash separates a path.
         text = re.sub(r"\\(?=[\w.\r\n]|\Z)", "/", text)
-    flags = re.IGNORECASE if _ignores_case(directory / name) else re.NOFLAG
+    return parse_rules(directory, text, re.IGNORECASE if _ignores_case(directory / name) else re.NOFLAG)
+
+
+def parse_rules(directory: Path, text: str, flags: re.RegexFlag = re.NOFLAG) -> list[Rule]:
     rules = []
     for line in re.split(r"[\r\n]", text):
         pattern = line.rstrip(" ")
@@ -128,6 +134,11 @@ def may_include_below(rules: Sequence[Rule], directory: Path) -> bool:
     )
 
 
+def exact_pattern(name: str) -> str:
+    """Return the pattern that matches only this relative path."""
+    return "/" + re.sub(r"[\r\n]", "?", escape(name))
+
+
 def escape(name: str) -> str:
     return re.sub(r"[\\*?\[]| $", r"\\\g<0>", name)
 
@@ -136,7 +147,7 @@ def rebased(rule: Rule, root: Path, path: Path) -> str:
     """Return a pattern for an ignore file in `root` that matches `path`, and if possible all that `rule` matches."""
     prefix = "".join(f"/{escape(part)}" for part in path.parts[len(root.parts) : rule.depth])
     if rule.is_anchored and rule.depth < len(root.parts):
-        return f"/{escape(path.relative_to(root).as_posix())}"
+        return exact_pattern(path.relative_to(root).as_posix())
     if not prefix:
         return rule.text
     return f"{prefix}/{rule.text.removeprefix('/')}" if rule.is_anchored else f"{prefix}/**/{rule.text}"

@@ -32,6 +32,7 @@ from fofoca.job_body import Command, job_body
 from fofoca.keyword_errors import naming_keywords, with_keywords
 from fofoca.ranks import member_index
 from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
+from fofoca.risks import MISSING_RESULTS, Danger, require_complete
 from fofoca.routes import API
 from fofoca.steps import Operation, Result
 from fofoca.transport.agents import ApiResponse
@@ -70,6 +71,8 @@ class LogPosition:
     is_complete: bool = False
     rank: int = 0
     """The rank of a gang's member, until the first request has included it in `task`."""
+    needs_all: bool = False
+    """Whether missing output raises IncompleteResults. Otherwise it is skipped."""
 
 
 @dataclass
@@ -130,12 +133,15 @@ class Operations:
     def _transfer(self, function: Callable[..., Result], **arguments: Any) -> Operation[Result]:
         """Call a function that transfers files, and issue its warnings in the caller's thread."""
         texts: list[str] = []
-        result = yield from self.cluster.transfer(
-            partial(function, warn=texts.append, progress=self.progress, **arguments)
-        )
-        for text in texts:
-            warn_caller(with_keywords(text))
-        return result
+        try:
+            return (
+                yield from self.cluster.transfer(
+                    partial(function, warn=texts.append, progress=self.progress, **arguments)
+                )
+            )
+        finally:
+            for text in texts:
+                warn_caller(with_keywords(text))
 
     def upload(self, body: Mapping[str, Any], base: LocalPath = ".", sync: bool = False) -> Operation[dict[str, Any]]:
         """Upload the local paths in the body of a job or workflow, and return the body with their digests instead."""
@@ -246,12 +252,8 @@ class Operations:
         return str(response.json()["summary"])
 
     def download(self, job_id: int, directory: LocalPath) -> Operation[list[Path]]:
-        counts = (yield from self.status(job_id)).counts
-        paths = yield from self._transfer(files.download, job_id=job_id, directory=directory)
-        task_summary = files.unsuccessful_tasks(counts)
-        if task_summary:
-            warn_caller(f"The artifacts of job {job_id} may be incomplete, because of these tasks: {task_summary}.")
-        return paths
+        dangers = files.unsuccessful_tasks(job_id, (yield from self.status(job_id)).counts)
+        return (yield from self._transfer(files.download, job_id=job_id, directory=directory, dangers=dangers))
 
     # --- Logs and events
 
@@ -276,12 +278,13 @@ class Operations:
         position.attempt = int(response.headers["x-attempt"])
         position.is_complete = response.headers["x-ended"] == "1" or not (follow or response.body)
         reasons = dict.fromkeys(gap["why"] for gap in json.loads(response.headers.get("x-gaps", "[]")))
-        if reasons:
-            warn_caller(f"Part of the output of job {job_id} is missing: {'; '.join(reasons)}.")
+        if reasons and position.needs_all:
+            text = f"Part of the output of job {job_id} is missing: {'; '.join(reasons)}."
+            require_complete(self.cluster.agents(), [Danger(MISSING_RESULTS, text)], warn_caller)
         return response.body
 
     def logs(self, job_id: int, task: int | None, stream: Stream, rank: int = 0) -> Operation[str]:
-        position = LogPosition(task, stream, rank=rank)
+        position = LogPosition(task, stream, rank=rank, needs_all=True)
         pieces = []
         while not position.is_complete:
             piece = yield from self.next_output(job_id, position, follow=False)

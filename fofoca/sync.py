@@ -1,7 +1,7 @@
 """Send a directory with a job, for `--sync`. All functions block.
 
 A cache file for each directory lists the archives that were sent before. A later job reuses them, and adds an archive
-of the changed files on top. Losing the cache costs only another transfer.
+of the changed files on top.
 """
 
 from __future__ import annotations
@@ -19,12 +19,21 @@ from typing import Any, NamedTuple
 
 from fofoca.archives import ArchiveError, Entry, pack_bytes, pack_entries, pack_path, read_files, upload_name
 from fofoca.command_words import named_paths
-from fofoca.errors import ApiProblem, ClientError
-from fofoca.files import Progress, Warn, fetch, upload_archive
+from fofoca.errors import ApiProblem, ClientError, NotFound
+from fofoca.files import NoArtifacts, Progress, Warn, download, fetch, upload_archive
 from fofoca.local_system import file_status, with_mode
 from fofoca.result_names import EXECUTABLE, LINK, translate
+from fofoca.risks import (
+    DIFFERENT_RESULTS,
+    MISSING_RESULTS,
+    OMITTED_FILES,
+    OUTSIDE_PATHS,
+    Danger,
+    is_accepted,
+    require_consent,
+)
 from fofoca.sync_cache import SentArchive, SyncCache, version_of
-from fofoca.sync_differences import command_of, missing_results, unreachable_paths, unsaved_results
+from fofoca.sync_differences import command_of, missing_results, unreachable_paths, unsaved_results, unused_environment
 from fofoca.sync_manifest import (
     DIRECTORY,
     INHERITED,
@@ -38,7 +47,7 @@ from fofoca.sync_manifest import (
     parents_of,
     walk,
 )
-from fofoca.sync_selection import BUILD_FILES, RULES_FILE, DirectoryTooLarge, Selection
+from fofoca.sync_selection import RULES_FILE, DirectoryTooLarge, Selection, add_rules
 from fofoca.transport.agents import Agents
 
 ATTEMPTS_MAX = 4
@@ -46,8 +55,7 @@ REUSED_ARCHIVES_MAX = 24
 NEW_ARCHIVES = 8
 """New files are split into about this many archives, because deleting a file makes its archive useless."""
 ARCHIVE_BYTES_MIN = 1 << 20
-OUTDATED_UNIX_S = 315_619_200
-"""The modification time of an outdated result. It is in 1980, which ZIP files can still store."""
+LINES_MAX = 100
 DEPENDENCIES_MAX = 1000
 """The number of a job's dependencies whose directories are looked up."""
 
@@ -85,46 +93,51 @@ def with_directory(
     that the user did not request the copy. It then always includes the files that the commands name, and only those if
     the directory is a home directory or too large.
 
-    Raises DirectoryTooLarge before any transfer, and ClientError if a file cannot be read or stored.
+    Raises DirectoryTooLarge or Conflict before any upload, and ClientError if a file cannot be read or stored.
     """
     root = Path(directory).resolve()
-    is_exact = _keeps_attributes(agents)
     named = list(dict.fromkeys(path for job in jobs for path in named_paths(command_of(job), root, outside=True)))
     uploads = {path: "" for job in jobs for path in job.get("files", {}).get("uploads", ())}
-    known = SyncCache(root)
-    copy, manifest = _make_copy(
-        agents, Copy(str(root), named, is_automatic, uploads, []), known, warn, progress, is_exact
-    )
+    require_consent(agents, list(unreachable_paths(jobs, root)))
+    inherited = [inherited_inputs(agents, job, root, can_inherit=True) for job in jobs]
+    _receive_results(agents, root, warn, progress, [entry["job"] for inputs in inherited for entry in inputs])
+    with SyncCache.locked(root) as known:
+        copy, manifest = _make_copy(agents, Copy(str(root), named, is_automatic, uploads, []), known, progress)
+        # An executor's body has no command yet, and its results arrive by themselves.
+        for _ in (job for job in jobs if "argv" in job or "script" in job):
+            known.expect(manifest)
     bodies = []
-    inherited = []
-    for job in jobs:
+    for job, inputs in zip(jobs, inherited, strict=True):
         files = dict(job.get("files", {}))
         files["uploads"] = [*(copy.uploads[path] for path in files.get("uploads", ())), *copy.archives, manifest]
         files["artifacts"] = [*files.get("artifacts", ()), MANIFEST]
-        if inputs := inherited_inputs(agents, job, root, warn, can_inherit=is_exact):
+        if inputs:
             files["inputs"] = [*files.get("inputs", ()), *inputs]
-            inherited += [entry["job"] for entry in inputs]
         bodies.append({**job, "files": files})
-    for text in (*unreachable_paths(jobs, root), *unsaved_results(jobs), *missing_results(agents, known, inherited)):
+    for text in (*unused_environment(jobs, root), *unsaved_results(jobs)):
         warn(text)
-    # An executor's body has no command yet, and its results arrive by themselves.
-    if any("argv" in job or "script" in job for job in jobs):
-        known.expect(manifest)
-    known.save()
     return bodies
 
 
-def _keeps_attributes(agents: Agents) -> bool:
-    version = agents.get_cluster_version().json()["active"]
-    if version < 9:
-        raise ClientError("--sync needs cluster version 9. Until the upgrade is complete, use --upload and --artifact.")
-    return version >= 10
+def _receive_results(
+    agents: Agents, root: Path, warn: Warn, progress: Progress | None, inherited: Sequence[int] = ()
+) -> None:
+    """Download the results of this directory's finished jobs, because a local run of the next job would see them."""
+    if is_accepted(agents, MISSING_RESULTS):
+        return
+    for job_id, manifest in missing_results(agents, SyncCache(root), inherited).items():
+        warn(f"the results of job {job_id} are downloaded first, because the new job may read them")
+        try:
+            download(agents, job_id, root, progress, warn)
+        except (NotFound, NoArtifacts) as error:
+            with SyncCache.locked(root) as known:
+                known.settle(job_id, manifest)
+            text = f"The copy would lack the results of job {job_id}. {error} The next submission does without them."
+            require_consent(agents, [Danger(MISSING_RESULTS, text)])
 
 
-def inherited_inputs(
-    agents: Agents, body: Mapping[str, Any], root: Path, warn: Warn, *, can_inherit: bool
-) -> list[dict[str, Any]]:
-    """Return the inputs that give a job's copy the results of its dependencies. Warn about those that it cannot get.
+def inherited_inputs(agents: Agents, body: Mapping[str, Any], root: Path, *, can_inherit: bool) -> list[dict[str, Any]]:
+    """Return the inputs that give a job's copy the results of its dependencies. Raises Conflict if it cannot get some.
 
     `can_inherit` is false for a job that runs in the directory itself.
     """
@@ -146,13 +159,14 @@ def inherited_inputs(
         waits = dependency["kind"] == "afterok" and dependency.get("task") is None and not queueing.get("after_any")
         if can_inherit and waits and copy and directory == str(root):
             inputs.append({"job": dependency["job"], "directory": INHERITED})
-        else:
+        elif is_active or SyncCache(Path(directory)).awaits(other["id"], other["asked"]["sync_manifest"]):
             missed.append(str(dependency["job"]))
     if missed:
-        warn(
-            f"the job gets no results of job {abbreviate(missed)} that are not in this directory yet. To pass them "
-            "on, submit both jobs here with --sync, and use afterok"
+        text = (
+            f"The job would not get the results of job {abbreviate(missed)}, which are not in this directory yet. "
+            "Download them first, or submit both jobs here with --sync, and use afterok."
         )
+        require_consent(agents, [Danger(MISSING_RESULTS, text)])
     return inputs
 
 
@@ -176,12 +190,10 @@ def copy_again(agents: Agents, manifest: str, warn: Warn, progress: Progress | N
     if old.directory != str(Path.cwd()):
         warn(f"the job was submitted in {old.directory}. Fetch its new results there with `fofoca job download`")
         return {}
-    known = SyncCache(Path(old.directory))
-    new, new_manifest = _make_copy(agents, old, known, warn, progress, _keeps_attributes(agents))
-    for text in missing_results(agents, known):
-        warn(text)
-    known.expect(new_manifest)
-    known.save()
+    _receive_results(agents, Path.cwd(), warn, progress)
+    with SyncCache.locked(Path.cwd()) as known:
+        new, new_manifest = _make_copy(agents, old, known, progress)
+        known.expect(new_manifest)
     replacements = {digest: list[str]() for digest in old.archives}
     replacements |= {digest: [new.uploads[path]] for path, digest in old.uploads.items()}
     return replacements | {manifest: [*new.archives, new_manifest]}
@@ -212,17 +224,18 @@ def _tree(source: Path) -> list[Path]:
     return [source, *(Path(top, name) for top, directories, files in os.walk(source) for name in directories + files)]
 
 
-def _make_copy(
-    agents: Agents, copy: Copy, known: SyncCache, warn: Warn, progress: Progress | None, is_exact: bool
-) -> tuple[Copy, str]:
+def _make_copy(agents: Agents, copy: Copy, known: SyncCache, progress: Progress | None) -> tuple[Copy, str]:
     """Upload the files of a copy. Return its description with the current digests, and the digest of its manifest."""
+    if agents.get_cluster_version().json()["active"] < 10:
+        raise ClientError(
+            "--sync needs cluster version 10. Until the upgrade is complete, use --upload and --artifact."
+        )
     root = Path(copy.directory)
     known.results = {name: value for name, value in known.results.items() if os.path.lexists(root / name)}
-    texts: list[str] = []
     for attempts_left in reversed(range(ATTEMPTS_MAX)):  # A local program can change or delete a file meanwhile.
         try:
             uploaded = {name: entry for path in copy.uploads for name, entry in _upload_entries(path, root)}
-            listing = _select(root, copy, uploaded, known, texts.append)
+            listing = _select(agents, root, copy, uploaded, known)
             job_names = _job_names(listing, known)
             listing = {translate(name, job_names): _original(name, entry, known) for name, entry in listing.items()}
             fingerprints = {name: _fingerprint(known, name, entry) for name, entry in (uploaded | listing).items()}
@@ -235,14 +248,8 @@ def _make_copy(
         except OSError as error:
             if not (attempts_left and isinstance(error, FileNotFoundError)):
                 raise ArchiveError(f"Cannot upload {error.filename or root}: {error.strerror}.") from None
-    for text in dict.fromkeys(texts):
-        warn(text)
     copy = copy._replace(uploads=digests, archives=archives)
-    if is_exact:
-        fingerprints[REPORT] = ""
-    else:
-        warn("until the cluster's upgrade is complete, the copy can lose modes and modification times")
-        fingerprints = {name: content_of(value) for name, value in fingerprints.items()}
+    fingerprints[REPORT] = ""
     omitted = {translate(name, job_names): OMITTED + value for name, value in known.results.items()}
     implied = {parent: DIRECTORY for name in uploaded for parent in parents_of(name)}
     manifest = json.dumps({**omitted, **implied, **fingerprints, MANIFEST: json.dumps(copy)}, sort_keys=True).encode()
@@ -295,10 +302,11 @@ def _upload(agents: Agents, path: str, root: Path, known: SyncCache, progress: P
     return digest
 
 
-def _select(root: Path, copy: Copy, uploaded: Listing, known: SyncCache, warn: Warn) -> Listing:
-    """Return the files to send, and warn about the paths that the task will not find."""
+def _select(agents: Agents, root: Path, copy: Copy, uploaded: Listing, known: SyncCache) -> Listing:
+    """Return the files to send. Raises Conflict if the task would miss a path without the user's decision."""
     named = [path for path in copy.named if path not in uploaded]
-    selection = Selection(root, known.results)
+    # The user may have entered a password into an ignored file that a job has created.
+    selection = Selection(root, [name for name in known.results if _is_unedited(root, name, known)])
     reason = "it is a home or root directory" if copy.is_automatic and root in (Path.home(), Path(root.anchor)) else ""
     try:
         if not reason:
@@ -308,8 +316,6 @@ def _select(root: Path, copy: Copy, uploaded: Listing, known: SyncCache, warn: W
             raise
         selection = Selection(root, ())
         reason = "it is too large"
-    if reason:
-        warn(f"the job gets only the files that its command names, and no copy of {root}, because {reason}")
     for path in named if copy.is_automatic else ():
         is_missing = path not in selection.entries and (root / path).is_file()
         if is_missing and (root / path).parent.resolve() == (root / path).parent:
@@ -318,39 +324,51 @@ def _select(root: Path, copy: Copy, uploaded: Listing, known: SyncCache, warn: W
     # An upload below a link needs a real directory in the link's place.
     for parent in {parent for name in uploaded for parent in parents_of(name)}:
         selection.remove_link(parent)
-    for path in named:
-        if path.startswith("../"):
-            advice = f"add `--upload {shlex.quote(path)}`, and write {shlex.quote(upload_name(path, root))}"
-            warn(f"{path} is outside the directory that the job gets. To send it, {advice} in the command")
-    for text in selection.warnings():
-        warn(text)
-    if outdated := _outdate_results(selection, known):
-        warn(
-            f"these results were made without files that are now sent, so make will repeat them: {abbreviate(outdated)}"
+    dangers = []
+    if undecided := {} if is_accepted(agents, OMITTED_FILES) else selection.undecided():
+        if _ask_for_rules(agents, root, undecided):
+            return _select(agents, root, copy, uploaded, known)
+        lines = abbreviate([f"`!{pattern}`" for pattern in undecided], LINES_MAX)
+        text = (
+            f"The copy would omit {abbreviate([path for paths in undecided.values() for path in paths])}. Add these "
+            f"lines to {RULES_FILE}: {lines}. With its !, a line sends the paths. Without it, the line omits them."
         )
+        dangers.append(Danger(OMITTED_FILES, text))
+    if reason:
+        text = (
+            f"The job would get only the files that its command names, and no copy of {root}, because {reason}. "
+            "Submit it from a project's directory, or send its files with --upload."
+        )
+        dangers.append(Danger(OMITTED_FILES, text))
+    for path in (path for path in named if path.startswith("../")):
+        advice = f"add `--upload {shlex.quote(path)}`, and write {shlex.quote(upload_name(path, root))}"
+        text = f"{path} is outside the directory that the job gets. To send it, {advice} in the command."
+        dangers.append(Danger(OUTSIDE_PATHS, text))
+    if linked := selection.hard_links():
+        text = f"These hard links would be separate files in the copy: {abbreviate(linked)}. Use symbolic links."
+        dangers.append(Danger(DIFFERENT_RESULTS, text))
+    require_consent(agents, dangers)
     return selection.entries
 
 
-def _outdate_results(selection: Selection, known: SyncCache) -> list[str]:
-    """Backdate the results of jobs that lacked an input which the copy now has, and return their names.
+def _is_unedited(root: Path, name: str, known: SyncCache) -> bool:
+    entry = Entry(root / name, file_status(root / name))
+    return content_of(_fingerprint(known, name, entry)) == known.results[name]
 
-    Such results are newer than that input, so make would never correct them.
-    """
-    entries = selection.entries
-    outputs = {*known.results, *(parent for name in known.results for parent in parents_of(name))}
-    added = [since_ns for name, since_ns in known.omitted_since_ns.items() if name in entries and name not in outputs]
-    omitted = (label.removesuffix("/") for label in selection.omitted)
-    known.omitted_since_ns = {name: known.omitted_since_ns.get(name, time.time_ns()) for name in omitted}
-    if not added or entries.keys().isdisjoint(BUILD_FILES):
-        return []
-    outdated = []
-    for name in sorted(known.results.keys() & entries.keys()):
-        path, status, link = entries[name]
-        if not link and status.st_ctime_ns >= min(added) and content_of(fingerprint(path)) == known.results[name]:
-            os.utime(path, (OUTDATED_UNIX_S, OUTDATED_UNIX_S))
-            entries[name] = Entry(path, file_status(path))
-            outdated.append(name)
-    return outdated
+
+def _ask_for_rules(agents: Agents, root: Path, undecided: Mapping[str, Sequence[str]]) -> bool:
+    """Ask on a terminal which paths to send, and store the answers. Return whether there is a terminal."""
+    prompt = agents.risk_prompt
+    if prompt is None or not prompt.can_ask():
+        return False
+    lines = []
+    for pattern, paths in undecided.items():
+        is_link = os.path.islink(root / paths[0]) and os.path.exists(root / paths[0])
+        subject = f"the target of {paths[0]}" if is_link and len(paths) == 1 else abbreviate(paths)
+        is_sent = prompt.ask(f"{RULES_FILE} has no line for {pattern} yet. Send {subject} with your jobs?")
+        lines.append("!" * is_sent + pattern)
+    add_rules(root, lines)
+    return True
 
 
 def _send(

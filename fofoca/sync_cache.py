@@ -6,14 +6,15 @@ import hashlib
 import json
 import math
 import os
+import platform
 import tempfile
 import time
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from fofoca.local_system import IS_WINDOWS
+from fofoca.local_system import IS_WINDOWS, lock_file
 from fofoca.result_names import Original
 
 TICK_NS = 30_000_000
@@ -45,25 +46,30 @@ def version_of(statuses: Sequence[os.stat_result], read_ns: float = math.inf) ->
     return " ".join(versions)
 
 
+def _cache_path(directory: Path) -> Path:
+    root = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
+    return Path(root, "fofoca", "sync", hashlib.sha256(os.fsencode(directory)).hexdigest()[:32])
+
+
 class SyncCache:
     """The archives that were sent from a directory, the results that arrived in it, and the hashes of its files.
 
-    `omitted_since_ns` has the time from which copies have lacked each path. `lineages` has the versions that a result
-    supersedes, followed by its own. A result can be a deletion. `awaited` counts the submissions whose results have not
-    arrived, by the digest of their manifest. `settled` has the jobs that no longer count. `originals` describes the
-    results that this system could not store as they were. All paths are local ones.
+    `lineages` has the versions that a result supersedes, followed by its own. A result can be a deletion. `awaited`
+    counts the submissions whose results have not arrived, by the digest of their manifest. `settled` has the jobs that
+    no longer count. `originals` describes the results that this system could not store as they were. All paths are
+    local ones. Only an instance from `locked` may be saved.
     """
 
     def __init__(self, directory: Path) -> None:
-        root = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
-        self._path = Path(root, "fofoca", "sync", hashlib.sha256(os.fsencode(directory)).hexdigest()[:32])
+        self._path = _cache_path(directory)
+        self.staging_name = f".fofoca-{os.urandom(8).hex()}"
+        """The name of a subdirectory that no other download uses at the same time."""
         self._opened_ns = time.time_ns()
         self._used_hashes: dict[str, list[str]] = {}
         try:
             stored = json.loads(self._path.read_bytes())
             self.archives = [SentArchive(*archive) for archive in stored["archives"]]
             self.results: dict[str, str] = dict(stored["results"])
-            self.omitted_since_ns: dict[str, int] = dict(stored.get("omitted", {}))
             self.lineages: dict[str, list[str]] = dict(stored.get("lineages", {}))
             self.awaited: dict[str, int] = dict(stored.get("awaited", {}))
             self.settled: list[str] = list(stored.get("settled", ()))
@@ -72,7 +78,6 @@ class SyncCache:
         except (OSError, ValueError, TypeError, KeyError):
             self.archives = []
             self.results = {}
-            self.omitted_since_ns = {}
             self.lineages = {}
             self.awaited = {}
             self.settled = []
@@ -80,18 +85,39 @@ class SyncCache:
             self._hashes = {}
         self.originals = {name: value for name, value in self.originals.items() if os.path.lexists(directory / name)}
 
+    @classmethod
+    @contextmanager
+    def locked(cls, directory: Path) -> Iterator[SyncCache]:
+        """Wait for the user's other transfers of an absolute directory, and provide its record. It is saved afterwards.
+
+        A copy therefore never has half of a job's results, and no transfer loses the changes of another.
+        """
+        path = _cache_path(directory).with_suffix(".lock")
+        with ExitStack() as cleanup:
+            holder = ""
+            with suppress(OSError):  # A user without a cache can still run one job after another.
+                path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+                lock_file(cleanup.enter_context(path.open("ab")).fileno())
+                holder = f"{platform.node()} {path!a}"
+            cache = cls(directory)
+            if holder:  # The next holder of this lock finds the files of one that was killed.
+                cache.staging_name = f".fofoca-{hashlib.sha256(holder.encode()).hexdigest()[:16]}"
+            cleanup.callback(cache.save)
+            yield cache
+
     def expect(self, manifest: str) -> None:
         """Record a submission with this manifest as the newest one."""
         self.awaited[manifest] = self.awaited.pop(manifest, 0) + 1
 
-    def settle(self, job_id: int, manifest: str) -> bool:
-        """Record that a job's results have arrived, or that a warning names them. Return whether they were awaited."""
+    def awaits(self, job_id: int, manifest: str) -> bool:
         key = f"{job_id} {manifest}"  # Each new lab begins with the same IDs.
-        if key in self.settled or manifest not in self.awaited:
-            return False
-        self.settled.append(key)
-        self.awaited[manifest] -= 1
-        return True
+        return self.awaited.get(manifest, 0) > 0 and key not in self.settled
+
+    def settle(self, job_id: int, manifest: str) -> None:
+        """Record that a job's results have arrived, or that the user has done without them."""
+        if self.awaits(job_id, manifest):
+            self.settled.append(f"{job_id} {manifest}")
+            self.awaited[manifest] -= 1
 
     def hash_of(self, key: str, statuses: Sequence[os.stat_result], compute: Callable[[], str]) -> str:
         """Return the stored hash of some files, or `compute()` if they may have changed."""
@@ -106,11 +132,10 @@ class SyncCache:
         stored: dict[str, object] = {"archives": self.archives, "results": self.results}
         stored["hashes"] = self._used_hashes or self._hashes
         stored["originals"] = self.originals
-        stored["omitted"] = self.omitted_since_ns
         stored["lineages"] = dict(list(self.lineages.items())[-LINEAGES_MAX:])
         stored["awaited"] = dict([item for item in self.awaited.items() if item[1] > 0][-JOBS_MAX:])
         stored["settled"] = self.settled[-JOBS_MAX:]
-        with suppress(OSError):  # The cache is only an optimization.
+        with suppress(OSError):  # A full disk must not hide the outcome of the transfer.
             self._path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
             with tempfile.NamedTemporaryFile("w", dir=self._path.parent, delete=False) as file:
                 file.write(json.dumps(stored))

@@ -11,6 +11,7 @@ from typing import Any
 from fofoca import gitignore
 from fofoca.command_words import absolute_paths, programs
 from fofoca.local_system import is_in_private_directory
+from fofoca.risks import OUTSIDE_PATHS, Danger
 from fofoca.sync_cache import JOBS_MAX, SyncCache
 from fofoca.sync_manifest import abbreviate
 from fofoca.sync_selection import RULES_FILE
@@ -27,28 +28,24 @@ def _has_image(body: Mapping[str, Any]) -> bool:
     return body.get("image", "host") not in ("", "host")
 
 
-def missing_results(agents: Agents, known: SyncCache, inherited: Sequence[int] = ()) -> Iterator[str]:
-    """Name each recent job of this directory once, if it has finished and its results have not been downloaded.
+def missing_results(agents: Agents, known: SyncCache, inherited: Sequence[int] = ()) -> dict[int, str]:
+    """Return the manifest of each finished job of this directory whose results have not arrived, newest first.
 
     The new job gets the results of the `inherited` jobs, and of those on which they depend.
     """
     if not known.awaited:
-        return
+        return {}
     owner = agents.get_identity().json()["user"]
     ancestors = set(inherited)
-    missing = []
+    missing = {}
     for job in agents.list_jobs(owner=owner, order="newest", limit=JOBS_MAX).json():
         manifest = job["asked"].get("sync_manifest", "")
         has_results = job["tasks"].get("succeeded") and job["state"] not in ("pending", "running")
         if job["id"] in ancestors:
             ancestors.update(map(int, re.findall(r"afterok:(\d+)", " ".join(job["asked"].get("after", ())))))
-        elif has_results and known.settle(job["id"], manifest):
-            missing.append(str(job["id"]))
-    if missing:
-        yield (
-            f"the copy lacks the results of job {abbreviate(missing[::-1])}, which are not in this directory yet. "
-            "Fetch them with `fofoca job download ID` before you submit a job that reads them"
-        )
+        elif has_results and known.awaits(job["id"], manifest):
+            missing[job["id"]] = manifest
+    return missing
 
 
 def unsaved_results(bodies: Sequence[Mapping[str, Any]]) -> Iterator[str]:
@@ -56,20 +53,25 @@ def unsaved_results(bodies: Sequence[Mapping[str, Any]]) -> Iterator[str]:
         yield "checkpoints have only the artifacts. Declare each file that the job needs or appends to after it resumes"
 
 
-def unreachable_paths(bodies: Sequence[Mapping[str, Any]], root: Path) -> Iterator[str]:
-    """Warn about the local paths that the jobs are likely to use, but that do not lead into their copy."""
+def unreachable_paths(bodies: Sequence[Mapping[str, Any]], root: Path) -> Iterator[Danger]:
+    """Describe the local paths that the jobs are likely to use, but that do not lead into their copy."""
     top = gitignore.ancestry(root)[0]
     if top != root and not (root / RULES_FILE).exists():
-        yield (
-            f"the job gets only this subdirectory of the repository {top}, and files that it writes outside of it do "
-            f"not return. Submit it from the top, or create {RULES_FILE} here to silence this warning"
+        yield Danger(
+            OUTSIDE_PATHS,
+            f"The job would get only this subdirectory of the repository {top}, and files that it writes outside of it "
+            f"would not return. Submit it from the top, or create {RULES_FILE} here to select this directory.",
         )
     in_images = [command_of(body) for body in bodies if _has_image(body)]
     isolated = list(map(command_of, bodies)) if is_in_private_directory(str(root)) else in_images
     if paths := list(dict.fromkeys(path for command in isolated for path in absolute_paths(command, root))):
-        yield f"the copy has another path, so the job cannot reach {abbreviate(paths)}. Use relative paths"
+        text = f"The copy has another path, so the job cannot reach {abbreviate(paths)}. Use relative paths."
+        yield Danger(OUTSIDE_PATHS, text)
+
+
+def unused_environment(bodies: Sequence[Mapping[str, Any]], root: Path) -> Iterator[str]:
     environment = Path(os.environ.get("VIRTUAL_ENV", ""))
-    names = (name for command in in_images for name in programs(command) if "/" not in name)
+    names = (name for body in bodies if _has_image(body) for name in programs(command_of(body)) if "/" not in name)
     if environment.is_relative_to(root) and (
         name := next((n for n in names if (environment / "bin" / n).exists()), "")
     ):

@@ -16,6 +16,7 @@ from pathlib import Path
 from fofoca.archives import ArchiveError
 from fofoca.local_system import IS_WINDOWS, current_umask, is_link, is_locked, open_files, set_mode, user_id
 from fofoca.result_names import LINK, Original, translate
+from fofoca.risks import DIFFERENT_RESULTS, Danger
 from fofoca.sync_cache import SyncCache
 from fofoca.sync_manifest import (
     CONTESTED,
@@ -45,13 +46,15 @@ from fofoca.tar.extraction import temporary_beside
 
 CLOCK_SKEW_MAX_NS = 900 * 10**9
 """A result that is less far in the future comes from a node with a fast clock. It would look newer than later edits."""
-NOTES = {
-    DELETED: "the job deleted or renamed these paths, but they stay here until you delete them",
-    HARD_LINKED: "these hard links arrive as separate files",
+DIFFERENCES = {
     CONTESTED: "several tasks that the job depends on wrote these files, and it received only one version",
-    SPECIAL: "these named pipes and sockets do not return",
     REPOSITORIES: "the job created or changed these Git repositories, which do not return",
 }
+NOTES = {
+    HARD_LINKED: "these hard links arrive as separate files",
+    SPECIAL: "these named pipes and sockets do not return",
+}
+"""The entries of a report that do not affect the content of any file."""
 SQLITE_HEADER = b"SQLite format 3\0"
 SQLITE_SUFFIXES = ("-journal", "-wal", "-shm")
 
@@ -60,39 +63,47 @@ def merge_results(
     staged: Mapping[str, Path],
     directory: Path,
     job_id: int,
+    known: SyncCache,
     warn: Callable[[str], None],
-    manifest: str = "",
     originals: Mapping[str, Original] = {},
-) -> list[Path]:
-    """Move the extracted results of tasks into a directory, and return their paths. Raises OSError.
+) -> tuple[list[Path], list[Danger]]:
+    """Move the extracted results of tasks into a directory. Return their paths, and the differences from a local run.
 
     `staged` has each task's files by its label, which is "" for the only task of a job. A result that would replace
-    a changed local file, or that differs between tasks, is moved to fofoca-ID/LABEL instead. An earlier result that
-    the job did not receive is moved to fofoca-ID-old before it is replaced. `manifest` is the digest of the job's.
-    `originals` describes the results that have other names or kinds here.
+    a changed local file, or that differs between tasks, is moved to fofoca-ID/LABEL instead. A file that the job has
+    deleted, or an earlier result that it did not receive and has replaced, is moved to fofoca-ID-old. `originals`
+    describes the results that have other names or kinds here. Raises OSError.
     """
-    merge = _Merge(staged, directory, job_id, originals)
-    merge.cache.settle(job_id, manifest)
+    merge = _Merge(staged, directory, job_id, known, originals)
     try:
-        return merge.run()
+        paths = merge.run()
     finally:
-        merge.cache.save()
-        for text in merge.warnings():
+        for text in _describe(merge.notes):
             warn(f"job {job_id}: {text}")  # Python would show the equal warnings of several jobs only once.
+    return paths, [Danger(DIFFERENT_RESULTS, f"Job {job_id}: {text}.") for text in _describe(merge.differences)]
+
+
+def _describe(messages: Mapping[str, list[str]]) -> Iterator[str]:
+    return (f"{text}: {abbreviate(list(dict.fromkeys(names)))}" for text, names in messages.items() if names)
 
 
 class _Merge:
     """All paths are local ones, also those that come from the manifest and the reports."""
 
     def __init__(
-        self, staged: Mapping[str, Path], directory: Path, job_id: int, originals: Mapping[str, Original]
+        self,
+        staged: Mapping[str, Path],
+        directory: Path,
+        job_id: int,
+        known: SyncCache,
+        originals: Mapping[str, Original],
     ) -> None:
         self._staged = staged
         self._directory = directory
         self._root = directory.resolve()
         self._aside = f"fofoca-{job_id}"
         self._rules = project_rules(self._root)
-        self.cache = SyncCache(self._root)
+        self.cache = known
         self.cache.originals = dict(originals)
         self._local_names = {original.path: name for name, original in originals.items() if original.path != name}
         self._manifest: dict[str, str] = {}
@@ -102,8 +113,10 @@ class _Merge:
         }
         self._versions = defaultdict[str, dict[str, str]](dict)
         """The fingerprints of each result by task."""
-        self._messages = defaultdict[str, list[str]](list)
+        self.notes = defaultdict[str, list[str]](list)
         """The paths that each warning names."""
+        self.differences = defaultdict[str, list[str]](list)
+        """The paths that differ from a local run, by the reason."""
         self._umask = current_umask()
         self._open_files = cache(open_files)
         self._began_ns = time.time_ns()
@@ -114,6 +127,8 @@ class _Merge:
             for name, status in walk(source):
                 self._versions[name][label] = fingerprint(source / name, status)
         self._is_exact = REPORT in self._manifest
+        self.notes |= {text: self._report[note] for note, text in NOTES.items()}
+        self.differences |= {text: self._report[note] for note, text in DIFFERENCES.items()}
 
     def _local_manifest(self, source: Path) -> dict[str, str]:
         manifest = read_manifest(source)
@@ -149,6 +164,8 @@ class _Merge:
         current = {name for name in self._versions if not self._is_superseded(name)}
         current |= {parent for name in current for parent in parents_of(name)}
         unsafe = {name for name in current if self._would_corrupt_database(name)}
+        before_deletions = {name: path.stat() for name in current if (path := self._local_path(name)) and path.is_dir()}
+        self._apply_deletions()
         for name in sorted(current):
             by_task = self._versions[name]
             files = {label: value for label, value in by_task.items() if not value.startswith(DIRECTORY)}
@@ -162,9 +179,9 @@ class _Merge:
             path = self._local_path(name)
             existing = fingerprint(path) if path else "blocked"
             if path is None or content_of(existing) not in ("", DIRECTORY):
-                self._messages["the job made these directories, which are files or links here"].append(name)
+                self.differences["the job made these directories, which are files or links here"].append(name)
             else:
-                directories[name] = (path, status, path.stat() if existing else None)
+                directories[name] = (path, status, before_deletions.get(name))
                 path.mkdir(exist_ok=True)
                 if self._is_exact and not path.stat().st_mode & stat.S_IWUSR and path.stat().st_uid == user_id():
                     path.chmod(path.stat().st_mode | stat.S_IWUSR)  # `_set_attributes` restores the mode.
@@ -176,7 +193,38 @@ class _Merge:
             for name in report.get(DELETED, ()):
                 if name in report and not os.path.lexists(self._root / name):
                     self.cache.lineages[name] = history(report, name, "")
+        created = (name for name in self._versions if name.endswith("/pyvenv.cfg") and name not in self._manifest)
+        text = "these virtual environments contain the paths of the job's copy, so create them again to use them here"
+        self.notes[text] = [name.rpartition("/")[0] for name in created]
+        if self._is_exact and self._versions and not self._manifest.keys().isdisjoint(BUILD_FILES):
+            self._touch_edited_sources()
         return paths
+
+    def _apply_deletions(self) -> None:
+        """Remove the paths that the job has deleted, unless they have content that it did not receive."""
+        deleted = {
+            name
+            for report in self._reports.values()
+            for name in report.get(DELETED, ())
+            if name not in self._versions
+            and history(report, name, "")[-1] not in self.cache.lineages.get(name, [])[:-1]
+        }
+        for name in sorted(deleted, reverse=True):  # A directory follows its content.
+            path = self._local_path(name)
+            if path is None or not os.path.lexists(path):
+                continue
+            is_directory = path.is_dir() and not is_link(path)
+            is_own = not any(walk(path)) if is_directory else self._is_received(name) and not is_locked(path)
+            if (
+                not is_own
+                or self._would_corrupt_database(name)
+                or followed(self._rules, self._root, self._root / name) != self._root / name
+            ):
+                self.differences["the job deleted these paths, but they have changed or are in use here"].append(name)
+            elif is_directory and not any(path.iterdir()):
+                path.rmdir()
+            else:
+                self._keep_old(name, path, "the job deleted or renamed these paths")
 
     def _history(self, name: str, label: str) -> list[str]:
         return history(self._reports[label], name, content_of(self._versions[name][label]))
@@ -260,11 +308,11 @@ class _Merge:
         if existing != content_of(value):
             if _is_database(source):
                 self._retire_journals(name)
-            self._replace(source, path)
+            self._replace(name, source, path)
         if not stat.S_ISLNK(status.st_mode):
             self._set_attributes(path, name, status, before)
         if has_rival or len({latest[label] for label in written}) > 1:
-            self._messages["each task had its own copy of these equal results, and only one was kept"].append(name)
+            self.differences["each task had its own copy of these equal results, and only one was kept"].append(name)
         if written:
             self.cache.results[name] = content_of(value)
             versions = [version for label in written for version in self._history(name, label)]
@@ -272,14 +320,15 @@ class _Merge:
             self.cache.lineages[name] = list(dict.fromkeys([*(lineage if is_continued else ()), *versions]))
         return [self._directory / name]
 
-    def _replace(self, source: Path, path: Path) -> None:
+    def _replace(self, name: str, source: Path, path: Path) -> None:
         """Replace a file atomically, unless a local program would then continue to use the old one."""
         are_files = path.is_file() and not path.is_symlink() and not source.is_symlink()
         is_open = are_files and os.path.realpath(path) in self._open_files()
         # A reader may have mapped the file into its memory, as with a library.
         if is_open and (self._open_files()[os.path.realpath(path)] or _is_database(path)):
-            shutil.copyfile(source, path)
-            return
+            if _overwrite(source, path):
+                return
+            self.differences["a program has the earlier version of these files open, so restart it"].append(name)
         with temporary_beside(str(path)) as temporary:  # The source can be on another file system.
             shutil.move(source, temporary)
             os.replace(temporary, path)
@@ -321,7 +370,7 @@ class _Merge:
                 set_mode(path, mode | (path.stat().st_mode & stat.S_ISGID if is_directory else 0))
             os.utime(path, ns=(modified_ns, modified_ns))
         except OSError as error:
-            self._messages[f"cannot set the mode and time of these results ({error.strerror})"].append(name)
+            self.notes[f"cannot set the mode and time of these results ({error.strerror})"].append(name)
 
     def _set_aside(self, name: str, by_task: Mapping[str, str], reason: str) -> list[Path]:
         paths = []
@@ -332,7 +381,9 @@ class _Merge:
             os.replace(self._staged[label] / name, path)
             paths.append(path)
         if paths:
-            self._messages[f"these results are in {self._directory / self._aside}, because they {reason}"].append(name)
+            self.differences[f"these results are in {self._directory / self._aside}, because they {reason}"].append(
+                name
+            )
         return paths
 
     def _keep_old(self, name: str, path: Path, reason: str) -> None:
@@ -340,7 +391,7 @@ class _Merge:
         first = self._spare_path(top, name)
         candidates = itertools.chain([first], (Path(f"{first}.{number}") for number in itertools.count(2)))
         shutil.move(path, next(candidate for candidate in candidates if not os.path.lexists(candidate)))
-        self._messages[f"{reason}. Their old content is in {top}"].append(name)
+        self.notes[f"{reason}. Their old content is in {top}"].append(name)
 
     def _spare_path(self, top: str, name: str) -> Path:
         """Create the parents of a path in a directory that Git and later jobs ignore, and return the path."""
@@ -352,27 +403,8 @@ class _Merge:
             (self._directory / top / ".gitignore").write_text("*\n")
         return self._directory / top / name
 
-    def warnings(self) -> Iterator[str]:
-        deleted = {
-            name
-            for report in self._reports.values()
-            for name in report.get(DELETED, ())
-            if name not in self._versions
-            and history(report, name, "")[-1] not in self.cache.lineages.get(name, [])[:-1]
-        }
-        outermost = (name for name in sorted(deleted) if deleted.isdisjoint(parents_of(name)))
-        self._report[DELETED] = [name for name in outermost if os.path.lexists(self._root / name)]
-        messages = {text: list(dict.fromkeys(self._report[note])) for note, text in NOTES.items()} | self._messages
-        created = (name for name in self._versions if name.endswith("/pyvenv.cfg") and name not in self._manifest)
-        text = "these virtual environments contain the paths of the job's copy, so create them again to use them here"
-        messages[text] = [name.rpartition("/")[0] for name in created]
-        if self._is_exact and self._versions and not self._manifest.keys().isdisjoint(BUILD_FILES):
-            text = "these files are newer than the submission. Touch them, or make will consider the results up to date"
-            messages[text] = list(self._edited_sources())
-        return (f"{text}: {abbreviate(names)}" for text, names in messages.items() if names)
-
-    def _edited_sources(self) -> Iterator[str]:
-        """Yield the files that were changed or added after the submission, except for results and open logs."""
+    def _touch_edited_sources(self) -> None:
+        """Make the files that the user has changed or added since the submission newer than the results."""
         selection = Selection(self._root, ())
         with suppress(DirectoryTooLarge):  # The files that were selected until then are still compared.
             selection.add_directory(())
@@ -383,7 +415,35 @@ class _Merge:
                 continue
             is_same = self._manifest.get(name, "").endswith(f":{status.st_mtime_ns}")
             if stat.S_ISREG(status.st_mode) and not is_same and not self._open_files().get(str(path)):
-                yield name
+                with suppress(PermissionError):
+                    os.utime(path, ns=(status.st_atime_ns, max(status.st_mtime_ns, time.time_ns())))
+                text = "these files have changed since the submission, so they were touched for the next run of make"
+                self.notes[text].append(name)
+
+
+def _overwrite(source: Path, path: Path) -> bool:
+    """Copy a file's content into another one. Return False if that has failed halfway, so it must be replaced.
+
+    The file first grows to its new size. If the disk is too full for that, it stays unchanged, and OSError is raised.
+    """
+    old_bytes = path.stat().st_size
+    new_bytes = source.stat().st_size
+    with source.open("rb") as new:
+        try:
+            with path.open("ab") as file:
+                new.seek(old_bytes)
+                shutil.copyfileobj(new, file)
+        except OSError as error:
+            os.truncate(path, old_bytes)
+            raise OSError(error.errno, error.strerror, str(path)) from None
+        try:
+            with path.open("r+b") as file:
+                new.seek(0)
+                shutil.copyfileobj(new, file)
+                file.truncate(new_bytes)
+        except OSError:  # A hole, or a file system that copies on write, needs space even now.
+            return False
+    return True
 
 
 def _is_database(path: Path) -> bool:

@@ -1,4 +1,4 @@
-"""Select the files of a copy for `--sync`, and describe those that it omits. All functions block, and raise OSError."""
+"""Select the files of a copy for `--sync`, and find the undecided ones. All functions block, and raise OSError."""
 
 from __future__ import annotations
 
@@ -6,22 +6,25 @@ import os
 import re
 import stat
 from collections import Counter, defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
 from fofoca import gitignore
 from fofoca.archives import ArchiveError, Entry
 from fofoca.local_system import file_status, is_link
-from fofoca.sync_manifest import NAMED_MAX, NEVER_RETURNED, abbreviate, is_transferable, link_target, parents_of
+from fofoca.sync_manifest import NEVER_RETURNED, is_transferable, link_target, parents_of
+from fofoca.tar.extraction import temporary_beside
 
 RULES_FILE = gitignore.OWN_FILE
 BYTES_MAX = 1 << 30
 FILES_MAX = 100_000
 BUILD_FILES = ("Makefile", "makefile", "GNUmakefile", "Snakefile")
 _ASIDE = re.compile(r"fofoca-\d+(-old)?")
-_UNIMPORTANT = re.compile(r"\.\w+_cache|\.ipynb_checkpoints|\.DS_Store|\.idea|\.vscode|.*(\.pyc|\.swp|~)")
-"""Matches the files of editors and other tools, which no warning names."""
+_UNIMPORTANT = re.compile(
+    r"\.fofocaignore|\.\w+_cache|\.ipynb_checkpoints|\.DS_Store|\.idea|\.vscode|.*(\.pyc|\.swp|~)"
+)
+"""Matches the files of editors and other tools, which are omitted without a decision if Git ignores them."""
 
 
 class DirectoryTooLarge(ArchiveError):
@@ -35,8 +38,6 @@ class _Scope(NamedTuple):
     """The decision of the project's rules, if they have one."""
     advice: str = ""
     """The rule that would include the path, if it is ignored."""
-    is_private: bool = False
-    """Whether the user's global ignore file matches the path."""
 
 
 def project_rules(root: Path) -> list[gitignore.Rule]:
@@ -57,24 +58,22 @@ class Selection:
     """The files of a directory that a job receives."""
 
     def __init__(self, root: Path, results: Collection[str]) -> None:
-        """`results` has the names of the files that earlier jobs have returned."""
+        """`results` has the files that earlier jobs have returned. They are sent even if Git ignores them."""
         self.entries: dict[str, Entry] = {}
         self._root = root
         self._results = results
-        self.omitted: dict[str, str] = {}
-        """The rule that would include each omitted path."""
-        self._private: list[str] = []
-        self._oversized: list[str] = []
+        self._undecided: dict[str, str] = {}
+        """A pattern for each omitted path that the project's rules do not mention. A directory ends with a slash."""
+        self._excluded: list[str] = []
 
     def add_directory(self, uploaded: Collection[str]) -> None:
         """Select all files except those of separate uploads. Raises DirectoryTooLarge."""
         root = self._root
         rules = project_rules(root)
-        private_rules = gitignore.global_rules(root)
-        required = {*gitignore.tracked_files(root), *(self._results if rules else ())}
+        required = {*gitignore.tracked_files(root), *self._results}
         required |= {parent for name in required for parent in parents_of(name)}
-        pending = [("", gitignore.inherited_rules(root), _Scope())]
-        while pending and len(self.entries) <= FILES_MAX + len(self._results):
+        pending = [("", [*gitignore.global_rules(root), *gitignore.inherited_rules(root)], _Scope())]
+        while pending and len(self.entries) <= FILES_MAX:
             prefix, ignore_rules, outer = pending.pop()
             directory = root / prefix
             ignore_rules = [*ignore_rules, *gitignore.read_rules(directory)]
@@ -89,31 +88,28 @@ class Selection:
                 is_wanted = not scope.advice or name in required if scope.is_included is None else scope.is_included
                 label = f"{name}/" if is_directory else name
                 if not (is_wanted or (is_directory and gitignore.may_include_below(rules, path))):
-                    if scope.is_included is None and name not in uploaded and not _UNIMPORTANT.fullmatch(child):
-                        self.omitted[label] = scope.advice
+                    if scope.is_included is not None:
+                        self._excluded.append(label)
+                    elif name not in uploaded and not _UNIMPORTANT.fullmatch(child):
+                        self._undecided[label] = scope.advice
                     continue
-                if scope == _Scope() and name not in required and not _UNIMPORTANT.fullmatch(child):
-                    match = gitignore.last_match(private_rules, path, is_directory=is_directory)
-                    if match and not match.is_negated:
-                        self._private.append(label)
-                        scope = _Scope(is_private=True)
                 self.entries[name] = entry
                 if is_directory:
                     pending.append((label, ignore_rules, scope))
                 elif entry.link and _leads_outside(root, name, entry):
-                    self.omitted[f"the target of {name}"] = "/" + gitignore.escape(name)
-        self._omit_large_results()
+                    self._undecided[name] = gitignore.exact_pattern(name)
         self.check_size()
 
     def add_file(self, name: str) -> None:
         """Select a file and its parents, even if they are ignored."""
         for path in (name, *parents_of(name)):
             self.entries[path] = self._entry(path, self._root / path)
-        self.omitted.pop(name, None)
+        self._undecided.pop(name, None)
 
     def remove_link(self, name: str) -> None:
         if name in self.entries and self.entries[name].link:
             del self.entries[name]
+            self._undecided.pop(name, None)
 
     def _entry(self, name: str, path: Path) -> Entry:
         status = file_status(path)
@@ -139,18 +135,8 @@ class Selection:
         if rule and not rule.is_negated:
             return _Scope(advice=gitignore.rebased(rule, self._root, path))
         if is_directory and (path / "pyvenv.cfg").exists():
-            return _Scope(advice=f"/{gitignore.escape(path.relative_to(self._root).as_posix())}/")
+            return _Scope(advice=gitignore.exact_pattern(f"{path.relative_to(self._root).as_posix()}/"))
         return outer
-
-    def _omit_large_results(self) -> None:
-        """Omit the largest earlier results until the others fit."""
-        excess_bytes = sum(entry.status.st_size for entry in self.entries.values()) - BYTES_MAX
-        results = [name for name, entry in self.entries.items() if name in self._results and _is_file(entry)]
-        for name in sorted(results, key=lambda name: -self.entries[name].status.st_size):
-            if excess_bytes <= 0 and len(self.entries) <= FILES_MAX:
-                return
-            excess_bytes -= self.entries.pop(name).status.st_size
-            self._oversized.append(name)
 
     def check_size(self) -> None:
         """Raise DirectoryTooLarge if the selected files exceed a limit."""
@@ -167,28 +153,37 @@ class Selection:
             f"List what the job does not need in {RULES_FILE}, and send large data separately with --upload."
         )
 
-    def warnings(self) -> Iterator[str]:
-        """Describe how the copy differs from the directory."""
-        if self.omitted:
-            rules = [f"`!{rule}`" for rule in dict.fromkeys(self.omitted.values())]
-            yield (
-                f"the copy omits {abbreviate(list(self.omitted))}. To send such paths, add these lines to "
-                f"{RULES_FILE}: {abbreviate(rules, 3 * NAMED_MAX)}. Without its !, a line omits them silently"
-            )
-        if self._oversized:
-            yield (
-                f"the copy omits these earlier results, because it would exceed {BYTES_MAX >> 30} GiB or "
-                f"{FILES_MAX:,} files: {abbreviate(self._oversized)}. Send those that the job needs with --upload"
-            )
-        if self._private:
-            yield (
-                f"the copy includes {abbreviate(self._private)}, which only your global Git settings ignore. "
-                f"To omit a path, list it in {RULES_FILE}"
-            )
+    def undecided(self) -> dict[str, list[str]]:
+        """Return the omitted paths that need a line in RULES_FILE, by a pattern that changes no other path."""
+        if not self._undecided:
+            return {}
+        by_pattern = defaultdict[str, list[str]](list)
+        for label, pattern in self._undecided.items():
+            by_pattern[pattern].append(label)
+        decided = {label.removesuffix("/"): label.endswith("/") for label in self._excluded}
+        decided |= {name: stat.S_ISDIR(entry.status.st_mode) for name, entry in self.entries.items()}
+        others = [(self._root / name, is_dir) for name, is_dir in decided.items() if name not in self._undecided]
+        for pattern, labels in list(by_pattern.items()):
+            rules = gitignore.parse_rules(self._root, pattern)
+            if any(gitignore.last_match(rules, path, is_directory=is_dir) for path, is_dir in others):
+                del by_pattern[pattern]
+                by_pattern |= {gitignore.exact_pattern(label): [label] for label in labels}
+        return dict(by_pattern)
+
+    def hard_links(self) -> list[str]:
+        """Return the selected paths that refer to the same file as another one."""
         inodes = {name: entry.status[1:3] for name, entry in self.entries.items() if entry.status.st_nlink > 1}
         counts = Counter(inodes.values())
-        if linked := [name for name, inode in inodes.items() if counts[inode] > 1 and _is_file(self.entries[name])]:
-            yield f"these hard links are separate files in the copy: {abbreviate(linked)}"
+        return [name for name, inode in inodes.items() if counts[inode] > 1 and _is_file(self.entries[name])]
+
+
+def add_rules(root: Path, lines: Sequence[str]) -> None:
+    """Append lines to a directory's RULES_FILE, which may not exist yet."""
+    path = root / RULES_FILE
+    earlier = gitignore.read_text(path).splitlines() if path.exists() else []
+    with temporary_beside(str(path.resolve())) as temporary:
+        Path(temporary).write_bytes("\n".join([*earlier, *lines, ""]).encode("utf-8", "surrogateescape"))
+        os.replace(temporary, path.resolve())
 
 
 def _is_file(entry: Entry) -> bool:

@@ -106,6 +106,12 @@ class RiskPrompt(Protocol):
     def consent(self) -> list[str]:
         """Return the values of CONSENT_HEADER."""
 
+    def can_ask(self) -> bool:
+        """Return whether a person can answer."""
+
+    def ask(self, question: str) -> bool:
+        """Return the answer to a question that has no default."""
+
     def confirm(self, dangers: Sequence[str]) -> None:
         """Ask whether to continue, and raise an exception if the user declines."""
 
@@ -199,6 +205,8 @@ class Agents(ResponseApi):
         self.verifiers: Verifiers = {}
         """The state of the TLS connections, which clients can share."""
         self.risk_prompt: RiskPrompt | None = None
+        self.accepted_risks: Sequence[str] = ()
+        """The codes of the risks that a client without a prompt accepts."""
 
     def with_token(self, token: str) -> Agents:
         """Return a client that uses the same addresses with another token."""
@@ -209,6 +217,7 @@ class Agents(ResponseApi):
         agents = Agents(addresses, self._token, self._ca_file, self._advice)
         agents.verifiers = self.verifiers
         agents.risk_prompt = self.risk_prompt
+        agents.accepted_risks = self.accepted_risks
         return agents
 
     @property

@@ -6,8 +6,9 @@ import contextlib
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, Literal, TypeVar, overload
+from typing import Any, Literal, TypeVar, cast, overload
 
 import click
 
@@ -74,7 +75,28 @@ def submit_job(
         elif not options["image"]:
             body = with_submitter(body, Path(), options["export"], session)
         strict = 1 if options["strict"] else None
-        return send(lambda sent: connect.agents().submit_job(sent, **query, strict=strict).json(), body)
+        response = send(lambda sent: connect.agents().submit_job(sent, **query, strict=strict).json(), body)
+    if "test_only" not in query and not is_synced() and "submitter" in body and body.get("queueing", {}).get("after"):
+        _require_results_of_dependencies(body, cast("SubmittedDocument", response)["id"])
+    return response
+
+
+def _require_results_of_dependencies(body: dict[str, Any], job_id: int) -> None:
+    """Cancel a new job that runs in the directory itself, if it would miss the results of a job in a copy.
+
+    Only the response to the submission shows whether the job gets a copy too.
+    """
+    from fofoca.sync import inherited_inputs
+
+    with ExitStack() as cleanup:
+        cleanup.callback(_cancel, job_id)
+        inherited_inputs(connect.agents(), body, Path.cwd(), can_inherit=False)
+        cleanup.pop_all()
+
+
+def _cancel(job_id: int) -> None:
+    with suppress(ApiProblem):  # It has already finished.
+        connect.agents().cancel_job(job_id)
 
 
 def with_submitter(
@@ -112,10 +134,6 @@ def send(request: Callable[[dict[str, Any]], Response], body: dict[str, Any]) ->
         response = send_with_sizing(request, body)
     artifacts = (job.get("files", {}).get("artifacts", ()) for job in submitter.jobs_of(body))
     click.get_current_context().meta[SYNCED] = any(MANIFEST in paths for paths in artifacts)
-    if not is_synced() and "submitter" in body and body.get("queueing", {}).get("after"):
-        from fofoca.sync import inherited_inputs
-
-        inherited_inputs(connect.agents(), body, Path.cwd(), print_warning, can_inherit=False)  # It only warns.
     return response
 
 

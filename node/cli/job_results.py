@@ -6,6 +6,7 @@ import sys
 
 import click
 
+from fofoca.errors import IncompleteResults
 from node.base.errors import ClientError
 from node.base.plain_text import printable
 from node.cli import job_body
@@ -26,7 +27,7 @@ def finish(ids: list[int], directory: str, *, wait: bool) -> None:
     from node.command_support.waiting import wait_for
     from node.operations.job_outcome import describe_outcome, memory_advice
 
-    has_failed = False
+    code = 0
     for job_id in ids:
         finished_job = wait_for(connect.agents(), job_id, None, known=True)
         assert finished_job is not None  # There is no deadline.
@@ -34,12 +35,16 @@ def finish(ids: list[int], directory: str, *, wait: bool) -> None:
             print(
                 f"fofoca: {describe_outcome(finished_job)}", *memory_advice(finished_job), sep="\n  ", file=sys.stderr
             )
-            has_failed = True
+            code = TASK_FAILED
     if job_body.is_synced():
         for job_id in reversed(ids):  # A later step has the newer version of a file.
-            receive_results(job_id, directory)
-    if has_failed:
-        raise click.exceptions.Exit(TASK_FAILED)
+            try:
+                receive_results(job_id, directory)
+            except IncompleteResults as error:  # The other jobs' results must still arrive.
+                print(f"fofoca: {printable(str(error))}", file=sys.stderr)
+                code = code or error.exit_code
+    if code:
+        raise click.exceptions.Exit(code)
 
 
 def receive_results(job_id: int, directory: str, *, quiet: bool = False) -> None:
@@ -52,6 +57,8 @@ def receive_results(job_id: int, directory: str, *, quiet: bool = False) -> None
             paths = transfers.download(connect.agents(), job_id, directory, progress, print_warning)
     except transfers.NoArtifacts:  # No task has run, and the caller reports why.
         return
+    except IncompleteResults:
+        raise
     except ClientError as error:
         raise CommandError(f"{error} To fetch the results later, run `fofoca job download {job_id}`.") from None
     if paths and not quiet:

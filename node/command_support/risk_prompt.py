@@ -59,15 +59,24 @@ class TerminalPrompt:
         """Ask whether to continue. Raises Conflict unless the answer is yes."""
         if self.confirmed.issuperset(dangers):
             return
-        sys.stdout.flush()
-        print(*map(printable, dangers), "Continue? [y/N] ", sep="\n", end="", file=sys.stderr, flush=True)
-        try:
-            answer = os.read(self.answers_fd, ANSWER_BYTES_MAX)
-        except OSError as error:
-            raise Conflict(f"Cannot read the answer from the terminal: {error.strerror}.") from None
-        if answer.strip().lower() not in (b"y", b"yes"):
+        if self._answer(*dangers, "Continue? [y/N] ").strip() not in (b"y", b"yes"):
             raise Conflict("The operation was cancelled, because it was not confirmed.", code="not-confirmed")
         self.confirmed.update(dangers)
+
+    def ask(self, question: str) -> bool:
+        """Repeat a question until the answer is yes or no. Raises Conflict at the end of the input."""
+        while answer := self._answer(f"{question} [y/n] "):
+            if answer.strip() in (b"y", b"yes", b"n", b"no"):
+                return answer.strip().startswith(b"y")
+        raise Conflict("The operation was cancelled, because the question was not answered.", code="not-confirmed")
+
+    def _answer(self, *lines: str) -> bytes:
+        sys.stdout.flush()
+        print(*map(printable, lines), sep="\n", end="", file=sys.stderr, flush=True)
+        try:
+            return os.read(self.answers_fd, ANSWER_BYTES_MAX).lower()
+        except OSError as error:
+            raise Conflict(f"Cannot read the answer from the terminal: {error.strerror}.") from None
 
     def warn(self, warning: str) -> None:
         if warning not in self.printed:

@@ -34,6 +34,11 @@ class RiskCode(enum.StrEnum):
     INEXACT_COPY = "inexact-copy"
     SHARED_OUTPUT = "shared-output"
     SLURM_DIFFERENCES = "slurm-differences"
+    # Clients detect these risks themselves (fofoca/risks.py).
+    OMITTED_FILES = "omitted-files"
+    OUTSIDE_PATHS = "outside-paths"
+    MISSING_RESULTS = "missing-results"
+    DIFFERENT_RESULTS = "different-results"
 
 
 class Risk(NamedTuple):

@@ -116,7 +116,7 @@ def test_sync_transfers_only_changes_and_keeps_local_edits(lab: CommandLine, tmp
     (tmp_path / "project").mkdir()
     monkeypatch.chdir(tmp_path / "project")
     Path("big").write_bytes(os.urandom(2 << 20))
-    for name, text in {".gitignore": "secret\nout\n", "secret": "", "input": "1", "removed": ""}.items():
+    for name, text in {".fofocaignore": "secret\nout\n", "secret": "", "input": "1", "removed": ""}.items():
         Path(name).write_text(text)
     command = ("--sync", "sh", "-c", "ls; cp input out")
     assert lab.ok("run", *command).out.split() == ["big", "input", "removed"]
@@ -131,5 +131,5 @@ def test_sync_transfers_only_changes_and_keeps_local_edits(lab: CommandLine, tmp
     job = lab.submit(*command)
     Path("out").write_text("mine")
     lab.ok("wait", job)
-    assert "have changed here: out" in lab.ok("download", job).err
+    assert "have changed here: out" in lab("download", job).err
     assert (Path("out").read_text(), Path(f"fofoca-{job}/out").read_text()) == ("mine", "3")

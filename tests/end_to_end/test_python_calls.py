@@ -168,8 +168,9 @@ def test_second_retry_keeps_a_returned_upload_that_the_first_try_has_renamed(cli
         results = pool.map(rename, range(2), chunksize=2, return_exceptions=True, timeout=TIMEOUT_S)
         with pytest.warns(library.ClusterWarning, match="failed try.* data/input"):
             list(results)
-    with pytest.warns(library.ClusterWarning, match="incomplete"):
-        assert "renamed" in [path.name for path in results.job.download("files")]
+    with pytest.raises(library.IncompleteResults) as incomplete:
+        results.job.download("files")
+    assert "renamed" in [path.name for path in incomplete.value.paths]
 
 
 def test_map_over_futures_is_one_job_whose_tasks_wait_separately(pool: library.Executor, tmp_path: Path) -> None:
@@ -205,8 +206,9 @@ def test_rerun_repeats_no_finished_call(pool: library.Executor, tmp_path: Path, 
     Path("input").touch()
     assert list(pool.attach_map(results.job.rerun(failed=True))) == [0, 0, 2]
     assert Path("runs").read_text() == ("01212" if stops_early else "0121")
-    with pytest.warns(library.ClusterWarning, match="incomplete"):
-        assert [path.name for path in results.job.download("files")] == ["result"]
+    with pytest.raises(library.IncompleteResults) as incomplete:
+        results.job.download("files")
+    assert [path.name for path in incomplete.value.paths] == ["result"]
 
 
 def test_log_has_all_attempts_of_a_task_that_continues(client: library.Client, fofoca: CommandLine) -> None:

@@ -500,14 +500,16 @@ def test_command_job_cannot_be_attached(client: library.Client, pool: library.Ex
         pool.attach(client.submit("true", cpu=0.1))
 
 
-def test_transfers_report_progress_and_incomplete_download_warns(client: library.Client) -> None:
+def test_transfers_report_progress_and_incomplete_download_fails(client: library.Client) -> None:
     reports: list[tuple[str, int, int]] = []
     watched = library.Client(progress=lambda *report: reports.append(report))
     Path("data").write_text("progress")
     job = watched.submit("false", cpu=0.1, upload=["data"], artifacts=["data"])
     job.wait(TIMEOUT_S)
-    with pytest.warns(library.ClusterWarning, match="1 failed") as caught:
+    with pytest.raises(library.IncompleteResults, match="1 failed"):
         job.download("out")
+    with pytest.warns(library.ClusterWarning, match="1 failed") as caught:
+        library.Client(accept_risks="missing-results").job(job.id).download("out")
     assert caught[0].filename == __file__
     assert {name for name, count, total in reports if count == total > 0} == {"data", str(job.id)}
 

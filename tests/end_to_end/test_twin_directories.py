@@ -1,4 +1,4 @@
-"""Jobs in a copy leave a directory as the same commands leave its twin locally, or Fofoca names the difference."""
+"""Jobs in a copy leave a directory as the same commands leave its twin locally, or Fofoca fails and names the path."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 import fofoca as library
-from tests.end_to_end.command_line import CommandLine
+from tests.end_to_end.command_line import FOFOCA, CommandLine
 from tests.end_to_end.test_python_client import TIMEOUT_S, client, in_empty_directory  # noqa: F401
 from tests.waiting import next_clock_tick
 
@@ -34,7 +34,6 @@ truncate -s 2M large && mkdir results
 """
 """The large file makes an agent of root mount the copy as layers."""
 PATHS = ("src/a", "b", "c", "src/d", "e/f", "tracked.o", "data/input", "results/all", "results/last")
-IGNORED = ("data", "results", "a.o")
 OPERATIONS = (
     "echo {number} >>{path}",
     "echo {number} >>results/all",
@@ -57,7 +56,7 @@ OPERATIONS = (
 )
 
 RunJob = Callable[[str], str]
-"""Runs a shell command in a copy of the current directory, and returns Fofoca's messages."""
+"""Runs a shell command in a copy of the current directory, and returns Fofoca's error, if there is one."""
 
 
 def random_command(generator: random.Random) -> str:
@@ -95,57 +94,62 @@ def is_named(name: str, messages: str) -> bool:
 
 
 def compare_twins(tmp_path: Path, monkeypatch, run_job: RunJob, seed: int) -> None:
-    """Even seeds include the ignored paths, and odd ones omit them."""
     generator = random.Random(seed)
     local, synced = tmp_path / "local", tmp_path / "synced"
     for twin in (local, synced):
         twin.mkdir()
         run_locally(twin, PROJECT)
-        if seed % 2 == 0:
-            (twin / ".fofocaignore").write_text("!data/\n!results/\n")
+        (twin / ".fofocaignore").write_text("!data\n!results\n!*.o\n")
     monkeypatch.chdir(synced)
     for _ in range(ROUNDS):
         edit, command = random_command(generator), random_command(generator)
         for twin in (local, synced):
             run_locally(twin, edit)
-        before = describe(synced)
         messages = run_job(command)
         run_locally(local, command)
         expected, actual = describe(local), describe(synced)
         different = {name for name in expected.keys() | actual.keys() if expected.get(name) != actual.get(name)}
-        omitted = [name for name in IGNORED if name in before and is_named(name, messages) and "omits" in messages]
-        story = f"edit: {edit}\njob: {command}\n{messages}"
-        # A command that reads an omitted path can write anything.
-        if not any(name in command or (name == "a.o" and "make" in command) for name in omitted):
-            unnamed = [name for name in different if not is_named(name, messages)]
-            assert not [(name, expected.get(name), actual.get(name)) for name in unnamed], story
-        kept = {path.read_bytes() for path in synced.rglob("*") if path.is_file()}
-        for name, (mode, content, _) in before.items():
-            if mode[0] == "-" and expected.get(name, ("", b""))[1] != actual.get(name, ("", b""))[1]:
-                assert content in kept or name.partition("/")[0] not in IGNORED, f"{name} is lost\n{story}"
+        unnamed = [(name, expected.get(name), actual.get(name)) for name in different if not is_named(name, messages)]
+        assert not unnamed, f"edit: {edit}\njob: {command}\n{messages}"
         if different:
             shutil.rmtree(local)
             shutil.copytree(synced, local, symlinks=True)
 
 
-def test_following_the_warning_corrects_the_result(fofoca: CommandLine, client: library.Client) -> None:
+def test_following_the_refusal_gives_the_local_result(fofoca: CommandLine, client: library.Client) -> None:
     run_locally(Path(), r"mkdir data; echo 1 >data/a; printf 'data\nsum' >.gitignore")
     Path("Makefile").write_text("sum: $(wildcard data/*)\n\tcat /dev/null $^ >$@; echo run >>log\n")
-    (rule,) = re.findall("`(!.*?)`", fofoca.ok("run", "--sync", "make").err)
+    (rule,) = re.findall("`(!.*?)`", fofoca("run", "--sync", "make").err)
     Path(".fofocaignore").write_text(rule)
     for _ in range(2):
         fofoca.ok("run", "--sync", "make")
-    assert (Path("sum").read_text(), Path("log").read_text()) == ("1\n", "run\nrun\n")
+    assert (Path("sum").read_text(), Path("log").read_text()) == ("1\n", "run\n")
 
 
-def test_results_that_were_not_downloaded_are_named_once(fofoca: CommandLine, client: library.Client) -> None:
+def test_results_that_were_not_downloaded_arrive_before_the_next_job(
+    fofoca: CommandLine, client: library.Client
+) -> None:
     downloaded, forgotten = (client.submit(f"echo >{name}", sync=True) for name in "ab")
     forgotten.wait(TIMEOUT_S)
     downloaded.wait(TIMEOUT_S)
     for _ in range(2):
         downloaded.download()
-    assert f"lacks the results of job {forgotten.id}, which" in fofoca.ok("run", "--sync", "true").err
+    assert fofoca.ok("run", "--sync", "ls").out == "a\nb\n"
     assert "warning" not in fofoca.ok("run", "--sync", "true").err
+
+
+def test_terminal_asks_once_about_ignored_paths(fofoca: CommandLine, client: library.Client) -> None:
+    run_locally(Path(), r"touch .env a.csv; printf '.env\n*.csv' >.gitignore")
+    for answers in (b"\nn\ny\n", b""):
+        master, terminal = os.openpty()
+        os.write(master, answers)
+        words = ["setsid", "--ctty", "--wait", FOFOCA, "run", "--sync", "--", "ls", "-A"]
+        streams = {"stdin": terminal, "stderr": terminal}
+        names = subprocess.check_output(words, **streams, env=fofoca.full_environment(), timeout=TIMEOUT_S).split()
+        os.close(master)
+        os.close(terminal)
+        assert (b"a.csv" in names, b".env" in names) == (True, False)
+    assert Path(".fofocaignore").read_text() == ".env\n!*.csv\n"
 
 
 def test_plain_process_has_the_submitters_umask(client: library.Client) -> None:
@@ -161,8 +165,9 @@ def test_plain_process_has_the_submitters_umask(client: library.Client) -> None:
 @pytest.mark.parametrize("seed", range(SEEDS))
 def test_commands(fofoca: CommandLine, client: library.Client, tmp_path: Path, monkeypatch, seed: int) -> None:
     def run_job(command: str) -> str:
-        errors = fofoca.ok("run", "--sync", "--", "sh", "-c", command).err
-        return "\n".join(line for line in errors.splitlines() if "warning" in line.lower())
+        result = fofoca("run", "--sync", "--", "sh", "-c", command)
+        assert result.code in (0, 74), result.err
+        return result.err if result.code else ""
 
     compare_twins(tmp_path, monkeypatch, run_job, seed)
 
@@ -174,10 +179,10 @@ def test_executor(client: library.Client, tmp_path: Path, monkeypatch, seed: int
     def run_job(command: str) -> str:
         if not pools:  # An executor copies the directory in which it was created.
             pools.append(library.Executor(client, cpu=0.1, sync=True))
-        with warnings.catch_warnings(record=True) as caught:
-            warnings.simplefilter("always")
-            pools[0].submit(partial(subprocess.call, ["sh", "-c", command])).result(TIMEOUT_S)
-        return "\n".join(str(warning.message) for warning in caught)
+        with warnings.catch_warnings(action="ignore"):
+            error = pools[0].submit(partial(subprocess.call, ["sh", "-c", command])).exception(TIMEOUT_S)
+        assert error is None or isinstance(error, library.IncompleteResults)
+        return str(error or "")
 
     try:
         compare_twins(tmp_path, monkeypatch, run_job, seed)

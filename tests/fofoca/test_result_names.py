@@ -10,6 +10,7 @@ import pytest
 from fofoca import local_system
 from fofoca.archives import ArchiveError, extract, pack_bytes
 from fofoca.result_names import Original, ResultNames, translate
+from fofoca.sync_cache import SyncCache
 from fofoca.sync_manifest import MANIFEST, fingerprint
 from fofoca.sync_results import merge_results
 
@@ -73,7 +74,14 @@ def test_result_keeps_an_earlier_version_that_was_sent_under_its_local_name(tmp_
         (tmp_path / top / "d").mkdir(parents=True)
         (tmp_path / top / "d/log").write_text(top)
     (tmp_path / "staged" / MANIFEST).write_text(json.dumps({"d/log": fingerprint(tmp_path / "local/d/log")}))
-    merge_results({"": tmp_path / "staged"}, tmp_path / "local", 7, print, originals={"d/log": Original("d/LOG")})
+    merge_results(
+        {"": tmp_path / "staged"},
+        tmp_path / "local",
+        7,
+        SyncCache(tmp_path),
+        print,
+        originals={"d/log": Original("d/LOG")},
+    )
     assert [(tmp_path / "local" / name).read_text() for name in ("d/log", "fofoca-7-old/d/log")] == ["staged", "local"]
 
 

@@ -3,23 +3,24 @@
 import json
 import os
 import random
-import re
+import resource
 import shutil
+import signal
 import sqlite3
 import subprocess
+import threading
 import time
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
-from fofoca import sync
 from fofoca.command_words import named_paths, programs
 from fofoca.sync_cache import TICK_NS, SyncCache, version_of
-from fofoca.sync_differences import unreachable_paths
+from fofoca.sync_differences import unreachable_paths, unused_environment
 from fofoca.sync_manifest import MANIFEST, REPORT, REPOSITORIES, fingerprint, walk
 from fofoca.sync_results import merge_results
-from fofoca.sync_selection import BYTES_MAX, DirectoryTooLarge, Selection
+from fofoca.sync_selection import BYTES_MAX, DirectoryTooLarge, Selection, add_rules
 from node.containers.allocations.directory_copies import changed_files, inherit
 from tests.waiting import next_clock_tick
 
@@ -45,6 +46,12 @@ def select(root: Path, results=()) -> Selection:
     return selection
 
 
+def merge(staged: dict[str, Path], project: Path, warn=pytest.fail) -> list[str]:
+    """Merge the results of job 7, and return the differences from a local run."""
+    with SyncCache.locked(project) as known:
+        return [danger.text for danger in merge_results(staged, project, 7, known, warn)[1]]
+
+
 def selected(root: Path, results=()) -> set[str]:
     return {name for name in select(root, results).entries if not (root / name).is_dir()}
 
@@ -61,31 +68,38 @@ def test_selection_equals_gits(tmp_path):
         write(root, rules)
         listing = subprocess.check_output([*git, "ls-files", "-zo", "--exclude-standard"], cwd=root, text=True)
         assert selected(root) == set(listing.split("\0")[:-1]), rules
-        advised = re.findall("`(.*?)`", "".join(select(root).warnings()))
-        write(root, {".fofocaignore": "\n".join(advised)})
+        before, patterns_to_decide = selected(root), select(root).undecided()
+        write(root, {".fofocaignore": "\n".join(patterns_to_decide)})
+        assert (selected(root) - {".fofocaignore"}, select(root).undecided()) == (before, {}), rules
+        write(root, {".fofocaignore": "\n".join(f"!{pattern}" for pattern in patterns_to_decide)})
         assert selected(root) >= {name for name, _ in walk(root) if (root / name).is_file()} - {".fofocaignore"}, rules
         (root / ".fofocaignore").unlink()
 
 
-def test_tracked_files_are_sent_and_globally_ignored_ones_are_named(tmp_path, monkeypatch):
+def test_tracked_files_are_sent_and_globally_ignored_ones_need_a_decision(tmp_path, monkeypatch):
     monkeypatch.setenv("GIT_CONFIG_GLOBAL", "/dev/null")
     monkeypatch.setenv("XDG_CONFIG_HOME", str(write(tmp_path / "config", {"git/ignore": ".env\n*.csv"})))
     root = write(tmp_path / "p", {".gitignore": "data/", ".env": "", "data/a/small.csv": "", "data/large": ""})
     subprocess.run("git init -q && git add -f data/a", shell=True, cwd=root, check=True)
-    assert selected(root) == {".gitignore", ".env", "data/a/small.csv"}
-    omitted, private = select(root).warnings()
-    assert omitted.startswith("the copy omits data/large.")
-    assert private.startswith("the copy includes .env, which")
+    assert selected(root) == {".gitignore", "data/a/small.csv"}
+    assert select(root).undecided() == {".env": [".env"], "/data/large": ["data/large"]}
+
+
+def test_advised_line_does_not_reverse_an_earlier_decision(tmp_path):
+    root = write(tmp_path, {".gitignore": "*.csv", "a.csv": "", "secret.csv": ""})
+    assert select(root).undecided() == {"*.csv": ["a.csv", "secret.csv"]}
+    (root / ".fofocaignore").write_bytes("secret.csv".encode("utf-16"))
+    add_rules(root, [f"!{pattern}" for pattern in select(root).undecided()])
+    assert selected(root) == {".gitignore", ".fofocaignore", "a.csv"}
 
 
 def test_project_rules_override_git_and_add_earlier_results(tmp_path):
     files = ("data/a", "data/b", "all/x.o", "all/no", "nohup.out", "old.o", "env/pyvenv.cfg", "fofoca-7/.gitignore")
     root = write(tmp_path, dict.fromkeys(files, "") | {".gitignore": "data/\n*.o\nall"})
-    assert selected(root, ["old.o"]) == {".gitignore", "nohup.out"}
+    assert selected(root, ["old.o"]) == {".gitignore", "nohup.out", "old.o"}
     write(root, {".fofocaignore": "!data/a\r\n!all/\r\nall/no\r\nnohup.out\r\n.*ignore"})
     assert selected(root, ["old.o"]) == {"data/a", "all/x.o", "old.o"}
-    (warning,) = select(root, ["old.o"]).warnings()
-    assert warning.startswith("the copy omits env/, data/b.")
+    assert select(root, ["old.o"]).undecided() == {"/env/": ["env/"], "/data/b": ["data/b"]}
 
 
 @pytest.mark.parametrize(("rule", "is_sent"), [("!*", False), ("!fofoca-7/", True)])
@@ -103,11 +117,18 @@ def test_only_a_link_is_removed_to_make_room_for_an_upload(tmp_path):
     assert selection.entries.keys() == {"data", "data/file"}
 
 
-def test_largest_earlier_results_are_omitted_instead_of_blocking_the_job(tmp_path):
-    root = write(tmp_path, {"code": "", "small": "x", "huge": ""})
-    os.truncate(root / "huge", BYTES_MAX + 1)
-    assert selected(root, ["small", "huge"]) == {"code", "small"}
-    assert ": huge. Send" in next(select(root, ["small", "huge"]).warnings())
+def test_parallel_transfers_lose_no_record(tmp_path):
+    def submit(manifest: str) -> None:
+        with SyncCache.locked(tmp_path) as known:
+            time.sleep(0.01)
+            known.expect(manifest)
+
+    threads = [threading.Thread(target=submit, args=[manifest]) for manifest in "abcde"]
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
+    assert SyncCache(tmp_path).awaited.keys() == set("abcde")
 
 
 def test_hash_is_reused_only_for_an_unchanged_file_that_was_not_fresh(tmp_path, monkeypatch):
@@ -136,15 +157,11 @@ def test_subdirectory_inherits_ignore_file_from_windows(tmp_path, encoding):
     assert selected(tmp_path / "p") == {"code.py"}
 
 
-def test_oversized_directory_is_refused_unless_the_copy_is_automatic(tmp_path):
+def test_oversized_directory_is_refused(tmp_path):
     root = write(tmp_path / "p", {"code.py": "", "other": "", "data/huge": ""})
     os.truncate(root / "data/huge", BYTES_MAX + 1)
-    warnings = []
     with pytest.raises(DirectoryTooLarge, match=r"limit of 1 GiB\. Its largest entries are data"):
-        select(root)
-    copy = sync.Copy(str(root), ["code.py"], True, {}, [])
-    assert list(sync._select(root, copy, {}, SyncCache(root), warnings.append)) == ["code.py"]
-    assert "too large" in warnings[0]
+        select(root).check_size()
 
 
 def task_results(project: Path, directory: Path, written: dict[str, str]) -> Path:
@@ -171,8 +188,7 @@ def test_results_replace_neither_local_changes_nor_each_other(tmp_path):
     write(project, {"edited": "mine", "created": "mine"})
     (project / "private").chmod(0o600)
     (project / "linked").symlink_to(write(tmp_path / "elsewhere", {"other": ""}))
-    warnings = []
-    merge_results(staged, project, 7, warnings.append)
+    warnings = merge(staged, project)
     files = {name: (project / name).read_text() for name, _ in walk(project) if (project / name).is_file()}
     aside = {f"fofoca-7/{label}/{name}": "job" for label in "01" for name in ("edited", "created", "linked/file")}
     assert files == aside | {
@@ -182,8 +198,8 @@ def test_results_replace_neither_local_changes_nor_each_other(tmp_path):
     assert (project / "private").stat().st_mode & 0o777 == 0o600
     assert os.listdir(tmp_path / "elsewhere") == ["other"]
     assert len(warnings) == 6
-    assert warnings[-1].endswith("only one was kept: private")
-    assert any(text.endswith("have changed here: edited") for text in warnings)
+    assert warnings[-1].endswith("only one was kept: private.")
+    assert any(text.endswith("have changed here: edited.") for text in warnings)
 
 
 @pytest.mark.parametrize("damage", [lambda _: None, os.mkfifo, lambda path: path.write_text("[" * 10**5)])
@@ -216,7 +232,7 @@ def test_result_arrives_in_a_read_only_directory(tmp_path, monkeypatch):
     (staged / "locked").chmod(0o755)
     replace = os.replace
     monkeypatch.setattr(os, "replace", replace_as_a_user)  # Root can write to any directory.
-    merge_results({"": staged}, project, 7, pytest.fail)
+    assert not merge({"": staged}, project)
     assert (project / "locked/file").read_text() == "new"
     assert (project / "locked").stat().st_mode & 0o777 == 0o555
 
@@ -225,11 +241,31 @@ def test_local_writer_continues_in_the_result_and_a_reader_keeps_its_file(tmp_pa
     project = write(tmp_path / "p", {"log": "before\n", "library": "old"})
     staged = task_results(project, tmp_path / "0", {"log": "before\njob\n", "library": "new"})
     with (project / "log").open("a") as log, (project / "library").open() as library:
-        merge_results({"": staged}, project, 7, pytest.fail)
+        assert not merge({"": staged}, project)
         log.write("after\n")
         assert library.read() == "old"
     assert (project / "log").read_text() == "before\njob\nafter\n"
     assert (project / "library").read_text() == "new"
+
+
+@pytest.mark.parametrize("old_bytes", [10, 30_000])
+def test_full_disk_leaves_the_old_or_the_new_content_of_an_open_file(tmp_path, old_bytes):
+    """The limit on a file's size makes a write fail halfway, as a full disk does."""
+    old, new = "o" * old_bytes, "n" * 20_000
+    project = write(tmp_path / "p", {"log": old})
+    staged = task_results(project, tmp_path / "0", {"log": new})
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    assert signal.getsignal(signal.SIGXFSZ) == signal.SIG_IGN
+    with (project / "log").open("a"):
+        resource.setrlimit(resource.RLIMIT_FSIZE, (10_000, limits[1]))
+        try:
+            (outcome,) = merge({"": staged}, project)
+        except OSError as error:
+            outcome = error.filename
+        finally:
+            resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    assert "log" in outcome
+    assert (project / "log").read_text() == (old if old_bytes < len(new) else new)
 
 
 @pytest.mark.parametrize("state", ["idle", "reader", "transaction", "wal"])
@@ -252,8 +288,7 @@ def test_open_database_gets_the_result_unless_that_would_corrupt_it(tmp_path, st
             remote.executescript("insert into t values ('job')")
         if state == "transaction":
             local.execute("insert into t values ('during')")
-        warnings = []
-        merge_results({"": staged}, project, 7, warnings.append)
+        warnings = merge({"": staged}, project)
         local.commit()
         seen = [value for (value,) in local.execute("select * from t")]
     assert seen == rows(project / "db") == {"transaction": ["during"], "wal": []}.get(state, ["job"])
@@ -300,11 +335,12 @@ def test_dependent_copy_gets_a_replaced_file_and_hides_a_deleted_one_of_its_laye
 def test_new_input_and_returned_environment_are_named(tmp_path):
     project = write(tmp_path / "p", {"Makefile": "", "data/a": ""})
     staged = task_results(project, tmp_path / "0", {"sum": "", "env/pyvenv.cfg": ""})
-    write(project, {"data/b": ""})
+    os.utime(write(project, {"data/b": ""}) / "data/b", (5, 5))
     warnings = []
     with (project / "redirected").open("w"):
-        merge_results({"": staged}, project, 7, warnings.append)
+        assert not merge({"": staged}, project, warnings.append)
     assert [text.rpartition(" ")[2] for text in warnings] == ["env", "data/b"]
+    assert (project / "data/b").stat().st_mtime_ns > (project / "sum").stat().st_mtime_ns
 
 
 @pytest.mark.parametrize(
@@ -322,5 +358,6 @@ def test_paths_that_do_not_lead_into_the_copy_are_named(tmp_path, monkeypatch, d
     write(tmp_path, {".git/HEAD": "", "env/bin/python3": "", "analysis/fit.py": "", "silent/.fofocaignore": ""})
     monkeypatch.setenv("VIRTUAL_ENV", str(tmp_path / "env"))
     job = {"image": "python", "argv": command.format(root=tmp_path).split()}
-    warnings = list(unreachable_paths([job], tmp_path / directory))
+    warnings = [danger.text for danger in unreachable_paths([job], tmp_path / directory)]
+    warnings += unused_environment([job], tmp_path / directory)
     assert [expected.format(root=tmp_path) in text for text in warnings] == [True] * bool(expected)

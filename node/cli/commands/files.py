@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import time
 from contextlib import nullcontext
+from pathlib import Path
 
 import click
 
 from fofoca import files as transfers
 from fofoca.documents import FileDocument, NamedJobsDocument, RerunBody
+from fofoca.errors import IncompleteResults
 from fofoca.workflows import rerun_body
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
@@ -40,22 +42,28 @@ def download(job: JobTasks, directory: str, as_json: bool) -> None:
 
     The results of --sync are merged into DIRECTORY instead. Those that differ between tasks, or that would replace a
     file that has changed since the submission, go to the subdirectory fofoca-ID.
+
+    The exit code is 74 in that case, and if a task has not succeeded. To accept that, add `--accept-risk
+    different-results` or `--accept-risk missing-results`.
     """
     agents = connect.agents()
-    selection = job.selector
-    counts = agents.get_job(job.selector, count=0).json()["counts"]
-    with transfer_progress("downloading") as progress:
-        paths = transfers.download(agents, selection, directory, progress, print_warning)
+    status = agents.get_job(job.selector, count=0).json()
+    dangers = [] if job.tasks else transfers.unsuccessful_tasks(status["id"], status["counts"])
+    try:
+        with transfer_progress("downloading") as progress:
+            paths = transfers.download(agents, job.selector, directory, progress, print_warning, dangers)
+    except IncompleteResults as error:
+        _print_paths(error.paths, as_json=as_json)
+        raise
+    _print_paths(paths, as_json=as_json)
+
+
+def _print_paths(paths: list[Path], *, as_json: bool) -> None:
     if as_json:
         output.print_json([str(path) for path in paths])
     else:
         for path in paths:
             print(printable(str(path)))
-    unsuccessful = transfers.unsuccessful_tasks(counts)
-    if unsuccessful and not job.tasks:
-        output.print_warnings(
-            {"warnings": [f"the artifacts may be incomplete, because of these tasks: {unsuccessful}"]}
-        )
 
 
 @click.command(short_help="Run a finished job or workflow again.")

@@ -56,8 +56,8 @@ pip_option = click.option(
 sync_option = click.option(
     "--sync",
     is_flag=True,
-    help="Run in a copy of the current directory, and bring back the results. It omits the paths in .gitignore, "
-    "unless .fofocaignore includes them.",
+    help="Run in a copy of the current directory, and bring back the results. The file .fofocaignore must "
+    "include or omit each path that Git ignores.",
 )
 
 

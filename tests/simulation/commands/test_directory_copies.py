@@ -11,6 +11,7 @@ import pytest
 
 from fofoca import sync
 from fofoca.archives import pack_entries
+from fofoca.errors import Conflict
 from fofoca.files import upload_archive
 from fofoca.sync_manifest import CONTESTED, read_report
 from fofoca.sync_results import SQLITE_HEADER
@@ -40,6 +41,14 @@ def receive(shell: Shell, job: int) -> str:
     return shell.ok("job", "download", job).err
 
 
+def differences(shell: Shell, job: int) -> str:
+    """Like `receive`, for results that differ from those of a local run."""
+    succeed(shell, job)
+    result = shell.run(f"fofoca job download {job}")
+    assert result.code == 74, result.err
+    return result.err
+
+
 def append(path: Path, text: str) -> None:
     with path.open("a") as file:
         file.write(text)
@@ -48,7 +57,7 @@ def append(path: Path, text: str) -> None:
 @with_shell
 def test_ignored_result_always_arrives_and_its_old_content_is_kept(shell: Shell) -> None:
     shell.start_cluster([HostSpec()])
-    (shell.home / ".gitignore").write_text("out")
+    (shell.home / ".fofocaignore").write_text("out")
     for text in "12":
         job, directory = start(shell)
         append(directory / "out", text)
@@ -58,8 +67,79 @@ def test_ignored_result_always_arrives_and_its_old_content_is_kept(shell: Shell)
     (shell.home / "out").write_text("damaged")
     job, directory = start(shell)
     append(directory / "out", "2")
-    assert "changed here: out" in receive(shell, job)
+    assert "changed here: out" in differences(shell, job)
     assert [(shell.home / name).read_text() for name in ("out", f"fofoca-{job}/out")] == ["damaged", "2"]
+    assert "warning: " in shell.ok("job", "download", job, "--accept-risk", "different-results").err
+
+
+@with_shell
+def test_script_is_refused_until_the_rules_decide_on_each_ignored_path(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    for name, text in {".gitignore": ".env\n*.csv", ".env": "KEY=1", "a.csv": "1"}.items():
+        (shell.home / name).write_text(text)
+    refused = shell.run(f"{SYNC} -- serve")
+    assert (refused.code, refused.out) == (2, "")
+    assert "`!.env`, `!*.csv`" in refused.err
+    assert not shell.api().list_files().json()
+    assert not list(start(shell, "--accept-risk omitted-files")[1].glob("*.csv"))
+    (shell.home / ".fofocaignore").write_text(".env\n!*.csv")
+    directory = start(shell)[1]
+    assert [(directory / name).exists() for name in (".env", "a.csv")] == [False, True]
+
+
+@with_shell
+def test_ignored_result_is_sent_until_the_user_edits_it(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    (shell.home / ".gitignore").write_text(".env")
+    job, directory = start(shell)
+    (directory / ".env").write_text("KEY=")
+    receive(shell, job)
+    assert (start(shell)[1] / ".env").exists()
+    append(shell.home / ".env", "secret")
+    assert "would omit .env" in shell.run(f"{SYNC} -- serve").err
+
+
+@with_shell
+def test_deleted_file_is_removed_unless_the_user_has_changed_it(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    for name in ("old/same", "mixed/edited", "mixed/same"):
+        (shell.home / name).parent.mkdir(exist_ok=True)
+        (shell.home / name).write_text("1")
+    job, directory = start(shell)
+    for name in ("old", "mixed"):
+        shutil.rmtree(directory / name)
+    (shell.home / "mixed/edited").write_text("22")
+    assert "in use here: mixed/edited, mixed." in differences(shell, job)
+    assert [(shell.home / name).exists() for name in ("old", "mixed/same", "mixed/edited")] == [False, False, True]
+    assert (shell.home / f"fofoca-{job}-old/old/same").read_text() == "1"
+
+
+@with_shell
+def test_download_removes_the_files_of_one_that_was_killed(shell: Shell, monkeypatch) -> None:
+    shell.start_cluster([HostSpec()])
+    job, directory = start(shell)
+    (directory / "out").write_text("1")
+    with monkeypatch.context() as killed:
+        succeed(shell, job)
+        killed.setattr(shutil, "rmtree", lambda *_, **__: None)
+        download(shell, job)
+    assert list(shell.home.glob(".fofoca-*"))
+    download(shell, job)
+    assert not list(shell.home.glob(".fofoca-*"))
+
+
+@with_shell
+def test_copy_gets_the_results_of_finished_jobs_unless_they_went_elsewhere(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    copies = dict([start(shell), start(shell)])
+    for job, directory in copies.items():
+        (directory / f"out{job}").touch()
+        succeed(shell, job)
+    forgotten, moved = copies
+    shell.ok("job", "download", moved, shell.home.parent / "elsewhere")
+    assert not list(start(shell, "--accept-risk missing-results")[1].glob("out*"))
+    assert [path.name for path in start(shell)[1].glob("out*")] == [f"out{forgotten}"]
+    assert "downloaded" not in shell.run(f"{SYNC} -- true").err
 
 
 @with_shell
@@ -82,11 +162,11 @@ def test_chain_of_dependent_jobs_passes_results_on(shell: Shell) -> None:
     (shell.home / "settings").write_text("edited")
     second = int(shell.output(f"{SYNC} --dependency afterok:{first} -- serve"))
     third = int(shell.output(f"{SYNC} --dependency afterok:{second},afterok:{first} -- serve"))
-    assert f"no results of job {first}" in shell.run(f"{SYNC} --dependency afterany:{first} -- true").err
+    assert f"not get the results of job {first}" in shell.run(f"{SYNC} --dependency afterany:{first} -- true").err
     (directory / "new").mkdir()
     for name in ("log", "settings", "new/file"):
         append(directory / name, "1")
-    assert "changed here: settings" in receive(shell, first)
+    assert "changed here: settings" in differences(shell, first)
     append(work_directory(shell, second) / "log", "2")
     shell.finish(second)
     directory = work_directory(shell, third)
@@ -95,10 +175,9 @@ def test_chain_of_dependent_jobs_passes_results_on(shell: Shell) -> None:
     assert receive(shell, third) == ""
     assert shell.ok("job", "download", second).err == ""
     assert (shell.home / "log").read_text() == "0123"
-    warnings = []
-    body = {"queueing": {"after": [{"kind": "afterok", "job": third}]}}
-    assert not sync.inherited_inputs(shell.api(), body, shell.home / "new", warnings.append, can_inherit=True)
-    assert len(warnings) == 1
+    body = {"queueing": {"after": [{"kind": "afterok", "job": start(shell)[0]}]}}
+    with pytest.raises(Conflict, match="not get the results"):
+        sync.inherited_inputs(shell.api(), body, shell.home / "new", can_inherit=True)
 
 
 @with_shell
@@ -137,7 +216,7 @@ def test_dependent_job_gets_the_results_of_all_tasks_of_an_array(shell: Shell) -
             (DataDirectory(shell.cluster.hosts[run.host].data_dir).work / run.name / name).write_text(str(number))
     shell.finish(array)
     assert {path.name for path in work_directory(shell, last).glob("[!.]*")} == {"part0", "part1", "same"}
-    assert "received only one version: same" in receive(shell, last)
+    assert "received only one version: same" in differences(shell, last)
 
 
 @with_shell
@@ -170,7 +249,7 @@ def test_source_that_is_edited_during_the_job_is_named_only_for_make(shell: Shel
     job, directory = start(shell)
     os.utime(shell.home / "main.c", (5, 5))
     (directory / "main").touch()
-    assert ("up to date: main.c\n" in receive(shell, job)) == (build_file == "Makefile")
+    assert ("run of make: main.c\n" in receive(shell, job)) == (build_file == "Makefile")
 
 
 @pytest.mark.parametrize("mode", ["a", "r+"])
@@ -215,7 +294,7 @@ def test_cancelled_job_returns_its_files(shell: Shell) -> None:
     job = int(shell.output(f"{SYNC} -- serve"))
     (work_directory(shell, job) / "partial").write_text("so far")
     shell.ok("job", "cancel", job)
-    shell.ok("job", "download", job)
+    assert shell.run(f"fofoca job download {job}").code == 74
     assert (shell.home / "partial").read_text() == "so far"
 
 
@@ -249,7 +328,7 @@ def test_advice_for_paths_outside_the_directory_works(shell: Shell) -> None:
     for path, name in {"extd/e.csv": "extd/e.csv", "link.csv": "link.csv", "../ext/e.csv": "e.csv"}.items():
         advice = f"`--upload {path}`" if path != name else f"`!/{Path(path).parts[0]}`"
         assert advice in shell.run(f"{SYNC} -- true {path}").err
-        result = shell.run(f"{SYNC} --upload {path} -- serve {name}")
+        result = shell.run(f"{SYNC} --accept-risk omitted-files --upload {path} -- serve {name}")
         assert "--upload" not in result.err
         assert (work_directory(shell, int(result.out)) / name).read_text() == "outside"
 
@@ -315,9 +394,9 @@ def test_dependent_job_reverts_and_deletes_results(shell: Shell, order: int) -> 
     (directory / "status").write_text("idle")
     (directory / "parts").rename(directory / "final")
     succeed(shell, second)
-    warnings = download(shell, *[first, second][::order])
+    download(shell, *[first, second][::order])
     assert (shell.home / "status").read_text() == "idle"
-    assert (shell.home / "parts").exists() == ("delete them: parts" in warnings) == (order == 1)
+    assert not (shell.home / "parts").exists()
     third, directory = start(shell)
     (directory / "status").write_text("busy")
     receive(shell, third)
@@ -359,7 +438,7 @@ def test_equal_results_of_concurrent_jobs_are_named(shell: Shell) -> None:
     _, directory = start(shell, f"--dependency afterok:{first}:{second}")
     assert read_report(directory)[CONTESTED] == ["log"]
     assert "only one was kept" not in download(shell, first, first)
-    assert "only one was kept: log" in download(shell, second)
+    assert "only one was kept: log" in shell.run(f"fofoca job download {second}").err
     assert "only one was kept" not in download(shell, second, first)
 
 
@@ -374,7 +453,7 @@ def test_database_is_never_combined_with_a_foreign_journal(shell: Shell) -> None
     os.mkfifo(directory / "pipe")
     for name in ("closed", "open"):
         append(directory / name, "row")
-    warnings = receive(shell, job)
+    warnings = differences(shell, job)
     assert f"fofoca-{job}-old: closed-journal" in warnings
     assert "open or has changed here: open" in warnings
     assert "do not return: pipe" in warnings
@@ -383,21 +462,21 @@ def test_database_is_never_combined_with_a_foreign_journal(shell: Shell) -> None
 
 
 @with_shell
-def test_rerun_names_the_results_that_it_lacks(shell: Shell) -> None:
+def test_rerun_first_downloads_the_results_that_it_lacks(shell: Shell) -> None:
     shell.start_cluster([HostSpec()])
     first, directory = start(shell)
     (directory / "model").write_text("1")
     second = int(shell.output(f"{SYNC} --dependency afterok:{first} -- serve"))
     shell.finish(first)
     shell.advance(5)
-    assert "lacks" not in shell.run(f"{SYNC} --hold --dependency afterok:{second} -- true").err
+    assert "downloaded" not in shell.run(f"{SYNC} --hold --dependency afterok:{second} -- true").err
     receive(shell, second)
     shell.ok("job", "download", first)
     repeated = int(shell.output(f"fofoca job rerun {first}"))
     work_directory(shell, repeated)
     shell.finish(repeated)
     shell.advance(5)
-    assert f"lacks the results of job {repeated}, which" in shell.ok("job", "rerun", second).err
+    assert f"results of job {repeated} are downloaded first" in shell.ok("job", "rerun", second).err
 
 
 @with_shell
@@ -418,4 +497,4 @@ def test_attempt_that_resumes_lacks_the_paths_that_earlier_ones_deleted(shell: S
         "inbox",
         "inbox/3",
     ]
-    assert "delete them: inbox/1, inbox/2, old" in receive(shell, job)
+    assert "-old: old/file, inbox/2, inbox/1" in receive(shell, job)

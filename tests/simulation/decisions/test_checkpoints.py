@@ -16,6 +16,7 @@ from tests.simulation.commands.shell import Shell, with_shell
 from tests.simulation.edges.process import acting_as
 from tests.waiting import eventually
 
+INCOMPLETE = ("--accept-risk", "missing-results")
 EVERY = ("--checkpoint-every", "20s")
 
 
@@ -253,7 +254,7 @@ def test_failed_job_with_sync_offers_its_last_trusted_checkpoint(shell: Shell) -
         shell.advance(30)
     exit_with(shell, run, exit_code=137)
     shell.wait_for_task(job, "failed")
-    assert f"checkpoint-{job}" in shell.ok("job", "download", job).err
+    assert f"checkpoint-{job}" in shell.ok("job", "download", job, *INCOMPLETE).err
     assert (shell.home / f"checkpoint-{job}/model").read_text() == "whole"
 
 
@@ -384,7 +385,7 @@ def test_cancelled_job_keeps_its_newest_checkpoint(shell: Shell, is_running: boo
     shell.ok("job", "cancel", job)
     shell.advance(15)
     assert older not in archives(shell)
-    warnings = shell.ok("job", "download", job, tmp_path).err
+    warnings = shell.ok("job", "download", job, tmp_path, *INCOMPLETE).err
     assert (f"checkpoint-{job}" in warnings) == is_running
     assert (tmp_path / (f"checkpoint-{job}/model" if is_running else "model")).read_text() == "2"
 
@@ -396,7 +397,7 @@ def test_checkpoint_of_lost_task_can_be_downloaded(shell: Shell, tmp_path: Path)
     shell.advance(30)
     shell.cluster.hosts[run.host].power_cut()
     shell.wait_for_task(job, "lost")
-    shell.ok("job", "download", job, tmp_path)
+    shell.ok("job", "download", job, tmp_path, *INCOMPLETE)
     assert (tmp_path / "model").read_text() == "1"
 
 

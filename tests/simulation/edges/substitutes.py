@@ -106,7 +106,8 @@ def _flock(file: Any, operation: int) -> None:
             if os.fstat(descriptor).st_ino == inode:
                 REAL.flock(descriptor, fcntl.LOCK_UN)
 
-    process.resources[descriptor] = release
+    if process is not None:  # A command runs outside the simulated hosts.
+        process.resources[descriptor] = release
 
 
 def _pwrite(descriptor: int, data: bytes, offset: int) -> int:

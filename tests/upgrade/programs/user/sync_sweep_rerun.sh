@@ -5,15 +5,17 @@ mkdir in
 touch in/a in/c
 id=$(fofoca submit --sync --cpu 0.25 --env "CALLS=$HOME/sweep-calls" --each-row grid.csv -- sh work.sh '{name}' '{count}')
 fofoca job wait "$id" >&2 || echo "wait: $?"
-fofoca job download "$id" >&2
+fofoca job download "$id" >&2 || echo "download: $?"
 ls out
 touch 'in/b b'
 fofoca job rerun "$id" --failed --wait >&2
 grep -c . out/*
 sort "$HOME/sweep-calls"
 
+# Changed in 0.11: The download succeeded, although the results of a task were missing.
 # Output:
 # = wait: 1
+# + download: 74
 # = a
 # = c
 # = out/a:1
