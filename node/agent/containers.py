@@ -190,7 +190,7 @@ class NodeContainers:
             images=base.images,
             ranges=self.ranges,
             network=base.network,
-            output=OutputStore(root / "output", OUTPUTS_MAX, OUTPUT_BYTES_MAX),
+            output=OutputStore(root / "output", OUTPUTS_MAX, OUTPUT_BYTES_MAX, self._config.files.output_bytes),
             work=WorkDirectories(self._directory.work, files, base.peers, layers, mounted=has_mounts),
             credentials=TaskCredentials(self.tasks_socket, mounted=has_mounts),
             grants=base.grants,

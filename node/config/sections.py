@@ -213,7 +213,8 @@ class RuntimeSection(Section, name="runtime", about="How tasks run on this node.
     )
     log_bytes_max: int = setting(
         64 << 20,
-        "Maximum stored size of each output stream of a task (stdout and stderr).",
+        "Maximum stored size of each output stream of a service (stdout and stderr). A batch task can exceed it "
+        "within files.output_bytes.",
         trade_off="Of longer output, the beginning (half of this size) and the most recent bytes are kept.",
         low=16 << 10,
         high=1 << 40,
@@ -400,6 +401,14 @@ class FilesSection(
     quota_bytes: int = setting(
         50 << 30, "Disk space on this node for one user's uploads and artifacts.", low=0, high=1 << 50
     )
+    output_bytes: int = setting(
+        10 << 30,
+        "Disk space on this node for the output of one user's finished batch tasks, and again for that of the running "
+        "ones. At most an eighth of the disk is used for each.",
+        trade_off="New output displaces that of the user's earlier jobs. A task whose output still does not fit fails.",
+        low=1 << 20,
+        high=1 << 50,
+    )
     cache_bytes: int = setting(
         20 << 30,
         "Disk space on this node for extracted uploads, which tasks share. 0 gives each task its own copy.",
@@ -409,7 +418,10 @@ class FilesSection(
         high=1 << 50,
     )
     keep_s: float = setting(
-        7 * 86_400.0, "How long uploads and artifacts are stored after their last use.", low=60, high=3660 * 86_400
+        7 * 86_400.0,
+        "How long uploads and downloaded artifacts are stored after their last use.",
+        low=60,
+        high=3660 * 86_400,
     )
 
     def __post_init__(self) -> None:

@@ -18,7 +18,8 @@ from tests.end_to_end.agents import Agents
 from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually
 
 LOG_LIMIT_BYTES = 16 << 10
-LINES = 60_000
+QUOTA_BYTES = 1 << 20
+LINES = 200_000
 PIPE_BYTES = 60 << 10
 WRITTEN = "".join(f"{number}\n" for number in range(1, LINES + 1)).encode()
 SMALL = ("--cpu", "100m", "--memory", "16M")
@@ -28,7 +29,8 @@ SMALL = ("--cpu", "100m", "--memory", "16M")
 def agents(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Agents]:
     agents = Agents(tmp_path_factory.mktemp("agents"), 1)
     config = agents["n1"].config
-    config.write_text(config.read_text().replace("[runtime]\n", f"[runtime]\nlog_bytes_max = {LOG_LIMIT_BYTES}\n"))
+    limits = f"[files]\noutput_bytes = {QUOTA_BYTES}\n[runtime]\nlog_bytes_max = {LOG_LIMIT_BYTES}\n"
+    config.write_text(config.read_text().replace("[runtime]\n", limits))
     try:
         agents.start()
         yield agents
@@ -51,10 +53,19 @@ def test_slow_reader_gets_all_output_and_late_reader_is_warned_of_gap(fofoca: Co
     (job,) = (job["id"] for job in agents["n1"].get("/v1/jobs") if job["name"] == "slow")
     late = fofoca("logs", job)
     assert late.code == 74
-    (missing,) = re.findall(r"^fofoca: ([\d,]+) bytes of stdout between byte 8,192 and", late.err)
+    (missing,) = re.findall(r"^fofoca: ([\d,]+) bytes of stdout between byte 1,056,768 and", late.err)
     assert len(late.out) + int(missing.replace(",", "")) == len(WRITTEN)
     assert len(late.out) >= LOG_LIMIT_BYTES * 3 // 4
     assert late.out.endswith(f"{LINES}\n")
+
+
+@pytest.mark.parametrize("array", [(), ("--array", "0-2", "--reuse")])
+def test_batch_output_is_whole_or_its_task_fails(fofoca: CommandLine, array: tuple[str, ...]) -> None:
+    within = fofoca.ok("submit", "--wait", *SMALL, *array, "--", "seq", 20_000).out.strip()
+    assert fofoca.ok("logs", f"{within}.0").out.split() == [str(number) for number in range(1, 20_001)]
+    beyond = fofoca("submit", "--wait", *SMALL, *array, "--", "seq", 60_000 if array else LINES)
+    assert beyond.code == 1
+    assert "output exceeds your quota of 1" in beyond.err
 
 
 def _unread(run: subprocess.Popen[bytes]) -> int:

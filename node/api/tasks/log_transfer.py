@@ -29,7 +29,7 @@ PIECE_BYTES_MAX = 4 << 20
 POLL_S = 0.1
 OFFSET_BITS = 48
 OFFSET_MAX = (1 << 2 * OFFSET_BITS) - 1
-DROPPED = "the output exceeded the node's limit per stream (runtime.log_bytes_max)"
+DROPPED = "the output exceeded the node's limit (runtime.log_bytes_max, and files.output_bytes for a batch task)"
 REFUSED = "the node could not write the output to its disk"
 
 Streams = Stream | Literal["both"]

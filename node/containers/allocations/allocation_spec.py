@@ -11,6 +11,7 @@ from node.containers.allocations.host_ids import user_base, volume_owner
 from node.containers.allocations.services import RunnerServices
 from node.containers.runtime.spec import ContainerSpec, without_unsupported
 from node.images.stack import ImageStack
+from scheduler.model.job import JobKind
 from scheduler.model.task import Allocation
 
 
@@ -28,6 +29,9 @@ async def allocation_spec(services: RunnerServices, allocation: Allocation, imag
     )
     if allocation.spec.has_write_lease:
         spec = replace(spec, write_lease=services.runtime.write_leases.path(allocation.home))
+    if allocation.spec.kind is JobKind.BATCH:
+        batch = services.output.batch
+        spec = replace(spec, output_lock=batch.lock_path(allocation.owner), output_quota_bytes=batch.quota_bytes)
     if owner_ids := await volume_owner(services, allocation):
         spec = replace(spec, volume_owner=owner_ids, volume_user=spec.user)
     spec = await services.host.add(spec, allocation)

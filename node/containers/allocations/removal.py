@@ -7,6 +7,9 @@ import trio
 from node.base import logs
 from node.containers.allocations.held_images import HeldImages
 from node.containers.allocations.services import RunnerServices
+from node.containers.allocations.task_logs.output import Claim
+from node.containers.runtime.protocol import Exit
+from scheduler.model.task import Allocation, Result
 
 log = logs.get("allocations")
 
@@ -51,11 +54,20 @@ class ContainerRemover:
             return False
         return True
 
-    async def _store_output(self, name: str) -> None:
+    async def store_batch_output(self, allocation: Allocation, exit_: Exit, outcome: Result) -> Result:
+        """Store a batch task's output before its result is reported, because a loss changes the result."""
+        claim = Claim.of(allocation.owner, allocation.spec, exit_)
+        if claim is not None and await self._store_output(str(allocation.id), claim):
+            return outcome
+        return self._services.output.with_loss(outcome, allocation.spec)
+
+    async def _store_output(self, name: str, claim: Claim | None = None) -> bool:
+        output = self._services.output
         try:
-            if self._services.output.has_output(self._services.runtime, name):
-                await trio.to_thread.run_sync(self._services.output.adopt, self._services.runtime, name)
+            if claim is not None or (not output.has(name) and output.has_output(self._services.runtime, name)):
+                return await trio.to_thread.run_sync(output.adopt, self._services.runtime, name, claim)
         except OSError as error:  # usually a full disk, so the removal must continue
             log.error("cannot store a container's output", container=name, why=str(error))
         except Exception:
             log.exception("cannot store a container's output because of an internal error", container=name)
+        return False

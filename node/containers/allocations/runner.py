@@ -107,6 +107,7 @@ class AllocationRunner:
         self._containers: Sequence[RecoveredContainer] | None = None
         self._recovered: dict[AllocationId, RecoveredContainer] = {}
         services.ranges.active_owners = self._active_owners
+        services.output.batch.running_jobs = lambda: [id.job for id in list(self._live)]
         self.credentials = services.credentials
         self.files = services.work.files
         self.write_leases = services.runtime.write_leases
@@ -309,6 +310,7 @@ class AllocationRunner:
             live.may_write = False  # Storing artifacts can take long.
             if live.allocation.spec.files.artifacts and _has_artifacts(live, outcome):
                 outcome = await self._collect_artifacts(live, outcome)
+            outcome = await self.remover.store_batch_output(live.allocation, exit_, outcome)
         except NoCommand as error:
             outcome = Result(exit_code=NOT_FOUND, error=str(error))
         except EXPECTED_ERRORS as error:

@@ -37,6 +37,8 @@ def supervisor_options(spec: ContainerSpec) -> list[tuple[str, object]]:
         ("warn_ms", int(spec.warn_s * 1000)),
         ("warn_whom", SIGNAL_TARGETS.index(warn_target)),
         ("log_bytes", spec.log_bytes_max),
+        ("output_quota_bytes", spec.output_quota_bytes),
+        ("output_lock", spec.output_lock),
         ("terminal", int(spec.terminal)),
         ("stdin_open", int(spec.stdin_open)),
         ("write_lease", spec.write_lease),

@@ -296,6 +296,7 @@ def parse_exit(fields: dict[str, str]) -> Exit:
         ended_unix_s=number("ended_unix_ms") / 1000,
         error=fields.get("error") or None,
         written=written,
+        output_lost=number("output_lost") > 0,
     )
 
 

@@ -21,6 +21,8 @@ _CHOSEN_BY_THE_NODE = (
     "reuse",
     "labels",
     "write_lease",
+    "output_lock",
+    "output_quota_bytes",
 )
 _LIMITS = ("memory_bytes", "cpu_milli", "cpu_limit_milli", "pids_max", "oom_score", "limits", "log_bytes_max")
 _SIGNALS = ("time_limit_s", "stop_grace_s", "stop_signal", "warn_signal", "warn_s", "warn_alone", "warn_steps")

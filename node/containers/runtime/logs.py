@@ -1,6 +1,6 @@
-"""Read a container's output, which its supervisor stores as a fixed head and a sliding tail.
+"""Read a container's output, which its supervisor stores as a head and a sliding tail.
 
-    stdout         The head, starting at byte 0.
+    stdout         The head, starting at byte 0. That of a batch task grows within a quota.
     stdout.OFFSET  Up to two tail segments, each starting at OFFSET in the stream.
     times.STREAM   The write times, one file per segment (see log_times.py).
     reader.STREAM  The offset that readers have consumed, and a deadline in ms of
@@ -104,7 +104,7 @@ def _scan_segments(directory: Path, stream: Stream) -> tuple[list[tuple[int, int
 def _has_rotated(segments: list[tuple[int, int, Path]]) -> bool:
     """Return whether the tail has rotated away from the head.
 
-    In that case the head is full, at twice a segment's size.
+    In that case the head is full, at twice a segment's size or more.
     """
     if len(segments) != 3:  # the head and two tail segments
         return False

@@ -81,6 +81,8 @@ class Exit:
     """The reason why the container never started or its exit code is unknown, worded for operators."""
     written: tuple[int, int] | None = None
     """The bytes written to stdout and stderr, including dropped bytes, or None if they were not counted."""
+    output_lost: bool = False
+    """Whether the supervisor has dropped output, or could not write it."""
 
     @property
     def ran_s(self) -> float:

@@ -226,6 +226,10 @@ class ContainerSpec:
     """Whether the warning signal goes only to the command's descendants, because it would kill a script's shell."""
     log_bytes_max: int = 16 * 1024 * 1024
     """The disk limit per stream. Of a longer stream, the head and the tail are kept."""
+    output_quota_bytes: int = 0
+    """The bytes by which the heads of all running containers with the same `output_lock` can grow together."""
+    output_lock: str = ""
+    """The file in which supervisors reserve parts of `output_quota_bytes` (see supervise_output.c)."""
     tmpfs_bytes: int = 0
     """The size of a tmpfs at /tmp, charged to the container. With 0, /tmp is part of the root file system, unless the
     container needs a tmpfs there (see lxc/mounts.py)."""

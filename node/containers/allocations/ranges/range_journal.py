@@ -16,6 +16,7 @@ from node.containers.allocations.faults import is_node_fault
 from node.containers.allocations.ranges.range_tasks import full_spec, task_spec
 from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.task_logs.last_lines import last_lines, with_last_lines
+from node.containers.allocations.task_logs.output import Claim
 from node.containers.runtime.directory import ContainerDirectory
 from node.containers.runtime.limits import AdditionalLimits
 from node.containers.runtime.range_directory import JournalEntry, JournalStep, RangeDirectory
@@ -50,6 +51,7 @@ class RangeJournal:
         self._host = services.host
         self._network = services.network
         self._unstarted = set(range(len(self.indices)))
+        self._stored_whole: set[int] = set()
         self._running: dict[int, int] = {}
         """The worker of each task that has started and not finished."""
         self._progress = RangeProgress(work.id, slots=0)
@@ -59,9 +61,12 @@ class RangeJournal:
 
     def store_output(self, entries: Iterable[JournalEntry]) -> None:
         """Move the output of finished tasks to the output store. Run this method in a thread, before `apply`."""
-        for name in (self.name(entry.place) for entry in entries if entry.step is JournalStep.WROTE):
+        for entry in (entry for entry in entries if entry.step is JournalStep.WROTE):
+            name = self.name(entry.place)
+            claim = Claim.of(self.work.owner, self.work.spec, entry.exit)
             try:
-                self._output.move_in(name, self.directory.path / name)
+                if self._output.move_in(name, self.directory.path / name, claim):
+                    self._stored_whole.add(entry.place)
             except OSError as error:
                 log.warning("cannot store a task's output", allocation=name, why=str(error))
 
@@ -145,6 +150,8 @@ class RangeJournal:
             error = start_error_for(name, exit_)
             return Result(error=error.reason, unfit=is_node_fault(error), not_started=True)
         task_result = result(self._workers.explain(common, exit_), self.work.spec)
+        if entry.place not in self._stored_whole:
+            task_result = self._output.with_loss(task_result, self.work.spec)
         if task_result.success or entry.step is JournalStep.ENDED:
             return task_result
         return with_last_lines(task_result, last_lines(self._output.read, name))

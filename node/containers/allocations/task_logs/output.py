@@ -2,14 +2,15 @@
 
     DIRECTORY/ID/        The stream files, as the supervisor wrote them (node/containers/runtime/logs.py).
     DIRECTORY/ID/steps   The steps that `srun` started.
+    DIRECTORY/batch/     The output of batch tasks that is within its owner's quota (batch_output.py).
     DIRECTORY/ID.stdout  The format of the first release: a line with the offset of the first
                          byte and the stream's size, followed by the bytes.
 
-The store is limited by count and total size, and evicts the oldest outputs first. It also keeps only the last few
-attempts of each task, so that a crash-looping service does not evict other outputs. A disk that is low on space evicts
-more.
+All other output shares one limit for its count and total size, and the oldest is evicted first. The store also keeps
+only the last few attempts of each task, so that a crash-looping service does not evict other outputs. A disk that is
+low on space evicts more.
 
-`adopt` runs in a thread, one call at a time, while `read` runs on the event loop. An output appears under its name
+`adopt` runs in a thread, while `read` runs on the event loop. An output appears under its name
 atomically, so a reader finds either all of it or nothing.
 """
 
@@ -21,23 +22,41 @@ import threading
 from collections import OrderedDict
 from collections.abc import Callable
 from pathlib import Path
+from typing import NamedTuple
 
 import msgspec
 
+from node.containers.allocations.task_logs.batch_output import BatchOutput
 from node.containers.runtime import steps
 from node.containers.runtime.errors import UnknownContainerError
 from node.containers.runtime.logs import read_log
-from node.containers.runtime.protocol import STREAMS, LogChunk, Stream
+from node.containers.runtime.protocol import STREAMS, Exit, LogChunk, Stream
 from node.containers.runtime.runtime import Runtime
 from node.containers.runtime.steps import JobStep
-from scheduler.model.task import ATTEMPT_HISTORY_MAX, AllocationId
+from scheduler.model.formatting import format_size
+from scheduler.model.job import JobKind, JobSpec
+from scheduler.model.task import ATTEMPT_HISTORY_MAX, AllocationId, Result
 
 SPARED_BYTES = 16 << 20
 SPARED_COUNT = 256
 """The newest output that survives a full disk. Deleting it would gain little, and clients may still be reading it."""
 _UNFINISHED = ".new"
+_BATCH = "batch"
 _encode_steps = msgspec.msgpack.Encoder().encode
 _decode_steps = msgspec.msgpack.Decoder(tuple[JobStep, ...]).decode
+
+
+class Claim(NamedTuple):
+    """The account to which a batch task's output is charged."""
+
+    owner: str
+    started_unix_s: float
+
+    @classmethod
+    def of(cls, owner: str, spec: JobSpec, exit_: Exit) -> Claim | None:
+        """Return None for output that is not stored whole."""
+        is_whole = spec.kind is JobKind.BATCH and any(exit_.written or ()) and not exit_.output_lost
+        return cls(owner, exit_.started_unix_s or 0.0) if is_whole else None
 
 
 class OutputStore:
@@ -46,7 +65,7 @@ class OutputStore:
     It is deliberately not durable, because losing it loses no job.
     """
 
-    def __init__(self, directory: Path, count_max: int, bytes_max: int) -> None:
+    def __init__(self, directory: Path, count_max: int, bytes_max: int, quota_bytes: int = 1 << 30) -> None:
         self._directory = directory
         self._count_max = count_max
         self._bytes_max = bytes_max
@@ -54,7 +73,9 @@ class OutputStore:
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         for unfinished in directory.glob(f"*{_UNFINISHED}"):
             _remove(unfinished)
-        entries = sorted((entry.stat().st_mtime, entry.name, _size(entry)) for entry in directory.iterdir())
+        self.batch = BatchOutput(directory / _BATCH, quota_bytes, count_max)
+        paths = (path for path in directory.iterdir() if path.name != _BATCH)
+        entries = sorted((entry.stat().st_mtime, entry.name, _size(entry)) for entry in paths)
         self._sizes: OrderedDict[str, int] = OrderedDict((name, size) for _, name, size in entries)
         self._bytes = sum(self._sizes.values())
 
@@ -67,52 +88,66 @@ class OutputStore:
         except UnknownContainerError:
             return False
 
-    def adopt(self, runtime: Runtime, name: str) -> None:
-        """Store an exited container's output before the runtime removes it. Raises OSError on failure."""
-        with self._adopting:
-            if name in self._sizes:
-                return
-            unfinished = self._directory / f"{name}{_UNFINISHED}"
-            unfinished.mkdir(mode=0o700)
-            try:
-                size = runtime.output.link_logs(name, unfinished)
-                size += self._store_steps(runtime.output.steps_path(name), unfinished)
-                unfinished.rename(self._directory / name)
-            except UnknownContainerError:
-                return
-            finally:
-                _remove(unfinished)
-            self._add_entry(name, size)
+    def adopt(self, runtime: Runtime, name: str, claim: Claim | None = None) -> bool:
+        """Store an exited container's output before the runtime removes it. Raises OSError on failure.
 
-    def move_in(self, name: str, source: Path) -> None:
-        """Move the output directory of a range's task into the store, unless it is already gone.
-
-        Raises OSError on failure.
+        Returns False if `claim` exceeds its owner's quota.
         """
-        if not source.exists():
-            return
-        self.forget(name)
-        with self._adopting:
-            if (source / steps.STEPS).exists():
-                self._store_steps(source / steps.STEPS, source)
-            size = _size(source)
-            shutil.move(source, self._directory / name)
-            self._add_entry(name, size)
+        if self.has(name):
+            return self.batch.directory_of(name) is not None
+        unfinished = self._directory / f"{name}{_UNFINISHED}"
+        unfinished.mkdir(mode=0o700)
+        try:
+            runtime.output.link_logs(name, unfinished)
+            self._store_steps(runtime.output.steps_path(name), unfinished)
+            return self._add(name, unfinished, claim)
+        except UnknownContainerError:
+            return True
+        finally:
+            _remove(unfinished)
 
-    def _add_entry(self, name: str, size: int) -> None:
-        self._sizes[name] = size
-        self._bytes += size
-        self._prune()
+    def move_in(self, name: str, source: Path, claim: Claim | None = None) -> bool:
+        """Like `adopt`, but move the output directory of a range's task into the store, unless it is already gone."""
+        if not source.exists():
+            return name not in self._sizes
+        self.forget(name)
+        if (source / steps.STEPS).exists():
+            self._store_steps(source / steps.STEPS, source)
+        return self._add(name, source, claim)
+
+    def _add(self, name: str, source: Path, claim: Claim | None) -> bool:
+        if claim is not None and self.batch.add(name, source, *claim):
+            return True
+        size = _size(source)
+        with self._adopting:
+            shutil.move(source, self._directory / name)
+            self._sizes[name] = size
+            self._bytes += size
+            self._prune()
+        return False
+
+    def with_loss(self, outcome: Result, spec: JobSpec) -> Result:
+        """Return the result of a task whose output is not stored whole.
+
+        A batch task fails, so that every client that waits for it learns of the loss. The client of an attached task
+        has received the output, or reports the gaps itself.
+        """
+        if spec.kind is not JobKind.BATCH or spec.attached or not outcome.success or not any(outcome.written or ()):
+            return outcome
+        error = (
+            f"the command succeeded, but its output exceeds your quota of {format_size(self.batch.quota_bytes)} on "
+            "this node (files.output_bytes), or the disk is full. Redirect the output to a file"
+        )
+        return msgspec.structs.replace(outcome, error=error)
 
     @staticmethod
-    def _store_steps(path: Path | None, target: Path) -> int:
-        if path is None:
-            return 0
-        return (target / steps.STEPS).write_bytes(_encode_steps(steps.read(path)))
+    def _store_steps(path: Path | None, target: Path) -> None:
+        if path is not None:
+            (target / steps.STEPS).write_bytes(_encode_steps(steps.read(path)))
 
     def steps(self, name: str) -> tuple[JobStep, ...]:
         try:
-            return _decode_steps((self._directory / name / steps.STEPS).read_bytes())
+            return _decode_steps((self.directory_of(name) / steps.STEPS).read_bytes())
         except FileNotFoundError:
             return ()
 
@@ -121,6 +156,7 @@ class OutputStore:
 
         A name can recur if the home node's ledger is older than the stored output.
         """
+        self.batch.forget(name)
         for entry_name in (name, *(f"{name}.{stream}" for stream in STREAMS)):
             if entry_name in self._sizes:
                 with self._adopting:
@@ -133,7 +169,7 @@ class OutputStore:
 
     @property
     def can_free_space(self) -> bool:
-        return self._bytes > SPARED_BYTES or len(self._sizes) > SPARED_COUNT
+        return max(self._bytes, self.batch.largest_charge) > SPARED_BYTES or len(self._sizes) > SPARED_COUNT
 
     def free_space(self, is_low: Callable[[], bool]) -> int:
         """Delete the oldest outputs while `is_low` returns true, and return their number. This call blocks."""
@@ -142,6 +178,9 @@ class OutputStore:
         deleted = 0
         while expendable and is_low():
             self.forget(expendable.pop())
+            deleted += 1
+        while self.batch.largest_charge > SPARED_BYTES and is_low():
+            self.batch.delete_one_job()
             deleted += 1
         return deleted
 
@@ -158,20 +197,21 @@ class OutputStore:
         return names
 
     def has(self, name: str) -> bool:
-        return name in self._sizes
+        return name in self._sizes or self.batch.directory_of(name) is not None
 
     def directory_of(self, name: str) -> Path:
-        return self._directory / name
+        return self.batch.directory_of(name) or self._directory / name
 
     def read(self, name: str, stream: Stream, offset: int, bytes_max: int) -> LogChunk:
         """Return a chunk of a stored stream. The chunk is empty if nothing was written or the output was evicted."""
         try:
-            return read_log(self._directory / name, stream, offset, bytes_max)
+            return read_log(self.directory_of(name), stream, offset, bytes_max)
         except FileNotFoundError:
             return _read_legacy(self._directory / f"{name}.{stream}", offset, bytes_max)
 
     def _prune(self) -> None:
-        while self._sizes and (len(self._sizes) > self._count_max or self._bytes > self._bytes_max):
+        # A client may still be reading the newest output, however large it is.
+        while len(self._sizes) > 1 and (len(self._sizes) > self._count_max or self._bytes > self._bytes_max):
             name, size = self._sizes.popitem(last=False)
             self._bytes -= size
             _remove(self._directory / name)

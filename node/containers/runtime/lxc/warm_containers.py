@@ -476,6 +476,8 @@ NEUTRAL_TASK_FIELDS: dict[str, Any] = {
     "warn_alone": False,
     "warn_steps": False,
     "log_bytes_max": LOG_BYTES_MIN,
+    "output_quota_bytes": 0,
+    "output_lock": "",
     "reuse": "",
     "first": False,
 }

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import os
 import struct
+import time
 from pathlib import Path
 from typing import cast
 
 import pytest
 
-from node.containers.allocations.task_logs.output import OutputStore
+from node.containers.allocations.task_logs.output import Claim, OutputStore
 from node.containers.runtime import steps
 from node.containers.runtime.errors import UnknownContainerError
 from node.containers.runtime.logs import link_logs, read_log
@@ -101,9 +102,46 @@ def test_oldest_outputs_are_evicted_by_count_and_by_bytes(tmp_path: Path, logs: 
         adopt(by_count, logs, f"{index}.0.1")
         adopt(by_bytes, logs, f"{index}.0.1")
     for store, output_dir in ((by_count, tmp_path / "a"), (by_bytes, tmp_path / "b")):
-        assert sorted(path.name for path in output_dir.iterdir()) == [f"{index}.0.1" for index in (7, 8, 9)]
+        assert sorted(path.name for path in output_dir.glob("*.*")) == [f"{index}.0.1" for index in (7, 8, 9)]
         assert store.read("6.0.1", "stdout", 0, 10).size == 0
         assert store.read("7.0.1", "stdout", 0, 1000).data == b"z" * 1000
+
+
+def claim(store: OutputStore, logs: Logs, name: str, size_bytes: int, owner: str = "ana") -> bool:
+    logs.write(name, "stdout", (0, bytes(size_bytes)))
+    return store.adopt(cast(Runtime, logs), name, Claim(owner, time.time()))
+
+
+def test_sweep_displaces_only_earlier_jobs_of_its_owner(tmp_path: Path, logs: Logs) -> None:
+    store = OutputStore(tmp_path / "output", 4, 1 << 20, quota_bytes=100_000)
+    store.batch.running_jobs = lambda: [3]
+    assert claim(store, logs, "1.0.1", 80_000, "ben")
+    assert all(claim(store, logs, name, 1) for name in ("2.0.1", "3.0.1"))
+    assert not claim(store, logs, "5.0.1", 95_000)
+    assert store.has("2.0.1"), "nothing is deleted in vain"
+    assert [claim(store, logs, f"4.{index}.1", 1) for index in range(12)] == [True] * 11 + [False]
+    assert [store.has(f"{job}.0.1") for job in (1, 2, 3, 4)] == [True, False, True, True]
+    restarted = OutputStore(tmp_path / "output", 4, 1 << 20, quota_bytes=100_000)
+    restarted.batch.running_jobs = lambda: [3]
+    assert restarted.read("4.0.1", "stdout", 0, 10).data == b"\0"
+    assert not claim(restarted, logs, "4.12.1", 1)
+    restarted.forget("4.0.1")
+    assert claim(restarted, logs, "4.13.1", 1)
+
+
+def test_concurrent_job_is_not_displaced(tmp_path: Path, logs: Logs) -> None:
+    store = OutputStore(tmp_path / "output", 10, 1 << 20, quota_bytes=100_000)
+    assert [claim(store, logs, name, 20_000) for name in ("1.0.1", "2.0.1", "1.1.1", "2.1.1")] == [True] * 3 + [False]
+
+
+def test_low_disk_and_job_limit_delete_the_output_of_the_largest_user(tmp_path: Path, logs: Logs, monkeypatch) -> None:
+    monkeypatch.setattr("node.containers.allocations.task_logs.output.SPARED_BYTES", 20_000)
+    store = OutputStore(tmp_path / "output", 3, 1 << 20)
+    for job, owner in enumerate(("ben", "ana", "ana", "ana")):
+        claim(store, logs, f"{job}.0.1", 10_000, owner)
+    assert (store.has("1.0.1"), store.can_free_space, store.free_space(lambda: True)) == (False, True, 1)
+    assert [store.has(f"{job}.0.1") for job in range(4)] == [True, False, False, True]
+    assert len(list(tmp_path.glob("output/**/stdout"))) == 2
 
 
 def test_only_latest_attempts_of_restarting_task_are_retained(tmp_path: Path, logs: Logs) -> None:
@@ -129,7 +167,7 @@ def test_outputs_and_retention_limit_survive_agent_restart(tmp_path: Path, logs:
     store = OutputStore(output_dir, 3, 1 << 20)
     logs.write("5.0.1", "stderr", (0, b"w" * 100))
     adopt(store, logs, "5.0.1")
-    assert sorted(path.name for path in output_dir.iterdir()) == [f"{index}.0.1" for index in (3, 4, 5)]
+    assert sorted(path.name for path in output_dir.glob("*.*")) == [f"{index}.0.1" for index in (3, 4, 5)]
     assert store.read("3.0.1", "stderr", 0, 100).data == b"w" * 100
 
 
@@ -160,7 +198,7 @@ def test_failed_copy_leaves_no_files(tmp_path: Path, logs: Logs) -> None:
     store = OutputStore(tmp_path / "output", 10, 1 << 20)
     with pytest.raises(OSError, match="the disk is gone"):
         adopt(store, Failing(logs.root), "1.0.1")
-    assert list((tmp_path / "output").iterdir()) == []
+    assert list((tmp_path / "output").glob("*.*")) == []
 
 
 def test_container_without_output_has_nothing_to_store(tmp_path: Path, logs: Logs) -> None:

@@ -112,6 +112,19 @@ async def test_large_output_retains_head_and_tail_within_limit(start: Start, lin
     assert seen.endswith(b"%07d\n" % lines)
 
 
+async def test_running_batch_tasks_share_the_quota_for_their_output(start: Start, tmp_path: Path) -> None:
+    orders = {"log_bytes": 16384, "output_quota_bytes": 1 << 20, "output_lock": tmp_path / "lock"}
+    line = "head -c 700000 /dev/zero"
+    first = start(f"{line}; {until_exists(tmp_path / 'go')}", **orders)
+    await output(first, 700_000)
+    concurrent = start(line, **orders)
+    assert (await exit_of(concurrent)).output_lost
+    assert sum(path.stat().st_size for path in concurrent.path.glob("stdout*")) < 400_000
+    (tmp_path / "go").touch()
+    assert not (await exit_of(first)).output_lost
+    assert not (await exit_of(start(line, **orders))).output_lost
+
+
 async def test_slow_reader_gets_every_byte_because_command_blocks(start: Start, tmp_path: Path) -> None:
     bound = 16384
     lines = 30_000

@@ -320,10 +320,10 @@ int finish(void) {
              "exit_code %d\noom_killed %d\nkilled_for_others %d\ntimed_out %d\nlease_expired %d\nmemory_peak_bytes "
              "%lld\ncpu_ns %lld\nsystem_ns %lld\n"
              "started_unix_ms %lld\nended_unix_ms %lld\nstdout_bytes %lld\nstderr_bytes %lld\nexited %d\n"
-             "launch_failed %d\nnode_fault %d\nerror %s\n",
+             "launch_failed %d\nnode_fault %d\noutput_lost %d\nerror %s\n",
              exit_code, own, kills > 0 && !own, self.timed_out, self.lease_expired, peak, cpu_ns, system_ns,
              started_unix_ms, ended_unix_ms, self.out.size, self.err.size, exited, self.launch_failed, self.node_fault,
-             self.error);
+             self.output_lost, self.error);
     if (range.active && config.placeholder[0]) {
         remove_container();
     }

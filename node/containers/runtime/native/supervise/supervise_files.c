@@ -105,6 +105,8 @@ static void apply_setting(const char *key, const char *value) {
         {"time_limit_ms", &config.time_limit_ms, 0},
         {"grace_ms", &config.grace_ms, 0},
         {"log_bytes", &config.log_bytes, 0},
+        {"output_quota_bytes", &config.output_quota_bytes, 0},
+        {"output_lock", 0, config.output_lock},
         {"owner", &config.owner, 0},
         {"stop_signal", &config.stop_signal, 0},
         {"warn_signal", &config.warn_signal, 0},

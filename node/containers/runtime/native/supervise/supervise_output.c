@@ -33,6 +33,28 @@ static int open_part(struct stream *stream, const char *kind) {
     return has_directory() ? open(path, O_WRONLY | O_CREAT | O_TRUNC | O_CLOEXEC, 0600) : -1;
 }
 
+/* Make room in a full head by reserving a share of the quota that the owner's running tasks have together. A share is
+ * a lock on one byte of a file, so the quota holds without the agent, and a killed supervisor releases its shares. */
+static int extend_head(struct stream *stream) {
+    long long share_bytes = config.output_quota_bytes / QUOTA_SHARES;
+    if (!share_bytes || stream->tails[1] || stream->file < 0 || lseek(stream->file, 0, SEEK_CUR) != stream->size) {
+        return 0;
+    }
+    if (self.output_lock < 0) {
+        self.output_lock = open(config.output_lock, O_WRONLY | O_CREAT | O_CLOEXEC, 0600);
+    }
+    for (int share = 0; share < QUOTA_SHARES; share++) {
+        struct flock lock = {.l_type = F_WRLCK, .l_whence = SEEK_SET, .l_start = share, .l_len = 1};
+        if (!self.has_share[share] && fcntl(self.output_lock, F_SETLK, &lock) == 0) {
+            self.has_share[share] = 1;
+            stream->segment_end += share_bytes;
+            stream->times_left += share_bytes / TIMES_BYTES;
+            return 1;
+        }
+    }
+    return 0;
+}
+
 static void next_segment(struct stream *stream) {
     char path[64];
     long long head = config.log_bytes / 2, tail = config.log_bytes / 4;
@@ -45,6 +67,7 @@ static void next_segment(struct stream *stream) {
     }
     if (stream->size || stream->segment_end) {
         if (stream->tails[0]) {
+            self.output_lost = 1;
             snprintf(path, sizeof path, "%s.%lld", stream->name, stream->tails[0]);
             unlink(path);
             snprintf(path, sizeof path, "times.%s.%lld", stream->name, stream->tails[0]);
@@ -82,7 +105,7 @@ static void record_time(struct stream *stream) {
 
 void store_output(struct stream *stream, const char *data, long long count) {
     while (count > 0) {
-        if (stream->size >= stream->segment_end) {
+        if (stream->size >= stream->segment_end && !extend_head(stream)) {
             next_segment(stream);
         }
         record_time(stream);
@@ -91,6 +114,7 @@ void store_output(struct stream *stream, const char *data, long long count) {
         /* Disk full: leave a gap and start a new segment. */
         if (done <= 0) {
             stream->segment_end = stream->size + (done = part);
+            self.output_lost = 1;
         }
         stream->size += done;
         data += done;

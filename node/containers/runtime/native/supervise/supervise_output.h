@@ -1,5 +1,5 @@
 /* Stores the command's output. Only the head and a sliding tail are stored, so disk usage never
- * exceeds the configured limit. */
+ * exceeds the configured limit. The head of a batch task first grows as far as its owner's quota allows. */
 
 #ifndef FOFOCA_SUPERVISE_OUTPUT_H
 #define FOFOCA_SUPERVISE_OUTPUT_H

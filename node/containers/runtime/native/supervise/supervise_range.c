@@ -171,7 +171,8 @@ static void run_tasks(void) {
         if (self.out.pipe >= 0 || self.err.pipe >= 0) {
             close_writer();
         }
-        int own[] = {self.out.pipe, self.out.file, self.out.times, self.err.pipe, self.err.file, self.err.times};
+        int own[] = {self.out.pipe, self.out.file,  self.out.times,  self.err.pipe,
+                     self.err.file, self.err.times, self.output_lock};
         for (size_t i = 0; i < sizeof own / sizeof *own; i++) {
             if (own[i] >= 0) {
                 close(own[i]);

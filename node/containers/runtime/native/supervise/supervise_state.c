@@ -22,6 +22,7 @@ struct task_state self = {.timer = -1,
                           .link = -1,
                           .notes = -1,
                           .peak = -1,
+                          .output_lock = -1,
                           .out = {"stdout", -1, -1, .times = -1},
                           .err = {"stderr", -1, -1, .times = -1}};
 

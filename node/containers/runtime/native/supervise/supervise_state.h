@@ -18,6 +18,7 @@ enum {
     CGROUPS_MAX = 16,
     TEXT_MAX = 512,
     LIMITS_MAX = 32,
+    QUOTA_SHARES = 256,
 };
 
 enum phase { STARTING, RUNNING, STOPPING, KILLING };
@@ -49,6 +50,8 @@ struct config {
     long long pid_max, node_number;
     char pid_file[TEXT_MAX];
     char write_lease[TEXT_MAX]; /* the file for supervise_write_lease.c, if the task has such a lease */
+    long long output_quota_bytes; /* this line and the next: see extend_head in supervise_output.c */
+    char output_lock[TEXT_MAX];
     /* For join.c. */
     char steps[TEXT_MAX], library[TEXT_MAX], monitor[TEXT_MAX], home[TEXT_MAX], limits[LIMITS_MAX][TEXT_MAX];
     int cgroup_count, limit_count, group_count;
@@ -89,6 +92,8 @@ struct task_state {
     int warned, stop_sent, ignores_stop, only_init_left, was_empty, timed_out, lease_expired, shut_down, is_last;
     char error[TEXT_MAX];
     struct stream out, err;
+    int output_lost, output_lock;
+    char has_share[QUOTA_SHARES];
 };
 
 extern struct task_state self;
