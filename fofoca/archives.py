@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from fofoca.tar.members import ArchiveMember
 
 CHUNK_BYTES = 1 << 20
+NEVER_UNIX_S = 253_370_764_800.0
+"""The expiry of a result that nobody has downloaded. It is in the year 9999, so that older clients can show it."""
 DIGEST_PREFIX = "sha256:"
 ENTRIES_MAX = 1_000_000
 """The maximum number of files, directories and links in one archive."""

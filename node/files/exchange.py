@@ -21,6 +21,7 @@ import msgspec
 import trio
 
 from cluster.copies import CopyPlanner, Goal, counted_holders, preferred_hosts
+from fofoca.archives import NEVER_UNIX_S
 from node.base import logs
 from node.base.errors import Busy, CallerError, NodeError, NotFound, PeerError
 from node.base.keyed_locks import KeyedLocks
@@ -35,6 +36,8 @@ from node.peers.rpc import Peers
 from scheduler.model.formatting import abbreviate_list
 
 REJOIN_S = 5.0
+DOWNLOADS_BATCH_S = 1.0
+"""How long downloads are collected, so that those of an array do not each query all nodes."""
 QUERY_TIMEOUT_S = 5.0
 READ_TIMEOUT_S = 30.0
 READ_ATTEMPTS = 3
@@ -65,7 +68,7 @@ class _Query(msgspec.Struct, frozen=True, array_like=True):
     digests: list[str] | None
     """None selects all of the owner's archives."""
     action: str = ""
-    """What to do with the archives that are found: "renew", "remove", "expend" or nothing."""
+    """What to do with the archives that are found: "renew", "remove", "expend", "downloaded" or nothing."""
 
 
 class _Position(msgspec.Struct, frozen=True, array_like=True):
@@ -113,6 +116,7 @@ class FileExchange:
         self._hosts = hosts or (lambda: Targets(alive()))
         self._nursery = nursery
         self._fetches: dict[tuple[str, str], _Fetch] = {}
+        self._downloaded: dict[str, list[str]] = {}
         self._evictions = KeyedLocks()
         store.evict = self._evict
         planner = CopyPlanner(self.store.maintenance_interval_s, self.store.maintenance_interval_s)
@@ -163,9 +167,16 @@ class FileExchange:
         located = await self.locate(owner, stale, "renew") if stale else {}
         return [digest for digest in stale if digest not in located]
 
-    async def add(self, owner: str, chunks: AsyncIterator[bytes], expected: str = "") -> tuple[str, list[str]]:
-        """Store an archive here and on a second node. Return its digest and the nodes. See `FileStore.add`."""
+    async def add(
+        self, owner: str, chunks: AsyncIterator[bytes], expected: str = "", *, is_result: bool = False
+    ) -> tuple[str, list[str]]:
+        """Store an archive here and on a second node. Return its digest and the nodes. See `FileStore.add`.
+
+        A result does not expire before it has been downloaded.
+        """
         digest = await self._store_new(owner, chunks, expected)
+        if is_result:
+            self.store.await_download(owner, digest)
         holders = await self._replicator.ensure(f"{owner}/{digest}", [self._peers.name])
         return digest, [self._peers.name, *sorted(holders - {self._peers.name})]
 
@@ -197,6 +208,17 @@ class FileExchange:
         await trio.sleep(REJOIN_S)
         if not asked.issuperset(self._alive()):
             await self.locate(owner, digests, "remove")
+
+    def mark_downloaded_soon(self, owner: str, digest: str) -> None:
+        """Let an archive expire on all reachable nodes, because its owner has received it."""
+        if owner not in self._downloaded:
+            self._nursery.start_soon(self._mark_downloaded, owner)
+        self._downloaded.setdefault(owner, []).append(digest)
+
+    async def _mark_downloaded(self, owner: str) -> None:
+        await trio.sleep(DOWNLOADS_BATCH_S)
+        for batch in _batches(self._downloaded.pop(owner)):
+            await self.locate(owner, batch, "downloaded")
 
     async def open(
         self, owner: str, digest: str, offset: int = 0, *, skips_obsolete: bool = False
@@ -285,6 +307,8 @@ class FileExchange:
             if copy is not None:
                 await self.store.add(owner, self._stream(owner, digest, copy.size_bytes, source), digest)
                 self.store.shorten(owner, digest, copy.expires_unix_s)
+                if copy.expires_unix_s == NEVER_UNIX_S:
+                    self.store.await_download(owner, digest)
             else:
                 _, chunks = await self.open(owner, digest)
                 await self.store.add(owner, chunks, digest)
@@ -382,6 +406,8 @@ class FileExchange:
             if query.action == "renew":
                 store.renew(query.owner, digest)
                 store.retain(query.owner, digest)
+            if query.action == "downloaded":
+                store.mark_downloaded(query.owner, digest)
             if query.action == "expend":
                 store.mark_expendable(query.owner, digest)
             located[digest] = StoredCopy(size_bytes, store.expires_unix_s(query.owner, digest))

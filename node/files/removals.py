@@ -45,6 +45,6 @@ class Removals:
     def _apply(self, records: Sequence[Record], _expired: Sequence[str]) -> None:
         for record in records:
             owner, _, digest = record.name.rpartition("/")
-            used_unix_s = self._files.expires_unix_s(owner, digest) - self._files.keep_s
+            used_unix_s = self._files.used_unix_s(owner, digest)
             if not record.value and used_unix_s <= record.version / 1000:
                 self._files.remove(owner, digest)

@@ -1,12 +1,14 @@
 """One node's archives, stored by owner and digest as OWNER/HEX.
 
 Each owner has a separate directory, so knowing a digest gives no access to another user's data. A file's modification
-time is the time of its last use, from which it expires. A read-only file is expendable, so it may be evicted.
+time is the time of its last use, from which it expires. A read-only file is expendable, so it may be evicted. An
+executable one is a result that its owner has not downloaded, so it does not expire.
 """
 
 from __future__ import annotations
 
 import hashlib
+import heapq
 import os
 import shutil
 import stat
@@ -20,7 +22,7 @@ from urllib.parse import quote, unquote
 
 import trio
 
-from fofoca.archives import CHUNK_BYTES, DIGEST_PREFIX
+from fofoca.archives import CHUNK_BYTES, DIGEST_PREFIX, NEVER_UNIX_S
 from node.base.errors import DiskFull, InvalidValue, TooLarge
 from node.host.durable_file import sync_directory
 from scheduler.model.formatting import format_size
@@ -29,6 +31,7 @@ from scheduler.model.spec.transfers import DIGEST, DIGEST_EXPECTED
 BLOCK_BYTES = 4096
 """The minimum charge for an archive, so that the quota also limits the number of archives."""
 MAINTENANCE_INTERVAL_S = 3600.0
+NAMED_ARCHIVES_MAX = 3
 SPACE_CHECK_BYTES = 16 << 20
 _OWNER_PREFIX = "user-"
 
@@ -61,6 +64,7 @@ class FileStore:
         self._require_space = require_space
         self._sizes: dict[str, dict[str, int]] = {}
         self._expendable: set[tuple[str, str]] = set()
+        self._awaiting_download: set[tuple[str, str]] = set()
         self._charged: Counter[str] = Counter()
         """The bytes that count against each owner's quota, including transfers in progress."""
         shutil.rmtree(self._incoming, ignore_errors=True)
@@ -72,6 +76,8 @@ class FileStore:
                 self._register(owner, digest, status.st_size)
                 if not status.st_mode & stat.S_IWUSR:
                     self._expendable.add((owner, digest))
+                if status.st_mode & stat.S_IXUSR:
+                    self._awaiting_download.add((owner, digest))
 
     def has_space(self) -> bool:
         """Return whether the disk has enough free space for new data."""
@@ -96,11 +102,33 @@ class FileStore:
         """Return the location of an archive. Raises InvalidValue if the digest is malformed."""
         return archive_path(self._root, owner, digest)
 
-    def expires_unix_s(self, owner: str, digest: str) -> float:
+    def used_unix_s(self, owner: str, digest: str) -> float:
+        """Return the time of an archive's last use, or 0 if this node does not have it."""
         try:
-            return self.path(owner, digest).stat().st_mtime + self.keep_s
+            return self.path(owner, digest).stat().st_mtime
         except FileNotFoundError:
             return 0.0
+
+    def expires_unix_s(self, owner: str, digest: str) -> float:
+        used_unix_s = self.used_unix_s(owner, digest)
+        if used_unix_s and (owner, digest) in self._awaiting_download:
+            return NEVER_UNIX_S
+        return used_unix_s and used_unix_s + self.keep_s
+
+    def await_download(self, owner: str, digest: str) -> None:
+        """Keep an archive from expiring until `mark_downloaded` or `mark_expendable` is called."""
+        with suppress(FileNotFoundError):
+            self.path(owner, digest).chmod(stat.S_IRWXU)
+            self._awaiting_download.add((owner, digest))
+            self._expendable.discard((owner, digest))
+
+    def mark_downloaded(self, owner: str, digest: str) -> None:
+        """Begin the expiry period of a result."""
+        if (owner, digest) in self._awaiting_download:
+            self.renew(owner, digest)
+            self._awaiting_download.discard((owner, digest))
+            with suppress(FileNotFoundError):
+                self.path(owner, digest).chmod(stat.S_IRUSR | stat.S_IWUSR)
 
     def is_obsolete(self, expires_unix_s: float) -> bool:
         """Return whether a running node would have deleted a copy by now. Users may have removed such an archive."""
@@ -116,10 +144,11 @@ class FileStore:
     def shorten(self, owner: str, digest: str, expires_unix_s: float) -> None:
         """Make an archive expire no later than `expires_unix_s`."""
         if expires_unix_s < self.expires_unix_s(owner, digest):
-            used_unix_s = max(0.0, expires_unix_s - self.keep_s)
+            used_unix_s = max(1.0, expires_unix_s - self.keep_s)
             os.utime(self.path(owner, digest), (used_unix_s, used_unix_s))
 
     def mark_expendable(self, owner: str, digest: str) -> None:
+        self.mark_downloaded(owner, digest)
         with suppress(FileNotFoundError):
             self.path(owner, digest).chmod(stat.S_IRUSR)
             self._expendable.add((owner, digest))
@@ -147,6 +176,7 @@ class FileStore:
         """Delete an archive, if this node has it. Readers that have opened it are not disturbed."""
         size_bytes = self._sizes.get(owner, {}).pop(digest, None)
         self._expendable.discard((owner, digest))
+        self._awaiting_download.discard((owner, digest))
         if size_bytes is not None:
             self._charged[owner] -= max(size_bytes, BLOCK_BYTES)
             self.path(owner, digest).unlink(missing_ok=True)
@@ -188,6 +218,8 @@ class FileStore:
                     await trio.to_thread.run_sync(_commit, file, temporary, self.path(owner, digest))
                     self._register(owner, digest, size_bytes)
                     self._expendable.discard((owner, digest))
+                    if (owner, digest) in self._awaiting_download:  # The new file has replaced the marked one.
+                        self.await_download(owner, digest)
             return digest
         finally:
             self._charged[owner] -= size_bytes
@@ -200,8 +232,17 @@ class FileStore:
         if self.excess_bytes(owner) > 0:
             raise TooLarge(
                 f"The uploads and artifacts of {owner} would exceed the quota of {format_size(self.quota_bytes)} per "
-                "node (files.quota_bytes). Free space with `fofoca file rm`."
+                f"node (files.quota_bytes). {self._advice(owner)}"
             )
+
+    def _advice(self, owner: str) -> str:
+        sizes = self.sizes(owner)
+        results = [digest for digest in sizes if (owner, digest) in self._awaiting_download]
+        largest = heapq.nlargest(NAMED_ARCHIVES_MAX, results or sizes, key=sizes.__getitem__)
+        command = " ".join(["fofoca file rm", *(digest.removeprefix(DIGEST_PREFIX)[:12] for digest in largest)])
+        advice = f"`fofoca file ls` lists them, and `{command}` removes the largest." if sizes else "Store less data."
+        total = format_size(sum(sizes[digest] for digest in results))
+        return f"Results that you have not downloaded never expire, and use {total}. {advice}" if results else advice
 
     def _register(self, owner: str, digest: str, size_bytes: int) -> None:
         if self.size(owner, digest) is None:

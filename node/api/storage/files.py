@@ -5,7 +5,7 @@ Every request concerns the archives of one owner. Another user's archive is indi
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 
 import msgspec
 from starlette.responses import Response, StreamingResponse
@@ -26,7 +26,10 @@ from scheduler.model.spec.transfers import DIGEST, DIGEST_EXPECTED, Input
 
 
 class FileDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """An archive of uploaded files or artifacts. `nodes` lists the nodes that have a copy."""
+    """An archive of uploaded files or artifacts. `nodes` lists the nodes that have a copy.
+
+    Artifacts that their owner has not downloaded expire in the year 9999.
+    """
 
     digest: str
     size_bytes: int
@@ -92,13 +95,20 @@ async def upload_file(context: RequestContext) -> FileDocument:
     responses=(ResponseType("application/x-tar"),),
 )
 async def download_file(context: RequestContext) -> Response:
-    """Download an upload or a task's artifacts as a tar archive."""
+    """Download an upload or a task's artifacts as a tar archive. Only the owner's download lets artifacts expire."""
     offset = context.integer("offset")
     size_bytes, chunks = await context.services.files.open(
         context.owner_named(), _digest(context), offset, skips_obsolete=True
     )
+
+    async def content() -> AsyncIterator[bytes]:
+        async for chunk in chunks:
+            yield chunk
+        if context.owner_named() == context.principal.name:  # An operator's backup is no delivery.
+            context.services.files.mark_downloaded_soon(context.principal.name, _digest(context))
+
     return StreamingResponse(
-        chunks, media_type="application/x-tar", headers={"content-length": str(max(0, size_bytes - offset))}
+        content(), media_type="application/x-tar", headers={"content-length": str(max(0, size_bytes - offset))}
     )
 
 

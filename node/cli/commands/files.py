@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from fofoca import files as transfers
+from fofoca.archives import NEVER_UNIX_S
 from fofoca.documents import FileDocument, NamedJobsDocument, RerunBody
 from fofoca.errors import IncompleteResults
 from fofoca.workflows import rerun_body
@@ -143,6 +144,12 @@ def _request_rerun(job: int, body: RerunBody) -> NamedJobsDocument:
         ) from None
 
 
+def _expiry(file: FileDocument) -> str:
+    if file["expires_unix_s"] == NEVER_UNIX_S:
+        return "after its download"
+    return f"in {output.duration(max(0, file['expires_unix_s'] - time.time()))}"
+
+
 @click.group()
 def files() -> None:
     """List and remove your stored uploads and artifacts."""
@@ -154,7 +161,7 @@ def files() -> None:
     output.Table[FileDocument](
         DIGEST=lambda file: file["digest"][SHORT_DIGEST],
         SIZE=lambda file: output.size(file["size_bytes"]),
-        EXPIRES=lambda file: f"in {output.duration(max(0, file['expires_unix_s'] - time.time()))}",
+        EXPIRES=_expiry,
         NODES=lambda file: ",".join(file["nodes"]),
     )
 )

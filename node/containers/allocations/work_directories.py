@@ -264,7 +264,7 @@ class WorkDirectories:
                 # A program that resumes may choose its newest file by its time.
                 is_resumed = allocation.spec.files.resumes and not result.success
                 chunks = pack_matches(directory, names, seen_as, results, report, exact=is_resumed)
-                digest, _ = await self.files.add(allocation.owner, in_thread(chunks))
+                digest, _ = await self.files.add(allocation.owner, in_thread(chunks), is_result=True)
             if allocation.spec.rank_of(allocation.id.index) == 0:
                 problem = await trio.to_thread.run_sync(describe_missing, directory, matches, seen_as)
         except (NodeError, ArchiveError, OSError) as error:

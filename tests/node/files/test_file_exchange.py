@@ -92,6 +92,22 @@ async def test_archive_expires_unless_it_is_used(tmp_path: Path, nursery: trio.N
     assert {digest: len(copies) for digest, copies in located.items()} == {used: 2}
 
 
+async def test_result_expires_only_after_its_download(tmp_path: Path, nursery: trio.Nursery, monkeypatch) -> None:
+    monkeypatch.setattr("node.files.exchange.DOWNLOADS_BATCH_S", 0)
+    nodes = cluster(tmp_path, Wire(), nursery)
+    digest, holders = await nodes["n1"].add("ana", chunks_of(b"result"), is_result=True)
+    await nodes["n1"].add("ana", chunks_of(b"result"))
+    for name in holders:
+        os.utime(nodes[name].store.path("ana", digest), (1, 1))
+        restarted = FileStore(tmp_path / name, 10_000, 3600)
+        await restarted.remove_expired()
+        with pytest.raises(TooLarge, match=f"not downloaded never expire.*`fofoca file rm {digest[7:19]}`"):
+            await restarted.add("ana", chunks_of(bytes(10_000)))
+    nodes["n3"].mark_downloaded_soon("ana", digest)
+    await until(lambda: all(nodes[name].store.expires_unix_s("ana", digest) < time.time() + 3601 for name in holders))
+    assert FileStore(tmp_path / "n1", 10_000, 3600).expires_unix_s("ana", digest) == pytest.approx(time.time() + 3600)
+
+
 async def test_single_copies_are_listed_by_owner_and_node(tmp_path: Path, nursery: trio.Nursery) -> None:
     nodes = cluster(tmp_path, Wire(), nursery)
     await nodes["n1"].add("ana", chunks_of(b"two copies"))

@@ -143,6 +143,18 @@ def test_copy_gets_the_results_of_finished_jobs_unless_they_went_elsewhere(shell
 
 
 @with_shell
+def test_result_begins_to_expire_with_its_owners_download(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    job, _ = start(shell)
+    succeed(shell, job)
+    for user in (shell.with_token("ops", "operator"), shell):
+        assert "after its download" in shell.ok("file", "ls").out
+        download(user, job)
+        shell.advance(5)
+    assert "after its download" not in shell.ok("file", "ls").out
+
+
+@with_shell
 def test_path_can_change_between_file_and_directory(shell: Shell) -> None:
     shell.start_cluster([HostSpec()])
     for name in ("code", "out"):
