@@ -92,7 +92,8 @@ class SyncCache:
 
         A copy therefore never has half of a job's results, and no transfer loses the changes of another.
         """
-        path = _cache_path(directory).with_suffix(".lock")
+        path = _cache_path(directory)
+        path = path.with_name(f".fofoca-lock-{path.name}")  # The copy of a home directory omits such names.
         with ExitStack() as cleanup:
             holder = ""
             with suppress(OSError):  # A user without a cache can still run one job after another.

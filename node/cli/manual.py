@@ -65,7 +65,7 @@ JSON document, or one per line for `events`. Write CPU as `250m` or `1.5` (cores
 | 2 | Refused: unknown ID or option, invalid value, permission denied, or no agent or quorum. |
 | 3 | For `agent`, a [name conflict](../operations/maintenance.md#name-and-number-conflicts), or a final removal. |
 | 70 | Internal error. Set `FOFOCA_DEBUG=1` for a traceback. |
-| 74 | Some task output is missing (`logs`, `run`), or output cannot be written. The reason is on stderr. |
+| 74 | Output or results are missing or differ from a local run, or output cannot be written. The reason is on stderr. |
 | 75 | The agent, or the only node that has the information, did not respond. Retry later. |
 | 76 | A change may or may not have taken effect. Check the result before you repeat the command. |
 | 124 | For `wait`, the timeout expired. |

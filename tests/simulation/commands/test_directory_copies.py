@@ -351,7 +351,9 @@ def test_upload_gets_the_directory_only_if_it_omits_the_program(shell: Shell) ->
     ana = shell.login("ana")
     for name in ("analyze.py", "big.csv"):
         (ana.home / name).write_text(name)
-    assert "a copy" in ana.ok("submit", "--upload", "big.csv", "python3", "analyze.py", "big.csv").err
+    command = "--upload big.csv python3 analyze.py big.csv"
+    assert "it is a home or root directory" in ana.run(f"fofoca submit {command}").err
+    assert "a copy" in ana.ok("submit", "--accept-risk", "omitted-files", *command.split()).err
     result = ana.ok("submit", "--upload", "analyze.py", "python3", "analyze.py", "big.csv")
     assert "a copy" not in result.err
     assert "big.csv is not among the uploads" in result.err
@@ -503,10 +505,6 @@ def test_attempt_that_resumes_lacks_the_paths_that_earlier_ones_deleted(shell: S
         (directory / "inbox" / name).rename(directory / name)
         shell.ok("job", "requeue", job)
         directory = work_directory(shell, job)
-    assert sorted(str(path.relative_to(directory)) for path in directory.rglob("[!.]*")) == [
-        "1",
-        "2",
-        "inbox",
-        "inbox/3",
-    ]
+    names = (str(path.relative_to(directory)) for path in directory.rglob("*"))
+    assert sorted(name for name in names if not name.startswith(".")) == ["1", "2", "inbox", "inbox/3"]
     assert "-old: old/file, inbox/2, inbox/1" in receive(shell, job)
