@@ -174,18 +174,18 @@ def is_locked(path: str | os.PathLike[str]) -> bool:
 
 def lock_file(descriptor: int) -> None:
     """Wait for an exclusive lock on a file, which lasts until the descriptor is closed. Raises OSError."""
-    if sys.platform != "win32":
+    if sys.platform == "win32":
+        import msvcrt
+
+        while True:
+            with suppress(PermissionError):
+                msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
+                return
+            time.sleep(0.1)
+    else:
         import fcntl
 
         fcntl.flock(descriptor, fcntl.LOCK_EX)
-        return
-    import msvcrt
-
-    while True:
-        with suppress(PermissionError):
-            msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
-            return
-        time.sleep(0.1)
 
 
 def open_files() -> dict[str, bool]:

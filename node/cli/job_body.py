@@ -8,7 +8,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, Literal, TypeVar, cast, overload
+from typing import Any, Literal, TypeVar, overload
 
 import click
 
@@ -77,7 +77,7 @@ def submit_job(
         strict = 1 if options["strict"] else None
         response = send(lambda sent: connect.agents().submit_job(sent, **query, strict=strict).json(), body)
     if "test_only" not in query and not is_synced() and "submitter" in body and body.get("queueing", {}).get("after"):
-        _require_results_of_dependencies(body, cast("SubmittedDocument", response)["id"])
+        _require_results_of_dependencies(body, response["id"])
     return response
 
 

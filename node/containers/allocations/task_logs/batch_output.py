@@ -93,7 +93,8 @@ class BatchOutput:
                 if job.size_bytes > size_bytes:
                     _write_size(parent, job.size_bytes)
                 if len(self._jobs) > self._jobs_max:
-                    deleted.append(self._drop(next(iter(max(self._by_owner.values(), key=len)))))
+                    most_jobs = max(self._by_owner.values(), key=len)
+                    deleted.append(self._drop(next(iter(most_jobs))))
             return True
         finally:
             _remove(deleted)  # A sweep takes seconds to delete, which must not delay other tasks.
