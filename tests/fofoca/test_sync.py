@@ -119,16 +119,16 @@ def test_only_a_link_is_removed_to_make_room_for_an_upload(tmp_path):
 
 def test_parallel_transfers_lose_no_record(tmp_path):
     def submit(manifest: str) -> None:
-        with SyncCache.locked(tmp_path) as known:
-            time.sleep(0.01)
-            known.expect(manifest)
+        for _ in range(20):
+            with SyncCache.locked(tmp_path) as known:
+                known.expect(manifest)
 
     threads = [threading.Thread(target=submit, args=[manifest]) for manifest in "abcde"]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert SyncCache(tmp_path).awaited.keys() == set("abcde")
+    assert SyncCache(tmp_path).awaited == dict.fromkeys("abcde", 20)
 
 
 def test_hash_is_reused_only_for_an_unchanged_file_that_was_not_fresh(tmp_path, monkeypatch):
