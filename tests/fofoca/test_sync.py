@@ -131,6 +131,14 @@ def test_parallel_transfers_lose_no_record(tmp_path):
     assert SyncCache(tmp_path).awaited == dict.fromkeys("abcde", 20)
 
 
+def test_each_submission_awaits_the_results_of_one_job(tmp_path):
+    known = SyncCache(tmp_path)
+    known.expect("a")
+    assert (known.awaits(1, "a"), known.awaits(1, "b")) == (True, False)
+    known.settle(1, "a")
+    assert not known.awaits(2, "a")
+
+
 def test_hash_is_reused_only_for_an_unchanged_file_that_was_not_fresh(tmp_path, monkeypatch):
     def hash_at(now_ns: int, computed: str) -> str:
         monkeypatch.setattr(time, "time_ns", lambda: now_ns)
