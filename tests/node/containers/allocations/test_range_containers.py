@@ -10,6 +10,7 @@ import re
 import signal
 from collections.abc import AsyncIterator, Iterator
 from itertools import count
+from math import inf
 from pathlib import Path
 from typing import Any
 
@@ -38,6 +39,7 @@ from scheduler.model.spec.limits import Limits, Rlimit
 from scheduler.model.spec.networking import Networking, Publish
 from scheduler.model.task import Allocation, AllocationId, Result
 from scheduler.model.task_range import RangeId, RangeProgress, TaskRange
+from scheduler.model.write_lease import HeldLease
 from tests.conftest import shared_directory
 from tests.node.conftest import SPEC, Disk, FakeNftables
 from tests.node.host.folders import import_folder
@@ -140,6 +142,8 @@ async def node(
         (directory / "data").mkdir()
         node.allowances = Allowances({"data": VolumeRoot("data", directory / "data", writable=True)})
         node.runner = node.create_runner(nursery, lambda _: lxc_runtime)
+        lxc_runtime.write_leases.recover()
+        lxc_runtime.write_leases.write(HeldLease("n1", inf))  # A task that can write a volume waits for its lease.
         yield node
         with trio.move_on_after(30) as waiting:
             waiting.shield = True
