@@ -129,6 +129,13 @@ def test_sweep_displaces_only_earlier_jobs_of_its_owner(tmp_path: Path, logs: Lo
     assert claim(restarted, logs, "4.13.1", 1)
 
 
+def test_job_with_the_oldest_output_is_displaced_first_and_nothing_is_copied(tmp_path: Path, logs: Logs) -> None:
+    store = OutputStore(tmp_path / "output", 10, 1 << 20, quota_bytes=100_000)
+    assert all(claim(store, logs, name, 20_000) for name in ("1.0.1", "2.0.1", "1.1.1", "3.0.1"))
+    assert (store.has("1.0.1"), store.has("2.0.1")) == (True, False)
+    assert (store.directory_of("3.0.1") / "stdout").samefile(logs.root / "3.0.1/stdout")
+
+
 def test_concurrent_job_is_not_displaced(tmp_path: Path, logs: Logs) -> None:
     store = OutputStore(tmp_path / "output", 10, 1 << 20, quota_bytes=100_000)
     assert [claim(store, logs, name, 20_000) for name in ("1.0.1", "2.0.1", "1.1.1", "2.1.1")] == [True] * 3 + [False]
