@@ -39,6 +39,7 @@ if TYPE_CHECKING:
         ResultLost,
         SubmissionUnknown,
         Unavailable,
+        UnsafeCall,
         WaitTimeout,
     )
     from fofoca.functions.executor import Executor
@@ -88,6 +89,7 @@ __all__ = [
     "SubmissionUnknown",
     "Task",
     "Unavailable",
+    "UnsafeCall",
     "Volume",
     "WaitTimeout",
     "WorkflowError",

@@ -175,6 +175,10 @@ class IncompleteResults(ClientError):
         self.paths = list(paths)
 
 
+class UnsafeCall(ClientError):
+    """A call was refused or has failed, because its result could differ from that of a local call."""
+
+
 class RemoteError(ClientError):
     """A function raised an exception that cannot be pickled. `__cause__` has the traceback."""
 

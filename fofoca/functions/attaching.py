@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from typing import SupportsInt
 
 from fofoca.client import Client, Job
-from fofoca.errors import InvalidArgument
+from fofoca.errors import InvalidArgument, UnsafeCall
 from fofoca.functions import payload
 from fofoca.functions.payload import MapShape
-from fofoca.operations import warn_caller
+from fofoca.functions.worker.risks import PARTIAL_MAP, with_option
 
 BUFFERED = "_buffered"
 """The end of the token of a job that runs only a part of a map."""
@@ -28,7 +29,7 @@ def existing_job(client: Client, job_id: SupportsInt, *, is_map: bool) -> Job:
     return job
 
 
-def batch_sizes_by_job(client: Client, job: Job) -> dict[Job, dict[int, int]]:
+def batch_sizes_by_job(client: Client, job: Job, risks: Container[str]) -> dict[Job, dict[int, int]]:
     """Return the size of each batch of a map, by the newest job that has the batch and by its task index."""
     status = job.status()
     shape = MapShape.of(status.raw["asked"]["command"])
@@ -36,11 +37,9 @@ def batch_sizes_by_job(client: Client, job: Job) -> dict[Job, dict[int, int]]:
         sizes = dict(enumerate(shape.batch_sizes()))
     else:
         sizes = {task.index: 0 for task in job.tasks()}
-    if shape and shape.token.endswith(BUFFERED):
-        warn_caller(
-            f"Job {job.id} has only one part of a map with buffersize=, so the other values are omitted. "
-            "To attach to a whole map, create it without buffersize=."
-        )
+    if shape and shape.token.endswith(BUFFERED) and PARTIAL_MAP not in risks:
+        text = f"Job {job.id} has only one part of a map with buffersize=. To attach to a map, create it without that."
+        raise UnsafeCall(with_option(PARTIAL_MAP, text))
     sources = {job: {task.index: sizes[task.index] for task in job.tasks()}}
     missing = sizes.keys() - sources[job].keys()
     if missing:
@@ -53,6 +52,7 @@ def batch_sizes_by_job(client: Client, job: Job) -> dict[Job, dict[int, int]]:
                 if own := {task.index: sizes[task.index] for task in earlier.tasks() if task.index in missing}:
                     sources[earlier] = own
                     missing -= own.keys()
-    if missing:
-        warn_caller(f"{len(missing)} batches of job {job.id} are omitted, because the cluster has no job for them.")
+    if missing and PARTIAL_MAP not in risks:
+        text = f"The cluster no longer has the jobs of {len(missing)} batches of job {job.id}. Submit the map again."
+        raise UnsafeCall(with_option(PARTIAL_MAP, text))
     return sources

@@ -16,7 +16,6 @@ from typing import Any, ForwardRef
 import cloudpickle
 from cloudpickle.cloudpickle import _extract_code_globals, _should_pickle_by_reference
 
-from fofoca.functions.lost_state import names_of
 from fofoca.functions.worker import main_names
 from fofoca.functions.worker.digests import is_lazy_import
 
@@ -103,3 +102,10 @@ def _resolve_imports(function: types.FunctionType) -> None:
             target = sys.modules.get(package)
             for part in parts:
                 target = getattr(target, part, None)
+
+
+@lru_cache(maxsize=1024)
+def names_of(code: types.CodeType) -> frozenset[str]:
+    return frozenset(code.co_names).union(
+        *(names_of(constant) for constant in code.co_consts if isinstance(constant, types.CodeType))
+    )

@@ -11,7 +11,7 @@ from typing import Any
 
 from fofoca import files
 from fofoca.client import Client
-from fofoca.operations import warn_caller
+from fofoca.errors import UnsafeCall
 from fofoca.sync import Snapshot
 
 REUSE_S = 60.0
@@ -30,10 +30,15 @@ class DirectoryCopy:
         self._valid_until = 0.0
         self._snapshot: Snapshot | None = None
 
+    def check_current(self) -> None:
+        if os.path.isdir(self._path) and not os.path.samefile(os.curdir, self._path):
+            raise UnsafeCall(
+                f"The current directory has changed, but calls run in a copy of {self._path}, in which the Executor "
+                "was created. Create a new Executor in this directory."
+            )
+
     def refresh(self, *, throttle: bool) -> None:
         """Upload the changed files. With `throttle`, a loop of calls only checks the status of each file."""
-        if os.path.isdir(self._path) and not os.path.samefile(os.curdir, self._path):
-            warn_caller(f"The calls run in a copy of {self._path}, in which the executor was created.")
         with self._lock:
             if throttle and time.monotonic() < self._valid_until and self._snapshot and self._snapshot.is_current():
                 return

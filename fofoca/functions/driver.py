@@ -111,13 +111,13 @@ def _perform(action: Action) -> None:
         case Finish(future, work, outcome):
             with warnings_from(work.origin):
                 try:
-                    _publish(work.check_versions, outcome)
+                    outcome = _publish(work.check_versions, outcome)
                 finally:
                     future._finish(outcome)
         case Deliver(batch, work, number, piece):
             with warnings_from(work.origin):
                 try:
-                    _publish(work.check_versions, piece and piece.outcome)
+                    piece = piece and piece._replace(outcome=_publish(work.check_versions, piece.outcome))
                 finally:
                     batch.put(number, piece)
         case Warn(work, text):
@@ -133,8 +133,10 @@ def _perform(action: Action) -> None:
             source.store.delete(source)
 
 
-def _publish(check_versions: Any, outcome: Any) -> None:
+def _publish(check_versions: Any, outcome: Any) -> Any:
+    """Show the events of an outcome. Return it, with an error if its task had other packages than this process."""
     if outcome is not None and outcome.events is not None:
         outcome.events.publish()
-        if check_versions is not None:
-            check_versions(outcome.content.versions)
+        if check_versions is not None and outcome.error is None:
+            return outcome._replace(error=check_versions(outcome.content.versions))
+    return outcome

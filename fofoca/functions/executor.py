@@ -24,7 +24,13 @@ from fofoca.errors import ClientError, InvalidArgument
 from fofoca.functions import attaching, map_plan, pickling, reruns
 from fofoca.functions.dispatcher import Dispatcher, is_exiting_after_interrupt, log
 from fofoca.functions.driver import event, graph
-from fofoca.functions.executor_options import PER_CALL_OPTIONS, PER_TASK_OPTIONS, check_arguments, keep_warm_s
+from fofoca.functions.executor_options import (
+    PER_CALL_OPTIONS,
+    PER_TASK_OPTIONS,
+    accepted_risks,
+    check_arguments,
+    keep_warm_s,
+)
 from fofoca.functions.future import Future
 from fofoca.functions.jobs import Jobs
 from fofoca.functions.machine.model import Call, Work
@@ -34,6 +40,7 @@ from fofoca.functions.map_results import Batch, Pieces, Progress
 from fofoca.functions.map_results import Results as Results
 from fofoca.functions.payload import MapShape
 from fofoca.functions.pickling import Stored
+from fofoca.functions.shared_generators import mark_sent
 from fofoca.functions.task_events import log_levels
 from fofoca.functions.warm_pool import WarmPool
 from fofoca.functions.worker import layout
@@ -68,9 +75,11 @@ class Executor(concurrent.futures.Executor):
     `shutdown` downloads the large values of the futures that still exist, unless `fetch_results` is false.
 
     Without an `image`, functions run on the nodes' own file system if the user may use it, and otherwise in the
-    cluster's Python image. The files in `upload` are read once, at the first call. A later call issues a
-    ClusterWarning if it detects that they have changed. With `sync`, calls run in a copy of the current directory, and
-    the files that they write arrive there before their results.
+    cluster's Python image. The files in `upload` are read once, at the first call. With `sync`, calls run in a copy of
+    the current directory, and the files that they write arrive there before their results.
+
+    A call whose result could differ from the local one raises UnsafeCall, unless `accept_risks` has the code that the
+    error names.
     """
 
     _has_fresh_directories = False
@@ -89,6 +98,7 @@ class Executor(concurrent.futures.Executor):
         keep_warm: float | str | None = None,
         sync: bool = False,
         fetch_results: bool = True,
+        accept_risks: str | Iterable[str] = (),
         **options: Unpack[JobOptions],
     ) -> None:
         check_arguments(client, parallelism, initializer, options)
@@ -97,11 +107,13 @@ class Executor(concurrent.futures.Executor):
                 raise ValueError("max_workers must be greater than 0")
             parallelism = min(parallelism or max_workers, max_workers)
         keep_s = keep_warm_s(keep_warm, {**options, "sync": sync})
+        risks = accepted_risks(accept_risks)
         self.client = client or Client()
         initargs = tuple(initargs)
         self._arguments: dict[str, Any] = dict(
             options, python=python, parallelism=parallelism, max_workers=max_workers, pip=pip,
             initializer=initializer, initargs=initargs, keep_warm=keep_warm, sync=sync, fetch_results=fetch_results,
+            accept_risks=sorted(risks),
         )  # fmt: skip
         self._variants: dict[str, Executor] = {}
         self._parallelism = parallelism
@@ -111,7 +123,7 @@ class Executor(concurrent.futures.Executor):
         body = job_body((), options)
         if keep_s and self._has_fresh_directories:
             body = merged(body, {"env": {layout.FRESH_DIRECTORY: "1"}})
-        self._jobs = Jobs(self.client, body, python, requirements, setup, is_warm=bool(keep_s), sync=sync)
+        self._jobs = Jobs(self.client, body, python, requirements, setup, is_warm=bool(keep_s), sync=sync, risks=risks)
         may_share = not (sync or self._has_fresh_directories or any(map(options.get, PER_CALL_OPTIONS)))
         self._dispatcher = Dispatcher(self._jobs, may_share=may_share, jobs_max=max_workers)
         self._warm = WarmPool(self._jobs, keep_s) if keep_s else None
@@ -182,6 +194,7 @@ class Executor(concurrent.futures.Executor):
         with self._lock:
             is_busy = not all(future.done() for future in reversed(self._unfinished))
         code = self._jobs.prepare(references, throttle=is_busy)
+        data = self._jobs.context(mark_sent(references.generators)) + data
         name = _name_of(fn)
         work = Work(name, [data], _key_of(fn), list(references.blobs), code, number=next(_submit_numbers[name]))
         future = self._submit(work, list(needs))
@@ -318,11 +331,16 @@ class Executor(concurrent.futures.Executor):
             size = 1 if any(map(self._arguments.get, PER_TASK_OPTIONS)) else size
             size = self._jobs.permitted_size(size, shares_state=shares_state)
         needs = dict[Future[Any], int]()
-        data = pickling.dumps((fn, log_levels()), needs, Future, references)
+        of_function = replace(references, generators={})
+        data = pickling.dumps((fn, log_levels()), needs, Future, of_function)
         function = Section(pickling.small(data, references), list(needs), list(references.blobs))
         bytes_max = self._jobs.cache_bytes // 4
         size, sections = map_plan.pickle_batches(calls, size, bytes_max, function, references, inline_bytes_max)
         code = self._jobs.prepare(references, throttle=False)
+        shared = mark_sent(references.generators, len(calls)) | mark_sent(of_function.generators)
+        shared.update(of_function.generators if len(calls) > 1 else ())
+        references.generators.clear()  # The next part of a buffered map has its own.
+        function = function._replace(data=self._jobs.context(shared) + function.data)
         shape = shape._replace(chunksize=size)
         pieces = None if is_ordered else Pieces()
         name = _name_of(fn)
@@ -369,7 +387,7 @@ class Executor(concurrent.futures.Executor):
         """
         job = attaching.existing_job(self.client, job_id, is_map=True)
         batches: dict[int, Batch] = {}
-        for part, sizes in attaching.batch_sizes_by_job(self.client, job).items():
+        for part, sizes in attaching.batch_sizes_by_job(self.client, job, self._jobs.risks).items():
             calls = {index: Call(Work(origin=find_caller()), end=size, job=part) for index, size in sizes.items()}
             for index, call in calls.items():
                 batches[index] = Batch(call)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 
 from fofoca.client import Client
 from fofoca.errors import InvalidArgument
+from fofoca.functions.worker.risks import CODES
 from fofoca.quantities import parse_duration
 
 RESERVED_OPTIONS = (
@@ -29,6 +30,13 @@ def keep_warm_s(keep_warm: float | str | None, options: Mapping[str, object]) ->
             raise InvalidArgument("option", name, "It needs a job for each call, so do not combine it with keep_warm.")
     text = f"{keep_warm:.6f}" if isinstance(keep_warm, float) else str(keep_warm)
     return parse_duration(text, "keep_warm")
+
+
+def accepted_risks(codes: str | Iterable[str]) -> frozenset[str]:
+    accepted = frozenset([codes] if isinstance(codes, str) else codes)
+    for code in sorted(accepted.difference(CODES)):
+        raise InvalidArgument("accept_risks", code, f"Use these codes: {', '.join(CODES)}.")
+    return accepted
 
 
 def check_arguments(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+import pickle
 import sys
 import threading
 from collections import Counter
@@ -17,21 +18,28 @@ from weakref import WeakValueDictionary
 from fofoca import environments
 from fofoca.archives import Archive, pack_bytes
 from fofoca.client import Client, Job
-from fofoca.errors import ApiProblem, InvalidArgument, InvalidRequest
+from fofoca.errors import ApiProblem, InvalidArgument, InvalidRequest, UnsafeCall
 from fofoca.files import upload_archive
 from fofoca.functions import payload, pickling, sources
 from fofoca.functions.directory_copy import DirectoryCopy
 from fofoca.functions.driver import event, graph
 from fofoca.functions.local_modules import Code, LocalModules
-from fofoca.functions.lost_state import LostState
 from fofoca.functions.machine.model import Call, Content, Need, Source, Work
 from fofoca.functions.map_results import Progress
 from fofoca.functions.module_changes import ModuleChanges
 from fofoca.functions.objects import Blob, Objects
+from fofoca.functions.shared_generators import mark_sent
 from fofoca.functions.upload_changes import UploadChanges
 from fofoca.functions.versions import VersionCheck
 from fofoca.functions.watcher import Watcher
 from fofoca.functions.worker import layout
+from fofoca.functions.worker.risks import (
+    MODULE_VARIABLES,
+    OUTDATED_UPLOADS,
+    PACKAGE_VERSIONS,
+    UNSENT_MODULES,
+    with_option,
+)
 from fofoca.functions.worker.supervisor import START_WINDOW
 from fofoca.job_body import merged
 from fofoca.operations import warn_caller
@@ -80,7 +88,9 @@ class Jobs:
         *,
         is_warm: bool,
         sync: bool = False,
+        risks: frozenset[str] = frozenset(),
     ) -> None:
+        self.risks = risks
         self.client = client
         self.operations = client._operations
         self.run = client._run
@@ -90,6 +100,8 @@ class Jobs:
         variables = {layout.THREADS: threads, layout.CACHE_BYTES: str(self.cache_bytes)}
         if self.returned_files:
             variables[layout.RETURNED_FILES] = "\n".join(self.returned_files)
+        if risks:
+            variables[layout.ACCEPTED_RISKS] = " ".join(sorted(risks))
         if python:
             variables[layout.OWN_PYTHON] = "1"
         # Process 1 would ignore the SIGABRT of a failed assertion in a library.
@@ -103,12 +115,14 @@ class Jobs:
         self._pip = pip
         self._initializer = initializer
         self._lock = threading.RLock()
-        self._modules = LocalModules(with_client=bool(body.get("security", {}).get("api_access")))
+        has_api_access = bool(body.get("security", {}).get("api_access"))
+        self._modules = LocalModules(with_client=has_api_access, may_omit=UNSENT_MODULES in risks)
         self.has_initializer = initializer is not None
-        self._module_changes = ModuleChanges()
-        self._lost_state = LostState()
-        self._initialized_state: set[str] = set()
+        self._module_changes = ModuleChanges(sends_values=MODULE_VARIABLES not in risks)
+        self._known_state: set[str] = set()
+        """The main script's state that the initializer sets up, or that a warning has already described."""
         self.initializer_objects: set[str] = set()
+        self._outdated_upload = ""
         self._is_warm = is_warm
         self._pool_name = os.urandom(8).hex()
         self.objects = Objects(self.upload_argument, is_direct=is_warm)
@@ -124,7 +138,8 @@ class Jobs:
     @cached_property
     def check_versions(self) -> VersionCheck | None:
         """The check for tasks that should have the client's packages, because the user has selected no others."""
-        return None if self._has_image or self._python or self._pip else VersionCheck()
+        is_selected = self._has_image or self._python or self._pip
+        return None if is_selected or PACKAGE_VERSIONS in self.risks else VersionCheck()
 
     def command(self, shape: payload.MapShape | None = None) -> list[str]:
         return payload.command(self._python, self._has_image, shape)
@@ -148,7 +163,8 @@ class Jobs:
             uploads.append(self._upload(pack_bytes({layout.INITIALIZER: data})))
             self._modules.current(references.modules)
             self.initializer_objects = {blob.name for blob in references.blobs}
-            self._initialized_state = references.process_state
+            self._known_state |= references.process_state
+            mark_sent(references.generators)
         return uploads
 
     @cached_property
@@ -156,26 +172,43 @@ class Jobs:
         return UploadChanges(self._requested.get("files", {}).get("uploads", ()))
 
     def prepare(self, references: pickling.References, *, throttle: bool) -> Code:
-        """Upload the user's files at the first call, issue a call's warnings, and return the code that it must run."""
+        """Upload the user's files at the first call, and return the code that a call must run. Raises UnsafeCall."""
         with self._lock:
             _ = self._common_uploads  # The first access of this cached property uploads the files.
             code = self._modules.current(references.modules, throttle=throttle)
-            if self._initializer is None:  # An initializer may set up that state.
-                self._lost_state.check_generators(references.generators)
             code = self._module_changes.add_state(code, self._modules.sources, throttle=throttle)
             if self._is_warm:
-                self._lost_state.check_reset(references.process_state - self._initialized_state)
+                self._warn_about_resets(references.process_state)
             if self._directory is not None:
+                self._directory.check_current()
                 self._directory.refresh(throttle=throttle)
-                return code
-            changed = self._upload_changes.changes(throttle=throttle)
-            outdated = next((path for path in changed if not self._modules.is_sent(path)), None)
-        if outdated is not None:
-            warn_caller(
-                f"{outdated} has changed since this Executor uploaded its files, and its calls still receive the "
-                "earlier files. Create a new Executor to upload them again."
-            )
+            elif OUTDATED_UPLOADS not in self.risks:
+                self._check_uploads(throttle=throttle)
         return code
+
+    def context(self, shared_generators: set[int]) -> bytes:
+        """Return the start of the first section of a call that has just been prepared. See `layout.CONTEXT`."""
+        changes = self._module_changes.changes
+        return layout.CONTEXT + pickle.dumps((shared_generators, changes)) if shared_generators or changes else b""
+
+    def _warn_about_resets(self, descriptions: set[str]) -> None:
+        for description in sorted(descriptions - self._known_state):
+            self._known_state.add(description)
+            warn_caller(
+                f"Each call resets {description}, because the main script is sent with every call. "
+                "To keep it for a worker's lifetime, set it up in the Executor's initializer, or move it to a module."
+            )
+
+    def _check_uploads(self, *, throttle: bool) -> None:
+        for path in self._upload_changes.changes(throttle=throttle):
+            if not self._modules.is_sent(path):
+                self._outdated_upload = self._outdated_upload or path
+        if self._outdated_upload:
+            text = (
+                f"{self._outdated_upload} has changed since this Executor uploaded its files, so a call would receive "
+                "the earlier files. Create a new Executor to upload them again, or pass sync=True."
+            )
+            raise UnsafeCall(with_option(OUTDATED_UPLOADS, text))
 
     def store(self, blobs: Iterable[Blob], code: Code) -> list[Source]:
         """Upload the objects and the code of a durable call if necessary, and return the objects' archives."""

@@ -29,9 +29,9 @@ from typing import Any, NamedTuple
 
 import cloudpickle
 
+from fofoca.errors import UnsafeCall
 from fofoca.functions import pickling
 from fofoca.functions.worker.layout import PACKAGE_NAME
-from fofoca.operations import warn_caller
 
 STATE_BYTES_MAX = 8 << 20
 _SET_BY_IMPORT = {"__builtins__", "__cached__", "__file__", "__loader__", "__path__", "__spec__", "__warningregistry__"}
@@ -67,11 +67,10 @@ def loaded_source(module: ModuleType, path: Path, earlier: Source | None) -> Sou
     try:
         return _pickled(module)
     except Exception as error:  # noqa: BLE001 (pickling can raise anything)
-        warn_caller(
-            f"The tasks run {path} as it is on the disk, which differs from the module that this process has loaded. "
-            f"The loaded one cannot be sent ({error}). Call importlib.reload({module.__name__}), or restart Python."
-        )
-        return Source(path.read_bytes())
+        raise UnsafeCall(
+            f"{path} differs from the module that this process has loaded, and the loaded one cannot be sent "
+            f"({error}). Call importlib.reload({module.__name__}), or restart Python."
+        ) from None
 
 
 def fingerprint(module: ModuleType) -> list[object]:

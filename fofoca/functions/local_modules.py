@@ -16,11 +16,12 @@ from importlib.machinery import SourceFileLoader
 from itertools import islice
 from pathlib import Path
 
+from fofoca.errors import UnsafeCall
 from fofoca.functions.loaded_code import Source, fingerprint, loaded_source
 from fofoca.functions.upload_changes import CHECK_TIME_FRACTION_MAX
 from fofoca.functions.worker import layout
+from fofoca.functions.worker.risks import UNSENT_MODULES, with_option
 from fofoca.local_system import linux_path
-from fofoca.operations import warn_caller
 
 ENTRIES_MAX = 20_000
 BYTES_MAX = 32 << 20
@@ -136,10 +137,14 @@ class _Package:
 class LocalModules:
     """The own modules that calls have used so far, with those that they import.
 
-    `with_client` adds the package `fofoca`, whose blocking client needs no other package than cloudpickle.
+    `with_client` adds the package `fofoca`, whose blocking client needs no other package than cloudpickle. With
+    `may_omit`, a module that cannot be sent is left to the task's own file system.
     """
 
-    def __init__(self, *, with_client: bool = False) -> None:
+    def __init__(self, *, with_client: bool = False, may_omit: bool = False) -> None:
+        self._may_omit = may_omit
+        self._unchecked: list[str] = []
+        """The modules that a refused call has left unchecked. The next call must not skip them."""
         self.sources: dict[str, bytes] = {}
         """The current texts by path below a module directory."""
         self._packages: dict[str, _Package] = {}
@@ -160,15 +165,22 @@ class LocalModules:
         started = time.monotonic()
         pending = [name.partition(".")[0] for name in names]
         pending = [name for name in pending if name not in self._packages]
+        pending += self._unchecked
         is_due = not throttle or started >= self._next_check or any(file.is_reloaded for file in self._files())
         if is_due:
             pending += [*self._packages, *(name for name in self._missing if name in sys.modules)]
         checked = set()
         while pending or (pending := self._new_importers()):
             name = pending.pop()
-            if name not in checked and (name in self._packages or self._add(name)):
-                pending += self._refresh(self._packages[name])
+            try:
+                if name not in checked and (name in self._packages or self._add(name)):
+                    pending += self._refresh(self._packages[name])
+            except UnsafeCall:
+                self._unchecked = [*pending, name]
+                self._code = None
+                raise
             checked.add(name)
+        self._unchecked = []
         if self._code is None:
             self._code = self._build()
         elif is_due:
@@ -204,7 +216,10 @@ class LocalModules:
             return False
         self._missing.discard(name)
         if name in sys.stdlib_module_names:
-            _warn_if_replaced(name)
+            if path := _replacement_of(name):
+                self._omit(
+                    f"The tasks would import the standard library's {name} instead of {path}. Rename your module."
+                )
         elif locations := _own_locations(name):
             self._packages[name] = _Package(name, locations)
             return True
@@ -220,23 +235,27 @@ class LocalModules:
             if not package.refresh():
                 return set()
         except (OSError, OverflowError) as error:
-            self._code = None
-            del self._packages[package.name]
-            self._foreign.add(package.name)
             if isinstance(error, OSError):
                 reason = f"{error.filename} cannot be read ({error.strerror})"
             else:
                 reason = str(error)
-            warn_caller(
-                f"The module {package.name} is not sent to the tasks, because {reason}. "
-                "Pass the files that the tasks need in upload=, or install the package with pip=."
+            self._code = None
+            del self._packages[package.name]
+            self._omit(
+                f"The module {package.name} cannot be sent to the tasks, because {reason}. They would import the "
+                "version from their file system, upload= or pip=, which can differ from the loaded one."
             )
+            self._foreign.add(package.name)
             return set()
         self._code = None
         if package.name == "fofoca":
             return set()
         sources = [file.source for file in package.files.values()]
         return {name.partition(".")[0] for source in sources for name in (*source.imports, *_imports(source.text))}
+
+    def _omit(self, text: str) -> None:
+        if not self._may_omit:
+            raise UnsafeCall(with_option(UNSENT_MODULES, text))
 
     def _build(self) -> Code:
         packages = [package for _, package in sorted(self._packages.items()) if package.files]
@@ -257,12 +276,11 @@ def _version(path: Path) -> tuple[int, int, int] | None:
     return status.st_ctime_ns, status.st_mtime_ns, status.st_size
 
 
-def _warn_if_replaced(name: str) -> None:
-    """Warn if an own module has the name of a standard one. It is not sent, because the task would ignore it."""
+def _replacement_of(name: str) -> str:
+    """Return the path of an own module that has the name of a standard one, or "". A task would ignore it."""
     path = getattr(sys.modules.get(name), "__file__", None) or ""
     is_standard = os.path.realpath(path).startswith(os.path.dirname(os.path.realpath(os.__file__)))
-    if path.endswith(".py") and not is_standard and not _INSTALLED.search(path):
-        warn_caller(f"The tasks import the standard library's {name} instead of {path}. Rename your module.")
+    return path if path.endswith(".py") and not is_standard and not _INSTALLED.search(path) else ""
 
 
 def _own_locations(name: str) -> list[Path]:

@@ -8,12 +8,12 @@ from dataclasses import replace
 from itertools import chain, repeat
 from typing import Any, NamedTuple
 
+from fofoca.errors import UnsafeCall
 from fofoca.functions import pickling
 from fofoca.functions.future import Future
 from fofoca.functions.machine.job_queue import is_inline
 from fofoca.functions.machine.model import Work
 from fofoca.functions.objects import Blob
-from fofoca.operations import warn_caller
 
 BATCHES_MAX = 10_000
 ARCHIVE_BYTES_MAX = 128 << 20
@@ -51,7 +51,7 @@ def stable_items(items: Iterable[Any], references: pickling.References) -> Itera
     """Yield the items, or snapshots of them if the iterator may modify one object in order to produce them.
 
     That applies if consecutive items share an object, or if one of the first items changes. Snapshots of a large shared
-    object would repeat it for each call, so a later change of it only causes a warning.
+    object would repeat it for each call, so a later change of it raises UnsafeCall.
     """
     is_modified = is_shared = False
     members: list[Any] = []
@@ -68,7 +68,9 @@ def stable_items(items: Iterable[Any], references: pickling.References) -> Itera
             large = item, snapshot
         yield snapshot or item
     if large and not is_modified and _snapshot(large[0], references) != large[1]:
-        warn_caller("The iterator has modified a large object that several calls of the map share. Yield copies of it.")
+        raise UnsafeCall(
+            "The iterator has modified a large object that several calls of the map share. Yield copies of it."
+        )
 
 
 def _mutable_members(item: Any) -> list[Any]:

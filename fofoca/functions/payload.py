@@ -18,12 +18,13 @@ from typing import Any, NamedTuple
 import cloudpickle
 
 from fofoca.archives import Archive, pack_bytes
-from fofoca.errors import RemoteError, RemoteTraceback
+from fofoca.errors import RemoteError, RemoteTraceback, UnsafeCall
 from fofoca.functions.machine.model import Content, Outcome, Source
 from fofoca.functions.pickling import load, sent_sources
 from fofoca.functions.task_events import TaskEvents
 from fofoca.functions.versions import load_values
 from fofoca.functions.worker import layout
+from fofoca.functions.worker.risks import REFUSAL
 
 PYTHON_VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 WORKER = f"{layout.DIRECTORY}/worker.py"
@@ -155,7 +156,9 @@ def _decode_exception(exception: bytes, traceback: str) -> BaseException:
         error = load(io.BytesIO(exception))
     except Exception:  # noqa: BLE001 (the exception's class may be missing here, or may not support pickling)
         error = RemoteError(f"The call raised an exception that cannot be pickled: {traceback.splitlines()[-1]}")
-    if isinstance(error, ModuleNotFoundError) and error.name == "fofoca":
+    if type(error) is RuntimeError and list(map(str, error.args[:1])) == [REFUSAL]:
+        error = UnsafeCall(error.args[1])
+    elif isinstance(error, ModuleNotFoundError) and error.name == "fofoca":
         error.add_note("To submit jobs from a function, pass api_access=True to the Executor.")
     elif isinstance(error, ModuleNotFoundError):
         error.add_note("The task lacks this module. Add its package to pip=, or its files to upload=, of the Executor.")

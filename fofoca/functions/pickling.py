@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dis
 import io
+import mmap
 import operator
 import os
 import pickle
@@ -22,8 +23,9 @@ import cloudpickle
 from fofoca.command_words import as_argument
 from fofoca.functions import deferred_names
 from fofoca.functions.dask_shuffles import ShuffleDirectory
-from fofoca.functions.lost_state import assigned_variables, global_generators, warn_if_writable_map
 from fofoca.functions.objects import Blob
+from fofoca.functions.worker.generators import generator_types, global_generators
+from fofoca.functions.worker.initializer import assigned_globals
 from fofoca.functions.worker.main_names import NAMED_TYPES
 from fofoca.local_system import IS_WINDOWS
 
@@ -54,7 +56,8 @@ class References:
     store: Callable[[memoryview, bool], Blob]
     blobs: dict[Blob, None] = field(default_factory=dict)
     modules: set[str] = field(default_factory=set)
-    generators: set[str] = field(default_factory=set)
+    generators: dict[int, object] = field(default_factory=dict)
+    """The random generators by identity, which is their key in `worker/generators.py`."""
     process_state: set[str] = field(default_factory=set)
     """Descriptions of the variables and caches that functions modify, and that are sent along with them."""
     shuffles: list[ShuffleDirectory] = field(default_factory=list)
@@ -154,6 +157,11 @@ _BUFFERS = {bytes: "bytes", bytearray: "bytearray", pickle.PickleBuffer: "buffer
 _SPECIAL = frozenset({*_BUFFERS, Stored, Snapshot, _Indirect, ShuffleDirectory, type})
 
 
+@lru_cache(maxsize=1)
+def _special_types(_module_count: int) -> frozenset[type]:
+    return _SPECIAL.union(generator_types())
+
+
 class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def __init__(
         self, file: io.BytesIO, needs: dict[Any, int], kind: type | tuple[()], references: References | None
@@ -162,13 +170,14 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         self._needs = needs
         self._kind = kind
         self._references = references
+        self._special = _special_types(len(sys.modules))
         self._large: dict[int, tuple[object, tuple[str, str, int]]] = {}
         """The stored buffers by identity. pickle does not memoize them, and this prevents the reuse of an identity."""
 
     def persistent_id(self, value: Any) -> object:
         if isinstance(value, self._kind):
             return self._needs.setdefault(value, len(self._needs))
-        if type(value) not in _SPECIAL:
+        if type(value) not in self._special:
             return None
         references = self._references
         if references is None:
@@ -190,7 +199,9 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             references.blobs |= dict.fromkeys(value._blobs)
             references.modules |= value._modules
             return "stored", value._name, 0
-        return self._buffer_id(value, references)
+        if type(value) in _BUFFERS:
+            return self._buffer_id(value, references)
+        return _generator_id(value, references)
 
     def _buffer_id(self, value: Any, references: References) -> object:
         if id(value) not in self._large:
@@ -223,11 +234,11 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
         if isinstance(value, type) and reduced is not NotImplemented:
             _sent_classes.add(value)
         if self._references is not None and isinstance(value, FunctionType) and reduced is not NotImplemented:
-            self._references.generators.update(global_generators(value))
-            self._references.process_state.update(assigned_variables(value.__code__))
+            self._references.process_state.update(_assigned_variables(value.__code__))
         if self._references is not None and reduced is NotImplemented:
             self._references.modules.update(defining_module(value))
-            warn_if_writable_map(value)
+            if _is_writable_map(value):
+                return _reduce_read_only(value)
         return reduced
 
     def _reduce_code(self, code: CodeType) -> Any:
@@ -241,6 +252,40 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             is_placeholder = isinstance(argument, str) and argument == "<dynamic-code>"
             restored.append(code.co_filename if is_placeholder else argument)
         return function, tuple(restored)
+
+
+def _generator_id(generator: object, references: References) -> object:
+    for module, own in global_generators().items():
+        if generator is own:  # Each task has its own, with other numbers.
+            return "generator", module, (id(generator), b"")
+    if references.is_put:
+        return None
+    references.generators[id(generator)] = generator
+    return "generator", "", (id(generator), pickle.dumps(generator, pickle.HIGHEST_PROTOCOL))
+
+
+@lru_cache(maxsize=1024)
+def _assigned_variables(code: CodeType) -> frozenset[str]:
+    return frozenset(f"the global variable {name}" for name in assigned_globals(code))
+
+
+def _is_writable_map(value: Any) -> bool:
+    """Return whether a value is a NumPy array whose writes would reach a file or shared memory."""
+    array_type = getattr(sys.modules.get("numpy"), "ndarray", ())
+    if not issubclass(type(value), array_type) or not value.flags.writeable:
+        return False
+    while isinstance(value, (array_type, memoryview)):
+        value = value.obj if isinstance(value, memoryview) else value.base
+    return isinstance(value, mmap.mmap) and "ACCESS_COPY" not in repr(value)  # No attribute has the access mode.
+
+
+def _reduce_read_only(array: Any) -> Any:
+    """Reduce an array to a read-only one, so that a write fails instead of changing only the task's copy."""
+    numpy = sys.modules["numpy"]
+    data = numpy.asarray(array, order="C")
+    content = data.reshape(-1).view("uint8")
+    content.flags.writeable = False
+    return numpy.ndarray, (data.shape, data.dtype, pickle.PickleBuffer(content))
 
 
 def _is_importable(function: Any) -> bool:

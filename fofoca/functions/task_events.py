@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import pickle
 import sys
 import threading
@@ -34,6 +35,8 @@ class TaskEvents(NamedTuple):
     """The printed text, in the records of earlier releases."""
     entries: Sequence[Entry] = ()
     call_count: int = 1
+    logs: Sequence[tuple[str, bytes]] = ()
+    """The relative path and the new content of each file that a `logging` handler writes in the task's directory."""
 
     def publish(self) -> None:
         """Print the output on stderr, which leaves stdout to the client's own results, and issue the warnings."""
@@ -48,6 +51,24 @@ class TaskEvents(NamedTuple):
                 _reissue(warning)
         except (OSError, ValueError) as error:  # A closed stream must not cost the call's result.
             log.debug("Cannot print the output of a call: %s", error)
+        for path, content in self.logs:
+            try:
+                _append_log(os.path.abspath(path), content)
+            except OSError as error:
+                log.error("Cannot append to %s: %s\n%s", path, error.strerror, content.decode(errors="replace"))
+
+
+def _append_log(path: str, content: bytes) -> None:
+    for reference in list(logging._handlerList):  # type: ignore[attr-defined]
+        handler = reference()
+        if getattr(handler, "baseFilename", None) == path and handler.stream and "a" not in handler.mode:
+            with handler.lock:  # The handler would overwrite what follows its own position.
+                handler.stream.buffer.write(content)
+                handler.flush()
+            return
+    os.makedirs(os.path.dirname(path), exist_ok=True)
+    with open(path, "ab") as file:
+        file.write(content)
 
 
 def log_levels() -> dict[str, int]:

@@ -8,7 +8,8 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
-CHECK_INTERVAL_S = 1.0
+QUICK_FILES = 20
+"""So few files are checked for every call."""
 CHECK_TIME_FRACTION_MAX = 0.1
 """Limits the time that a loop of `submit` calls spends on scanning a large directory."""
 
@@ -23,7 +24,7 @@ class UploadChanges:
     def __init__(self, paths: Iterable[str | os.PathLike[str]]) -> None:
         self._roots = [os.path.realpath(path) for path in paths]
         self._versions = dict(_file_versions(self._roots))
-        self._next_check = time.monotonic() + CHECK_INTERVAL_S
+        self._next_check = 0.0
 
     def changes(self, *, throttle: bool) -> list[str]:
         """Return the paths of the files that were modified or created since the previous check.
@@ -31,13 +32,13 @@ class UploadChanges:
         With `throttle`, the files are not checked if the previous check was recent.
         """
         started = time.monotonic()
-        if throttle and started < self._next_check:
+        if throttle and len(self._versions) > QUICK_FILES and started < self._next_check:
             return []
         changed = {
             path: version for path, version in _file_versions(self._roots) if self._versions.get(path) != version
         }
         self._versions |= changed
-        self._next_check = started + max(CHECK_INTERVAL_S, (time.monotonic() - started) / CHECK_TIME_FRACTION_MAX)
+        self._next_check = started + (time.monotonic() - started) / CHECK_TIME_FRACTION_MAX
         return list(changed)
 
 

@@ -6,23 +6,25 @@ import importlib.metadata
 from collections.abc import Mapping, Sequence
 from typing import IO, Any
 
+from fofoca.errors import UnsafeCall
 from fofoca.functions.pickling import load
-from fofoca.functions.task_events import TaskEvents
 from fofoca.functions.worker.results import module_versions
+from fofoca.functions.worker.risks import PACKAGE_VERSIONS, with_option
 
 
 class VersionCheck:
-    """Warns once about each package whose version differs, for an executor that should have the client's packages."""
+    """Returns the error for a call whose packages differ, for an executor that should have the client's packages."""
 
     def __init__(self) -> None:
-        self._checked: set[tuple[str, str]] = set()
+        self._equal: set[tuple[str, str]] = set()
 
-    def __call__(self, remote: Mapping[str, str]) -> None:
-        new = dict(remote.items() - self._checked)
-        self._checked.update(new.items())
+    def __call__(self, remote: Mapping[str, str]) -> UnsafeCall | None:
+        new = dict(remote.items() - self._equal)
         if new and (differences := _differences(new)):
             advice = "Make this process's packages readable for tasks at the same paths, or list them in pip=."
-            TaskEvents([f"{differences} Results can differ from local ones. {advice}"]).publish()
+            return UnsafeCall(with_option(PACKAGE_VERSIONS, f"{differences} Results can differ too. {advice}"))
+        self._equal.update(new.items())
+        return None
 
 
 def load_values(file: IO[bytes], versions: Mapping[str, str], buffers: Sequence[bytearray] = ()) -> list[Any]:

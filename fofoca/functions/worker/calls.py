@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import itertools
 import os
 import pickle
@@ -13,8 +14,9 @@ from . import modules, results
 from .budget import Budget
 from .copies import isolated
 from .events import events
+from .generators import generators
 from .initializer import initializer
-from .layout import BATCHES, CALL_LIMITS, CALLS, DIRECTORY, OFFSET_BYTES, RESULT, ROOT, path_of
+from .layout import BATCHES, CALL_LIMITS, CALLS, CONTEXT, DIRECTORY, OFFSET_BYTES, RESULT, ROOT, path_of
 from .loading import loads, run_initializer, stored
 from .module_state import module_state
 from .results import describe, dump_value, module_versions
@@ -44,12 +46,30 @@ def _load(sections: list[bytes], needs: list[Any]) -> list[Any]:
     os.chdir(ROOT)  # The previous call may have changed it.
     stored.in_use.clear()
     module_count = len(sys.modules)
+    was_set_up = initializer.is_loaded
+    first = sections[0]
+    shared_generators, changes = (), {}
+    if first.startswith(CONTEXT):
+        file = io.BytesIO(first)
+        file.seek(len(CONTEXT))
+        shared_generators, changes = pickle.load(file)  # noqa: S301 (the user's own data)
+        first = file.read()
+    module_state.begin(changes)
     run_initializer()
-    loaded = [loads(section, needs) for section in sections]
-    modules.complete_registries()
+    generators.begin(shared_generators)
+    with modules.importing:
+        loaded = [loads(section, needs) for section in (first, *sections[1:])]
     initializer.refresh()
-    work_directory.record(may_have_changed=initializer.is_loaded or len(sys.modules) != module_count)
+    work_directory.record(may_have_changed=initializer.is_loaded != was_set_up or len(sys.modules) != module_count)
     return loaded
+
+
+def _explain_read_only(error: BaseException | None) -> None:
+    if isinstance(error, ValueError) and "read-only" in str(error):
+        error.add_note(
+            "A call receives a memory-mapped array as a read-only copy, because its writes would not reach the file. "
+            "Return the values instead, or write to a copy."
+        )
 
 
 def _complete(value: Any) -> object:
@@ -62,6 +82,12 @@ def _complete(value: Any) -> object:
         return [item async for item in value]
 
     return asyncio.run(value if isinstance(value, CoroutineType) else collect())
+
+
+def _refusal(*, is_last: bool) -> Exception | None:
+    """Return the error for the calls since the previous check, if their results may differ from the local ones."""
+    refusals = [module_state.refusal(), generators.refusal(), work_directory.refusal(is_last=is_last)]
+    return refusals[0] or refusals[1] or refusals[2]
 
 
 def _records(values: list[object], error: BaseException | None, seconds: float | None = None) -> Iterator[Record]:
@@ -80,11 +106,20 @@ def _records(values: list[object], error: BaseException | None, seconds: float |
             yield from _records([value], None)
         return
     work_directory.explain(error)
+    _explain_read_only(error)
     exception, traceback_text = (b"", "") if error is None else describe(error)
-    module_state.compare()
     versions = module_versions() if len(sys.modules) != _reported_modules else {}
     _reported_modules = len(sys.modules)
-    record = (pickled, exception, traceback_text, seconds, versions, *events.take(), call_count)
+    record = (
+        pickled,
+        exception,
+        traceback_text,
+        seconds,
+        versions,
+        *events.take(),
+        call_count,
+        work_directory.take_logs(),
+    )
     yield pickle.dumps(record, pickle.HIGHEST_PROTOCOL), error is None, call_count
 
 
@@ -125,11 +160,15 @@ def run_batch(
         is_grouped = short_calls > GROUP_CALLS_MAX > len(values) and now - group_began < GROUP_S
         if is_grouped and may_group and failure is None and not is_last:
             continue
-        work_directory.warn_about_new_files(is_last=is_last)
-        yield from _records(values, None) if values else ()
+        refusal = _refusal(is_last=is_last)
+        if refusal is None:
+            yield from _records(values, None) if values else ()
+        else:  # Any call of the group can be the cause.
+            for _ in values:
+                yield from _records([], refusal)
         yield from _records([], failure) if failure is not None else ()
         values.clear()
-        if is_last or (failure is not None and not keep_going):
+        if is_last or ((failure is not None or refusal is not None) and not keep_going):
             return
         os.chdir(ROOT)
         began = group_began = time.monotonic()
@@ -140,13 +179,15 @@ def run_calls(calls: list[tuple[bytes, list[Any]]]) -> Iterator[Record]:
     for call in calls:
         if budget and not budget.start_call():
             return
-        for record in _run_call(*call, budget, is_first=call is calls[0]):
+        for record in _run_call(*call, budget, is_first=call is calls[0], is_last=call is calls[-1]):
             yield record
             if budget:
                 budget.add(record[0])
 
 
-def _run_call(data: bytes, needs: list[Any], budget: Budget | None, *, is_first: bool) -> Iterator[Record]:
+def _run_call(
+    data: bytes, needs: list[Any], budget: Budget | None, *, is_first: bool, is_last: bool
+) -> Iterator[Record]:
     values = []
     failure = began = None
     try:
@@ -162,7 +203,9 @@ def _run_call(data: bytes, needs: list[Any], budget: Budget | None, *, is_first:
     except BaseException as error:  # noqa: BLE001 (the client re-raises it)
         failure = error
     seconds = None if began is None else time.monotonic() - began
-    work_directory.warn_about_new_files(is_last=False)
+    refusal = _refusal(is_last=is_last and not results.is_warm)
+    if refusal is not None and failure is None:
+        values, failure = [], refusal
     try:
         yield from _records(values, failure, seconds)
     finally:

@@ -28,22 +28,35 @@ _IGNORED_OPCODES = bytes(number for name, number in opcode.opmap.items() if name
 _OPERATORS = {opcode.opmap.get(name) for name in ("BINARY_OP", "COMPARE_OP", "CONTAINS_OP", "IS_OP", "LOAD_FAST")}
 
 
-def digests_of(module: ModuleType, packages: Container[str]) -> dict[str, int]:
-    """Return the digests of a module's variables and its classes' attributes. `packages` are the user's own."""
+def digests_of(module: ModuleType, packages: Container[str], objects: list[Any]) -> dict[str, int]:
+    """Return the digests of a module's variables and its classes' attributes. `packages` are the user's own.
+
+    `objects` receives the values and their members, except for numbers and strings.
+    """
     digests = {}
-    for name, value in _variables(module):
+    for name, value in variables_of(module):
         try:
-            digests[name] = _digest(value, packages, ITEMS_MAX, depth=0)
+            digests[name] = _digest(value, packages, objects, ITEMS_MAX, depth=0)
         except Exception:  # noqa: BLE001 (an object that cannot be inspected must not fail the call)
             digests[name] = 0
     return digests
+
+
+def digest_of(value: object, packages: Container[str]) -> int:
+    return _digest(value, packages, [], ITEMS_MAX, depth=0)
+
+
+def is_compared(kind: type, packages: Container[str]) -> bool:
+    """Return whether the attributes of a type's instances are a part of their digest."""
+    package = kind.__module__.partition(".")[0]
+    return package in packages or package == "__main__" or f"{package}.{kind.__name__}" in _COMPARED_BY_ATTRIBUTES
 
 
 def is_lazy_import(value: object) -> bool:
     return type(value).__name__ == "lazy_import"
 
 
-def _variables(module: ModuleType) -> Iterator[tuple[str, object]]:
+def variables_of(module: ModuleType) -> Iterator[tuple[str, object]]:
     for name, value in list(vars(module).items()):
         if name.startswith("__") or type(value) is ModuleType or is_lazy_import(value):
             continue
@@ -55,17 +68,18 @@ def _variables(module: ModuleType) -> Iterator[tuple[str, object]]:
                     yield f"{name}.{attribute}", member
 
 
-def _digest(value: Any, packages: Container[str], items_max: int, depth: int) -> int:
+def _digest(value: Any, packages: Container[str], objects: list[Any], items_max: int, depth: int) -> int:
     kind = type(value)  # `isinstance` would evaluate lazy proxies.
     if value is None or kind in (bool, int, float, complex, range):
         return _checksum(value)
     if issubclass(kind, (str, bytes, bytearray)):
         return _checksum((len(value), value[: items_max * BYTES_PER_ITEM]))
+    objects.append(value)
     label, parts = _describe(value, packages, items_max)
     if depth == DEPTH_MAX or len(parts) > items_max:
         return _checksum(label)
     # Equal shares of the limit make the result independent of a set's order, which differs between processes.
-    digests = [_digest(part, packages, items_max // len(parts), depth + 1) for part in parts]
+    digests = [_digest(part, packages, objects, items_max // len(parts), depth + 1) for part in parts]
     if issubclass(kind, dict):  # Its parts alternate between keys and values.
         return _checksum((label, sorted(zip(digests[::2], digests[1::2], strict=True))))
     if issubclass(kind, (set, frozenset)):
@@ -74,7 +88,7 @@ def _digest(value: Any, packages: Container[str], items_max: int, depth: int) ->
 
 
 def _checksum(value: object) -> int:
-    return zlib.crc32(ascii(value).encode())
+    return zlib.crc32(ascii(value).replace("\\\\", "/").encode())  # The client's paths may be those of Windows.
 
 
 def _describe(value: Any, packages: Container[str], items_max: int) -> tuple[object, list[Any]]:
@@ -84,7 +98,8 @@ def _describe(value: Any, packages: Container[str], items_max: int) -> tuple[obj
         if str(value.__globals__.get("__name__")).partition(".")[0] not in packages:
             return value.__name__, []
         cells = [cell.cell_contents for cell in value.__closure__ or ()]
-        parts = [value.__defaults__, value.__kwdefaults__, vars(value), cells]
+        groups = (value.__defaults__ or (), (value.__kwdefaults__ or {}).values(), vars(value).values(), cells)
+        parts = [[member for member in group if not _is_memo(member, value)] for group in groups]
         return _code_digest(value.__code__), [part for part in parts if part]
     if issubclass(kind, dict):
         return len(value), [part for item in islice(dict.items(value), items_max // 2) for part in item]
@@ -104,11 +119,16 @@ def _describe(value: Any, packages: Container[str], items_max: int) -> tuple[obj
     return _describe_instance(value, packages, items_max)
 
 
+def _is_memo(member: object, function: FunctionType) -> bool:
+    """Return whether a member of a function is a dictionary to which no module variable refers."""
+    return type(member) is dict and all(member is not value for value in list(function.__globals__.values()))
+
+
 def _describe_instance(value: Any, packages: Container[str], items_max: int) -> tuple[object, list[Any]]:
     kind = type(value)
     package = kind.__module__.partition(".")[0]
     name = f"{package}.{kind.__name__}"
-    if package in packages or package == "__main__" or name in _COMPARED_BY_ATTRIBUTES:
+    if is_compared(kind, packages):
         attributes = dict(getattr(value, "__dict__", {}))
         for base in kind.__mro__[:-1]:
             for slot, member in vars(base).items():
@@ -140,7 +160,7 @@ def _code_digest(code: CodeType) -> int:
     arguments = code.co_code[1::2]
     operators = [argument for number, argument in zip(opcodes, arguments, strict=True) if number in _OPERATORS]
     constants = [
-        _code_digest(constant) if isinstance(constant, CodeType) else _digest(constant, (), ITEMS_MAX, 0)
+        _code_digest(constant) if isinstance(constant, CodeType) else digest_of(constant, ())
         for constant in code.co_consts
     ]
     return _checksum((opcodes.translate(None, _IGNORED_OPCODES), operators, code.co_names, constants))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pickle
 import sys
 
+from .generators import generators
 from .module_state import module_state
 
 TYPE_CHECKING = False
@@ -76,8 +77,13 @@ class _Initializer:
         if self._is_outdated:
             before = [(space, name, space[name]) for space in self._spaces for name in space]
             function, args = self._call
-            function(*args)
+            module_state.is_setup = True
+            try:
+                function(*args)
+            finally:
+                module_state.is_setup = False
             module_state.record_initializer()
+            generators.record_initializer()
             for space, name, value in before:
                 if name in space and space[name] is not value:
                     self._received.pop((id(space), name), None)

@@ -5,7 +5,7 @@ These files are in `.fofoca/`, beside a copy of `start.py`:
 - `lib/`: this package, and the client's version of cloudpickle.
 - `packages/`: the environment of `pip=`.
 - `modules/`: the user's own modules. `origins` has the pickled path of each top-level one in the client.
-- `module-state`: the pickled digests of those modules' variables in the client.
+- `module-state`: the pickled state of those modules' variables in the client.
 - `objects/`: large arguments and the values of `put`, each named after its content.
 - `initializer`: the pickled function that runs before the first call, its arguments, and their names in the script.
 - `batches`, for `map`: a table of offsets, the index of the job's first task with each task's size and dependencies,
@@ -48,6 +48,11 @@ THREADS_WAIT_S = 5.0
 UNFINISHED = 75
 """The exit code of a batch that has calls for its next attempt (EX_TEMPFAIL)."""
 
+CONTEXT = b"\0"
+"""Starts the first section of a call that has a context. That is the next pickle, with the keys of the random
+generators that other calls also receive, and the changes since `module-state`."""
+
+ACCEPTED_RISKS = "FOFOCA_ACCEPTED_RISKS"
 THREADS = "FOFOCA_THREADS"
 CONNECT = "FOFOCA_CONNECT"
 CACHE_BYTES = "FOFOCA_CACHE_BYTES"

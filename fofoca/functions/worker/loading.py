@@ -8,8 +8,11 @@ import pickle
 import sys
 from itertools import count, takewhile
 
+from .generators import generators
 from .initializer import initializer
 from .layout import CACHE_BYTES, INITIALIZER, NEEDS, OBJECTS, RESULT, path_of
+from .module_state import module_state
+from .modules import importing
 from .results import seek_member
 
 TYPE_CHECKING = False
@@ -74,6 +77,7 @@ class Unpickler(pickle.Unpickler):
         self._needs = needs
         self._need_values: dict[int, object] = {}
         self._bytearrays: dict[int, bytearray] = {}
+        self._generators: dict[int, object] = {}
         self.definitions: list[Any] = []
         """The functions and classes that were sent with their code."""
         self.new: list[object] = []
@@ -115,6 +119,11 @@ class Unpickler(pickle.Unpickler):
         except (ImportError, AttributeError):
             return type(name, (Warning,), {})
 
+    def _generator(self, module: str, key: int, data: bytes) -> object:
+        if key not in self._generators:  # pickle does not memoize references.
+            self._generators[key] = generators.load(data or module, key)
+        return self._generators[key]
+
     def persistent_load(self, reference: int | bytes | tuple[str, str, Any]) -> object:
         if isinstance(reference, int):
             if reference not in self._need_values:  # pickle does not memoize references.
@@ -127,6 +136,8 @@ class Unpickler(pickle.Unpickler):
             return self._warning_class(*name.split(":"))
         if kind == "shuffle":
             return _check_shuffle(name, *identity)
+        if kind == "generator":
+            return self._generator(name, *identity)
         if kind == "stored":
             return stored.get(name)
         with open(path_of(f"{OBJECTS}/{name}"), "rb") as file:
@@ -230,7 +241,9 @@ def _load_need(need: Need) -> object:
 def run_initializer() -> None:
     """Load and call the initializer, unless there is none or it has already succeeded."""
     if not initializer.is_loaded and os.path.exists(path_of(INITIALIZER)):
-        with open(path_of(INITIALIZER), "rb") as file:
+        generators.begin(None)
+        module_state.is_setup = True
+        with open(path_of(INITIALIZER), "rb") as file, importing:
             unpickler = Unpickler(file, [])
             function, args, variables = unpickler.load()
         initializer.adopt(function, args, variables, unpickler.definitions)

@@ -13,6 +13,7 @@ import pickle
 import sys
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 
+from .generators import generators
 from .layout import DIRECTORY, MODULES, ORIGINS, PACKAGE_NAME, ROOT, path_of
 from .module_state import module_state
 
@@ -32,8 +33,11 @@ class _Loader(SourceFileLoader):
         self.source = _read(sent_path)
 
     def exec_module(self, module: Any) -> None:
-        super().exec_module(module)
-        module_state.record_import(module, self.source, _finder.origins)
+        with importing:
+            seeds = generators.global_seeds()
+            super().exec_module(module)
+            objects = module_state.record_import(module, self.source, _finder.origins)
+            generators.record_import(self.name, self.source, objects, seeds)
 
     def get_code(self, fullname: str) -> Any:
         # Tracebacks and `inspect` read the file that the code names.
@@ -119,7 +123,28 @@ def activate() -> None:
         sys.path.insert(0, path_of(_STUBS))
 
 
-def complete_registries() -> None:
+class _Importing:
+    """A context for imports. The client's variables are applied after all of them, because they affect each other."""
+
+    def __init__(self) -> None:
+        self._depth = 0
+
+    def __enter__(self) -> None:
+        self._depth += 1
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        try:
+            if self._depth == 1 and kind is None:
+                _complete_registries()
+                module_state.apply()
+        finally:
+            self._depth -= 1
+
+
+importing = _Importing()
+
+
+def _complete_registries() -> None:
     """Import the client's other modules if a collection here lacks their effects, as a registry of plug-ins would."""
     for name in module_state.missing_imports():
         try:

@@ -108,7 +108,9 @@ class Supervisor:
             self.append(0, 0, job_id, True)  # This entry has no calls, and lists the uploads.
             self._read_journal()
         elif self.retries:
-            work_directory.remove_failed_paths(set().union(*self._failed_files.values()), kept=self._files)
+            failed = set[str]().union(*self._failed_files.values())
+            if not work_directory.remove_failed_paths(failed, kept=self._files):
+                self.retries = 0  # A retry would add to the files of the failed try.
         if self._shares_state and self._latest[0] and None in self._latest:
             events.notices.append(
                 f"A batch of the map continues in a new process and directory after {self._latest.index(None)} of its "

@@ -1,4 +1,4 @@
-"""Warn about the files that calls leave in the work directory, or delete them if the client requests that.
+"""Fail the calls that leave files which the user does not receive. Delete those files if the client requests that.
 
 Deleting them gives each call of a warm worker the directory that a new job would have. No copy of the uploads exists,
 so a worker whose call has changed one must be replaced.
@@ -9,14 +9,19 @@ from __future__ import annotations
 import os
 import stat
 import sys
+import time
 
-from .events import events
 from .layout import DIRECTORY, FRESH_DIRECTORY, RETURNED_FILES, ROOT, path_of
+from .risks import LOST_FILES, Refusal, is_accepted
 
 NAMED_MAX = 3
+QUICK_ENTRIES = 20
+SCAN_TIME_FRACTION_MAX = 0.1
+"""Limits the time that short calls spend on scanning many uploaded files. A later call then gets the error."""
 
 Entries = dict[str, tuple[int, ...]]
 """The mode of each path, followed by the attributes that reveal a change. A directory precedes its contents."""
+_excluded: set[str] = set()
 
 
 class _WorkDirectory:
@@ -24,8 +29,11 @@ class _WorkDirectory:
         self._is_enabled = FRESH_DIRECTORY in os.environ
         self._initial: Entries | None = None
         self._returned = os.environ.get(RETURNED_FILES, "").splitlines()
-        self._may_warn = not self._is_enabled and "*" not in self._returned
-        self._began_ns = self._checked_ns = 0
+        self._may_lose = "*" not in self._returned and not is_accepted(LOST_FILES)
+        self._checked: Entries | None = None
+        self._next_scan = 0.0
+        self._changed_ns = 0
+        self._log_offsets: dict[str, int] = {}
         self.returns_files = bool(self._returned)
         self._known: Entries = {}
 
@@ -34,58 +42,87 @@ class _WorkDirectory:
         former, self._known = self._known, _scan(skip_errors=True) if self._returned else {}
         return list({path.removeprefix(ROOT) for path, _ in former.items() ^ self._known.items()})
 
-    def remove_failed_paths(self, failed: set[str], kept: set[str]) -> None:
+    def remove_failed_paths(self, failed: set[str], kept: set[str]) -> bool:
         """Delete the files of failed calls, which a retry has received together with those of the finished calls.
 
-        If they have changed any path in `kept`, everything stays, because undoing only a part could lose data.
+        Return False if they have changed any path in `kept`. Everything then stays, because undoing only a part could
+        lose data.
         """
         names = (path.lstrip("/") for path in failed & kept)
         if shared := sorted(name for name in names if _matches(name, self._returned)):
-            events.notices.append(
-                f"A call is retried with the files of its failed try, which changed {', '.join(shared[:NAMED_MAX])}. "
-                "The other calls of its batch share them. To give each try a fresh directory, pass chunksize=1."
+            print(
+                f"A failed call is not retried, because it has changed {', '.join(shared[:NAMED_MAX])}, which the "
+                "other calls of its batch share. To give each try a fresh directory, pass chunksize=1.",
+                file=sys.__stderr__,
             )
-            return
+            return False
         for path in sorted(set(self.changed_paths()) - kept, reverse=True):
             if os.path.islink(ROOT + path) or not os.path.isdir(ROOT + path):
                 os.unlink(ROOT + path)
             elif not os.listdir(ROOT + path):
                 os.rmdir(ROOT + path)
+        return True
 
     def record(self, *, may_have_changed: bool) -> None:
         """Record the state before a call. It includes the files of imports and the initializer, which run only once."""
         if self._is_enabled and (may_have_changed or self._initial is None):
             self._initial = _scan()
-        if self._may_warn and not self._began_ns:
-            os.makedirs(path_of(DIRECTORY), exist_ok=True)
-            os.utime(path_of(DIRECTORY))  # The file system's clock can lag behind that of `time`.
-            self._began_ns = os.stat(path_of(DIRECTORY)).st_ctime_ns
+        if self._may_lose and (may_have_changed or self._checked is None):
+            is_first = self._checked is None
+            self._checked = _scan(skip_errors=True)
+            for path in self._log_files() & self._checked.keys() if is_first else ():  # It may have been uploaded.
+                self._log_offsets[path] = self._checked[path][1]
 
-    def warn_about_new_files(self, *, is_last: bool) -> None:
-        """Warn once about files that the user does not receive. Most calls only check whether the top has changed."""
-        if not (self._may_warn and self._began_ns):
-            return
-        try:
-            changed_ns = os.stat(ROOT).st_ctime_ns
-            if changed_ns == self._checked_ns and not is_last:
-                return
-            self._checked_ns = changed_ns
-            entries = _scan()
-        except OSError:  # A call has removed a directory or its permissions. The warning is only a hint.
-            return
-        names = sorted(
+    def refusal(self, *, is_last: bool) -> Refusal | None:
+        """Return the error for the calls since the previous check, if they have written files that do not return."""
+        began = time.monotonic()
+        if self._checked is None:
+            return None
+        changed_ns = os.stat(ROOT).st_ctime_ns if self._next_scan and os.path.isdir(ROOT) else 0
+        if began < self._next_scan and changed_ns == self._changed_ns and not is_last:
+            return None
+        self._changed_ns = changed_ns
+        former, self._checked = self._checked, _scan(skip_errors=True)
+        duration_s = time.monotonic() - began
+        is_slow = len(self._checked) > QUICK_ENTRIES
+        self._next_scan = began + duration_s / SCAN_TIME_FRACTION_MAX if is_slow else 0.0
+        if former == self._checked:
+            return None
+        logs = self._log_files()
+        changed = (
             os.path.relpath(path, ROOT)
-            for path, (mode, *attributes) in entries.items()
-            if stat.S_ISREG(mode) and attributes[-1] >= self._began_ns
+            for path, attributes in self._checked.items()
+            # Linking an upload into another task's directory changes the last attribute.
+            if stat.S_ISREG(attributes[0]) and attributes[:-1] != former.get(path, ())[:-1] and path not in logs
         )
-        names = [name for name in names if not _matches(name, self._returned)]
-        if names:
-            self._may_warn = False
-            more = f" and {len(names) - NAMED_MAX} more files" if len(names) > NAMED_MAX else ""
-            events.notices.append(
-                f"A call wrote {', '.join(names[:NAMED_MAX])}{more} in its task's directory, which is deleted. "
-                "To run calls in a copy of your directory and receive their files, pass sync=True to the Executor."
-            )
+        names = sorted(name for name in changed if not _matches(name, self._returned))
+        if not names:
+            return None
+        more = f" and {len(names) - NAMED_MAX} more files" if len(names) > NAMED_MAX else ""
+        return Refusal(
+            LOST_FILES,
+            f"The call wrote {', '.join(names[:NAMED_MAX])}{more} in its task's directory, which is deleted. To run "
+            "calls in a copy of your directory and receive their files, pass sync=True to the Executor, without "
+            "keep_warm. Use the module tempfile for scratch files.",
+        )
+
+    def _log_files(self) -> set[str]:
+        """Return the files of `logging` handlers that would be lost."""
+        handlers = getattr(sys.modules.get("logging"), "_handlerList", ()) if self._may_lose else ()
+        paths = (getattr(handler(), "baseFilename", "") for handler in list(handlers))
+        own = (path for path in paths if path.startswith(f"{ROOT}/"))
+        return {path for path in own if not _matches(os.path.relpath(path, ROOT), self._returned)}
+
+    def take_logs(self) -> list[tuple[str, bytes]]:
+        """Return the relative path and the new content of each log file, which the client appends to its own."""
+        logs = []
+        for path in filter(os.path.isfile, self._log_files()):
+            with open(path, "rb") as file:
+                offset = self._log_offsets.get(path, 0)
+                file.seek(offset if offset <= os.path.getsize(path) else 0)
+                logs.append((os.path.relpath(path, ROOT), file.read()))
+                self._log_offsets[path] = file.tell()
+        return [(name, content) for name, content in logs if content]
 
     def explain(self, error: BaseException | None) -> None:
         """Add a note to the exception of a call that has probably expected the client's directory."""
@@ -118,22 +155,25 @@ def _matches(name: str, patterns: list[str]) -> bool:
 
 def _scan(*, skip_errors: bool = False) -> Entries:
     """List the work directory without mounted volumes, the targets of links, bytecode and the worker's own files."""
-    excluded = {path_of(DIRECTORY), *_mount_points()}
+    if not _excluded:
+        _excluded.update((path_of(DIRECTORY), *_mount_points()))
     entries: Entries = {}
     directories = [ROOT]
     while directories:
         directory = directories.pop()
-        if skip_errors and not os.access(directory, os.R_OK | os.X_OK):
-            continue
-        for entry in list(os.scandir(directory)):
-            if entry.path in excluded or entry.name == "__pycache__":
-                continue
-            status = entry.stat(follow_symlinks=False)
-            if stat.S_ISDIR(status.st_mode):
-                entries[entry.path] = (status.st_mode,)
-                directories.append(entry.path)
-            else:
-                entries[entry.path] = (status.st_mode, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+        try:
+            for entry in list(os.scandir(directory)):
+                if entry.path in _excluded or entry.name == "__pycache__":
+                    continue
+                status = entry.stat(follow_symlinks=False)
+                if stat.S_ISDIR(status.st_mode):
+                    entries[entry.path] = (status.st_mode,)
+                    directories.append(entry.path)
+                else:
+                    entries[entry.path] = (status.st_mode, status.st_size, status.st_mtime_ns, status.st_ctime_ns)
+        except OSError:  # A call has removed the permissions, or its thread is deleting files.
+            if not skip_errors:
+                raise
     return entries
 
 
