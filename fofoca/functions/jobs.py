@@ -373,7 +373,8 @@ class Jobs:
         free_uploads = UPLOADS_MAX - len(self._common_uploads) - 1  # The runtime takes one.
         included = blobs[: max(0, free_uploads)]
         digests = [*self._common_uploads, *(self.objects.upload_of(blob).digest for blob in included), self._runtime]
-        body = merged({"name": "python-worker", "argv": self.command(), **self._body}, {"files": {"uploads": digests}})
+        files = {"uploads": digests, "artifacts": [f"{layout.SAVED}/*"]}
+        body = merged({"name": "python-worker", "argv": self.command(), **self._body}, {"files": files})
         try:
             job_id = self.run(self.operations.submit_body(merged(body, {"queueing": {"worker_pool": self._pool_name}})))
         except ApiProblem as problem:

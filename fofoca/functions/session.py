@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import logging
+import os
+import pickle
 import threading
 import time
 import weakref
@@ -10,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain
+from typing import Any
 
 from fofoca import files
 from fofoca.client import Job
@@ -22,7 +25,7 @@ from fofoca.functions.machine.model import Need, Outcome, Source, Work
 from fofoca.functions.objects import Blob
 from fofoca.functions.payload import decode_results
 from fofoca.functions.task_events import show_live
-from fofoca.functions.transfers import RETRY_PAUSE_S, SessionOutput, WorkerFiles, node_of_attempt
+from fofoca.functions.transfers import RETRY_PAUSE_S, SavedFiles, SessionOutput, WorkerFiles, node_of_attempt
 from fofoca.functions.worker import layout
 from fofoca.functions.worker.results import held_member
 from fofoca.functions.worker.warm import encode_message, read_chunks, read_message
@@ -31,7 +34,7 @@ from fofoca.routes import API
 from fofoca.transport.agents import AgentAddress, Agents, ApiResponse
 
 IDLE_S = 60
-"""The time after which a node ends the session of a silent client, and with it the worker."""
+"""The time after which a node ends the session of a silent client, and the worker stores its results and exits."""
 LONG_POLL_S = 5.0
 MARGIN_S = 10.0
 RETRY_S = 30.0
@@ -80,6 +83,9 @@ class Session:
         self._objects = {blob.name: weakref.ref(blob) for blob in blobs if blob.name not in jobs.initializer_objects}
         """The objects that the worker has and may delete, in the order of their last use."""
         self.files = WorkerFiles(self._cluster, job.id, task.attempt)
+        self.saved = SavedFiles(self._cluster, job.id, task.attempt)
+        self.has_unfinished_call = False
+        self._call_count = 0
         self._versions: dict[str, str] = {}
         self._unreachable: set[tuple[str, int]] = set()
         """The peers from which the worker could not fetch, for example in the network mode `nat`."""
@@ -117,11 +123,57 @@ class Session:
         call = (needs, work.sections, part, work.keep_going, work.is_inline)
         request = encode_message((call, module_files, {blob.name: blob.size_bytes for blob in added}, dropped, None))
         self._write(chain([request], chain.from_iterable(map(self._content, added))))
-        self._is_call_running = True
+        self._call_count += 1
+        self._is_call_running = self.has_unfinished_call = True
+        record_count = 0
         try:
-            yield from self._read_response()
+            for outcome in self._read_response():
+                record_count += 1
+                yield outcome
+                del outcome  # The program may drop its value while the next call of a batch runs.
+        except NotFound:
+            messages = self._saved_response()[record_count:]
+            yield from (self._decode(*message) for message in messages if isinstance(message, list))
+            if not (messages and isinstance(messages[-1], tuple)):
+                raise
+            self.is_reusable = False
         finally:
             self._is_call_running = False
+        self.has_unfinished_call = False
+
+    def _saved_response(self) -> list[Any]:
+        """Return the messages with which the worker had responded to the latest call before its session expired."""
+        messages = []
+        path = self.saved.path(os.path.basename(layout.RESPONSE))
+        with suppress(FileNotFoundError, EOFError, pickle.UnpicklingError), open(path, "rb") as file:
+            is_current = read_message(file.read) == self._call_count
+            while is_current:
+                messages.append(read_message(file.read))
+        return messages
+
+    def read(self, name: str) -> Iterator[bytes]:
+        """Download an archive from the worker, or from the files that it has saved. Raises ClientError."""
+        offset = 0
+        try:
+            for chunk in self.files.read(name):
+                offset += len(chunk)
+                yield chunk
+        except ClientError:
+            if not (self._has_expired() and os.path.exists(path := self.saved.path(name))):
+                raise
+            with open(path, "rb") as file:
+                file.seek(offset)
+                yield from iter(partial(file.read, layout.CHUNK_BYTES), b"")
+
+    def _touch(self) -> None:
+        self._cluster.agents().post_bytes(API.write_session_input(self._id, offset=0), b"")
+
+    def _has_expired(self) -> bool:
+        try:
+            self._touch()
+        except ClientError as error:
+            return isinstance(error, NotFound)
+        return False
 
     def _seek_shortcut(self) -> None:
         if not self._has_sought_shortcut:
@@ -177,7 +229,7 @@ class Session:
         def touch() -> None:
             while not finished.wait(IDLE_S / 6):
                 with suppress(ClientError):  # The next call reports a failed worker.
-                    self._cluster.agents().post_bytes(API.write_session_input(self._id, offset=0), b"")
+                    self._touch()
 
         threading.Thread(target=touch, name="fofoca-worker", daemon=True).start()
         try:
@@ -243,7 +295,9 @@ class Session:
 
     def close(self) -> None:
         """End the session, which makes the worker exit."""
-        self._send(lambda agents: agents.remove_session(self._id))
+        with suppress(NotFound):  # It has expired.
+            self._write([encode_message(None)])
+            self._send(lambda agents: agents.remove_session(self._id))
 
     def _write(self, pieces: Iterable[bytes]) -> None:
         """Send the content in as few requests as a session accepts."""

@@ -193,7 +193,7 @@ def download(source: Source) -> str:
     with source.lock:
         while not source.path and (workers := source.workers[:1]):
             try:
-                _save(source, workers[0].session.files.read(source.name))
+                _save(source, workers[0].session.read(source.name))
             except ClientError as error:
                 log.info("Cannot read a result from the worker %s: %s", workers[0].job, error)
                 with event():

@@ -5,13 +5,20 @@ All functions block, and raise ClientError.
 
 from __future__ import annotations
 
+import os
+import shutil
+import tempfile
+import threading
 import time
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, NamedTuple
 
+from fofoca import files
 from fofoca.api import Decoded, Request
+from fofoca.archives import extract
 from fofoca.client import run_blocking
 from fofoca.documents import JobDocument, SourceBody
 from fofoca.errors import ClientError, NotFound
@@ -19,13 +26,15 @@ from fofoca.failover import Failover
 from fofoca.functions.worker import layout
 from fofoca.results import FINAL_STATES, Task
 from fofoca.routes import API
-from fofoca.transport.agents import AgentAddress, ApiResponse
+from fofoca.transport.agents import AgentAddress, Agents, ApiResponse
 
 RETRY_S = 10.0
 """The time for which an unreachable worker is retried. Its results are then computed again."""
 RETRY_PAUSE_S = 0.5
 LONG_POLL_S = 5.0
 TRANSFER_TIMEOUT_S = 3600.0
+SAVE_TIMEOUT_S = 600.0
+"""The time that a worker has to exit and store its artifacts, once its session has expired."""
 
 
 @dataclass
@@ -55,6 +64,52 @@ def node_of_attempt(job: JobDocument, attempt: int) -> str:
     """Return the node of an attempt of a worker's job, or "" if that attempt has finished or was replaced."""
     task = Task.from_json(job["tasks"][0])
     return task.node if task.attempt == attempt and task.state not in FINAL_STATES else ""
+
+
+class SavedFiles:
+    """The files that a worker has stored because its session expired. See `worker/guard.py`."""
+
+    def __init__(self, cluster: Failover, job_id: int, attempt: int) -> None:
+        self._cluster = cluster
+        self._job_id = job_id
+        self._attempt = attempt
+        self._lock = threading.Lock()
+        self._directory = ""
+
+    def path(self, name: str) -> str:
+        """Return the local path of a file, which may not exist. The first call moves all files to this computer."""
+        with self._lock:
+            if not self._directory:
+                digest = self._digest()
+                with ExitStack() as cleanup:
+                    directory = tempfile.mkdtemp(prefix="fofoca-result-")
+                    cleanup.callback(shutil.rmtree, directory)
+                    if digest:
+                        move = partial(_move, digest=digest, directory=directory)
+                        run_blocking(self._cluster, self._cluster.transfer(move))
+                    cleanup.pop_all()
+                self._directory = directory
+            return os.path.join(self._directory, layout.SAVED, name)
+
+    def _digest(self) -> str:
+        deadline = time.monotonic() + SAVE_TIMEOUT_S
+        while True:
+            request = self._cluster.call(API.get_job(self._job_id), until=time.monotonic() + RETRY_S)
+            job = run_blocking(self._cluster, request).json()
+            if not node_of_attempt(job, self._attempt) or time.monotonic() >= deadline:
+                return Task.from_json(job["tasks"][0]).artifacts or ""
+            time.sleep(RETRY_PAUSE_S)
+
+    def close(self) -> None:
+        with self._lock:
+            if self._directory:
+                shutil.rmtree(self._directory, ignore_errors=True)
+
+
+def _move(agents: Agents, digest: str, directory: str) -> None:
+    extract(files.fetch(agents, digest), directory, digest)
+    with suppress(ClientError):  # The archive only occupies the quota.
+        agents.remove_file(digest)
 
 
 class WorkerFiles(NamedTuple):

@@ -11,7 +11,7 @@ from contextlib import suppress
 from itertools import islice
 
 from fofoca.client import Job
-from fofoca.errors import ApiProblem, ClientError, InvalidArgument, JobFailed, PythonMismatch, ResultLost
+from fofoca.errors import ApiProblem, ClientError, InvalidArgument, JobFailed, NotFound, PythonMismatch, ResultLost
 from fofoca.functions import sources
 from fofoca.functions.driver import Signal, event, graph, wait_until
 from fofoca.functions.jobs import UPLOADS_MAX, Jobs
@@ -95,6 +95,8 @@ class WarmPool:
         except ClientError as error:
             log.warning("Cannot stop the worker %s, which exits when its session expires: %s", worker.job, error)
         finally:
+            if worker.session is not None:
+                worker.session.saved.close()
             with event():
                 self._threads.discard(worker)
             if not self._threads:
@@ -238,7 +240,14 @@ class WarmPool:
         return source.name, content.member
 
     def _recover(self, worker: Worker, error: Exception) -> None:
-        """Save the results of a worker whose process has crashed, and report the loss."""
+        """Save the results of a worker whose process has crashed or whose session has expired, and report the loss."""
+        if isinstance(error, NotFound) and not worker.is_cancelled:
+            with suppress(ClientError):  # Its finished calls then run again.
+                worker.session.saved.path("")
+            with event():
+                self.queue.stopping(worker)
+                if not worker.session.has_unfinished_call:
+                    self.queue.give_back(worker)
         if isinstance(error, WorkerExited) and worker.session.has_held_results:
             with event():
                 self.queue.stopping(worker)
@@ -258,4 +267,6 @@ class WarmPool:
             if isinstance(error, ApiProblem):
                 return error
             return JobFailed(job.id, "lost", str(error))
+        if isinstance(error, NotFound) and task.state == "succeeded":
+            return JobFailed(job.id, task.state, f"This process was suspended or disconnected for {IDLE_S} s.")
         return crash_of(status, task, with_output=with_output)

@@ -49,7 +49,9 @@ def test_batch_sees_no_files_of_earlier_batches(agents, tmp_path, options, proce
         return os.getpid()
 
     (tmp_path / "outside").touch()
-    pids = run_batches(agents, write_files, 3, initializer=os.mkdir, initargs=["prepared"], **options)
+    pids = run_batches(
+        agents, write_files, 3, initializer=os.mkdir, initargs=["prepared"], accept_risks="lost-files", **options
+    )
     assert len(set(pids)) == processes
     assert (tmp_path / "outside").exists()
 
@@ -62,7 +64,9 @@ def test_batch_sees_the_original_of_an_upload_that_an_earlier_batch_changed(agen
 
     monkeypatch.chdir(tmp_path)
     Path("data").write_text("old")
-    assert run_batches(agents, overwrite, 2, upload=["data"]) == ["old", "old"]
+    with pytest.raises(fofoca.UnsafeCall, match="wrote data"):
+        run_batches(agents, overwrite, 1, upload=["data"])
+    assert run_batches(agents, overwrite, 2, upload=["data"], accept_risks="lost-files") == ["old", "old"]
 
 
 def waiting_call(directory):

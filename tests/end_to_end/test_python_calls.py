@@ -6,9 +6,9 @@ import logging
 import os
 import select
 import signal
-import warnings
 import weakref
 from concurrent.futures import CancelledError
+from contextlib import chdir
 from functools import partial
 from pathlib import Path
 
@@ -131,8 +131,7 @@ def test_retry_has_a_fresh_directory_and_repeats_no_finished_call(client, tmp_pa
             raise OSError
         return number
 
-    with library.Executor(client, cpu=0.1, retries=1, artifacts=artifacts) as pool, warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # The files are not returned without `artifacts`.
+    with library.Executor(client, cpu=0.1, retries=1, artifacts=artifacts, accept_risks="lost-files") as pool:
         results = pool.map(call, range(3), chunksize=3, timeout=TIMEOUT_S)
         assert (list(results), (tmp_path / "runs").read_text()) == ([0, 1, 2], "0121")
     assert "call 0" in results.job.logs()
@@ -140,7 +139,7 @@ def test_retry_has_a_fresh_directory_and_repeats_no_finished_call(client, tmp_pa
 
 
 @pytest.mark.parametrize("failing", [0, 1])
-def test_retry_keeps_a_file_that_a_failed_call_shares_with_finished_ones(client, failing: int) -> None:
+def test_call_that_has_changed_a_file_of_finished_calls_is_not_retried(client, failing: int) -> None:
     def append(number: int) -> None:
         with open("rows", "a") as file:
             if number == failing and os.environ["FOFOCA_ATTEMPT"] == "1":
@@ -149,14 +148,15 @@ def test_retry_keeps_a_file_that_a_failed_call_shares_with_finished_ones(client,
             file.write(str(number))
 
     with library.Executor(client, cpu=0.1, retries=1, artifacts=["rows"]) as pool:
-        results = pool.map(append, range(3), chunksize=3, timeout=TIMEOUT_S)
-        with pytest.warns(library.ClusterWarning, match="failed try.* rows"):
-            list(results)
-    (rows,) = (path for path in results.job.download("files") if path.name == "rows")
-    assert rows.read_text() == ("x120", "0x21")[failing]
+        results = pool.map(append, range(3), chunksize=3, return_exceptions=True, timeout=TIMEOUT_S)
+        assert [number for number, value in enumerate(results) if value] == [failing]
+    assert "is not retried, because it has changed rows" in results.job.logs()
+    with pytest.warns(library.ClusterWarning, match="incomplete"):
+        (rows,) = (path for path in results.job.download("files") if path.name == "rows")
+    assert rows.read_text() == ("x12", "0x2")[failing]
 
 
-def test_second_retry_keeps_a_returned_upload_that_the_first_try_has_renamed(client) -> None:
+def test_retry_does_not_delete_a_returned_upload_that_the_first_try_has_renamed(client) -> None:
     def rename(number: int) -> None:
         if number:
             os.rename("data/input", "data/renamed")
@@ -166,8 +166,7 @@ def test_second_retry_keeps_a_returned_upload_that_the_first_try_has_renamed(cli
     Path("data/input").touch()
     with library.Executor(client, cpu=0.1, retries=2, upload=["data"], artifacts=["data"]) as pool:
         results = pool.map(rename, range(2), chunksize=2, return_exceptions=True, timeout=TIMEOUT_S)
-        with pytest.warns(library.ClusterWarning, match="failed try.* data/input"):
-            list(results)
+        assert list(map(type, results)) == [type(None), OSError]
     with pytest.raises(library.IncompleteResults) as incomplete:
         results.job.download("files")
     assert "renamed" in [path.name for path in incomplete.value.paths]
@@ -257,6 +256,8 @@ def test_sync_runs_calls_in_the_users_directory(client: library.Client, pool: li
     list(synced.map(double, "bb", "cd", timeout=TIMEOUT_S))
     synced.submit(lambda _: double("c", "d"), synced.submit(double, "a", "c")).result(TIMEOUT_S)
     assert {path.name: path.read_text() for path in Path().iterdir()} == {"a": "x", "b": "xx", "c": "xx", "d": "xxxx"}
+    with chdir(".."), pytest.raises(library.UnsafeCall, match="current directory has changed"):
+        synced.submit(abs, 1)
 
 
 @pytest.mark.filterwarnings("ignore::fofoca.errors.ClusterWarning")  # The state of the workers is lost.

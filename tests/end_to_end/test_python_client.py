@@ -9,6 +9,7 @@ import itertools
 import json
 import os
 import pickle
+import random
 import re
 import stat
 import subprocess
@@ -158,15 +159,15 @@ def test_call_without_required_artifact_fails(client: library.Client) -> None:
 
 
 @pytest.mark.parametrize("method", ["submit", "map"])
-def test_executor_warns_about_changed_upload(client: library.Client, method: str) -> None:
+def test_call_after_a_change_of_an_upload_is_refused(client: library.Client, method: str) -> None:
     file = Path("parameters")
     file.write_text("old")
     with library.Executor(client, cpu=0.1, upload=[file]) as pool:
         assert pool.submit(Path.read_text, file).result(TIMEOUT_S) == "old"
         file.write_text("edited")
-        with pytest.warns(library.ClusterWarning, match="parameters has changed") as caught:
-            pool.submit(abs, 1) if method == "submit" else list(pool.map(abs, [1], timeout=TIMEOUT_S))
-    assert caught[0].filename == __file__
+        for _ in range(2):
+            with pytest.raises(library.UnsafeCall, match=r"parameters has changed.*outdated-uploads"):
+                getattr(pool, method)(len, ["a"])
 
 
 def test_map_yields_values_before_exception(pool: library.Executor) -> None:
@@ -376,20 +377,46 @@ def test_result_does_not_give_its_class_outdated_globals(client: library.Client)
 
 
 @pytest.mark.parametrize("keep_warm", [None, "1m"])
-def test_state_that_tasks_do_not_get_causes_warnings(client: library.Client, tmp_path, monkeypatch, keep_warm) -> None:
-    exec("import random\nrng = random.Random(0)\ndef draw(): return rng.random()", script := {"__name__": "__main__"})
-    (tmp_path / "tuned.py").write_text("LIMIT = 1\ncalls = 0\ndef limit():\n global calls\n calls += 1\n return LIMIT")
+def test_calls_have_the_module_variables_of_their_submission(client, tmp_path, monkeypatch, keep_warm) -> None:
+    (tmp_path / "tuned.py").write_text("LIMIT = 0\ndef limit(*_): return LIMIT")
     monkeypatch.syspath_prepend(tmp_path)
     sys.modules.pop("tuned", None)
     tuned = importlib.import_module("tuned")
     with library.Executor(client, cpu=0.1, parallelism=1, keep_warm=keep_warm) as pool:
-        with pytest.warns(library.ClusterWarning, match="random generator rng"):
-            pool.submit(script["draw"]).result(TIMEOUT_S)
-        pool.submit(tuned.limit).result(TIMEOUT_S)
-        tuned.LIMIT = 2
-        with pytest.warns(library.ClusterWarning) as caught:
-            pool.submit(tuned.limit).result(TIMEOUT_S)
-        assert [str(warning.message).split()[0] for warning in caught] == ["tuned.LIMIT"]
+        futures = [pool.submit(tuned.limit) for tuned.LIMIT in (0, 1, 2, 0, 3, 4)]
+        assert [future.result(TIMEOUT_S) for future in futures] == [0, 1, 2, 0, 3, 4]
+        assert list(pool.map(tuned.limit, "ab", timeout=TIMEOUT_S)) == [4, 4]
+
+
+@pytest.mark.parametrize("keep_warm", [None, "1m"])
+def test_calls_do_not_silently_repeat_random_numbers(client: library.Client, keep_warm) -> None:
+    def draws(function, *iterables, executor=None):
+        return list((executor or pool).map(function, *iterables, chunksize=2, timeout=TIMEOUT_S))
+
+    shared, single = random.Random(0), random.Random(1)
+    expected = [random.Random(seed).random() for seed in range(2)]
+    with library.Executor(client, cpu=0.1, parallelism=1, keep_warm=keep_warm) as pool:
+        with pytest.raises(library.UnsafeCall, match="repeat random numbers"):
+            draws(lambda _: shared.random(), range(2))
+        with pytest.raises(library.UnsafeCall, match="repeat random numbers"):
+            draws(random.Random.random, [random.Random()] * 2)
+        assert draws(lambda seed: shared.seed(seed) or shared.random(), range(2)) == expected
+        assert draws(random.Random.random, map(random.Random, range(2))) == expected
+        first, second = pool.submit(single.random), pool.submit(single.random)
+        assert (first.result(TIMEOUT_S), type(second.exception(TIMEOUT_S))) == (expected[1], library.UnsafeCall)
+        accepting = pool.with_options(accept_risks=["repeated-random-numbers"])
+        assert accepting.submit(single.random).result(TIMEOUT_S) == expected[1]
+
+
+def test_initializer_must_seed_the_generator_that_it_shares_with_the_calls(client: library.Client) -> None:
+    source = (
+        "import random\nrng = random.Random(0)\ndef draw(): return rng.random()\ndef setup(seeds): seeds and rng.seed()"
+    )
+    exec(source, script := {"__name__": "__main__"})
+    with library.Executor(client, cpu=0.1, initializer=script["setup"], initargs=[True]) as pool:
+        seeded, unseeded = pool.submit(script["draw"]), pool.with_options(initargs=[False]).submit(script["draw"])
+    assert seeded.result() != random.Random(0).random()
+    assert isinstance(unseeded.exception(), library.UnsafeCall)
 
 
 def test_initializer_can_be_a_method_of_a_global_object(client: library.Client, monkeypatch) -> None:
@@ -400,11 +427,14 @@ def test_initializer_can_be_a_method_of_a_global_object(client: library.Client, 
         assert pool.submit(main.use).result(TIMEOUT_S) == 42
 
 
-def test_partial_map_causes_a_warning(pool: library.Executor) -> None:
+def test_partial_map_is_refused(pool: library.Executor) -> None:
     results = pool.map(abs, range(2), buffersize=1)
     assert list(results) == [0, 1]
-    with pytest.warns(library.ClusterWarning, match="only one part"):
-        assert list(pool.attach_map(results.job)) == [1]
+    with pytest.raises(library.UnsafeCall, match="only one part"):
+        pool.attach_map(results.job)
+    assert list(pool.with_options(accept_risks="partial-map").attach_map(results.job)) == [1]
+    with pytest.raises(library.InvalidArgument, match="partial-map"):
+        pool.with_options(accept_risks=["partial"])
 
 
 @pytest.mark.parametrize("keep_warm", [None, "1m"])

@@ -283,6 +283,56 @@ def test_finished_call_does_not_run_again_because_of_another_call(client, tmp_pa
     assert (tmp_path / "runs").read_text() == "."
 
 
+@pytest.mark.parametrize("moment", ["idle", "reading", "unread", "batch"])
+def test_no_finished_call_runs_again_after_the_session_of_a_silent_client_has_expired(
+    client, tmp_path, monkeypatch, moment
+):
+    def produce(name):
+        with open(tmp_path / "runs", "a") as file:
+            file.write(name)
+        if (tmp_path / "runs").read_text() == "abc":
+            signal.pause()
+        return name.encode() * SIZE
+
+    def expire(session):
+        """End the session as its node does after the client's silence."""
+        sessions.clear()
+        session._cluster.agents().remove_session(session._id)
+        client.job(session._job_id).wait()
+
+    def poll_late(session, wait_s):
+        if sessions and session.has_unfinished_call:
+            request = session._output.request(0).target
+            eventually("a call has responded", lambda: session._cluster.agents().request("GET", request).body)
+            eventually("the last call has started", lambda: (tmp_path / "runs").read_text() == runs[:3])
+            expire(session)
+        poll(session, wait_s)
+
+    poll, runs = Session._poll, {"batch": "abcc", "unread": "ab"}.get(moment, "a")
+    before = stored(client)
+    with library.Executor(client, cpu=0.1, parallelism=1, keep_warm="1m") as pool:
+        first = pool.submit(produce, "a")
+        assert first.exception() is None
+        sessions = [worker.session for worker in pool._warm.queue.workers]
+        if moment in ("idle", "reading"):
+            expire(sessions[0])
+        else:
+            monkeypatch.setattr(Session, "_poll", poll_late)
+            names = "bc" if moment == "batch" else "b"
+            assert [value[:1].decode() for value in pool.map(produce, names, chunksize=2)] == list(names)
+        if moment != "reading":
+            assert pool.submit(len, first).result() == SIZE
+        assert first.result() == b"a" * SIZE
+    assert (tmp_path / "runs").read_text() == runs
+    assert first.job.tasks()[0].artifacts not in stored(client) - before
+
+
+def test_worker_that_its_client_stops_stores_no_artifacts(client):
+    with library.Executor(client, cpu=0.1, keep_warm="1m") as pool:
+        future = pool.submit(bytes, SIZE)
+    assert (future.job.wait().state, future.job.tasks()[0].artifacts) == ("succeeded", "")
+
+
 def test_crash_in_a_warm_batch_repeats_no_finished_call(client, tmp_path):
     def call(number):
         with open(tmp_path / "runs", "a") as file:
@@ -301,7 +351,7 @@ def test_dask_shuffle_gives_the_local_answer_or_names_the_setting(client, tmp_pa
         groups = dask.bag.from_sequence(range(40), npartitions=2).groupby(lambda number: number % 3)
         return sorted(groups.map(lambda group: (group[0], sum(group[1]))).compute(scheduler=scheduler))
 
-    with library.Executor(client, cpu=0.25, parallelism=2, keep_warm=keep_warm) as pool:
+    with library.Executor(client, cpu=0.25, parallelism=2, keep_warm=keep_warm, accept_risks="lost-files") as pool:
         with dask.config.set({"dataframe.shuffle.method": "tasks"}):
             assert group_sizes(pool) == group_sizes("sync")
         # These tasks share the host's file system, except for their work directories.

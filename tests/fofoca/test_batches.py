@@ -7,12 +7,14 @@ import logging
 import os
 import pickle
 import random
+import re
 import subprocess
 import sys
 import threading
 import time
 from collections import Counter
 from concurrent.futures import CancelledError
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -22,6 +24,7 @@ import pytest
 import fofoca
 from fofoca.archives import extract
 from fofoca.functions import map_plan, payload, pickling
+from fofoca.functions.driver import event, graph
 from fofoca.functions.future import Future
 from fofoca.functions.machine.graph import Graph
 from fofoca.functions.machine.model import Call, Outcome, Work, Worker
@@ -176,10 +179,40 @@ def test_call_can_configure_its_own_logging(tmp_path: Path, capsys: pytest.Captu
     assert capsys.readouterr().err == "own text\n"
 
 
-def test_files_that_the_user_does_not_receive_cause_a_warning(tmp_path: Path) -> None:
-    calls = [(Path("wanted.csv"), ""), (Path("lost.txt"), "")]
-    with pytest.warns(fofoca.ClusterWarning, match=r"wrote lost\.txt in .* sync=True"):
-        values_of(tmp_path, Path.write_text, calls, **{layout.RETURNED_FILES: "*.csv"})
+def test_call_fails_if_the_user_does_not_receive_its_files(tmp_path: Path) -> None:
+    calls = [(Path("wanted.csv"), ""), (Path("lost.txt"), ""), (Path("later.csv"), "")]
+    first, lost, last = values_of(tmp_path / "a", Path.write_text, calls, **{layout.RETURNED_FILES: "*.csv"})
+    assert (first, type(lost), last) == (0, fofoca.UnsafeCall, 0)
+    assert re.search(r"wrote lost\.txt in .* sync=True.* accept_risks=\['lost-files'\]", str(lost))
+    assert values_of(tmp_path / "b", Path.write_text, calls, **{layout.ACCEPTED_RISKS: "lost-files"}) == [0, 0, 0]
+
+
+@pytest.mark.parametrize("upload_count", [1, 200])
+def test_change_of_an_upload_fails_a_call_but_a_scratch_file_does_not(tmp_path: Path, upload_count: int) -> None:
+    def call(name: str) -> None:
+        Path(name).write_text("new")
+        if name == "scratch":
+            os.unlink(name)
+
+    (tmp_path / "data").mkdir()
+    for number in range(upload_count):
+        (tmp_path / f"data/{number}").touch()
+    assert list(map(summary, values_of(tmp_path, call, [("scratch",), ("data/0",)]))) == [None, fofoca.UnsafeCall]
+
+
+@pytest.mark.parametrize("mode", ["a", "w"])
+def test_log_file_of_a_call_reaches_the_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, mode: str) -> None:
+    def call(text: str) -> None:
+        logger = logging.getLogger("model")
+        logger.handlers = logger.handlers or [logging.FileHandler("run.log")]
+        logger.propagate = False
+        logger.warning(text)
+
+    monkeypatch.chdir(tmp_path)
+    with closing(logging.FileHandler("run.log", mode)) as own:
+        assert values_of(tmp_path / "task", call, [("a",), ("b",)]) == [None, None]
+        own.emit(logging.makeLogRecord({"msg": "client"}))
+    assert Path("run.log").read_text() == "a\nb\nclient\n"
 
 
 def plan(calls: list[tuple[Any, ...]]) -> tuple[int, list[int], int]:
@@ -224,7 +257,7 @@ def test_iterator_may_first_modify_its_object_late() -> None:
     references = pickling.References(None)
     data = pickling.dumps(list(map_plan.stable_items(sweep(0), references)), references=references)
     assert [settings["rate"] for settings, _ in loading.loads(data, [])] == [1] * 5 + [2] * 5
-    with pytest.warns(fofoca.ClusterWarning, match="Yield copies"):
+    with pytest.raises(fofoca.UnsafeCall, match="Yield copies"):
         list(map_plan.stable_items(sweep(5000), references))
 
 
@@ -340,5 +373,9 @@ def test_clients_packages_precede_those_of_another_interpreter(tmp_path: Path) -
         subprocess.run(command, cwd=tmp_path, env=env, timeout=120, check=True)
         (outcome,), _ = payload.decode_results((tmp_path / layout.RESULT).read_bytes())
         assert outcome.values == [version]
-    with pytest.warns(fofoca.ClusterWarning, match=f"pytest is 0.1 in the task and {pytest.__version__} here"):
-        VersionCheck()(outcome.content.versions)
+    future = Future[str]()
+    future._call.work = Work(check_versions=VersionCheck())
+    with event():
+        graph.finish(future._call, outcome)
+    with pytest.raises(fofoca.UnsafeCall, match=f"pytest is 0.1 in the task and {pytest.__version__} here"):
+        future.result()

@@ -4,6 +4,7 @@ import importlib
 import itertools
 import os
 import pickle
+import random
 import subprocess
 import sys
 from pathlib import Path
@@ -25,6 +26,7 @@ class Project:
         self.root = directory / "src"
         self.modules = LocalModules()
         self.changes = ModuleChanges()
+        self.environment = dict(os.environ)
         self._numbers = itertools.count(1)
 
     def write(self, name, text):
@@ -34,25 +36,26 @@ class Project:
         os.utime(path, (next(self._numbers),) * 2)  # Python's bytecode cache compares whole seconds.
         importlib.invalidate_caches()
 
-    def code(self):
-        return self.changes.add_state(self.modules.current(["own"]), self.modules.sources, throttle=False)
-
-    def reported(self, task):
-        self.result(task)
-        notices = pickle.loads((task / layout.RESULT).read_bytes())[5]
-        return [notice.partition(" differ")[0] for notice in notices]
+    def code(self, throttle=False):
+        return self.changes.add_state(self.modules.current(["own"]), self.modules.sources, throttle=throttle)
 
     def submit(self, function):
         task = self.root.parent / f"task{next(self._numbers)}"
-        call = payload.calls_archive([(pickling.dumps((function, (), {})), [])])
-        for archive in (payload.runtime_archive(), call, pack_bytes(self.code().files)):
+        code = self.code()
+        context = layout.CONTEXT + pickle.dumps(((), self.changes.changes))
+        call = payload.calls_archive([(context + pickling.dumps((function, (), {})), [])])
+        for archive in (payload.runtime_archive(), call, pack_bytes(code.files)):
             extract(archive.chunks(), task)
         return task
 
     def result(self, task):
+        """Return the call's value, or the start of the message with which it was refused."""
         command = [sys.executable, payload.WORKER, payload.PYTHON_VERSION, self.root]
-        subprocess.run(command, cwd=task, check=True)
+        subprocess.run(command, cwd=task, check=False, env=self.environment)
         (outcome,), _ = payload.decode_results((task / layout.RESULT).read_bytes())
+        if isinstance(outcome.error, fofoca.UnsafeCall):
+            return f"refused: {str(outcome.error).partition(' has another')[0]}"
+        assert outcome.error is None, outcome.error.__cause__
         return outcome.values[0]
 
     def run(self, function):
@@ -110,12 +113,23 @@ def test_module_that_is_patched_in_place_is_sent_again(project):
     assert project.run(own.value) == 2
 
 
-def test_loaded_version_that_cannot_be_sent_causes_a_warning(project):
+def test_loaded_version_that_cannot_be_sent_is_refused(project):
     project.write("own.py", "import threading\nLOCK = threading.Lock()\ndef value(): return 1")
     own = importlib.import_module("own")
     project.write("own.py", "def value(): return 2")
-    with pytest.warns(fofoca.ClusterWarning, match=r"importlib.reload\(own\)"):
-        project.submit(own.value)
+    for _ in range(2):
+        with pytest.raises(fofoca.UnsafeCall, match=r"importlib.reload\(own\)"):
+            project.modules.current(["own"], throttle=True)
+    assert project.run(importlib.reload(own).value) == 2
+
+
+def test_module_that_cannot_be_sent_is_refused_unless_the_user_accepts_that(project, monkeypatch):
+    project.write("own.py", "def value(): return 1")
+    monkeypatch.setattr("fofoca.functions.local_modules.BYTES_MAX", 1)
+    for _ in range(2):
+        with pytest.raises(fofoca.UnsafeCall, match="unsent-modules"):
+            project.code()
+    assert not LocalModules(may_omit=True).current(["own"]).files
 
 
 @pytest.mark.parametrize("is_uploaded", [False, True])
@@ -178,6 +192,21 @@ class Model:
     def fit(self): pass
 model = Model()
 def value(number=1): pass
+def fibonacci(n, memo={}):
+    if n not in memo:
+        memo[n] = n if n < 2 else fibonacci(n - 1) + fibonacci(n - 2)
+    return memo[n]
+_connection = HANDLE = None
+def connection():
+    global _connection
+    if _connection is None:
+        _connection = threading.Lock()
+    return _connection
+def guarded():
+    try:
+        return HANDLE.locked()
+    except Exception:
+        return "hidden"
 def set_rate(rate):
     global RATE
     RATE = rate
@@ -191,37 +220,97 @@ def own(project):
     return importlib.import_module("own")
 
 
+@pytest.mark.parametrize("is_first_call", [True, False])
 @pytest.mark.parametrize(
-    ("change", "reported"),
+    ("change", "expression", "expected"),
     [
-        ("own._cache[1] = 2; own.LOCK.acquire()", []),
-        ("own.RATE = 2; own.TABLE['a'] = 1; own.ITEMS.append(own.ITEMS)", ["own.ITEMS, own.RATE, own.TABLE"]),
-        ("own.model.rate = 2; own.value.__defaults__ = (2,)", ["own.model, own.value"]),
-        ("own.Model.fit = own.set_rate = lambda self: 77", ["own.Model.fit, own.set_rate"]),
-        ("import unittest.mock; own.os = unittest.mock.Mock()", ["own.os"]),
-        ("project.write('own/part.py', edited); importlib.reload(own.part)", ["own.helper"]),
+        (
+            "own._cache[1] = 2; own.connection(); own.fibonacci(9); own.HANDLE = own.LOCK",
+            "own._cache, own.connection().locked(), own.fibonacci(3), own.PID == os.getpid()",
+            ({1: 2}, False, 2, True),
+        ),
+        (
+            "own.RATE = 2; own.TABLE['a'] = own.Color.RED; own.model.rate = 3; own.ITEMS.append(own.ITEMS)",
+            "own.RATE, own.TABLE['a'].name, own.model.rate, own.ITEMS[0] is own.ITEMS",
+            (2, "RED", 3, True),
+        ),
+        ("own.HANDLE = own.LOCK", "own.guarded()", "refused: own.HANDLE"),
+        ("own.ITEMS += map(str, range(99_999))", "len(own.ITEMS)", "refused: own.ITEMS"),
+        ("own.value.scale = 2", "own.value()", "refused: own.value"),
+        ("own.Model.fit = lambda self: 77", "own.model.fit()", "refused: own.Model.fit"),
+        ("import unittest.mock; own.os = unittest.mock.Mock()", "own.os.getpid()", "refused: own.os"),
+        ("project.write('own/part.py', edited); importlib.reload(own.part)", "own.helper()", "refused: own.helper"),
     ],
 )
-def test_difference_from_a_fresh_import_causes_a_warning(project, own, change, reported):
-    project.code()
+def test_call_has_the_clients_module_variables_or_fails(project, own, is_first_call, change, expression, expected):
+    if not is_first_call:
+        project.code()
     edited = (project.root / "own/part.py").read_text().replace("return 1", "return 2")
-    exec(change, {"__name__": "__main__", "own": own, "project": project, "importlib": importlib, "edited": edited})
-    assert project.reported(project.submit(own.value)) == reported
+    script = {
+        "__name__": "__main__",
+        "own": own,
+        "os": os,
+        "project": project,
+        "importlib": importlib,
+        "edited": edited,
+    }
+    exec(f"{change}\ndef call(): return {expression}", script)
+    assert project.run(script["call"]) == expected
 
 
-def test_change_before_the_first_call_is_reported_unless_the_initializer_sets_the_variable(project, own):
-    own.RATE = own.model.rate = 2
-    task = project.submit(own.value)
+def test_module_that_a_call_imports_has_the_clients_variables_unless_the_user_declines(project, own):
+    own.RATE = 2
+    task = project.submit(lambda: __import__("own").RATE)
+    assert project.result(task) == 2
+    project.environment[layout.ACCEPTED_RISKS] = "module-variables"
+    assert project.result(task) == 1
+
+
+def test_initializer_takes_precedence_over_the_client(project, own):
+    own.RATE = own.LOCK
+    own.model.rate = 2
+    task = project.submit(lambda: (own.RATE, own.model.rate))
     (task / layout.INITIALIZER).write_bytes(pickling.dumps((own.set_rate, (3,), {})))
-    assert project.reported(task) == ["own.model"]
+    assert project.result(task) == (3, 2)
 
 
-def test_counter_does_not_cause_an_upload_for_every_call(project, own):
-    versions = set()
-    for number in range(20):
-        own.set_rate(number)
-        versions.add(project.code())
-    assert 2 <= len(versions) <= 4
+@pytest.mark.parametrize("source", ["KEY = os.getenv('OWN_KEY')", "KEY = None\nKEY = str(os.getenv('OWN_KEY'))"])
+def test_value_from_the_environment_is_not_sent(project, monkeypatch, source):
+    monkeypatch.setenv("OWN_KEY", "secret")
+    project.write("own.py", f"import os\n{source}\ndef key(): return KEY.upper()\ndef other(): return 1")
+    own = importlib.import_module("own")
+    assert b"secret" not in b"".join(project.code().files.values())
+    assert (project.run(own.other), project.run(own.key)) == (1, "refused: own.KEY")
+    project.environment["OWN_KEY"] = "task"
+    assert project.run(own.key) == "TASK"
+
+
+def test_each_call_of_a_loop_carries_its_change_without_an_upload(project, own, monkeypatch):
+    monkeypatch.setattr("fofoca.functions.module_changes.CHECK_TIME_FRACTION_MAX", 1e-9)
+    code = project.code()
+    for name, change in (("RATE", own.set_rate), ("TABLE", own.TABLE.setdefault), ("model", own.model.__init__)):
+        change(7)
+        assert project.code(throttle=True) is code
+        assert pickle.loads(project.changes.changes["own"][name][2]) == getattr(own, name)
+
+
+@pytest.mark.parametrize(
+    ("setup", "call", "is_refused"),
+    [
+        ("rng = random.Random(1)", "rng.random()", True),
+        ("samplers = {'a': [random.Random(1)]}", "samplers['a'][0].random()", True),
+        ("random.seed(1)", "random.random()", True),
+        ("rng = random.Random(); random.random()", "rng.random(), random.random()", False),
+        ("rng = random.Random(1); TABLE = [rng.random()]", "TABLE", False),
+        ("rng = random.Random(1); random.seed(1)", "rng.seed(2), rng.random(), random.seed(2), random.random()", False),
+    ],
+)
+def test_call_cannot_draw_from_a_generator_that_an_import_has_seeded(project, setup, call, is_refused):
+    project.write("own.py", f"import random\n{setup}\ndef call(): return {call}")
+    state = random.getstate()
+    result = project.run(importlib.import_module("own").call)
+    random.setstate(state)
+    assert str(result).startswith("refused: Calls would repeat random numbers") == is_refused
 
 
 def test_registry_has_the_entries_of_the_modules_that_the_client_has_imported(project, monkeypatch):
@@ -233,7 +322,7 @@ def test_registry_has_the_entries_of_the_modules_that_the_client_has_imported(pr
     importlib.import_module("own_plugin")
     importlib.import_module("own.linear")
     task = project.submit(sys.modules["own"].names)
-    assert (project.result(task), project.reported(task)) == (["own.linear", "own_plugin"], [])
+    assert project.result(task) == ["own.linear", "own_plugin"]
 
 
 NEW_SYNTAX = {
@@ -287,16 +376,15 @@ def test_script_with_deferred_names_gives_the_local_result(project, monkeypatch,
 
 
 @pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15")
-@pytest.mark.parametrize(
-    ("in_client", "reported"), [("pass", []), ("own.value()", []), ("own.NUMBER = 8", ["own.NUMBER"])]
-)
-def test_lazy_import_differs_only_if_the_client_has_replaced_it(project, in_client, reported):
+@pytest.mark.parametrize(("in_client", "expected"), [("pass", 7), ("own.value()", 7), ("own.NUMBER = 8", 8)])
+def test_lazy_import_differs_only_if_the_client_has_replaced_it(project, in_client, expected):
     source = "lazy import own_other\nlazy from own_other import NUMBER\ndef value(): return NUMBER\n"
     project.write("own.py", source + "def other(): return own_other.NUMBER")
     project.write("own_other.py", "NUMBER = 7")
     own = importlib.import_module("own")
+    project.code()
     exec(in_client, {"own": own})
-    assert project.reported(project.submit(own.other)) == reported
+    assert project.run(own.value) == expected
 
 
 def test_fork_server_does_not_keep_the_globals_of_an_earlier_pool(project):

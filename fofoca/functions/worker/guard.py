@@ -1,5 +1,7 @@
 """The parent of a warm worker's process. It serves the worker's results, and keeps the task alive after a crash.
 
+If the client falls silent, its session expires. The results then become the task's artifacts, which the node stores.
+
 It loads nothing, so the kernel chooses the child if the task runs out of memory.
 """
 
@@ -11,8 +13,20 @@ import signal
 import socket
 import threading
 import time
+from contextlib import suppress
 
-from .layout import OBJECTS, RELEASED, THREADS_WAIT_S, path_of
+from .layout import (
+    HAS_EXPIRED,
+    HAS_RESULTS,
+    IS_DISMISSED,
+    OBJECTS,
+    RELEASED,
+    RESPONSE,
+    SAVED,
+    THREADS_WAIT_S,
+    VALUE_PREFIX,
+    path_of,
+)
 
 SIGNALS = {
     signal.SIGCHLD, signal.SIGWINCH, signal.SIGTERM, signal.SIGINT, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1,
@@ -24,15 +38,15 @@ LINGER_BYTES_PER_S = 2 << 20
 """The time that the client has to save the results after a crash, and the speed that is assumed in addition."""
 
 
-def guard(pid: int, session: socket.socket, has_results: memoryview) -> int:
+def guard(pid: int, session: socket.socket, flags: memoryview) -> int:
     """Wait for the child, and return the task's exit code. The task exits when the client's session ends."""
     has_exited = threading.Event()
 
     def exit_without_client() -> None:
         session.recv(1)
         if not has_exited.wait(THREADS_WAIT_S + 1):  # An idle worker exits normally in the meantime.
+            flags[HAS_EXPIRED] = not flags[IS_DISMISSED]
             os.kill(pid, signal.SIGKILL)
-            os._exit(0)
 
     threading.Thread(target=exit_without_client, daemon=True).start()
     is_stopped = False
@@ -43,8 +57,12 @@ def guard(pid: int, session: socket.socket, has_results: memoryview) -> int:
             os.kill(pid, number)
     has_exited.set()
     session.shutdown(socket.SHUT_RDWR)  # Processes that a call has forked also have this socket.
-    if has_results[0] and not is_stopped:
-        _linger()
+    if flags[HAS_EXPIRED] and not is_stopped:
+        _save()
+    if flags[HAS_EXPIRED] or flags[IS_DISMISSED]:
+        return 0
+    if flags[HAS_RESULTS] and not is_stopped and not _linger():
+        _save()
     code = os.waitstatus_to_exitcode(waited[1])
     if code < 0:  # The task's result names the signal only if this process dies by it too.
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
@@ -55,12 +73,25 @@ def guard(pid: int, session: socket.socket, has_results: memoryview) -> int:
     return code if code >= 0 else 128 - code
 
 
-def _linger() -> None:
+def _save() -> None:
+    """Link the results and the latest response into the artifacts. A transfer may still be reading them."""
+    with suppress(FileNotFoundError):  # A call has emptied the work directory, or none has had a large result.
+        os.mkdir(path_of(SAVED))
+        if os.path.getsize(path_of(RESPONSE)):
+            os.link(path_of(RESPONSE), path_of(f"{SAVED}/{os.path.basename(RESPONSE)}"))
+        for entry in os.scandir(path_of(OBJECTS)):
+            if entry.name.startswith(VALUE_PREFIX):
+                os.link(entry.path, path_of(f"{SAVED}/{entry.name}"))
+
+
+def _linger() -> bool:
+    """Wait for the client to move the results. Return False if it has not responded."""
     try:
         size_bytes = sum(entry.stat().st_size for entry in os.scandir(path_of(OBJECTS)))
     except OSError:  # A call has emptied the work directory.
-        return
+        return True
     until = time.monotonic() + LINGER_S + size_bytes / LINGER_BYTES_PER_S
     while time.monotonic() < until and not os.path.exists(path_of(RELEASED)):
         if signal.sigtimedwait([signal.SIGTERM], 0.05):
-            return
+            return True
+    return os.path.exists(path_of(RELEASED))

@@ -18,6 +18,8 @@ These files are in `.fofoca/`, beside a copy of `start.py`:
   separately, so that the traceback is available even if the client cannot unpickle the exception. Large values are in
   a file `result.N`, and the record has its path instead. The records of earlier releases lack the last fields.
 - `result.journal`: the records of a batch in the order of their attempts, while some have failed. See `supervisor.py`.
+- `response`: the number of a warm worker's latest call, and its response so far, as messages without live entries.
+- `saved/`: the artifacts of a warm worker whose client has fallen silent, which are `response` and its results.
 
 Without `batches` and `calls`, the program is a warm worker, which receives its calls through an exec session.
 """
@@ -31,6 +33,10 @@ CALLS = DIRECTORY + "/calls"
 RESULT = DIRECTORY + "/result"
 JOURNAL = RESULT + ".journal"
 RELEASED = DIRECTORY + "/released"
+RESPONSE = DIRECTORY + "/response"
+SAVED = DIRECTORY + "/saved"
+VALUE_PREFIX = "value-"
+"""Starts the names of a warm worker's results among the objects."""
 NEEDS = DIRECTORY + "/needs"
 OBJECTS = DIRECTORY + "/objects"
 MODULES = DIRECTORY + "/modules"
@@ -45,6 +51,8 @@ OFFSET_BYTES = 8
 CHUNK_BYTES = 1 << 20
 THREADS_WAIT_S = 5.0
 """The time that a process waits at its exit for the threads of its calls. Some libraries never stop theirs."""
+HAS_RESULTS, HAS_EXPIRED, IS_DISMISSED = FLAGS = range(3)
+"""The flags that a warm worker shares with its guard."""
 UNFINISHED = 75
 """The exit code of a batch that has calls for its next attempt (EX_TEMPFAIL)."""
 

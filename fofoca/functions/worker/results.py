@@ -7,7 +7,7 @@ import os
 import pickle
 import sys
 
-from .layout import CHUNK_BYTES, OBJECTS, RESULT, path_of
+from .layout import CHUNK_BYTES, OBJECTS, RESULT, VALUE_PREFIX, path_of
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -52,7 +52,7 @@ class _Output:
         buffered_content = self.content()
         os.makedirs(path_of(OBJECTS), exist_ok=True)
         if self._may_hold:
-            self.name = f"{OBJECTS}/{os.urandom(16).hex()}"
+            self.name = f"{OBJECTS}/{VALUE_PREFIX}{os.urandom(16).hex()}"
             buffered_content = bytes(_TAR_BLOCK_BYTES) + buffered_content
         else:
             self.name = f"{RESULT}.{int.from_bytes(os.urandom(7))}"  # Other processes and attempts also write these.

@@ -8,6 +8,8 @@ part of a batch, keep_going, is_inline) or None. New objects are sizes by name, 
 The worker responds with live entries as bytes, a list with each record and the size of its large value, and finally the
 tuple (whether it can run another call, whether its disk is low, whether the fetch has succeeded). A worker that yields
 sends None, and exits at the end of the session, so that the client can first move its results.
+
+The client's last message is None. A session that ends without it has expired, and `guard.py` saves the results.
 """
 
 from __future__ import annotations
@@ -26,7 +28,19 @@ from . import modules, peers, results
 from .calls import run_batch, run_calls
 from .events import events
 from .initializer import initializer
-from .layout import CHUNK_BYTES, OBJECTS, OFFSET_BYTES, ROOT, SOCKET, path_of
+from .layout import (
+    CHUNK_BYTES,
+    FLAGS,
+    HAS_EXPIRED,
+    HAS_RESULTS,
+    IS_DISMISSED,
+    OBJECTS,
+    OFFSET_BYTES,
+    RESPONSE,
+    ROOT,
+    SOCKET,
+    path_of,
+)
 from .loading import forget_classes, stored
 from .supervisor import Supervisor
 from .work_directory import work_directory
@@ -141,52 +155,78 @@ def _update_files(source: IO[bytes], added: dict[str, int], dropped: list[str]) 
 
 
 class _Server:
-    """Runs the requests of one session. `has_results` is shared with the parent process."""
+    """Runs the requests of one session. `flags` is shared with the parent process."""
 
-    def __init__(self, source: IO[bytes], output: IO[bytes], identity: str, has_results: memoryview) -> None:
+    def __init__(self, source: IO[bytes], output: IO[bytes], identity: str, flags: memoryview) -> None:
         self._source = source
         self._output = output
         self._identity = identity
-        self._has_results = has_results
+        self._flags = flags
+        self._call_count = 0
+        self._response = open(path_of(RESPONSE), "ab", buffering=0)  # noqa: SIM115 (it lasts as long as the process)
+        self._is_recording = False
 
     def run(self) -> None:
+        """Serve the session to its end. Raises EOFError or BrokenPipeError if it expires."""
         yield_requests = _YieldRequests()
         while yield_requests.wait_for_input(self._source.fileno()):
-            if not self._source.peek(1):  # type: ignore[attr-defined]
+            request = read_message(self._source.read)
+            if request is None:
                 return
             events.live = self._send
-            self._handle()
+            self._handle(*request)
         self._send(None)
-        while self._source.read(CHUNK_BYTES):  # The client may have sent another call in the meantime.
-            pass
+        while request := read_message(self._source.read):  # The client may have sent another call in the meantime.
+            for _ in read_chunks(self._source.read, sum(request[2].values())):
+                pass
 
-    def _send(self, message: object, *, flush: bool = True) -> None:
+    def _respond(self, message: object, *, flush: bool = True) -> None:
+        """Send a message, and keep a copy, because the end of the session discards its unread output."""
+        data = encode_message(message)
+        self._record(data)
+        self._write(data, flush=flush)
+
+    def _record(self, data: bytes) -> None:
+        try:
+            self._is_recording = self._is_recording and self._response.write(data) == len(data)
+        except OSError:  # The disk is full.
+            self._is_recording = False
+
+    def _send(self, message: object) -> None:
+        self._write(encode_message(message), flush=True)
+
+    def _write(self, data: bytes, *, flush: bool) -> None:
         with events.lock:  # A thread of the call may also print.
-            self._output.write(encode_message(message))
+            self._output.write(data)
             if flush:
                 self._output.flush()
 
-    def _handle(self) -> None:
-        call, module_files, added, dropped, wanted = read_message(self._source.read)
+    def _handle(
+        self, call: Any, module_files: dict[str, bytes], added: dict[str, int], dropped: list[str], wanted: Any
+    ) -> None:
+        self._response.truncate(0)
+        self._is_recording = call is not None
+        self._call_count += call is not None
+        self._record(encode_message(self._call_count))
         _update_files(self._source, added, dropped)
         if module_files:
             _update_modules(module_files)
         has_fetched = wanted is not None and peers.fetch(wanted[0], wanted[1], self._identity)
-        self._has_results[0] |= has_fetched
+        self._flags[HAS_RESULTS] |= has_fetched
         if call is not None:
             self._run_call(*call)
         with events.lock:
             events.live = None
         is_disk_low = False
-        if self._has_results[0] and os.path.isdir(ROOT):
+        if self._flags[HAS_RESULTS] and os.path.isdir(ROOT):
             disk = os.statvfs(ROOT)
             is_disk_low = disk.f_bavail * disk.f_frsize < min(FREE_BYTES_MIN, disk.f_blocks * disk.f_frsize // 2)
-        self._send((work_directory.restore(), is_disk_low, has_fetched))
+        self._respond((work_directory.restore(), is_disk_low, has_fetched))
 
     def _run_call(self, needs: list[Any], sections: list[bytes], part: Any, keep_going: bool, is_inline: bool) -> None:
         os.chdir(ROOT)
         results.inline_bytes_max = float("inf") if is_inline else CHUNK_BYTES
-        self._has_results[0] |= any(isinstance(need, tuple) for need in needs)  # Their other copies may be gone.
+        self._flags[HAS_RESULTS] |= any(isinstance(need, tuple) for need in needs)  # Their other copies may be gone.
         if part is None:
             records = run_calls([(sections[0], needs)])
         else:
@@ -195,9 +235,9 @@ class _Server:
         for record, _, call_count in records:
             values = pickle.loads(record)[0]  # noqa: S301
             size_bytes = os.path.getsize(path_of(values)) if isinstance(values, str) else 0
-            self._has_results[0] |= bool(size_bytes)
+            self._flags[HAS_RESULTS] |= bool(size_bytes)
             # The next call of a batch may crash the process.
-            self._send([record, size_bytes, call_count], flush=part is not None)
+            self._respond([record, size_bytes, call_count], flush=part is not None)
 
 
 def serve() -> int:
@@ -207,7 +247,7 @@ def serve() -> int:
     results.is_warm = True
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGWINCH])
     session, (input_fd, output_fd) = _accept()
-    has_results = memoryview(mmap.mmap(-1, 1))
+    flags = memoryview(mmap.mmap(-1, len(FLAGS)))
     with open(input_fd, "rb") as source, open(output_fd, "wb") as output:
         address, identity = read_message(source.read)
         listener = peers.listen(address) if address else None
@@ -220,9 +260,13 @@ def serve() -> int:
             signal.pthread_sigmask(signal.SIG_SETMASK, {*mask, signal.SIGWINCH})
             if listener is not None:
                 listener.close()
-            _Server(source, output, identity, has_results).run()
-            has_results[0] = False  # The client has already moved them.
+            try:
+                _Server(source, output, identity, flags).run()
+                flags[IS_DISMISSED] = True
+            except (EOFError, BrokenPipeError, pickle.UnpicklingError):
+                flags[HAS_EXPIRED] = True
+                os.dup2(os.open(os.devnull, os.O_WRONLY), output_fd)  # Closing the output flushes it again.
             return 0
     if listener is not None:
         threading.Thread(target=peers.serve, args=(listener, identity), daemon=True).start()
-    return guard.guard(pid, session, has_results)
+    return guard.guard(pid, session, flags)
