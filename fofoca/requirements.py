@@ -12,7 +12,6 @@ from typing import Any
 from urllib.parse import unquote
 
 from fofoca.errors import InvalidArgument
-from fofoca.operations import warn_caller
 
 Pip = str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
 """A requirement, a requirements file, a pyproject.toml or a wheel, or a list of them."""
@@ -176,9 +175,11 @@ def _index_options(path: Path, tools: dict[str, Any]) -> list[str]:
     """Return the options for the indexes of a pyproject.toml, so that no other index provides their packages."""
     for tool, key in (("uv", "sources"), ("poetry", "source"), ("pdm", "source")):
         if tools.get(tool, {}).get(key):
-            warn_caller(
-                f"{path}: [tool.{tool}.{key}] is not supported, so another index may provide packages of the same "
-                "names. Export a requirements file that has the index URLs."
+            raise InvalidArgument(
+                "pip",
+                str(path),
+                f"[tool.{tool}.{key}] is not supported, so another index could provide packages of the same names. "
+                "Export a requirements file that has the index URLs.",
             )
     uv = {**tools.get("uv", {}), **tools.get("uv", {}).get("pip", {})}
     options = [f"--index-url {uv['index-url']}"] if "index-url" in uv else []

@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from fofoca import InvalidArgument
-from fofoca.errors import ClusterWarning
 from fofoca.requirements import FILE_BYTES_MAX, read_requirements
 
 
@@ -57,8 +56,7 @@ def test_indexes_of_a_project_are_used(tmp_path: Path) -> None:
     assert lines == ["--extra-index-url file:///extra", "--index-url file:///main", "a"]
 
 
-def test_source_of_one_package_causes_a_warning(tmp_path):
+def test_source_of_one_package_is_refused(tmp_path):
     (tmp_path / "pyproject.toml").write_text("project.dependencies = ['a']\ntool.uv.sources.a.index = 'own'")
-    with pytest.warns(ClusterWarning, match="tool.uv.sources"):
-        requirements = read_requirements(tmp_path / "pyproject.toml")
-    assert list(requirements.lines) == ["a"]
+    with pytest.raises(InvalidArgument, match=r"tool\.uv\.sources"):
+        read_requirements(tmp_path / "pyproject.toml")
