@@ -50,7 +50,7 @@ class _Module:
         return len(members) != len(self._members) or not all(map(operator.is_, members, self._members))
 
     def scan(self, packages: Container[str], *, sends_values: bool) -> None:
-        objects: list[Any] = [vars(self.module)]
+        objects: list[Any] = []
         digests = digests_of(self.module, packages, objects)
         changed = [name for name, digest in digests.items() if digest != self.variables.get(name, (None,))[0]]
         if changed:
@@ -61,7 +61,7 @@ class _Module:
                 data = _pickled(values.get(name), packages) if sends_values and name in sent else None
                 self.variables[name] = digests[name], not is_first, data
         self._containers = [vars(self.module)]
-        for value in objects[1:]:
+        for value in {id(each): each for each in objects}.values():
             kind = type(value)
             if issubclass(kind, type) and value.__module__ == self.module.__name__:
                 self._containers += gc.get_referents(vars(value))  # The dictionary behind the read-only view

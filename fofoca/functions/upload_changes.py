@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import stat
+import sys
 import time
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -18,7 +20,7 @@ class UploadChanges:
     """Compares the sizes and modification times of files with their earlier values.
 
     Removed files are ignored, because a caller may upload a temporary directory. Python's bytecode caches are
-    ignored, because an import in the client creates them.
+    ignored, because an import in the client creates them. So are this process's output and logs.
     """
 
     def __init__(self, paths: Iterable[str | os.PathLike[str]]) -> None:
@@ -39,7 +41,16 @@ class UploadChanges:
         }
         self._versions |= changed
         self._next_check = started + (time.monotonic() - started) / CHECK_TIME_FRACTION_MAX
-        return list(changed)
+        return [path for path in changed if not _is_own_output(path)]
+
+
+def _is_own_output(path: str) -> bool:
+    streams = (getattr(handler(), "stream", None) for handler in list(logging._handlerList))  # type: ignore[attr-defined]
+    for stream in (sys.__stdout__, sys.__stderr__, *streams):
+        with suppress(AttributeError, OSError, ValueError):  # The stream has no open file.
+            if os.path.samestat(os.fstat(stream.fileno()), os.stat(path)):  # type: ignore[union-attr]
+                return True
+    return False
 
 
 def _file_versions(roots: Iterable[str]) -> Iterator[tuple[str, tuple[int, int]]]:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import logging
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -21,10 +23,11 @@ def test_modified_or_new_file_is_reported_once_per_edit(tmp_path: Path, name: st
     assert changes.changes(throttle=False)
 
 
-def test_removed_files_and_bytecode_are_ignored(tmp_path: Path) -> None:
+def test_removed_files_bytecode_and_logs_are_ignored(tmp_path: Path) -> None:
     (tmp_path / "data").touch()
     changes = UploadChanges([tmp_path, tmp_path / "data"])
     (tmp_path / "data").unlink()
     (tmp_path / "__pycache__").mkdir()
     (tmp_path / "__pycache__/model.pyc").touch()
-    assert changes.changes(throttle=False) == []
+    with closing(logging.FileHandler(tmp_path / "run.log")):
+        assert changes.changes(throttle=False) == []

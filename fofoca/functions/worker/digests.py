@@ -64,7 +64,8 @@ def variables_of(module: ModuleType) -> Iterator[tuple[str, object]]:
         if issubclass(type(value), type) and value.__module__ == module.__name__:
             for attribute, member in list(vars(value).items()):
                 is_special = attribute.startswith("_") and attribute.endswith("_")
-                if not is_special or type(member) is FunctionType:
+                # attrs generates a `__hash__` whose code differs between processes.
+                if not is_special or (type(member) is FunctionType and attribute != "__hash__"):
                     yield f"{name}.{attribute}", member
 
 
@@ -99,7 +100,7 @@ def _describe(value: Any, packages: Container[str], items_max: int) -> tuple[obj
             return value.__name__, []
         cells = [cell.cell_contents for cell in value.__closure__ or ()]
         groups = (value.__defaults__ or (), (value.__kwdefaults__ or {}).values(), vars(value).values(), cells)
-        parts = [[member for member in group if not _is_memo(member, value)] for group in groups]
+        parts = [tuple(member for member in group if not _is_memo(member, value)) for group in groups]
         return _code_digest(value.__code__), [part for part in parts if part]
     if issubclass(kind, dict):
         return len(value), [part for item in islice(dict.items(value), items_max // 2) for part in item]
@@ -132,7 +133,7 @@ def _describe_instance(value: Any, packages: Container[str], items_max: int) -> 
         attributes = dict(getattr(value, "__dict__", {}))
         for base in kind.__mro__[:-1]:
             for slot, member in vars(base).items():
-                if type(member) is MemberDescriptorType:
+                if type(member) is MemberDescriptorType and not slot.startswith("__"):  # Those of C hold addresses.
                     attributes[slot] = getattr(value, slot, None)
         return name, [attributes]
     if package in _COMPARED_AS_TEXT or name == "re.Pattern":

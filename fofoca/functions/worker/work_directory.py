@@ -11,7 +11,7 @@ import stat
 import sys
 import time
 
-from .layout import DIRECTORY, FRESH_DIRECTORY, RETURNED_FILES, ROOT, path_of
+from .layout import DIRECTORY, FRESH_DIRECTORY, INITIALIZER, RETURNED_FILES, ROOT, path_of
 from .risks import LOST_FILES, Refusal, is_accepted
 
 NAMED_MAX = 3
@@ -68,10 +68,10 @@ class _WorkDirectory:
         if self._is_enabled and (may_have_changed or self._initial is None):
             self._initial = _scan()
         if self._may_lose and (may_have_changed or self._checked is None):
-            is_first = self._checked is None
+            if self._checked is None and not os.path.exists(path_of(INITIALIZER)):
+                # The client's logs already have the uploaded lines, and those of the imports.
+                self._log_offsets = {path: os.path.getsize(path) for path in filter(os.path.isfile, self._log_files())}
             self._checked = _scan(skip_errors=True)
-            for path in self._log_files() & self._checked.keys() if is_first else ():  # It may have been uploaded.
-                self._log_offsets[path] = self._checked[path][1]
 
     def refusal(self, *, is_last: bool) -> Refusal | None:
         """Return the error for the calls since the previous check, if they have written files that do not return."""
