@@ -40,7 +40,7 @@ from fofoca.functions.map_results import Batch, Pieces, Progress
 from fofoca.functions.map_results import Results as Results
 from fofoca.functions.payload import MapShape
 from fofoca.functions.pickling import Stored
-from fofoca.functions.shared_generators import mark_sent
+from fofoca.functions.shared_generators import mark_map_sent, mark_sent
 from fofoca.functions.task_events import log_levels
 from fofoca.functions.warm_pool import WarmPool
 from fofoca.functions.worker import layout
@@ -193,10 +193,11 @@ class Executor(concurrent.futures.Executor):
         data = pickling.small(pickling.dumps((fn, args, kwargs, log_levels()), needs, Future, references), references)
         with self._lock:
             is_busy = not all(future.done() for future in reversed(self._unfinished))
-        code = self._jobs.prepare(references, throttle=is_busy)
-        data = self._jobs.context(mark_sent(references.generators)) + data
+        code, context = self._jobs.prepare(references, partial(mark_sent, references.generators), throttle=is_busy)
         name = _name_of(fn)
-        work = Work(name, [data], _key_of(fn), list(references.blobs), code, number=next(_submit_numbers[name]))
+        work = Work(
+            name, [context + data], _key_of(fn), list(references.blobs), code, number=next(_submit_numbers[name])
+        )
         future = self._submit(work, list(needs))
         for shuffle in references.shuffles:
             future.add_done_callback(shuffle.mark_finished)
@@ -336,11 +337,10 @@ class Executor(concurrent.futures.Executor):
         function = Section(pickling.small(data, references), list(needs), list(references.blobs))
         bytes_max = self._jobs.cache_bytes // 4
         size, sections = map_plan.pickle_batches(calls, size, bytes_max, function, references, inline_bytes_max)
-        code = self._jobs.prepare(references, throttle=False)
-        shared = mark_sent(references.generators, len(calls)) | mark_sent(of_function.generators)
-        shared.update(of_function.generators if len(calls) > 1 else ())
+        shared = partial(mark_map_sent, of_function.generators, references.generators, len(calls))
+        code, context = self._jobs.prepare(references, shared, throttle=False)
         references.generators.clear()  # The next part of a buffered map has its own.
-        function = function._replace(data=self._jobs.context(shared) + function.data)
+        function = function._replace(data=context + function.data)
         shape = shape._replace(chunksize=size)
         pieces = None if is_ordered else Pieces()
         name = _name_of(fn)

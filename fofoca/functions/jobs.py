@@ -171,8 +171,13 @@ class Jobs:
     def _upload_changes(self) -> UploadChanges:
         return UploadChanges(self._requested.get("files", {}).get("uploads", ()))
 
-    def prepare(self, references: pickling.References, *, throttle: bool) -> Code:
-        """Upload the user's files at the first call, and return the code that a call must run. Raises UnsafeCall."""
+    def prepare(
+        self, references: pickling.References, shared_generators: Callable[[], set[int]], *, throttle: bool
+    ) -> tuple[Code, bytes]:
+        """Upload the user's files at the first call. Raises UnsafeCall.
+
+        Return the code that a call must run, and the start of its first section. See `layout.CONTEXT`.
+        """
         with self._lock:
             _ = self._common_uploads  # The first access of this cached property uploads the files.
             code = self._modules.current(references.modules, throttle=throttle)
@@ -184,12 +189,8 @@ class Jobs:
                 self._directory.refresh(throttle=throttle)
             elif OUTDATED_UPLOADS not in self.risks:
                 self._check_uploads(throttle=throttle)
-        return code
-
-    def context(self, shared_generators: set[int]) -> bytes:
-        """Return the start of the first section of a call that has just been prepared. See `layout.CONTEXT`."""
-        changes = self._module_changes.changes
-        return layout.CONTEXT + pickle.dumps((shared_generators, changes)) if shared_generators or changes else b""
+            context = shared_generators(), self._module_changes.changes  # The initializer may share generators too.
+        return code, layout.CONTEXT + pickle.dumps(context) if any(context) else b""
 
     def _warn_about_resets(self, descriptions: set[str]) -> None:
         for description in sorted(descriptions - self._known_state):

@@ -20,7 +20,7 @@ import cloudpickle
 from fofoca.archives import Archive, pack_bytes
 from fofoca.errors import RemoteError, RemoteTraceback, UnsafeCall
 from fofoca.functions.machine.model import Content, Outcome, Source
-from fofoca.functions.pickling import load, sent_sources
+from fofoca.functions.pickling import load, sent_maps, sent_sources
 from fofoca.functions.task_events import TaskEvents
 from fofoca.functions.versions import load_values
 from fofoca.functions.worker import layout
@@ -167,6 +167,11 @@ def _decode_exception(exception: bytes, traceback: str) -> BaseException:
             error.add_note(f"This process has imported {path}, but each container has its own /tmp.")
     elif isinstance(error, FileNotFoundError) and layout.MODULES in str(error.filename):
         error.add_note("Only the code of your modules is sent. To send their data files, pass the package in upload=.")
+    elif type(error) is ValueError and sent_maps:
+        error.add_note(
+            f"Calls receive the memory map of {min(sent_maps)} as a read-only array, because their writes would be "
+            "lost. If this one writes to it, return the values instead."
+        )
     error.__cause__ = RemoteTraceback(f'\n"""\n{_with_source_lines(traceback)}"""')
     return error
 

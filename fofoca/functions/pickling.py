@@ -37,6 +37,8 @@ OBJECTS_MAX = 32
 
 sent_sources: set[str] = set()
 """The files whose code was sent by value."""
+sent_maps: set[str] = set()
+"""The files of the writable memory maps that were sent as read-only arrays."""
 _sent_classes: WeakSet[type] = WeakSet()
 
 
@@ -281,6 +283,7 @@ def _is_writable_map(value: Any) -> bool:
 
 def _reduce_read_only(array: Any) -> Any:
     """Reduce an array to a read-only one, so that a write fails instead of changing only the task's copy."""
+    sent_maps.add(str(getattr(array, "filename", None) or "shared memory"))
     numpy = sys.modules["numpy"]
     data = numpy.asarray(array, order="C")
     content = data.reshape(-1).view("uint8")

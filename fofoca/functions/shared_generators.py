@@ -11,17 +11,24 @@ _sent: dict[int, object] = {}
 """The latest generators that any executor has sent, by identity. Those of NumPy do not support weak references."""
 
 
-def mark_sent(generators: dict[int, object], call_count: int = 1) -> set[int]:
-    """Record the generators in the pickles of some calls, and return the keys of those that are shared.
+def mark_sent(generators: dict[int, object]) -> set[int]:
+    """Record the generators in the pickle of a call, and return the keys of those that are shared.
 
     A generator counts as shared even if its state has changed, because the client's draws overlap with a call's.
     """
     if not generators:
         return set()
     with _lock:
-        is_shared = len(generators) < call_count
-        shared = {key for key in generators if is_shared or key in _sent}
+        shared = generators.keys() & _sent.keys()
         _sent.update(generators)
         while len(_sent) > REMEMBERED_MAX:
             del _sent[next(iter(_sent))]
+    return shared
+
+
+def mark_map_sent(of_function: dict[int, object], of_arguments: dict[int, object], call_count: int) -> set[int]:
+    """Like `mark_sent`. The calls of a map share its function, and any arguments of which there are too few."""
+    shared = mark_sent(of_function | of_arguments)
+    shared.update(of_function if call_count > 1 else ())
+    shared.update(of_arguments if len(of_arguments) < call_count else ())
     return shared

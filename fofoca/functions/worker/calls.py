@@ -64,14 +64,6 @@ def _load(sections: list[bytes], needs: list[Any]) -> list[Any]:
     return loaded
 
 
-def _explain_read_only(error: BaseException | None) -> None:
-    if isinstance(error, ValueError) and "read-only" in str(error):
-        error.add_note(
-            "A call receives a memory-mapped array as a read-only copy, because its writes would not reach the file. "
-            "Return the values instead, or write to a copy."
-        )
-
-
 def _complete(value: Any) -> object:
     """Return the value of a coroutine, or the items of a generator as a list."""
     if isinstance(value, GeneratorType):
@@ -106,7 +98,6 @@ def _records(values: list[object], error: BaseException | None, seconds: float |
             yield from _records([value], None)
         return
     work_directory.explain(error)
-    _explain_read_only(error)
     exception, traceback_text = (b"", "") if error is None else describe(error)
     versions = module_versions() if len(sys.modules) != _reported_modules else {}
     _reported_modules = len(sys.modules)

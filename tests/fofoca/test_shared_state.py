@@ -1,0 +1,42 @@
+"""The client finds the generators that calls share, and the arrays whose writes would be lost."""
+
+import mmap
+import random
+import sys
+from types import SimpleNamespace
+
+import pytest
+
+from fofoca.functions import pickling
+from fofoca.functions.shared_generators import mark_map_sent, mark_sent
+
+
+def generators_in(value):
+    references = pickling.References(None)
+    pickling.dumps(value, references=references)
+    return references.generators
+
+
+def test_generator_is_shared_from_its_second_call_on():
+    rng = random.Random(0)
+    assert [mark_sent(generators_in(lambda: rng)) for _ in range(2)] == [set(), {id(rng)}]
+    assert not generators_in((random.random, random.choice.__self__))
+
+
+@pytest.mark.parametrize(("own_count", "call_count", "shared_count"), [(1, 1, 0), (2, 2, 1), (1, 2, 2)])
+def test_calls_of_a_map_share_the_generators_that_are_not_their_own(own_count, call_count, shared_count):
+    arguments = generators_in([random.Random() for _ in range(own_count)])
+    assert len(mark_map_sent(generators_in(random.Random()), arguments, call_count)) == shared_count
+
+
+class Array(SimpleNamespace):
+    """Stands in for an array of NumPy, which is not a dependency."""
+
+    flags = SimpleNamespace(writeable=True)
+
+
+@pytest.mark.parametrize("access", [mmap.ACCESS_WRITE, mmap.ACCESS_COPY])
+def test_array_over_the_buffer_of_a_shared_map_is_recognized(monkeypatch, access):
+    monkeypatch.setitem(sys.modules, "numpy", SimpleNamespace(ndarray=Array))
+    array = Array(base=memoryview(mmap.mmap(-1, 8, access=access)))
+    assert pickling._is_writable_map(array) == (access == mmap.ACCESS_WRITE)
