@@ -285,6 +285,16 @@ def test_value_from_the_environment_is_not_sent(project, monkeypatch, source):
     assert project.run(own.key) == "TASK"
 
 
+def test_quick_scan_is_repeated_for_each_call_outside_a_loop(project, own, monkeypatch):
+    monkeypatch.setattr("fofoca.functions.module_changes.CHECK_TIME_FRACTION_MAX", 1e-9)
+    monkeypatch.setattr("fofoca.functions.module_changes.QUICK_SCAN_S", 999)
+    own.RATE = bytearray()  # Only a scan finds a change of its content.
+    for _ in range(4):
+        project.code()
+        own.RATE.append(1)
+    assert len(pickle.loads(project.changes.changes["own"]["RATE"][2])) == 3
+
+
 def test_each_call_of_a_loop_carries_its_change_without_an_upload(project, own, monkeypatch):
     monkeypatch.setattr("fofoca.functions.module_changes.CHECK_TIME_FRACTION_MAX", 1e-9)
     code = project.code()
