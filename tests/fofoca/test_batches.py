@@ -187,6 +187,11 @@ def test_call_fails_if_the_user_does_not_receive_its_files(tmp_path: Path) -> No
     assert values_of(tmp_path / "b", Path.write_text, calls, **{layout.ACCEPTED_RISKS: "lost-files"}) == [0, 0, 0]
 
 
+def test_file_in_a_directory_that_has_long_been_empty_is_noticed(tmp_path: Path) -> None:
+    values = values_of(tmp_path, os.system, [("sleep 0.05",), ("true",), ("touch file",)])
+    assert list(map(summary, values)) == [0, 0, fofoca.UnsafeCall]
+
+
 @pytest.mark.parametrize("upload_count", [1, 200])
 def test_change_of_an_upload_fails_a_call_but_a_scratch_file_does_not(tmp_path: Path, upload_count: int) -> None:
     def call(name: str) -> None:

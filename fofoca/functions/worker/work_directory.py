@@ -15,6 +15,7 @@ from .layout import DIRECTORY, FRESH_DIRECTORY, INITIALIZER, RETURNED_FILES, ROO
 from .risks import LOST_FILES, Refusal, is_accepted
 
 NAMED_MAX = 3
+CLOCK_TICK_NS = 20_000_000
 QUICK_ENTRIES = 20
 SCAN_TIME_FRACTION_MAX = 0.1
 """Limits the time that short calls spend on scanning many uploaded files. A later call then gets the error."""
@@ -78,10 +79,14 @@ class _WorkDirectory:
         began = time.monotonic()
         if self._checked is None:
             return None
-        changed_ns = os.stat(ROOT).st_ctime_ns if self._next_scan and os.path.isdir(ROOT) else 0
-        if began < self._next_scan and changed_ns == self._changed_ns and not is_last:
+        try:
+            changed_ns = os.stat(ROOT).st_ctime_ns
+        except OSError:  # A call has removed the directory.
+            changed_ns = 0
+        if changed_ns == self._changed_ns and (not self._checked or (began < self._next_scan and not is_last)):
             return None
-        self._changed_ns = changed_ns
+        # Within one tick of the file system's clock, a further change would leave the same time.
+        self._changed_ns = changed_ns if time.time_ns() - changed_ns > CLOCK_TICK_NS else -1
         former, self._checked = self._checked, _scan(skip_errors=True)
         duration_s = time.monotonic() - began
         is_slow = len(self._checked) > QUICK_ENTRIES
