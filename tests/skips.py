@@ -46,7 +46,6 @@ ALLOWED = (
         "no (tcc|clang|musl-gcc)",
         "Another compiler could replace gcc in all other tests, and gcc is the one that `make setup` installs.",
     ),
-    AllowedSkip("test_mpi_detection.py", "needs MPICH and gfortran", "Only this test needs a Fortran compiler."),
     AllowedSkip(
         "test_gateway_reverse_proxies.py",
         "traefik is not installed.*",

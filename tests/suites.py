@@ -30,7 +30,6 @@ LONG = (
     "node/api/test_http_server.py",
     "node/images/test_images_of_other_tools.py",
     "node/images/test_registries.py",
-    "node/slurm/test_mpi_detection.py",
     "node/slurm/test_pmi_server.py",
     "scheduler/schedules/test_schedule_times.py",
     "sim/test_replay_nodes.py",

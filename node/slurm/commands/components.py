@@ -17,8 +17,7 @@ from typing import NamedTuple
 from node.base.notation.job_components import STEP_PREFIXES, VARIABLE, step_environment
 from node.base.notation.task_ranges import parse_ranges
 from node.slurm.commands.job_containers import STEPS_FILE, JobContainers, step_agents
-from node.slurm.commands.mpi import mpi_type, prefers_launcher
-from node.slurm.commands.mpi_detection import detect_mpi
+from node.slurm.commands.mpi import NO_MPI, mpi_type
 from node.slurm.commands.output_files import truncate_output_files
 from node.slurm.commands.pmi_server import DESCRIPTION_VARIABLE, prepare_servers
 from node.slurm.commands.step_input import PartInput, copy_input, reads_stdin
@@ -126,36 +125,33 @@ def _child_commands(steps: Sequence[_Step], stack: ExitStack) -> Iterator[_Child
     allocations = [SlurmAllocation.read(step_environment(os.environ, step.component)) for step in steps]
     requests = [step_request(step.parsed, allocation) for step, allocation in zip(steps, allocations, strict=True)]
     all_tasks = sum(request.tasks for request in requests)
-    servers = _common_servers(allocations[0], requests, stack) if _is_one_mpi_program(steps) else ""
+    uses_mpi = [mpi_type(step.parsed, os.environ) != NO_MPI for step in steps]
+    servers = _common_servers(allocations[0], requests, uses_mpi, stack) if any(uses_mpi) else ""
     first_rank = 0
-    for (_, parsed), allocation, request in zip(steps, allocations, requests, strict=True):
+    for (_, parsed), allocation, request, is_member in zip(steps, allocations, requests, uses_mpi, strict=True):
         _truncate_shared_files(parsed, request._replace(first_rank=first_rank), allocation)
         command = [program, *SRUN.format(parsed.values), "--", *parsed.words]
         ranks = range(first_rank, first_rank + request.tasks)
         input_option = "0" if "pty" in steps[0].parsed else parsed.get("input", "all")
-        variables = {RANKS_VARIABLE: f"{first_rank},{all_tasks}", DESCRIPTION_VARIABLE: servers}
+        variables = {RANKS_VARIABLE: f"{first_rank},{all_tasks}"}
+        if is_member:
+            variables[DESCRIPTION_VARIABLE] = servers
         yield _Child(command, variables, reads_stdin(input_option, ranks))
         first_rank += request.tasks
 
 
-def _is_one_mpi_program(steps: Sequence[_Step]) -> bool:
-    """Return whether the steps form one communicator. A default type does not join a helper to a detected program."""
-    if not all(mpi_type(step.parsed, os.environ) for step in steps):
-        return False
-    if any(prefers_launcher(step.parsed.words, {}) for step in steps):
-        return False
-    is_mixed = len({bool(detect_mpi(step.parsed.words[0])) for step in steps}) > 1
-    return not is_mixed or any("mpi" in step.parsed for step in steps)
-
-
-def _common_servers(allocation: SlurmAllocation, requests: Sequence[StepRequest], stack: ExitStack) -> str:
-    """Return the input of PMI servers that join all components in one communicator, or "" if that is impossible."""
+def _common_servers(
+    allocation: SlurmAllocation, requests: Sequence[StepRequest], uses_mpi: Sequence[bool], stack: ExitStack
+) -> str:
+    """Return the input of PMI servers that join the components with MPI in one communicator, or "" if they cannot."""
     node_ranks: dict[int, list[int]] = {}
-    for request in map(StepRequest.pinned, requests):
-        if not node_ranks.keys().isdisjoint(request.nodes):
-            return ""
-        first_rank = sum(map(len, node_ranks.values()))
-        node_ranks.update(zip(request.nodes, request._replace(first_rank=first_rank).ranks, strict=True))
+    first_rank = 0
+    for request, is_member in zip(map(StepRequest.pinned, requests), uses_mpi, strict=True):
+        if is_member:
+            if not node_ranks.keys().isdisjoint(request.nodes):
+                return ""
+            node_ranks.update(zip(request.nodes, request._replace(first_rank=first_rank).ranks, strict=True))
+        first_rank += request.tasks
     return prepare_servers(JobContainers(step_agents(), allocation), node_ranks, stack)
 
 

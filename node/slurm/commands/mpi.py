@@ -1,4 +1,4 @@
-"""Decide whether a step uses MPI, and fall back to the MPI library's launcher on nodes without the PMI server.
+"""Read a step's MPI type, and start it through that library's launcher if the PMI servers cannot serve it.
 
 The launcher runs as a single task and starts its daemons through `srun` within the same step. The MPI ranks also
 receive Slurm's task variables.
@@ -9,7 +9,6 @@ from __future__ import annotations
 import os
 from collections.abc import Mapping, Sequence
 
-from node.slurm.commands.mpi_detection import detect_mpi, has_dynamic_call
 from node.slurm.commands.output_files import shared_file_directives, shared_patterns
 from node.slurm.options.option_parser import OptionError, ParsedOptions
 from node.slurm.options.steps import PROGRAM, StepRequest, binding_directives
@@ -18,10 +17,10 @@ OPENMPI = ("mpirun", "--bind-to", "none", "-n")
 HYDRA = ("mpiexec.hydra", "-genvnone", "-n")
 """-genvnone makes each daemon use its own node's environment instead of the first node's."""
 LAUNCHERS = {"pmix": OPENMPI, "pmix_v3": OPENMPI, "pmix_v4": OPENMPI, "pmi2": HYDRA, "pmi1": HYDRA}
-NO_MPI_TYPES = ("none", "openmpi", "")
+NO_MPI = "none"
 PREFERENCE_VARIABLE = "SRUN_USE_MPIRUN"
 LAUNCHER_SETTINGS = ("OMPI_MCA_rmaps_", "OMPI_MCA_orte_", "OMPI_MCA_mca_base_env_list", "PRTE_MCA_rmaps_")
-"""The prefixes of the variables that only a launcher reads. srun_mpi_detection.c has the same list."""
+"""The prefixes of the variables that only a launcher reads. srun.c has the same list."""
 OVERSUBSCRIBE_VARIABLE = "OMPI_MCA_rmaps_base_oversubscribe"
 """This setting needs no launcher, because it only lifts a restriction of the launcher."""
 LAUNCHER_VARIABLE = "FOFOCA_MPI_LAUNCHER"
@@ -33,30 +32,18 @@ TASK_OPTIONS = ("label", "output", "error", "input", "kill-on-bad-exit", "wait")
 
 
 def mpi_type(parsed: ParsedOptions, job_variables: Mapping[str, str]) -> str:
-    """Return a step's chosen or detected `--mpi` type, or "" for none. Raises OptionError for an unknown type."""
-    kind = chosen_mpi_type(parsed, job_variables) or detect_mpi(parsed.words[0])
-    if kind not in LAUNCHERS and kind not in NO_MPI_TYPES:
+    """Return a step's `--mpi` type, or "" if it has not chosen one. Raises OptionError for an unknown type."""
+    kind = parsed.get("mpi") or os.environ.get("SLURM_MPI_TYPE") or job_variables.get("SLURM_MPI_TYPE", "")
+    if kind == "openmpi":  # This type of old Slurm releases only reserved ports.
+        return ""
+    if kind not in (*LAUNCHERS, NO_MPI, ""):
         raise OptionError(
             f"error: Couldn't find the specified plugin name for mpi/{kind}; there are none, pmi2 and pmix"
         )
-    return "" if kind in NO_MPI_TYPES else kind
+    return kind
 
 
-def chosen_mpi_type(parsed: ParsedOptions, job_variables: Mapping[str, str]) -> str:
-    return parsed.get("mpi") or os.environ.get("SLURM_MPI_TYPE") or job_variables.get("SLURM_MPI_TYPE", "")
-
-
-def prefers_launcher(words: Sequence[str], job_variables: Mapping[str, str]) -> bool:
-    """Return whether the user has chosen the library's launcher, or the command calls a function that needs it."""
-    return _has_chosen_launcher(job_variables) or has_dynamic_call(words)
-
-
-def is_launcher_unexpected(parsed: ParsedOptions, job_variables: Mapping[str, str]) -> bool:
-    """Return whether only a default type and a guess select the launcher, so that the tasks may not use MPI at all."""
-    return not ("mpi" in parsed or _has_chosen_launcher(job_variables) or detect_mpi(parsed.words[0]))
-
-
-def _has_chosen_launcher(job_variables: Mapping[str, str]) -> bool:
+def has_chosen_launcher(job_variables: Mapping[str, str]) -> bool:
     names = {name for variables in (os.environ, job_variables) for name, value in variables.items() if value}
     names.discard(OVERSUBSCRIBE_VARIABLE)
     return PREFERENCE_VARIABLE in names or any(name.startswith(LAUNCHER_SETTINGS) for name in names)
@@ -100,7 +87,7 @@ def wrap_in_launcher(
     return ParsedOptions(values, words), {
         **variables,
         **node_variables,
-        "SLURM_MPI_TYPE": "none",
+        "SLURM_MPI_TYPE": NO_MPI,
         LAUNCHER_VARIABLE: "1",
         STARTS_DAEMONS_VARIABLE: "1",
     }

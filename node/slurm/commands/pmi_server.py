@@ -1,4 +1,4 @@
-"""Prepare the PMI servers of a step with MPI, which each node's launcher starts. native/pmi/pmi.c describes them."""
+"""Prepare the PMI servers of a step, which each node's launcher starts. native/pmi/pmi.c describes them."""
 
 from __future__ import annotations
 

@@ -14,10 +14,9 @@ from node.slurm.commands.job_containers import STEPS_FILE, JobContainers
 from node.slurm.commands.mpi import (
     LAUNCHER_VARIABLE,
     LAUNCHERS,
-    chosen_mpi_type,
-    is_launcher_unexpected,
+    NO_MPI,
+    has_chosen_launcher,
     mpi_type,
-    prefers_launcher,
     wrap_in_launcher,
 )
 from node.slurm.commands.output_files import open_shared_files, shared_file_directives, truncate_output_files
@@ -61,16 +60,15 @@ def _propagate(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOption
     return options.get("propagate")
 
 
-def _can_use_launcher(kind: str, parsed: ParsedOptions, request: StepRequest, allocation: SlurmAllocation) -> bool:
-    """Return whether a step without PMI servers starts through its MPI library's launcher."""
-    has_launcher = shutil.which(LAUNCHERS[kind][0]) is not None
-    if not chosen_mpi_type(parsed, allocation.variables):
-        return request.tasks > 1 and has_launcher
+def _can_use_launcher(kind: str, parsed: ParsedOptions) -> bool:
+    """Return whether a step can start through a library's launcher. Only its type determines which one."""
+    if not kind:
+        return False
     if not os.path.exists(STEPS_FILE):  # The job can have other programs than this host.
         return True
     # Each task reports a missing program, whereas a launcher stops at the first.
     has_program = "chdir" in parsed or shutil.which(parsed.words[0]) is not None
-    return has_program and (has_launcher or "mpi" in parsed)
+    return has_program and ("mpi" in parsed or shutil.which(LAUNCHERS[kind][0]) is not None)
 
 
 def _prepare_mpi(
@@ -80,24 +78,18 @@ def _prepare_mpi(
     request: StepRequest,
     kind: str,
     stack: ExitStack,
-) -> tuple[StepRequest, str, bool]:
-    """Return an MPI step's final request, the input of its PMI servers, and whether it uses a launcher instead."""
-    if request.all_tasks and not request.first_rank:
-        print_messages(["each component of this step gets an MPI_COMM_WORLD of its own"])
-    request = request._replace(first_rank=0, all_tasks=0)
-    can_use_launcher = _can_use_launcher(kind, parsed, request, allocation)
-    if not (can_use_launcher and prefers_launcher(parsed.words, allocation.variables)):
+) -> tuple[StepRequest, str | None]:
+    """Return a step's final request, and the result of `prepare_servers`, or None if the step uses a launcher."""
+    can_use_launcher = _can_use_launcher(kind, parsed)
+    if not (can_use_launcher and has_chosen_launcher(allocation.variables)):
         servers = prepare_servers(containers, dict(zip(request.nodes, request.ranks, strict=True)), stack)
         if servers or not can_use_launcher:
-            return request, servers, False
-    elif is_launcher_unexpected(parsed, allocation.variables):
-        advice = "Pass --mpi=none if the tasks do not use MPI, or any other --mpi type to hide this message"
-        print_messages([f"using {LAUNCHERS[kind][0]}, because the command seems to spawn MPI processes. {advice}"])
+            return request, servers
     if request.cyclic and 1 < request.node_count < request.tasks:
         print_messages(
             [f"--distribution={request.distribution.name} is ignored for an MPI program: use `mpirun --map-by`"]
         )
-    return request._replace(cyclic=False), "", True
+    return request._replace(cyclic=False), None
 
 
 def step_limits(parsed: ParsedOptions, request: StepRequest) -> StepLimits:
@@ -175,7 +167,7 @@ def run_step(
     request = step_request(parsed, allocation)
     name = parsed.get("job-name") or os.path.basename(parsed.words[0])
     kind = mpi_type(parsed, allocation.variables)
-    servers = os.environ.pop(DESCRIPTION_VARIABLE, "")
+    servers = os.environ.pop(DESCRIPTION_VARIABLE, None)
     uses_launcher = False
     if servers:  # The other components depend on this layout.
         request = request.pinned()
@@ -187,8 +179,9 @@ def run_step(
     stack = ExitStack()
     try:
         request = claim.request
-        if kind and not servers:
-            request, servers, uses_launcher = _prepare_mpi(containers, allocation, parsed, request, kind, stack)
+        if servers is None and kind != NO_MPI and (kind or request.tasks > 1):
+            request, servers = _prepare_mpi(containers, allocation, parsed, request, kind, stack)
+            uses_launcher = servers is None
         node_indices = request.nodes
         node_names = [allocation.nodes[node_index] for node_index in node_indices]
         variables = step_variables(parsed, request, claim.step, node_names, os.environ.get("SLURM_JOB_NAME", name))

@@ -463,15 +463,18 @@ def encode_launch_spec(
     directory: str,
     umask: int = 0o022,
     limits: str = "",
-    pmi_servers: str = "",
+    pmi_servers: str | None = None,
     directives: Iterable[str] = (),
 ) -> bytes:
-    """Encode the launch specification that `srun --part` reads on the step's node with index `node_index`."""
+    """Encode the launch specification that `srun --part` reads on the step's node with index `node_index`.
+
+    `pmi_servers` is the input of the PMI servers. With "", they cannot run, so a task that uses MPI fails the step.
+    """
     texts = "".join(f"{text}\0" for text in (*_texts(parsed, request, step, node_index, environment), *directives))
     texts += f"C{directory}\0d{os.path.join(directory, parsed.get('chdir')) if 'chdir' in parsed else directory}\0"
     texts += f"u{umask:o}\0R{limits}\0"
-    if pmi_servers:
-        texts += f"P{pmi_servers}\0"
+    if pmi_servers is not None:
+        texts += f"P{pmi_servers}\0" if pmi_servers else "Z\0"
     content = texts.encode("utf-8", "surrogateescape")
     return b"%d\n%b" % (len(content), content)
 

@@ -52,6 +52,8 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> SanitizedProgram:
     directory = tmp_path_factory.mktemp("pmi")
     for library in ("openmpi", "mpich"):
         subprocess.run([f"mpicc.{library}", "-o", directory / library, MPI_SOURCE], check=True)
+    client = ["cc", "-o", directory / "pmix_client", MPI_SOURCE.with_name("pmix_client.c"), *steps.PMIX_FLAGS]
+    subprocess.run(client, check=True)
     return SanitizedProgram(steps.PMI_SERVER, directory, *steps.PMIX_FLAGS)
 
 
@@ -75,13 +77,15 @@ def relay(server: Path):
         yield process.stdout.readline().split()
 
 
-def run_on_two_nodes(job: Job, relay: list[str], *words: str) -> list[tuple[int, list[str], str]]:
+def run_on_two_nodes(job: Job, relay: list[str], *words: str, first_rank: int = 0) -> list[tuple[int, list[str], str]]:
     """Run the ranks 0 and 2 on one node, and rank 1 on another."""
     key, port = relay
-    servers = f"{key} 127.0.0.1 {port} n1 0,2 n2 1"
-    request = StepRequest(tasks=3, node_count=2, cyclic=True, turns=(0, 1, 0))
-    parts = [job.start("--part"), job.start("--part")]
-    for node, part in enumerate(parts):
+    servers = f"{key} 127.0.0.1 {port} n1 {first_rank},{first_rank + 2} n2 {first_rank + 1}"
+    request = StepRequest(tasks=3, node_count=2, cyclic=True, turns=(0, 1, 0), first_rank=first_rank)
+    parts = []
+    for node in range(2):
+        job.environment["SLURMD_NODENAME"] = f"n{node + 1}"
+        parts.append(part := job.start("--part"))
         spec = encode_launch_spec(SRUN.parse(words), request, 0, node, job.environment, ".", pmi_servers=servers)
         part.stdin.write(spec.decode())
         part.stdin.flush()
@@ -90,9 +94,10 @@ def run_on_two_nodes(job: Job, relay: list[str], *words: str) -> list[tuple[int,
 
 
 @pytest.mark.parametrize("library", ["openmpi", "mpich"])
-def test_detected_program_forms_one_communicator(job: Job, library: str) -> None:
-    assert job("-n2", library)[:2] == (0, ["0 of 2, 2 here, sum 1", "1 of 2, 2 here, sum 1"])
-    assert job("-n1", library)[:2] == (0, ["0 of 1, 1 here, sum 0"])
+def test_program_forms_one_communicator_without_an_option(job: Job, library: str) -> None:
+    job.environment["SLURM_FOFOCA_COMPATIBLE"] = "1"  # Tasks then inherit only PMI_FD.
+    assert job("-n2", "env", library)[:2] == (0, ["0 of 2, 2 here, sum 1", "1 of 2, 2 here, sum 1"])
+    assert job("-n1", "--mpi=pmix", library)[:2] == (0, ["0 of 1, 1 here, sum 0"])
 
 
 @pytest.mark.parametrize("library", ["openmpi", "mpich"])
@@ -136,20 +141,65 @@ def test_rank_that_outlives_its_wrapper_keeps_the_server(job: Job) -> None:
 
 
 def test_tasks_without_mpi_do_not_depend_on_each_other(job: Job) -> None:
-    job.environment["SLURM_MPI_TYPE"] = "pmix"
     script = "[ $SLURM_PROCID = 0 ] && exit 3; sleep 1; echo $OMPI_COMM_WORLD_LOCAL_RANK $(cat)"
     assert job("-n2", "sh", "-c", script, text="input")[:2] == (3, ["1 input"])
 
 
-def test_step_without_mpi_gets_no_server(job: Job) -> None:
-    assert job("printenv", "PMI_FD")[:2] == (1, [])
-    job.environment["SLURM_MPI_TYPE"] = "pmix"
-    assert job("--mpi=none", "printenv", "PMI_FD")[:2] == (1, [])
+def test_tasks_without_mpi_need_no_temporary_files_and_can_leave_children(job: Job) -> None:
+    assert job("-n2", "sh", "-c", "ls -A $TMPDIR; sleep 3 <&- >&- 2>&- &") == (0, [], "")
+
+
+def test_single_task_and_type_none_get_no_server_even_inside_another_step(job: Job) -> None:
+    for options in (["-n1"], ["-n2", "--mpi=none"]):
+        assert job(*options, "printenv", "PMI_FD", "PMIX_RANK")[:2] == (1, [])
+        code, lines, _ = job("-n2", str(job.program), *options, "mpich")
+        assert (code, set(lines)) == (0, {"0 of 1, 1 here, sum 0"})
 
 
 def test_single_task_runs_without_an_installed_server(job: Job, server: Path) -> None:
     server.unlink()
     assert job("mpich")[:2] == (0, ["0 of 1, 1 here, sum 0"])
+
+
+@pytest.mark.parametrize("library", ["openmpi", "mpich"])
+def test_ranks_without_an_installed_server_fail_instead_of_running_alone(job: Job, server: Path, library: str) -> None:
+    server.unlink()
+    code, lines, errors = job("-n2", library)
+    assert (code, lines) == (1, [])
+    assert "this step has no PMI server" in errors
+
+
+def test_other_tasks_need_no_installed_server_and_ignore_foreign_connections(job: Job, server: Path) -> None:
+    server.unlink()
+    assert job("-n2", "bash", "-c", "echo hello >/dev/tcp/${PMI_PORT/://}; sleep 0.2") == (0, [], "")
+
+
+def test_server_that_cannot_start_its_library_fails_the_step(job: Job) -> None:
+    code, lines, errors = job("-n2", "sh", "-c", "rm -rf $TMPDIR; pmix_client direct")
+    assert (code, lines) == (1, [])
+    assert "cannot create a directory in TMPDIR" in errors
+
+
+@pytest.mark.parametrize("fence", ["direct", "partial"])
+def test_pmix_values_reach_other_nodes_without_a_full_exchange(job: Job, relay: list[str], fence: str) -> None:
+    first, second = run_on_two_nodes(job, relay, "pmix_client", fence)
+    assert first == (0, ["0 read 101", "2 read 101"], "")
+    assert second == (0, ["1 read 100", "1 read 102"], "")
+
+
+def test_request_for_the_data_of_a_finished_node_fails(job: Job, relay: list[str]) -> None:
+    first, second = run_on_two_nodes(job, relay, "pmix_client", "late")
+    assert (first, second) == ((0, ["0 read NOT-FOUND", "2 read NOT-FOUND"], ""), (0, [], ""))
+
+
+def test_mpi_ranks_omit_those_of_a_component_without_mpi(job: Job, relay: list[str]) -> None:
+    first, second = run_on_two_nodes(job, relay, "sh", "-c", "echo $SLURM_PROCID $PMIX_RANK $PMI_SIZE", first_rank=4)
+    assert (first[1], second[1]) == (["4 0 3", "6 2 3"], ["5 1 3"])
+
+
+def test_abort_with_code_zero_fails_the_step(job: Job) -> None:
+    script = 'echo cmd=init >&$PMI_FD; read -u $PMI_FD; echo "cmd=abort exitcode=0" >&$PMI_FD'
+    assert job("--mpi=pmi2", "bash", "-c", script)[0] == 1
 
 
 def test_pmi2_values_reach_other_nodes(job: Job, relay: list[str]) -> None:

@@ -2,7 +2,8 @@
  *
  *   fofoca-pmi --serve FIRST_RANK TEMPORARY_DIRECTORY
  *       Serve PMIx, PMI-1 and PMI-2 to the tasks on the node that has FIRST_RANK. stdout is the socket of
- *       pmi_control.h. stdin has "KEY RELAY_HOST RELAY_PORT", and then "NAME RANKS" for each node, as in "n1 0-3,8".
+ *       pmi_control.h. stdin has "ID KEY RELAY_HOST RELAY_PORT", and then "NAME RANKS" for each node, as in "n1 0-3,8".
+ *       MPI's ranks omit those that no node has, which belong to a component with --mpi=none.
  *   fofoca-pmi --relay
  *       Print "KEY PORT", and pass messages between the servers until stdin is closed.
  *
@@ -17,22 +18,26 @@
 #include <stdarg.h>
 #include <stdlib.h>
 #include <string.h>
-#include <sys/random.h>
 #include <sys/resource.h>
 #include <unistd.h>
 
 #include "sockets.h"
 
-enum { CONTROL = STDOUT_FILENO, RANKS_MAX = NODES_MAX * 4096, FIXED_SOURCES = 3 };
+#define INDEPENDENT_TASKS "Pass --mpi=none for tasks or components that are not part of one MPI program"
+
+enum { CONTROL = STDOUT_FILENO, RANKS_MAX = NODES_MAX * 4096, FIXED_SOURCES = 4 };
 
 struct step step;
+
+int pmix_listener;
 
 /* The first reason for which the step cannot finish as an MPI program. */
 static struct mpi_failure failure;
 
 static _Atomic int has_reported_failure;
 
-static char *directory;
+/* The directory exists once OpenPMIx has started. */
+static char *directory, *directory_pattern;
 
 static int remove_entry(const char *path, const struct stat *status, int type, struct FTW *position) {
     (void)status, (void)type, (void)position;
@@ -63,18 +68,20 @@ void append(struct buffer *buffer, const void *bytes, size_t length) {
     buffer->length += length;
 }
 
-void generate_key(char *key) {
-    unsigned char bytes[KEY_LENGTH / 2];
-    if (getrandom(bytes, sizeof bytes, 0) != sizeof bytes) {
-        fail("cannot generate a key");
+/* The library's start takes longer than most short steps, so it waits for the first request. */
+void require_pmix(void) {
+    if (directory) {
+        return;
     }
-    for (size_t index = 0; index < sizeof bytes; index++) {
-        sprintf(key + 2 * index, "%02x", bytes[index]);
+    if (!(directory = mkdtemp(directory_pattern))) {
+        fail("cannot create a directory in TMPDIR");
     }
+    start_pmix(directory);
 }
 
+/* A code that would read as success, as in MPI_Abort(comm, 0), becomes 1. */
 void report_failure(int code, const char *format, ...) {
-    struct mpi_failure report = {.code = code};
+    struct mpi_failure report = {.code = code & 0xff ? code & 0xff : 1};
     va_list arguments;
     va_start(arguments, format);
     vsnprintf(report.reason, sizeof report.reason, format, arguments);
@@ -84,17 +91,12 @@ void report_failure(int code, const char *format, ...) {
 }
 
 void on_message(enum kind kind, const char *bytes, size_t length) {
-    static struct buffer gathered[FAILURE];
-    static int arrived[FAILURE];
-    if (kind == FAILURE && length == sizeof failure && !*failure.reason) {
+    if (kind == PMI_BARRIER) {
+        receive_barrier(bytes, length);
+    } else if (kind != FAILURE) {
+        on_modex_message(kind, bytes, length);
+    } else if (length == sizeof failure && !*failure.reason) {
         memcpy(&failure, bytes, length - 1);
-    } else if (kind < FAILURE) {
-        append(&gathered[kind], bytes, length);
-        if (++arrived[kind] == step.nodes) {
-            (kind == PMIX_FENCE ? finish_fence : finish_barrier)(gathered[kind]);
-            gathered[kind] = (struct buffer){0};
-            arrived[kind] = 0;
-        }
     }
 }
 
@@ -127,22 +129,31 @@ static int is_still_needed(void) {
 }
 
 static void read_step(int first_rank) {
-    step.rank_nodes = calloc(RANKS_MAX, sizeof *step.rank_nodes);
-    if (!step.rank_nodes || scanf("%40s %ms %ms", step.key, &step.relay_host, &step.relay_port) != 3) {
+    char id[ID_LENGTH + 1];
+    int end = 0, *listed = calloc(RANKS_MAX, sizeof *listed); /* each rank's node, counted from 1 */
+    if (!listed || scanf("%8s %40s %ms %ms", id, step.key, &step.relay_host, &step.relay_port) != 4) {
         fail("cannot read the step");
     }
+    snprintf(step.name, sizeof step.name, NAMESPACE_PREFIX "%s", id);
     for (; step.nodes < NODES_MAX && scanf("%ms", &step.node_names[step.nodes]) == 1; step.nodes++) {
         for (int rank, last; scanf("%d", &rank) == 1;) {
             last = scanf("-%d", &last) == 1 ? last : rank;
-            for (; rank <= last && rank < RANKS_MAX; rank++, step.size++) {
-                step.rank_nodes[rank] = step.nodes;
+            for (; rank <= last && rank < RANKS_MAX; rank++) {
+                listed[rank] = step.nodes + 1;
             }
+            end = rank > end ? rank : end;
             if (getchar() != ',') {
                 break;
             }
         }
     }
-    step.node = step.rank_nodes[first_rank];
+    step.node = listed[first_rank] - 1;
+    step.rank_nodes = listed;
+    for (int rank = 0; rank < end; rank++) {
+        if (listed[rank]) {
+            step.rank_nodes[step.size++] = listed[rank] - 1;
+        }
+    }
     if (!(step.tasks = calloc(step.size, sizeof *step.tasks))) {
         fail("cannot list the tasks");
     }
@@ -151,11 +162,6 @@ static void read_step(int first_rank) {
             step.tasks[step.local++].rank = rank;
         }
     }
-    if (step.nodes == 1) {
-        generate_key(step.key);
-    }
-    /* The name appears in file names, so the key is long enough without this part. */
-    snprintf(step.name, sizeof step.name, "fofoca.%.8s", step.key);
 }
 
 static void add_task(void) {
@@ -170,7 +176,7 @@ static void add_task(void) {
     if (!variables || !(task->stream = fdopen(stream, "r"))) {
         fail("cannot connect to a task");
     }
-    write_pmix_variables(task, variables);
+    fprintf(variables, "PMIX_RANK=%d%c", task->rank, 0);
     /* The libraries' own launchers set these, and wrapper scripts rely on them. */
     const char *names[][2] = {{"PMI_RANK", "OMPI_COMM_WORLD_RANK"},
                               {"PMI_SIZE", "OMPI_COMM_WORLD_SIZE"},
@@ -190,8 +196,8 @@ static void on_task_exit(struct task *task, int code) {
         serve_request(task); /* an abort, for which the task does not wait */
     }
     if (task->state != FINALIZED && code != JOB_ENDING && step.size > 1 && !has_reported_failure) {
-        const char *call = task->state == UNUSED ? "MPI_Init" : "MPI_Finalize";
-        report_failure(code ? code : 1, "task %d exited without calling %s", task->rank, call);
+        const char *call = task->state == UNUSED ? "MPI_Init. " INDEPENDENT_TASKS : "MPI_Finalize";
+        report_failure(code, "task %d exited without calling %s", task->rank, call);
     }
     task->has_exited = 1;
 }
@@ -227,11 +233,15 @@ static void serve(void) {
         sources[0] = (struct pollfd){CONTROL, has_tasks ? POLLIN : 0, 0};
         sources[1] = (struct pollfd){outbox_event, POLLIN, 0};
         sources[2] = (struct pollfd){relay, POLLIN, 0};
+        sources[3] = (struct pollfd){directory ? -1 : pmix_listener, POLLIN, 0};
         for (int local = 0; local < step.local; local++) {
             FILE *stream = step.tasks[local].stream;
             sources[FIXED_SOURCES + local] = (struct pollfd){stream ? fileno(stream) : -1, POLLIN, 0};
         }
         poll(sources, FIXED_SOURCES + step.local, -1);
+        if (sources[3].revents) {
+            require_pmix();
+        }
         if (sources[2].revents) {
             receive_from_relay();
         }
@@ -262,16 +272,22 @@ int main(int count, char **arguments) {
     if (count != 4 || strcmp(arguments[1], "--serve")) {
         return 2;
     }
+    int files_of_srun[2] = {-1, -1};
+    dup2(STDIN_FILENO, STDERR_FILENO); /* it is closed, and no other file may get its number */
+    receive_fds(CONTROL, files_of_srun, 2, 0);
+    pmix_listener = files_of_srun[0];
+    dup2(files_of_srun[1], STDERR_FILENO);
+    close(files_of_srun[1]);
     read_step(atoi(arguments[2]));
-    char *pattern;
-    if (asprintf(&pattern, "%s/fofoca-pmi.XXXXXX", arguments[3]) < 0 || !(directory = mkdtemp(pattern))) {
-        fail("cannot create a directory in TMPDIR");
-    }
     open_exchange();
-    start_pmix(directory);
     start_wire();
+    if (asprintf(&directory_pattern, "%s/fofoca-pmi.XXXXXX", arguments[3]) < 0 || write(CONTROL, "", 1) != 1) {
+        fail("cannot start");
+    }
     serve();
-    stop_pmix();
+    if (directory) {
+        stop_pmix();
+    }
     remove_directory();
     /* srun waits for these files, and must not wait for the network. */
     close(CONTROL);

@@ -10,7 +10,7 @@
 
 enum { KEY_LENGTH = 40, NODES_MAX = 1024 };
 
-#define USE_LAUNCHER "Set SRUN_USE_MPIRUN=1"
+#define USE_LAUNCHER "Start the program with mpirun, or set SRUN_USE_MPIRUN=1 and pass --mpi="
 
 enum mpi_state { UNUSED, INITIALIZED, FINALIZED };
 
@@ -33,8 +33,14 @@ struct step {
 
 extern struct step step;
 
-/* A message between the servers. Every server receives all messages in the same order, including its own. */
-enum kind { PMIX_FENCE, PMI_BARRIER, FAILURE, GOODBYE };
+/* srun's socket, on which the tasks connect for PMIx. */
+extern int pmix_listener;
+
+/* A message between the servers. Every server receives all messages in the same order, including its own. However, the
+ * last two kinds begin with a node's index, and only that node receives them.
+ *
+ * HELLO and LEAVING have the sender's index. GOODBYE is only for the relay. Release 0.10 ignores the kinds after it. */
+enum kind { FULL_FENCE, PMI_BARRIER, FAILURE, GOODBYE, HELLO, LEAVING, PARTIAL_FENCE, DATA_REQUEST, DATA_RESPONSE };
 
 struct header {
     uint32_t kind, length;
@@ -48,14 +54,15 @@ struct buffer {
 /* pmi.c */
 __attribute__((noreturn)) void fail(const char *what);
 void append(struct buffer *buffer, const void *bytes, size_t length);
-void generate_key(char *key);
+void require_pmix(void);
 __attribute__((format(printf, 2, 3))) void report_failure(int code, const char *format, ...);
 void on_message(enum kind kind, const char *bytes, size_t length);
 
-/* pmi_exchange.c. Any thread may call `broadcast`. */
+/* pmi_exchange.c. Any thread may send messages. `send_message` joins a prefix and the bytes. */
 extern int outbox_event, relay;
 void open_exchange(void);
 void broadcast(enum kind kind, const void *bytes, size_t length);
+void send_message(enum kind kind, const void *prefix, size_t prefix_length, const void *bytes, size_t length);
 void flush_outbox(void);
 void receive_from_relay(void);
 void close_exchange(void);
@@ -66,13 +73,17 @@ int run_relay(void);
 
 /* pmi_pmix.c */
 void start_pmix(const char *directory);
-void write_pmix_variables(struct task *task, FILE *variables);
-void finish_fence(struct buffer data);
 void stop_pmix(void);
+
+/* pmi_modex.c */
+void on_modex_message(enum kind kind, const char *bytes, size_t length);
+
+/* pmi_forward.c */
+void start_forwarding(int port);
 
 /* pmi_wire.c */
 void start_wire(void);
 void serve_request(struct task *task);
-void finish_barrier(struct buffer pairs);
+void receive_barrier(const char *bytes, size_t length);
 
 #endif

@@ -57,14 +57,20 @@ void open_exchange(void) {
     if (outbox_event < 0 || (step.nodes > 1 && pthread_create(&connector, NULL, connect_to_relay, NULL))) {
         fail("cannot prepare the exchange between nodes");
     }
+    broadcast(HELLO, &step.node, sizeof step.node);
 }
 
-void broadcast(enum kind kind, const void *bytes, size_t length) {
+void send_message(enum kind kind, const void *prefix, size_t prefix_length, const void *bytes, size_t length) {
     pthread_mutex_lock(&outbox_lock);
-    append(&outbox, &(struct header){kind, length}, sizeof(struct header));
+    append(&outbox, &(struct header){kind, prefix_length + length}, sizeof(struct header));
+    append(&outbox, prefix, prefix_length);
     append(&outbox, bytes, length);
     pthread_mutex_unlock(&outbox_lock);
     eventfd_write(outbox_event, 1);
+}
+
+void broadcast(enum kind kind, const void *bytes, size_t length) {
+    send_message(kind, NULL, 0, bytes, length);
 }
 
 static void deliver(struct buffer messages) {
@@ -111,6 +117,7 @@ void close_exchange(void) {
         return;
     }
     pthread_join(connector, NULL);
+    broadcast(LEAVING, &step.node, sizeof step.node);
     broadcast(GOODBYE, NULL, 0);
     flush_outbox();
     /* Closing a socket with unread data would discard the unsent data. */

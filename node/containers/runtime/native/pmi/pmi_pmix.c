@@ -1,20 +1,13 @@
 /* Serves PMIx with OpenPMIx's server library, which runs the callbacks in a thread of its own. */
 
 #include <errno.h>
-#include <pmix.h>
-#include <pmix_server.h>
 #include <stdlib.h>
 #include <sys/eventfd.h>
 #include <unistd.h>
 
-#include "pmi.h"
+#include "pmi_modex.h"
 
 #pragma GCC diagnostic ignored "-Wunused-parameter" /* the library defines the callbacks' parameters */
-
-/* The fence that waits for other nodes. */
-static _Atomic pmix_modex_cbfunc_t fence_callback;
-
-static void *_Atomic fence_context;
 
 static void check(pmix_status_t status) {
     if (status != PMIX_SUCCESS && status != PMIX_OPERATION_SUCCEEDED) {
@@ -36,27 +29,9 @@ static pmix_status_t on_finalized(const pmix_proc_t *process, void *task, pmix_o
 
 static pmix_status_t on_abort(const pmix_proc_t *process, void *task, int code, const char message[],
                               pmix_proc_t targets[], size_t target_count, pmix_op_cbfunc_t done, void *context) {
-    report_failure(code & 0xff, "task %u called MPI_Abort with code %d", process->rank, code);
+    report_failure(code, "task %u called MPI_Abort with code %d", process->rank, code);
     done(PMIX_SUCCESS, context);
     return PMIX_SUCCESS;
-}
-
-static pmix_status_t on_fence(const pmix_proc_t members[], size_t member_count, const pmix_info_t info[],
-                              size_t info_count, char *data, size_t length, pmix_modex_cbfunc_t done, void *context) {
-    int has_all_ranks = members->rank == PMIX_RANK_WILDCARD || member_count == (size_t)step.size;
-    if (!has_all_ranks || fence_callback) {
-        return PMIX_ERR_NOT_SUPPORTED;
-    }
-    fence_context = context;
-    fence_callback = done;
-    broadcast(PMIX_FENCE, data, length);
-    return PMIX_SUCCESS;
-}
-
-void finish_fence(struct buffer data) {
-    pmix_modex_cbfunc_t done = fence_callback;
-    fence_callback = NULL;
-    done(PMIX_SUCCESS, data.bytes, data.length, fence_context, free, data.bytes);
 }
 
 /* If this callback exists, the library deletes the files that a task has registered, such as its shared memory. */
@@ -67,10 +42,30 @@ static pmix_status_t on_job_control(const pmix_proc_t *process, const pmix_proc_
 }
 
 /* The library's own error does not say what to do. */
+static pmix_status_t refuse(const pmix_proc_t *process, const char *call) {
+    report_failure(1, "task %u called %s. " USE_LAUNCHER "pmix", process->rank, call);
+    return PMIX_ERR_NOT_SUPPORTED;
+}
+
 static pmix_status_t on_spawn(const pmix_proc_t *process, const pmix_info_t info[], size_t info_count,
                               const pmix_app_t programs[], size_t count, pmix_spawn_cbfunc_t done, void *context) {
-    report_failure(1, "task %u called MPI_Comm_spawn. " USE_LAUNCHER, process->rank);
-    return PMIX_ERR_NOT_SUPPORTED;
+    return refuse(process, "MPI_Comm_spawn");
+}
+
+static pmix_status_t on_publish(const pmix_proc_t *process, const pmix_info_t info[], size_t info_count,
+                                pmix_op_cbfunc_t done, void *context) {
+    return refuse(process, "MPI_Publish_name, MPI_Comm_accept or MPI_Comm_connect");
+}
+
+static pmix_status_t on_lookup(const pmix_proc_t *process, char **keys, const pmix_info_t info[], size_t info_count,
+                               pmix_lookup_cbfunc_t done, void *context) {
+    return refuse(process, "MPI_Lookup_name");
+}
+
+static pmix_status_t on_group(pmix_group_operation_t operation, char name[], const pmix_proc_t members[],
+                              size_t member_count, const pmix_info_t info[], size_t info_count, pmix_info_cbfunc_t done,
+                              void *context) {
+    return refuse(&(pmix_proc_t){.rank = step.tasks->rank}, "MPI_Comm_create_from_group");
 }
 
 /* Describe the layout in PMIx's notation, such as "n1,n2" and "0,1;2,3". The library derives the rest from it. */
@@ -94,15 +89,34 @@ static void load_maps(pmix_info_t *node_map, pmix_info_t *rank_map) {
     PMIx_Info_load(rank_map, PMIX_PROC_MAP, encoded, PMIX_REGEX);
 }
 
+static int library_port(void) {
+    pmix_proc_t process;
+    char **entries = NULL;
+    int port = 0;
+    PMIX_LOAD_PROCID(&process, step.name, step.tasks->rank);
+    check(PMIx_server_setup_fork(&process, &entries));
+    for (char **entry = entries; *entry; entry++) {
+        sscanf(*entry, "PMIX_SERVER_URI%*[^;];tcp4://127.0.0.1:%d", &port);
+        free(*entry);
+    }
+    free(entries);
+    return port;
+}
+
 void start_pmix(const char *directory) {
     static pmix_server_module_t callbacks = {.client_connected = on_connected,
                                              .client_finalized = on_finalized,
                                              .abort = on_abort,
                                              .fence_nb = on_fence,
+                                             .direct_modex = on_direct_modex,
                                              .spawn = on_spawn,
+                                             .publish = on_publish,
+                                             .lookup = on_lookup,
+                                             .group = on_group,
                                              .job_control = on_job_control};
     static pmix_info_t settings[2], job[10];
-    /* The tasks can have any version of the library, so use only the components that every build has. */
+    /* The tasks can have any version of the library, so use only the components that every build has.
+     * srun_pmi.c gives the tasks the same choice. */
     setenv("PMIX_MCA_gds", "hash", 1);
     setenv("PMIX_MCA_psec", "native", 1);
     setenv("PMIX_MCA_pcompress", "^zlib,zlibng", 1);
@@ -128,18 +142,7 @@ void start_pmix(const char *directory) {
         PMIX_LOAD_PROCID(&process, step.name, task->rank);
         check(PMIx_server_register_client(&process, geteuid(), getegid(), task, NULL, NULL));
     }
-}
-
-void write_pmix_variables(struct task *task, FILE *variables) {
-    pmix_proc_t process;
-    char **entries = NULL;
-    PMIX_LOAD_PROCID(&process, step.name, task->rank);
-    check(PMIx_server_setup_fork(&process, &entries));
-    for (char **entry = entries; *entry; entry++) {
-        fprintf(variables, "%s%c", *entry, 0);
-        free(*entry);
-    }
-    free(entries);
+    start_forwarding(library_port());
 }
 
 void stop_pmix(void) {

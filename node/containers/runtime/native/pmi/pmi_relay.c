@@ -4,6 +4,7 @@
 #include <netinet/tcp.h>
 #include <poll.h>
 #include <string.h>
+#include <sys/random.h>
 #include <sys/socket.h>
 #include <unistd.h>
 
@@ -13,7 +14,17 @@ enum { STDIN_SOURCE, LISTENER_SOURCE, FIRST_SERVER, KEY_TIMEOUT_S = 30 };
 
 static struct pollfd sources[FIRST_SERVER + NODES_MAX];
 
+/* The messages for all servers. */
 static struct buffer history;
+
+/* The unsent messages for only one node, by the node's index. */
+static struct buffer addressed[NODES_MAX];
+
+/* The state of each of `sources`. The node is NODES_MAX until the server has sent HELLO. */
+static struct server {
+    uint32_t node;
+    size_t history_sent, addressed_sent;
+} servers[FIRST_SERVER + NODES_MAX];
 
 int read_message(int socket, struct buffer *buffer) {
     struct header header;
@@ -64,25 +75,72 @@ static int accept_server(void) {
     return difference ? -1 : server;
 }
 
-static void receive_from(struct pollfd *server) {
-    struct header header = {FAILURE, sizeof(struct mpi_failure)};
-    size_t start = history.length;
-    if (read_message(server->fd, &history)) {
-        memcpy(&header, history.bytes + start, sizeof header);
-        if (header.kind != GOODBYE) {
-            return;
-        }
-        history.length = start;
-    } else {
-        append(&history, &header, sizeof header);
-        append(&history, &(struct mpi_failure){1, "the PMI server of another node has failed"}, header.length);
+/* Handle the message at the end of the history. Return whether its sender stays connected. */
+static int route(struct server *sender, size_t start) {
+    struct header header;
+    uint32_t node = NODES_MAX;
+    memcpy(&header, history.bytes + start, sizeof header);
+    if (header.length >= sizeof node) {
+        memcpy(&node, history.bytes + start + sizeof header, sizeof node);
     }
-    close(server->fd);
-    server->fd = -1;
+    if (header.kind == HELLO) {
+        sender->node = node;
+    } else if (header.kind >= DATA_REQUEST && node < NODES_MAX) {
+        append(&addressed[node], history.bytes + start, history.length - start);
+        history.length = start;
+    } else if (header.kind == GOODBYE) {
+        history.length = start;
+    }
+    return header.kind != GOODBYE;
+}
+
+static void receive_from(int index) {
+    size_t start = history.length;
+    if (!read_message(sources[index].fd, &history)) {
+        struct mpi_failure failure = {1, "the PMI server of another node has failed"};
+        append(&history, &(struct header){FAILURE, sizeof failure}, sizeof(struct header));
+        append(&history, &failure, sizeof failure);
+    } else if (route(&servers[index], start)) {
+        return;
+    }
+    close(sources[index].fd);
+    sources[index].fd = -1;
+}
+
+static size_t send_rest(int socket, struct buffer buffer, size_t sent) {
+    ssize_t length = send(socket, buffer.bytes + sent, buffer.length - sent, MSG_DONTWAIT);
+    return length > 0 ? sent + length : sent;
+}
+
+static int has_addressed(const struct server *server) {
+    return server->node < NODES_MAX && addressed[server->node].length;
+}
+
+/* The stream changes from one buffer to the other only at a buffer's end, so that no message is split. */
+static void send_to(int index) {
+    struct server *server = &servers[index];
+    if (!server->addressed_sent && server->history_sent < history.length) {
+        server->history_sent = send_rest(sources[index].fd, history, server->history_sent);
+    } else if (has_addressed(server)) {
+        struct buffer *own = &addressed[server->node];
+        if ((server->addressed_sent = send_rest(sources[index].fd, *own, server->addressed_sent)) == own->length) {
+            own->length = server->addressed_sent = 0;
+        }
+    }
+}
+
+/* The key begins with the step's ID, which appears in file names. It is long enough without that part. */
+static void generate_key(char *key) {
+    unsigned char bytes[KEY_LENGTH / 2];
+    if (getrandom(bytes, sizeof bytes, 0) != sizeof bytes) {
+        fail("cannot generate a key");
+    }
+    for (size_t index = 0; index < sizeof bytes; index++) {
+        sprintf(key + 2 * index, "%02x", bytes[index]);
+    }
 }
 
 int run_relay(void) {
-    static size_t sent[FIRST_SERVER + NODES_MAX];
     int count = FIRST_SERVER;
     generate_key(step.key);
     dprintf(STDOUT_FILENO, "%s %d\n", step.key, listen_on_any_port());
@@ -90,19 +148,19 @@ int run_relay(void) {
     while (poll(sources, count, -1) < 0 || !sources[STDIN_SOURCE].revents) {
         int server = sources[LISTENER_SOURCE].revents ? accept_server() : -1;
         if (server >= 0 && count < FIRST_SERVER + NODES_MAX) {
+            servers[count].node = NODES_MAX;
             sources[count++].fd = server;
         }
         for (int index = FIRST_SERVER; index < count; index++) {
             if (sources[index].revents & ~POLLOUT) {
-                receive_from(&sources[index]);
+                receive_from(index);
             } else if (sources[index].revents) {
-                size_t unsent = history.length - sent[index];
-                ssize_t length = send(sources[index].fd, history.bytes + sent[index], unsent, MSG_DONTWAIT);
-                sent[index] += length > 0 ? length : 0;
+                send_to(index);
             }
         }
         for (int index = FIRST_SERVER; index < count; index++) {
-            sources[index].events = POLLIN | (sent[index] < history.length ? POLLOUT : 0);
+            int has_unsent = servers[index].history_sent < history.length || has_addressed(&servers[index]);
+            sources[index].events = POLLIN | (has_unsent ? POLLOUT : 0);
         }
     }
     return 0;

@@ -133,12 +133,18 @@ static void enter_barrier(void) {
     }
 }
 
-void finish_barrier(struct buffer pairs) {
+void receive_barrier(const char *bytes, size_t length) {
+    static struct buffer pairs;
+    static int arrived;
+    append(&pairs, bytes, length);
+    if (++arrived < step.nodes) {
+        return;
+    }
     for (char *key = pairs.bytes, *value; key < pairs.bytes + pairs.length; key = strchr(value, 0) + 1) {
         value = strchr(key, 0) + 1;
         store(&step_values, key, value);
     }
-    free(pairs.bytes);
+    pairs.length = arrived = 0;
     for (struct task *task = step.tasks; task < step.tasks + step.local; task++) {
         respond(task, task->is_pmi2 ? "kvs-fence-response" : "barrier_out");
     }
@@ -194,8 +200,9 @@ void serve_request(struct task *task) {
         task->is_pmi2 = 0; /* a script can run a further program */
     } else if (is_command("abort")) {
         int code = *field("exitcode") ? atoi(field("exitcode")) : 1;
-        report_failure(code & 0xff, "task %d called MPI_Abort with code %d", task->rank, code);
+        report_failure(code, "task %d called MPI_Abort with code %d", task->rank, code);
     } else {
-        report_failure(1, "task %d sent the unsupported PMI request %.40s. " USE_LAUNCHER, task->rank, request);
+        report_failure(1, "task %d sent the unsupported PMI request %.40s. " USE_LAUNCHER "pmi2", task->rank,
+                       request);
     }
 }

@@ -43,7 +43,6 @@
 
 #include "srun_binding.h"
 #include "srun_control.h"
-#include "srun_mpi_detection.h"
 #include "srun_pmi.h"
 #include "srun_remote.h"
 #include "srun_signals.h"
@@ -157,24 +156,31 @@ static void set_exported_variables(void) {
     }
 }
 
-/* Decide whether the step gets a PMI server. Return 0 if it may need a launcher, or has a type that is less common. */
-static int choose_mpi(char **words) {
+/* Return whether a variable requests the library's launcher, or is one of its settings. mpi.py makes the decision. */
+static int may_prefer_launcher(void) {
+    const char *prefixes[] = {"SRUN_USE_MPIRUN=", "OMPI_MCA_rmaps_", "OMPI_MCA_orte_", "OMPI_MCA_mca_base_env_list",
+                              "PRTE_MCA_rmaps_"};
+    for (char **variable = environ; *variable; variable++) {
+        for (size_t each = 0; each < sizeof prefixes / sizeof *prefixes; each++) {
+            if (!strncmp(*variable, prefixes[each], strlen(prefixes[each]))) {
+                return 1;
+            }
+        }
+    }
+    return 0;
+}
+
+/* Describe the step for its PMI server. Return 0 if its type may select a launcher, or is less common. */
+static int choose_mpi(void) {
+    static char description[512];
     const char *type = mpi_type ? mpi_type : env_text("SLURM_MPI_TYPE", "");
-    int linked = strcmp(type, "none") ? links_mpi(words[0]) : NO_MPI;
-    if (*type ? !strcmp(type, "none") : linked == NO_MPI) {
+    if (*type ? !strcmp(type, "none") : self.tasks == 1) {
         return 1;
     }
-    if (linked == DYNAMIC_MPI || may_prefer_launcher() || (!linked && may_wrap_dynamic_mpi(words))) {
-        return 0;
-    }
-    if ((*type && strcmp(type, "pmix") && strcmp(type, "pmi2")) || !can_serve_pmi()) {
-        return !*type && self.tasks == 1;
-    }
-    static char description[512];
     snprintf(description, sizeof description, "- - - %s 0-%d", env_text("SLURMD_NODENAME", "localhost"),
              self.tasks - 1);
     self.pmi_description = description;
-    return 1;
+    return !*type || ((!strcmp(type, "pmix") || !strcmp(type, "pmi2")) && !may_prefer_launcher() && can_serve_pmi());
 }
 
 /* Parse the options, and return whether this program can run the step without fofoca-slurm. */
@@ -327,8 +333,7 @@ static int is_simple(int count, char **arguments) {
             return 0;
         }
     }
-    return !(verbose && passed) && optind < count && self.tasks > 0 && self.tasks <= TASKS_MAX && cpus > 0 &&
-           choose_mpi(arguments + optind);
+    return !(verbose && passed) && optind < count && self.tasks > 0 && self.tasks <= TASKS_MAX && cpus > 0 && choose_mpi();
 }
 
 /* Execute fofoca-slurm, which can contact other nodes. */

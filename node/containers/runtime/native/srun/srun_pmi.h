@@ -1,28 +1,31 @@
-/* Starts this node's PMI server for a step with MPI, and connects the tasks to it. native/pmi/ has the server. */
+/* Connects a step's tasks to this node's PMI server, which native/pmi/ has.
+ *
+ * srun itself opens the port for PMIx, so that the server's library need not start before a task uses it.
+ * Without a server, a task that connects fails the step, because it would otherwise run alone as rank 0 of 1. */
 
 #ifndef FOFOCA_SRUN_PMI_H
 #define FOFOCA_SRUN_PMI_H
 
 #include "pmi_control.h"
 
-/* The socket of pmi_control.h, or -1. */
-extern int pmi_control;
-
 /* Return whether the server is installed, and whether its libraries can be loaded. */
 int can_serve_pmi(void);
 
-/* `description` is the server's input, which pmi.c defines. */
-void start_pmi_server(const char *description, int first_rank);
+/* Remove the variables of an enclosing step's server. If this step has a `pmi_description`, start its own. */
+void prepare_pmi(void);
 
-/* In a new task, set the server's variables. Return the descriptor that the program must inherit. */
-int connect_task_to_pmi(int local);
+/* Return the descriptor that becomes readable when receive_mpi_failure() has work, or -1. */
+int pmi_source(void);
+
+/* In a new task, set the server's variables. Return the descriptor that the program must inherit, or stderr. */
+int connect_task_to_pmi(int rank, int local);
 
 void report_exit_to_pmi(int local, int code);
 
-/* Return whether the server has reported a failure. This never blocks. */
+/* Return whether the MPI program has failed. */
 int receive_mpi_failure(struct mpi_failure *failure);
 
-/* Report that all tasks have exited. The server closes its socket when no rank needs it any longer. */
+/* Report that all tasks have exited. pmi_source() returns -1 when no rank needs the server any longer. */
 void stop_pmi_server(void);
 
 #endif

@@ -139,6 +139,9 @@ static void apply_directive(char *at) {
         case 'P':
             self.pmi_description = at + 1;
             break;
+        case 'Z':
+            self.pmi_description = "";
+            break;
         case 'L':
             tasks_per_node = atoi(at + 1);
             break;

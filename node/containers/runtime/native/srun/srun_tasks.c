@@ -117,7 +117,7 @@ static void start(struct task *task, int local) {
             fail("/tmp");
         }
     }
-    int pmi_file = self.pmi_description ? connect_task_to_pmi(local) : STDERR_FILENO;
+    int pmi_file = connect_task_to_pmi(task->rank, local);
     bind_task(task->rank, local);
     if (self.limits) {
         set_soft_limits(self.limits);
@@ -396,7 +396,7 @@ static int poll_streams(void) {
     int count = 3, timeout_ms = poll_timeout_ms();
     fds[0] = (struct pollfd){self.signals, POLLIN, 0};
     fds[1] = (struct pollfd){needs_input() ? 0 : -1, POLLIN, 0};
-    fds[2] = (struct pollfd){pmi_control, POLLIN, 0};
+    fds[2] = (struct pollfd){pmi_source(), POLLIN, 0};
     if (fds[1].fd == 0 && is_in_background()) {
         fds[1].fd = -1;
         timeout_ms = TICK_MS;
@@ -428,7 +428,7 @@ static int poll_streams(void) {
 /* A rank can outlive its task, which is a wrapper script that a termination signal has killed. */
 static void wait_for_pmi_server(void) {
     stop_pmi_server();
-    for (int64_t began_ms = monotonic_ms(); pmi_control >= 0; flush_messages()) {
+    for (int64_t began_ms = monotonic_ms(); pmi_source() >= 0; flush_messages()) {
         int may_save = self.is_ending && !self.killed && !self.has_sent_kill;
         if (!self.is_job_ending && is_due(began_ms + (may_save ? MPI_CHECKPOINT_DELAY_MS : KILL_DELAY_MS))) {
             break;
@@ -496,9 +496,7 @@ int run(const int *ranks) {
         open_task_files(&self.here[index]);
     }
     self.signals = open_signals();
-    if (self.pmi_description) {
-        start_pmi_server(self.pmi_description, self.here->rank);
-    }
+    prepare_pmi();
     prepare_streams();
     /* An MPI launcher and its daemons are not tasks. Each rank has an `srun --rank` as its launcher. */
     int has_tasks = !getenv(LAUNCHER_VARIABLE);

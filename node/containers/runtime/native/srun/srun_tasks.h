@@ -48,7 +48,7 @@ struct local_step {
     int64_t wait_until_ms, kill_at_ms;
     const char *directory, *input, *output, *errors, *node_name;
     char *limits;                /* the soft resource limits of the srun that started the step */
-    const char *pmi_description; /* the input of the step's PMI server, or NULL */
+    const char *pmi_description; /* the input of the PMI server, "" if it cannot run, or NULL for a step without MPI */
     int is_job_ending;
     char **command;
     struct task *here;
