@@ -169,6 +169,7 @@ class StepControl:
     def _on_time_limit(self) -> None:
         now = time.strftime("%Y-%m-%dT%H:%M:%S")
         self._print(f"error: *** STEP {self._step_id} ON {self._first_node} CANCELLED AT {now} DUE TO TIME LIMIT ***")
+        self._code = max(self._code, 1)  # The tasks can handle the signal, and exit with 0.
         self._for_each_part(lambda part: part.signal(signal.SIGTERM))
         self._after(KILL_DELAY_S, partial(self._for_each_part, StepPart.kill))
 

@@ -18,7 +18,8 @@ from node.slurm.commands.step_claim import StepClaim
 from node.slurm.options.option_parser import ParsedOptions
 from node.slurm.options.steps import SlurmAllocation, StepRequest, step_request
 
-REMOTE_WRAPPER = 'cd "$1"; export TERM="$2"; shift 2; exec "$@"'
+REMOTE_WRAPPER = 'cd "$1" || [ -t 0 ] || exit 1; export TERM="$2"; shift 2; exec "$@"'
+"""Only a user at a terminal, who sees the error, continues in another directory."""
 
 
 def on_terminal(

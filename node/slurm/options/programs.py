@@ -15,12 +15,13 @@ from scheduler.model.ranges import Ranges
 
 LINES_MAX = 10_000
 PROLOG_EPILOG_SCRIPT = """before=$1 after=$2; shift 2
+lines=$("$before") || { echo "srun: error: --task-prolog failed status=$?" >&2; exit 1; }
 while IFS= read -r line; do case $line in
 "export "*=*) export "${line#export }";;
 "unset "*) unset "${line#unset }";;
 "print "*) echo "${line#print }";;
 esac; done <<END
-$("$before")
+$lines
 END
 trap : INT TERM HUP USR1 USR2
 "$@"; code=$?

@@ -45,7 +45,7 @@ _JOB_PREFIXES = (
 """Prefixes of the variables that describe a job or a step. A new job has its own, so it inherits none."""
 _OPTION_PREFIXES = ("SLURM_DIST", "SLURM_GPU_BIND", "SLURM_HINT", "SLURM_THREADS_PER_CORE", "SLURM_OPEN_MODE")
 """These variables are the user's own outside a job. Inside one, they repeat that job's options."""
-_STEP_PREFIXES = ("SLURM_CPU_BIND", "SLURM_LABELIO")
+_STEP_PREFIXES = ("SLURM_CPU_BIND", "SLURM_LABELIO", "PMI_", "PMIX_SERVER_URI", "PMIX_NAMESPACE", "PMIX_RANK")
 """These variables are the user's own outside a step."""
 
 PIDS_MAX = 1 << 22

@@ -123,6 +123,13 @@ def test_changed_time_limit_is_recorded_and_enforced(job, start):
     assert [(record.timed_out, record.code) for record in steps.read(job.list)] == [(True, 143)]
 
 
+def test_step_fails_at_its_time_limit_even_if_its_tasks_exit_with_zero(job, start):
+    step = start("sh", "-c", f"trap 'exit 0' TERM; {WITH_WORKER}")
+    step.stdout.readline()
+    job("--limit", "0", "1")
+    assert step.wait(timeout=30) == 1
+
+
 @pytest.mark.parametrize("memory", ["--mem=1G", "--mem=1024", "--mem-per-cpu=1024mb"])
 def test_steps_take_turns_with_memory(job, start, memory):
     job.environment |= {"SLURM_MEM_PER_NODE": "1030"}

@@ -222,6 +222,12 @@ def test_task_prolog_sets_variables_and_epilog_runs_after_exit(tmp_path: Path) -
     assert (ran.returncode, ran.stdout.splitlines()) == (143, ["told", "1 2", "after 1 2"])
 
 
+@pytest.mark.parametrize("prolog", ["false", "/nonexistent"])
+def test_task_does_not_start_after_a_failed_prolog(prolog: str) -> None:
+    ran = subprocess.run(with_prolog_and_epilog(["echo", "ran"], prolog, ""), capture_output=True, check=False)
+    assert (ran.returncode, ran.stdout) == (1, b"")
+
+
 def test_remote_srun_reads_its_launch_spec_and_then_passes_on_stdin(job: Job) -> None:
     parsed = SRUN.parse(
         ["-l", "-n4", "-N2", "sh", "-c", "echo $SLURM_PROCID $SLURM_NODEID $A $PWD $SLURMD_NODENAME; cat"]
@@ -367,8 +373,10 @@ def test_options_without_effect_are_reported(job: Job) -> None:
     assert job("--cpu-bind=none", "-u", "true")[2] == job("-Q", "--mem-bind=local", "true")[2] == ""
 
 
-def test_task_whose_directory_is_missing_does_not_stay_in_that_of_srun(job: Job) -> None:
-    assert job("--chdir=/nonexistent", "pwd", "-P")[:2] == (0, ["/tmp"])
+def test_task_whose_directory_is_missing_fails(job: Job) -> None:
+    code, lines, errors = job("--chdir=/nonexistent", "pwd", "-P")
+    assert (code, lines) == (1, [])
+    assert "--chdir" in errors
 
 
 def test_bound_task_gets_its_masks_and_a_nested_step_does_not_reuse_them(job: Job) -> None:

@@ -45,6 +45,9 @@ static int64_t mpi_failed_at_ms;
 /* Whether that failure decides the exit code. */
 static int has_mpi_failed;
 
+/* A step that reaches its time limit fails, even if its tasks handle the signal and exit with 0. */
+static int has_timed_out;
+
 /* Execute the command. On failure, print Slurm's error message and return Slurm's exit code. */
 static int exec_command(void) {
     char directory[PATH_LENGTH];
@@ -111,11 +114,10 @@ static void start(struct task *task, int local) {
     dup2(output_pipes ? pipes[output_pipes][1] : task->to[1], 2);
     message_mark = "";
     if (self.directory && chdir(self.directory) < 0) {
-        print_message("error: cannot change to %s: %s%s; going to /tmp instead", self.directory, strerror(errno),
+        print_message("error: cannot change to %s on %s: %s%s. Pass --chdir with a directory that every node has",
+                      self.directory, self.node_name, strerror(errno),
                       strncmp(self.directory, "/tmp/", 5) ? "" : " (a job has its own /tmp on each node)");
-        if (chdir("/tmp") < 0) {
-            fail("/tmp");
-        }
+        _exit(1);
     }
     int pmi_file = connect_task_to_pmi(task->rank, local);
     bind_task(task->rank, local);
@@ -334,6 +336,7 @@ static void on_time_limit(void) {
     time_t now = time(NULL);
     strftime(when, sizeof when, "%Y-%m-%dT%H:%M:%S", localtime(&now));
     queue_message("error: *** STEP %s ON %s CANCELLED AT %s DUE TO TIME LIMIT ***", step_id(), self.node_name, when);
+    has_timed_out = 1;
     if (self.record) {
         self.record->timed_out = 1;
     }
@@ -461,7 +464,7 @@ int exit_code(const struct task *task) {
 }
 
 static int highest_code(void) {
-    int highest = self.has_lost_output;
+    int highest = self.has_lost_output || has_timed_out;
     for (struct task *task = self.here; task < self.here + self.local; task++) {
         /* Other ranks fail in turn when they lose their peer. A kill remains visible, because it may be an OOM kill. */
         int was_killed = exit_code(task) == 128 + SIGKILL && !task->is_aborted;
