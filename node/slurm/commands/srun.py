@@ -213,9 +213,6 @@ def _in_new_job(components: Sequence[ParsedOptions]) -> int:
     if "test-only" in parsed:
         return print_expected_start(agents, request)
     placeholder = NewAllocation(agents, request, quiet="quiet" in parsed, within_s=immediate_timeout_s(parsed))
-    if "image" in parsed:  # An image does not have this host's directories.
-        for component in components:
-            component.values.setdefault("chdir", placeholder.allocation.variables.get("PWD", "/"))
     code = 1
     try:
         if len(components) > 1:

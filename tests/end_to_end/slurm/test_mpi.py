@@ -38,12 +38,6 @@ int main(int count, char **arguments) {
     return MPI_Finalize();
 }
 """
-SPAWNING_SCRIPT = """
-from mpi4py.futures import MPIPoolExecutor
-def main():
-    with MPIPoolExecutor(1) as pool:
-        print(pool.submit(str.lower, "SPAWNED").result())
-"""
 FOUR_RANKS = [f"{rank} of 4, 2 here, sum 6" for rank in range(4)]
 
 
@@ -63,7 +57,7 @@ def no_server_on_n2(ana: User) -> Iterator[None]:
 def test_wrapped_programs_form_one_communicator_without_a_launcher(ana: User) -> None:
     ana.write("programs.conf", "0 ./ranks\n* env ./ranks\n")
     ana.write("mpirun", "#!/bin/sh\nexit 1\n", 0o755)
-    script = "PATH=$PWD:$PATH srun --mpi=pmix -m cyclic --multi-prog programs.conf | sort; srun ls -A /tmp"
+    script = "PATH=$PWD:$PATH srun -m cyclic --multi-prog programs.conf | sort; srun ls -A /tmp"
     assert run_batch_job(ana, f"#SBATCH -N2 -n4 --mem=300M\n{script}")[1].splitlines() == FOUR_RANKS
 
 
@@ -76,45 +70,30 @@ def test_components_form_one_communicator(ana: User) -> None:
     assert run_batch_job(ana, script)[1].splitlines() == FOUR_RANKS
 
 
-def test_default_type_leaves_a_component_without_mpi_independent(ana: User) -> None:
-    components = "#SBATCH -n2 -N1 --mem=300M\n#SBATCH hetjob\n#SBATCH -n1 --mem=100M"
-    _, out = run_batch_job(ana, f"{components}\nSLURM_MPI_TYPE=pmix srun ./ranks : true; echo code $?")
-    assert out.count("of 2, 2 here") == 2
-    assert out.endswith("code 0\n")
+def test_component_without_mpi_needs_the_type_none(ana: User) -> None:
+    components = "#SBATCH -n1 --mem=100M\n#SBATCH hetjob\n#SBATCH -n2 -N1 --mem=300M"
+    step = "srun --mpi=none true : --mpi=pmix ./ranks | sort; srun true : ./ranks; echo code $?"
+    _, out = run_batch_job(ana, f"{components}\n{step}")
+    assert out.splitlines()[:2] == ["0 of 2, 2 here, sum 1", "1 of 2, 2 here, sum 1"]
+    assert "Pass --mpi=none" in out
+    assert out.endswith("code 1\n")
+
+
+def test_mpi4py_fetches_the_addresses_of_other_nodes_on_demand(ana: User) -> None:
+    ana.write("sum.py", "from mpi4py import MPI\nassert MPI.COMM_WORLD.allreduce(1) == 2\n")
+    settings = "OMPI_MCA_pmix_base_async_modex=1 OMPI_MCA_pmix_base_collect_data=0"
+    assert ana.shell(f"{settings} srun -N2 --mem=300M /usr/bin/python3 sum.py").code == 0
 
 
 def run_spawning(ana: User, command: str) -> str:
     subprocess.run(["mpicc.openmpi", "-o", ana.home / "spawning", ana.write("spawning.c", SPAWNING)], check=True)
-    ana.write("pool.py", SPAWNING_SCRIPT)
-    ana.write("main.py", "import pool\nif __name__ == '__main__':\n    pool.main()\n")
-    ana.write("wrapper", "#!/bin/sh\nexec ./spawning\n", 0o755)
-    ana.write("hides.sh", "#!/bin/sh\nexec ./spaw?ing\n", 0o755)
     return run_batch_job(ana, f"#SBATCH -N1 -n2 --mem=300M\nexport OMPI_MCA_rmaps_base_oversubscribe=1\n{command}")[1]
 
 
-@pytest.mark.parametrize(
-    "command",
-    [
-        "srun -n2 ./spawning",
-        "srun -n2 --mpi=pmix env LANG=C ./spawning",
-        "srun -n2 --mpi=pmix ./wrapper",
-        "srun -n2 --mpi=pmix sh -c 'exec ./spawning'",
-        "srun -n1 --mpi=pmix /usr/bin/python3 -u main.py",
-        "SRUN_USE_MPIRUN=1 srun -n2 --mpi=pmix ./hides.sh",
-    ],
-)
-def test_program_that_spawns_processes_gets_the_launcher(ana: User, command: str) -> None:
-    assert run_spawning(ana, command) == "spawned\n"
-
-
-def test_launcher_for_a_default_type_is_announced(ana: User) -> None:
-    notice, output = run_spawning(ana, "SLURM_MPI_TYPE=pmix srun -n2 ./wrapper").splitlines()
-    assert notice.startswith("srun: using mpirun, because")
-    assert output == "spawned"
-
-
-def test_undetected_spawn_names_the_setting(ana: User) -> None:
-    assert "Set SRUN_USE_MPIRUN=1" in run_spawning(ana, "srun -n2 --mpi=pmix ./hides.sh || true")
+def test_program_that_spawns_processes_fails_with_advice_that_works(ana: User) -> None:
+    out = run_spawning(ana, "srun ./spawning; echo code $?; SRUN_USE_MPIRUN=1 srun --mpi=pmix ./spawning")
+    assert "Set SRUN_USE_MPIRUN=1 and pass --mpi=pmix" in out
+    assert out.endswith("code 1\nspawned\n")
 
 
 def test_abort_stops_the_ranks_of_all_nodes(ana: User) -> None:
@@ -168,7 +147,7 @@ def test_components_get_one_signal_and_their_grace_period(ana: User) -> None:
 @pytest.mark.usefixtures("no_server_on_n2")
 @pytest.mark.parametrize("stop", STOPS)
 def test_ranks_of_the_launcher_get_one_signal_and_their_grace_period(ana: User, stop: str) -> None:
-    assert_ranks_save(ana, "-N2 -n4 -w n[1-2] --mem=300M", "srun ./ranks save", stop)
+    assert_ranks_save(ana, "-N2 -n4 -w n[1-2] --mem=300M", "srun --mpi=pmix ./ranks save", stop)
 
 
 @pytest.mark.usefixtures("no_server_on_n2")
@@ -178,8 +157,16 @@ def test_default_type_needs_no_launcher(ana: User) -> None:
 
 
 @pytest.mark.usefixtures("no_server_on_n2")
+def test_only_mpi_programs_fail_without_a_server_and_a_type(ana: User) -> None:
+    _, out = run_batch_job(ana, "#SBATCH -N2 -w n[1-2] --mem=300M\nsrun echo plain; srun ./ranks; echo code $?")
+    assert out.startswith("plain\nplain\nsrun: error")
+    assert "this step has no PMI server" in out
+    assert out.endswith("code 1\n")
+
+
+@pytest.mark.usefixtures("no_server_on_n2")
 def test_launcher_reports_the_distribution_that_it_ignores(ana: User) -> None:
-    _, out = run_batch_job(ana, "#SBATCH -N2 -n4 -w n[1-2] --mem=300M\nsrun -m cyclic ./ranks | sort")
+    _, out = run_batch_job(ana, "#SBATCH -N2 -n4 -w n[1-2] --mem=300M\nsrun --mpi=pmix -m cyclic ./ranks | sort")
     warning, *ranks = out.splitlines()
     assert "--distribution=cyclic is ignored" in warning
     assert ranks == FOUR_RANKS

@@ -186,6 +186,7 @@ def test_users_own_slurm_variables_are_exported_but_not_those_of_a_job_or_step()
     options = {"SLURM_CPU_BIND": "none", "SLURM_HINT": "compute_bound"}
     request = dict.fromkeys(("SLURM_MEM_PER_CPU", "SLURM_CPUS_ON_NODE", "SLURM_NTASKS", "SLURM_GPUS"), "1")
     step = dict.fromkeys(("SLURM_JOB_ID", "SLURM_STEP_ID", "SLURM_ARRAY_TASK_ID", "SLURM_NNODES_HET_GROUP_0"), "1")
+    step |= {"PMI_FD": "10", "PMIX_NAMESPACE": "fofoca.1"}
     assert environment("ALL", own | options | request) == own | options
     assert environment("ALL", own | options | request | step) == own
 

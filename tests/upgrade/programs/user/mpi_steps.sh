@@ -36,7 +36,7 @@ srun ./.sum
 srun --mpi=pmix sh wrapper.sh
 srun ./.sum abort
 echo "abort: $?"
-OMPI_MCA_rmaps_base_oversubscribe=1 srun ./.spawn
+OMPI_MCA_rmaps_base_oversubscribe=1 SRUN_USE_MPIRUN=1 srun --mpi=pmix ./.spawn
 echo "spawn: $?"
 END
 sbatch -W job.sh >&2

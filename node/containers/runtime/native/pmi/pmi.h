@@ -10,7 +10,7 @@
 
 enum { KEY_LENGTH = 40, NODES_MAX = 1024 };
 
-#define USE_LAUNCHER "Start the program with mpirun, or set SRUN_USE_MPIRUN=1 and pass --mpi="
+#define USE_LAUNCHER(type) "Set SRUN_USE_MPIRUN=1 and pass --mpi=" type ", or start the program with mpirun"
 
 enum mpi_state { UNUSED, INITIALIZED, FINALIZED };
 

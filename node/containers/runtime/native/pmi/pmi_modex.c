@@ -205,6 +205,7 @@ void on_modex_message(enum kind kind, const char *bytes, size_t length) {
         struct fence_header fence;
         struct data_header data;
     } header = {.fence = {0}};
+
     size_t size = kind == PARTIAL_FENCE ? sizeof header.fence : kind >= DATA_REQUEST ? sizeof header.data : 0;
     memcpy(&header, bytes, kind == HELLO || kind == LEAVING ? sizeof header.node : size);
     if (kind >= DATA_REQUEST && header.data.destination != (uint32_t)step.node) {

@@ -43,7 +43,7 @@ static pmix_status_t on_job_control(const pmix_proc_t *process, const pmix_proc_
 
 /* The library's own error does not say what to do. */
 static pmix_status_t refuse(const pmix_proc_t *process, const char *call) {
-    report_failure(1, "task %u called %s. " USE_LAUNCHER "pmix", process->rank, call);
+    report_failure(1, "task %u called %s. " USE_LAUNCHER("pmix"), process->rank, call);
     return PMIX_ERR_NOT_SUPPORTED;
 }
 

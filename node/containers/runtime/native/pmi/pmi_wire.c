@@ -202,7 +202,6 @@ void serve_request(struct task *task) {
         int code = *field("exitcode") ? atoi(field("exitcode")) : 1;
         report_failure(code, "task %d called MPI_Abort with code %d", task->rank, code);
     } else {
-        report_failure(1, "task %d sent the unsupported PMI request %.40s. " USE_LAUNCHER "pmi2", task->rank,
-                       request);
+        report_failure(1, "task %d sent the unsupported PMI request %.40s. " USE_LAUNCHER("pmi2"), task->rank, request);
     }
 }

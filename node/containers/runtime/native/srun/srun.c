@@ -333,7 +333,8 @@ static int is_simple(int count, char **arguments) {
             return 0;
         }
     }
-    return !(verbose && passed) && optind < count && self.tasks > 0 && self.tasks <= TASKS_MAX && cpus > 0 && choose_mpi();
+    return !(verbose && passed) && optind < count && self.tasks > 0 && self.tasks <= TASKS_MAX && cpus > 0 &&
+           choose_mpi();
 }
 
 /* Execute fofoca-slurm, which can contact other nodes. */

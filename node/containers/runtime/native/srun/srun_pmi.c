@@ -78,7 +78,8 @@ static void start_server(const char *description) {
 }
 
 static void remove_inherited_variables(void) {
-    const char *prefixes[] = {"PMI_", "PMIX_SERVER_URI", "PMIX_NAMESPACE=", "PMIX_RANK=", "OMPI_COMM_WORLD_", "MPI_LOCAL"};
+    const char *prefixes[] = {
+        "PMI_", "PMIX_SERVER_URI", "PMIX_NAMESPACE=", "PMIX_RANK=", "OMPI_COMM_WORLD_", "MPI_LOCAL"};
     char **kept = environ;
     for (char **variable = environ; *variable; variable++) {
         int is_kept = 1;
