@@ -168,7 +168,6 @@ def run_step(
     name = parsed.get("job-name") or os.path.basename(parsed.words[0])
     kind = mpi_type(parsed, allocation.variables)
     servers = os.environ.pop(DESCRIPTION_VARIABLE, None)
-    uses_launcher = False
     if servers:  # The other components depend on this layout.
         request = request.pinned()
     propagate = _propagate(agents, allocation, parsed, is_in_job=containers.local_index is not None)
@@ -179,9 +178,9 @@ def run_step(
     stack = ExitStack()
     try:
         request = claim.request
-        if servers is None and kind != NO_MPI and (kind or request.tasks > 1):
+        if needs_mpi := servers is None and kind != NO_MPI and (kind or request.tasks > 1):
             request, servers = _prepare_mpi(containers, allocation, parsed, request, kind, stack)
-            uses_launcher = servers is None
+        uses_launcher = needs_mpi and servers is None
         node_indices = request.nodes
         node_names = [allocation.nodes[node_index] for node_index in node_indices]
         variables = step_variables(parsed, request, claim.step, node_names, os.environ.get("SLURM_JOB_NAME", name))
