@@ -156,6 +156,30 @@ def test_single_task_and_type_none_get_no_server_even_inside_another_step(job: J
         assert (code, set(lines)) == (0, {"0 of 1, 1 here, sum 0"})
 
 
+@pytest.mark.parametrize(
+    ("options", "sizes"),
+    [
+        ("-n2", ["2", "2"]),
+        ("-n2 --mpi=openmpi", ["2", "2"]),
+        ("--mpi=pmi2", ["1"]),
+        ("-n1", []),
+        ("-n2 --mpi=none", []),
+    ],
+)
+def test_python_srun_gives_the_same_steps_a_server(job: Job, options: str, sizes: list[str]) -> None:
+    assert job("--open-mode=truncate", *options.split(), "printenv", "PMI_SIZE")[1] == sizes
+
+
+def test_only_a_type_selects_a_launcher(job: Job, server: Path) -> None:
+    launcher = job.directory / "mpirun"
+    launcher.write_text("#!/bin/sh\necho launcher\n")
+    launcher.chmod(0o755)
+    job.environment |= {"PATH": f"{job.directory}:{job.environment['PATH']}", "SRUN_USE_MPIRUN": "1"}
+    assert job("--mpi=pmix", "-n2", "true")[1] == ["launcher"]
+    server.unlink()
+    assert "no PMI server" in job("--open-mode=truncate", "-n2", "mpich")[2]
+
+
 def test_single_task_runs_without_an_installed_server(job: Job, server: Path) -> None:
     server.unlink()
     assert job("mpich")[:2] == (0, ["0 of 1, 1 here, sum 0"])

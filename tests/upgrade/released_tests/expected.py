@@ -35,6 +35,8 @@ _SAME_PID = "It expects the process ID 2. Jobs with equal IDs overwrote each oth
 _REWORDED = "It depends on the wording of a message."
 _PATCHES_SOURCES = "It replaces an internal method for stored results. The current test checks the same rule."
 _INTERNAL = "It uses an internal name that has changed. The current test with this name checks the same rule."
+_NO_MPI_SEARCH = "It relies on the search of a step's files for MPI, whose misses gave wrong results with exit code 0."
+_MPI = "end_to_end/slurm/test_mpi.py"
 _CONSOLE = "end_to_end/test_console_in_browser.py"
 DIFFERENCES: dict[str, tuple[Difference, ...]] = {
     "ca3f6de": (
@@ -196,6 +198,18 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
             "sim/purchase/test_chances.py::test_free_change_is_part",
             "Without new hardware",
             "It expects advice to overcommit from a trace that cannot show whether that is safe.",
+        ),
+    ),
+    "a04affa": (
+        Difference(f"{_MPI}::test_default_type_leaves_a_component", "MPI_Init", _NO_MPI_SEARCH),
+        Difference(f"{_MPI}::test_program_that_spawns_processes", "spawned", _NO_MPI_SEARCH, is_intermittent=True),
+        Difference(f"{_MPI}::test_launcher_for_a_default_type", "Error", _NO_MPI_SEARCH),
+        Difference(f"{_MPI}::test_ranks_of_the_launcher_get_one_signal", "all ranks run", _NO_MPI_SEARCH),
+        Difference(f"{_MPI}::test_launcher_reports_the_distribution", "no PMI server", _NO_MPI_SEARCH),
+        Difference(
+            "end_to_end/slurm/test_surroundings.py",
+            "descriptors",
+            "It lists the open files of a step with several tasks, which now include PMI_FD.",
         ),
     ),
 }

@@ -1,6 +1,7 @@
 #!/bin/bash
 # Print what a script and its steps find around them: process IDs, signals, limits, variables and exit codes.
 # The guide lists the variables that only one side has. The reference cluster binds no tasks.
+# Steps with several tasks have --mpi=none, which is the default only in Slurm.
 NOT_COMPARED='FOFOCA|^SLURM_(WORKING_CLUSTER|JOB_START_TIME|JOB_END_TIME)$|_PACK_GROUP_|_MCA_|^UCX_|_CPU_BIND'
 cat >survey <<'JOB'
 #!/bin/bash
@@ -29,14 +30,14 @@ echo "== a caller with unusual signals, limits and umask"
     unusual sbatch -Q --wait --mem=100M -o script.out survey
     unusual sbatch -Q --wait --mem=100M -o array.out -a 1 survey
     unusual sbatch -Q --wait --mem=100M -o step.out --wrap 'srun ./survey'
-    unusual sbatch -Q --wait --mem=100M -N2 -o nodes.out --wrap 'srun -o node%n.out ./survey'
+    unusual sbatch -Q --wait --mem=100M -N2 -o nodes.out --wrap 'srun --mpi=none -o node%n.out ./survey'
     unusual srun -Q --mem=100M ./survey >alone.out
 )
 for name in script array step node0 node1 alone; do sed "s/^/$name: /" $name.out; done
 
 echo "== a script with unusual signals and umask starts a step"
 submit -N2 -o nodes.out --wrap 'umask 077; exec 7</dev/null
-    for count in 1 2; do env --ignore-signal=HUP,USR2 --block-signal=USR1 srun -N$count -o inner$count%n.out ./survey; done' >/dev/null
+    for count in 1 2; do env --ignore-signal=HUP,USR2 --block-signal=USR1 srun --mpi=none -N$count -o inner$count%n.out ./survey; done' >/dev/null
 for name in inner10 inner20 inner21; do head -n -2 $name.out | sed "s/^/$name: /"; done
 
 echo "== concurrent jobs"
