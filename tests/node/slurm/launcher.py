@@ -12,6 +12,8 @@ from tests.sanitizers import SanitizedProgram
 
 MPI_SOURCE = Path(__file__).with_name("mpi_program.c")
 PYTHON_SRUN = """#!{python}
+import sys
+sys.path.insert(0, "{root}")
 from node.slurm.options import steps
 steps.PROGRAM = "{program}"
 from node.slurm.commands import job_containers
@@ -26,7 +28,8 @@ def build_srun(directory: Path) -> SanitizedProgram:
     table = directory / "steps"
     program = SanitizedProgram(steps.SRUN, directory, f'-DSTEPS="{table}"')
     fallback = directory / steps.FALLBACK_PROGRAM
-    fallback.write_text(PYTHON_SRUN.format(python=sys.executable, program=program.path, table=table))
+    root = Path(__file__).parents[3]
+    fallback.write_text(PYTHON_SRUN.format(python=sys.executable, root=root, program=program.path, table=table))
     fallback.chmod(0o755)
     return program
 

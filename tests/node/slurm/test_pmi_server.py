@@ -176,6 +176,7 @@ def test_only_a_type_selects_a_launcher(job: Job, server: Path) -> None:
     launcher.chmod(0o755)
     job.environment |= {"PATH": f"{job.directory}:{job.environment['PATH']}", "SRUN_USE_MPIRUN": "1"}
     assert job("--mpi=pmix", "-n2", "true")[1] == ["launcher"]
+    assert "execve(): missing" in job("--mpi=pmix", "-n2", "missing")[2]
     server.unlink()
     assert "no PMI server" in job("--open-mode=truncate", "-n2", "mpich")[2]
 
