@@ -203,12 +203,12 @@ DIFFERENCES: dict[str, tuple[Difference, ...]] = {
     "a04affa": (
         Difference(f"{_MPI}::test_default_type_leaves_a_component", "MPI_Init", _NO_MPI_SEARCH),
         Difference(f"{_MPI}::test_program_that_spawns_processes", "spawned", _NO_MPI_SEARCH, is_intermittent=True),
-        Difference(f"{_MPI}::test_launcher_for_a_default_type", "Error", _NO_MPI_SEARCH),
+        Difference(f"{_MPI}::test_launcher_for_a_default_type", "too many values", _NO_MPI_SEARCH),
         Difference(f"{_MPI}::test_ranks_of_the_launcher_get_one_signal", "all ranks run", _NO_MPI_SEARCH),
         Difference(f"{_MPI}::test_launcher_reports_the_distribution", "no PMI server", _NO_MPI_SEARCH),
         Difference(
             "end_to_end/slurm/test_surroundings.py",
-            "descriptors",
+            "terminal not a tty",
             "It lists the open files of a step with several tasks, which now include PMI_FD.",
         ),
     ),
