@@ -149,6 +149,10 @@ def test_tasks_without_mpi_need_no_temporary_files_and_can_leave_children(job: J
     assert job("-n2", "sh", "-c", "ls -A $TMPDIR; sleep 3 <&- >&- 2>&- &") == (0, [], "")
 
 
+def test_server_starts_under_a_file_size_limit(job: Job) -> None:
+    assert job("sh", "-c", f"ulimit -f 0; {job.program} -n2 printenv PMI_SIZE") == (0, ["2", "2"], "")
+
+
 def test_single_task_and_type_none_get_no_server_even_inside_another_step(job: Job) -> None:
     for options in (["-n1"], ["-n2", "--mpi=none"]):
         assert job(*options, "printenv", "PMI_FD", "PMIX_RANK")[:2] == (1, [])

@@ -45,9 +45,8 @@ int can_serve_pmi(void) {
 
 /* `control` remains -1 if the server cannot start. */
 static void start_server(const char *description) {
-    int ends[2], input = syscall(SYS_memfd_create, "step", 0);
-    if (dprintf(input, "%s %s", id, description) < 0 ||
-        socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, ends) < 0 ||
+    int ends[2], input[2];
+    if (pipe(input) < 0 || socketpair(AF_UNIX, SOCK_SEQPACKET | SOCK_CLOEXEC, 0, ends) < 0 ||
         !send_fds(ends[0], 2, (int[]){listener, STDERR_FILENO})) {
         fail("cannot start the PMI server");
     }
@@ -60,8 +59,8 @@ static void start_server(const char *description) {
         char rank[16];
         snprintf(rank, sizeof rank, "%d", self.here->rank);
         setsid();
-        lseek(input, 0, SEEK_SET);
-        dup2(input, STDIN_FILENO);
+        dup2(input[0], STDIN_FILENO);
+        close(input[1]);
         dup2(ends[1], STDOUT_FILENO);
         syscall(SYS_close_range, 3, ~0U, 0);
         exec_server("--serve", rank);
@@ -69,7 +68,9 @@ static void start_server(const char *description) {
     if (pid > 0) {
         waitpid(pid, NULL, 0);
     }
-    close(input);
+    close(input[0]);
+    dprintf(input[1], "%s %s", id, description);
+    close(input[1]);
     close(ends[1]);
     control = ends[0];
     if (read(control, &(char){0}, 1) != 1) {
