@@ -95,7 +95,6 @@ def run_on_two_nodes(job: Job, relay: list[str], *words: str, first_rank: int = 
 
 @pytest.mark.parametrize("library", ["openmpi", "mpich"])
 def test_program_forms_one_communicator_without_an_option(job: Job, library: str) -> None:
-    job.environment["SLURM_FOFOCA_COMPATIBLE"] = "1"  # Tasks then inherit only PMI_FD.
     assert job("-n2", "env", library)[:2] == (0, ["0 of 2, 2 here, sum 1", "1 of 2, 2 here, sum 1"])
     assert job("-n1", "--mpi=pmix", library)[:2] == (0, ["0 of 1, 1 here, sum 0"])
 
