@@ -224,11 +224,17 @@ def prepare_streams() -> None:
 
 
 def read_some(descriptor: int, size: int) -> bytes:
-    """Like `os.read`, but return UTF-8 from a Windows console."""
+    """Like `os.read`, but wait if the descriptor is not blocking, and return UTF-8 from a Windows console."""
     if IS_WINDOWS:
         with open(descriptor, "rb", buffering=0, closefd=False) as file:
             return file.read(size)
-    return os.read(descriptor, size)
+    while True:
+        try:
+            return os.read(descriptor, size)
+        except BlockingIOError:
+            import select
+
+            select.select([descriptor], [], [])
 
 
 def write_some(descriptor: int, data: memoryview) -> int:
@@ -245,10 +251,25 @@ def write_some(descriptor: int, data: memoryview) -> int:
         return 0
 
 
+def may_have_data(descriptor: int) -> bool:
+    """Return whether a descriptor is neither a terminal nor at its end, without reading it. Raises OSError."""
+    status = os.fstat(descriptor)
+    if os.isatty(descriptor) or (not IS_WINDOWS and os.path.samestat(status, os.stat(os.devnull))):
+        return False
+    if IS_WINDOWS or stat.S_ISCHR(status.st_mode):
+        return True
+    if stat.S_ISREG(status.st_mode):  # The files of /proc have no size.
+        return bool(os.pread(descriptor, 1, os.lseek(descriptor, 0, os.SEEK_CUR)))
+    import select
+
+    is_readable = bool(select.select([descriptor], [], [], 0)[0])
+    return not is_readable or has_unread_data(descriptor)
+
+
 def has_unread_data(descriptor: int) -> bool:
     """Return whether a pipe or a file has data, without reading it. Raises OSError."""
     status = os.fstat(descriptor)
-    if not stat.S_ISFIFO(status.st_mode):
+    if not (stat.S_ISFIFO(status.st_mode) or stat.S_ISSOCK(status.st_mode)):
         return stat.S_ISREG(status.st_mode) and os.lseek(descriptor, 0, os.SEEK_CUR) < status.st_size
     if sys.platform == "win32":
         import _winapi

@@ -348,7 +348,8 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
         """
         if self.gang is not None:
             return False
-        is_script_array = self.is_batch_script and self.array is not None and not self.files.has_work_directory
+        needs_own = self.files.has_work_directory or self.life.stdin_open
+        is_script_array = self.is_batch_script and self.array is not None and not needs_own
         return self.reuse or (is_script_array and self.image == HOST_IMAGE and self.network == HOST_NETWORK)
 
     @property

@@ -66,6 +66,8 @@ def require_version(spec: JobSpec, version: ActiveVersion) -> None:
         return
     for row in used_options(spec):
         version.require(row.since, _as_typed(row))
+    if spec.life.stdin_open and spec.user is not None:
+        version.require(11, "--stdin-open for a local account")
 
 
 def _as_typed(row: Option) -> str:

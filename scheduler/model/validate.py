@@ -333,14 +333,10 @@ def _check_life(spec: JobSpec) -> None:
         "with overrides for the image's check",
         "Either define a complete health check or override the image's check, not both.",
     )
-    for name in ("terminal", "stdin_open"):
-        allowed = not getattr(spec.life, name) or not (spec.shares_containers or spec.user is not None)
-        _require(
-            allowed,
-            f"life.{name}",
-            True,
-            "This option cannot be used with `reuse`, or for a job that runs as a host user.",
-        )
+    expected = "This option cannot be used with `reuse`"
+    _require(not (spec.life.stdin_open and spec.shares_containers), "life.stdin_open", True, f"{expected}.")
+    allowed = not spec.life.terminal or not (spec.shares_containers or spec.user is not None)
+    _require(allowed, "life.terminal", True, f"{expected}, or for a job that runs as a host user.")
     expected = (
         "This option cannot be used with `init`, `reuse`, a batch script or a gang, because an init process is PID 1 "
         "in those cases."

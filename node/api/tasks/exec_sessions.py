@@ -76,7 +76,8 @@ names the right node.
 class ExecBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A request to run a command in a task, to copy files, or to connect to the task's TCP `port`.
 
-    `user` is a USER[:GROUP] of the task's image.
+    `user` is a USER[:GROUP] of the task's image. With `input_of`, the session's input becomes the standard input of
+    that attempt of a task with `life.stdin_open`. Each byte of its output then acknowledges 64 KiB.
     """
 
     argv: tuple[str, ...] = ()
@@ -89,6 +90,7 @@ class ExecBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     idle_s: int = IDLE_S
     user: str = ""
     port: int = 0
+    input_of: int = 0
 
 
 class ControlBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -198,6 +200,7 @@ async def execute(context: RequestContext, body: ExecBody) -> SessionDocument:
         idle_s=body.idle_s,
         user=body.user,
         port=body.port,
+        input_of=body.input_of,
     )
     check(exec_request)
     requested_id = job_id(context.path("id"))
@@ -426,6 +429,8 @@ async def _open(services: Services, request: _Open) -> str:
     job = get_visible_job(services, caller, request.job)
     require_account(services.admission, caller, job.spec, f"run commands or copy files in job {job.id}")
     node, id = find_running(services, caller, request.job, request.index)
+    if request.exec_request.input_of not in (0, id.attempt):
+        raise NotFound(f"Attempt {request.exec_request.input_of} of the task is not running.")
     start = _Start(id, request.user, request.exec_request, request.access)
     start_call = START_AS if request.exec_request.user else START
     token = await call_node(services, node, start_call, start)

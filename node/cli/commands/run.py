@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 import click
 
 from fofoca.documents import JobDocument, SubmittedDocument, TaskDocument
-from fofoca.local_system import has_unread_data, is_closed_pipe, signal_main_thread
+from fofoca.local_system import has_unread_data, is_closed_pipe, may_have_data, signal_main_thread
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.plain_text import printable
@@ -26,7 +26,7 @@ from node.cli.options import job
 from node.cli.output import print_warnings
 from node.cli.task_output import POLL_INTERVAL_S, Stream, follow_all
 from node.command_support import connect
-from node.command_support.exit_codes import INCOMPLETE, INTERRUPTED, PIPE_CLOSED, TASK_FAILED
+from node.command_support.exit_codes import INCOMPLETE, INTERRUPTED, PIPE_CLOSED, TASK_FAILED, CommandError
 from node.command_support.risk_prompt import print_warning
 from node.command_support.task_pages import fetch_all_ranks, is_open_ended, with_all_tasks
 from node.command_support.waiting import RETRY_S, is_retryable, wait_for
@@ -53,26 +53,28 @@ COMMAND_NOT_FOUND = 127
     is_flag=True,
     help="Do not print status messages, such as why the job is pending or how it finished.",
 )
-@click.option("--interactive", "-i", is_flag=True, help="Forward standard input to the command.")
+@click.option("--interactive", "-i", is_flag=True, help="Forward standard input even if it is a terminal.")
+@click.option("--no-input", "-n", is_flag=True, help="Do not read redirected standard input, as with `ssh -n`.")
 @click.option("--tty", "-t", is_flag=True, help="Allocate a pseudo-TTY.")
 @click.option(
     "--rm", is_flag=True, expose_value=False, hidden=True, help="As in docker. Containers are always removed."
 )
 @connect.connection_options
 def run(
-    command: tuple[str, ...], quiet: bool, interactive: bool, tty: bool, pip: tuple[str, ...], **given: Any
+    command: tuple[str, ...], quiet: bool, interactive: bool, no_input: bool, tty: bool, pip: tuple[str, ...], **given: Any
 ) -> None:
     """Run a job, stream its output, and return its exit code.
 
     Without --image, the command runs as you, in the current directory, with your environment and a node's software.
-    If the nodes do not have this directory, add --sync. In a lab that root starts, they have it with --shared-files.
+    If the nodes do not have this directory, add --sync.
 
     If the job has several tasks, each line is prefixed with its task index, and the exit code is the highest of all
     tasks. A task that was killed by a signal counts as 128 plus the signal number. A task that never ran counts as 1.
     Pressing Ctrl-C or closing the output pipe cancels the job.
 
-    Use -i to forward standard input, or -it to attach this terminal, for example for a shell. Both require `sh` in the
-    image.
+    Input from a file or a pipe is forwarded, and every task and every retry receives all of it. Add -n inside a loop
+    that reads from a pipe, such as `ls | while read name`. Use -it to attach this terminal, for example for a shell.
+    Both -i and -t require `sh` in the image.
 
     If you read the output slowly, the tasks block as they would on a pipe, so that no output is dropped. If output is
     still missing, the command reports it on stderr and exits with code 74 instead of 0.
@@ -85,35 +87,65 @@ def run(
     """
     if pip and (interactive or tty):
         raise click.UsageError("--pip cannot be combined with -i or -t. Use an image with the packages.")
+    if interactive and no_input:
+        raise click.UsageError("-i cannot be combined with --no-input.")
+    has_input = not no_input and _has_redirected_input(given)
     if interactive or tty:
-        _with_terminal(command, given, interactive=interactive, tty=tty)
-    accepted = job_body.submit_job(command, given, pip=pip, attached=1)
-    has_warned = quiet or _warn_about_input()
+        _with_terminal(command, given, interactive=interactive or has_input, tty=tty)
+    code, job_id = _run_attached(command, given, pip, quiet=quiet, has_input=has_input)
+    _receive_results(job_id, quiet=quiet)
+    may_be_image = not given["image"] and not click.get_current_context().meta[job.DASHES]
+    if code == COMMAND_NOT_FOUND and may_be_image and not quiet and not os.path.isfile(command[0]):
+        print(f"fofoca: If {command[0]} is an image, use --image {command[0]}.", file=sys.stderr)
+    raise click.exceptions.Exit(code)
+
+
+def _has_redirected_input(options: dict[str, Any]) -> bool:
+    """Return whether standard input can still have data, and no option gives it or the task's input another use."""
+    if options["input"] or options["terminal"] or "-" in (options["each_line"], options["each_row"]):
+        return False
+    try:
+        return may_have_data(sys.stdin.fileno())
+    except (OSError, ValueError):  # Standard input is closed.
+        return False
+
+
+def _run_attached(
+    command: tuple[str, ...], options: dict[str, Any], pip: tuple[str, ...], *, quiet: bool, has_input: bool
+) -> tuple[int, int]:
+    """Submit a job, connect its standard streams, and return its exit code and its ID."""
+    if has_input and options["reuse"]:
+        raise CommandError("Cannot forward standard input to the tasks of --reuse. To run without it, add --no-input.")
+    forwards = has_input and connect.agents().get_cluster_version().json()["active"] >= 11
+    if has_input and not forwards:
+        _refuse_input()
+    accepted = job_body.submit_job(command, options | {"stdin_open": True} if forwards else options, pip=pip, attached=1)
+    forwarder = None
+    if forwards:
+        from node.cli.task_input import InputForwarder
+
+        forwarder = InputForwarder(connect.agents(), accepted["id"], sys.stdin.fileno())
     try:
         code = follow_output(accepted, quiet=quiet)
     except click.exceptions.Exit as interruption:  # The job is cancelled, and may have written files.
         code = interruption.exit_code
-    if not has_warned:  # The writer of a pipe may have been slow.
-        _warn_about_input()
-    _receive_results(accepted["id"], quiet=quiet)
-    may_be_image = not given["image"] and not click.get_current_context().meta[job.DASHES]
-    if code == COMMAND_NOT_FOUND and may_be_image and not quiet and not os.path.isfile(command[0]):
-        hint = f"If {command[0]} is an image, use --image {command[0]}."
-        if connect.lab_runtime() == "lxc":
-            hint = f"This lab looks for programs in the image busybox and on this machine. {hint}"
-        print(f"fofoca: {hint}", file=sys.stderr)
-    raise click.exceptions.Exit(code)
+    finally:
+        if forwarder:
+            forwarder.close()
+    if forwarder and forwarder.failure and code:
+        print(f"fofoca: Cannot forward standard input: {printable(forwarder.failure).rstrip('.')}.", file=sys.stderr)
+        code = INCOMPLETE
+    if has_input and not forwards and not code:  # The writer of a pipe may have been slow.
+        _refuse_input()
+    return code, accepted["id"]
 
 
-def _warn_about_input() -> bool:
-    """Warn and return True if standard input has data. It stays unread, because a calling loop may need it."""
-    try:
-        has_data = has_unread_data(sys.stdin.fileno())
-    except (OSError, ValueError):  # Standard input is closed, or cannot be inspected.
-        return False
-    if has_data:
-        print_warning("the job does not receive your standard input. To forward it, add -i")
-    return has_data
+def _refuse_input() -> None:
+    """Raise CommandError if standard input has data, which a cluster that is being upgraded cannot take."""
+    if has_unread_data(sys.stdin.fileno()):
+        raise CommandError(
+            "Cannot forward standard input before cluster version 11. Add -i to forward it, or --no-input to ignore it."
+        )
 
 
 def _receive_results(job_id: int, *, quiet: bool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 from node.containers.runtime.errors import (
@@ -11,6 +12,7 @@ from node.containers.runtime.errors import (
 )
 from node.containers.runtime.index import ContainerIndex
 from node.containers.runtime.protocol import (
+    INPUT_HELPER,
     AttachCommand,
     AttachUser,
 )
@@ -36,6 +38,15 @@ class ProcessAccess:
         else:
             pid = None
         return set() if pid is None else {pid}
+
+    def input_command(self, name: str) -> tuple[str, ...]:
+        """Return the command that copies its stdin to a container's. Raises UnknownContainerError or EnterError."""
+        directory = self._index.existing(name)
+        spec = directory.spec()
+        pid = directory.supervisor_pid()
+        if pid is None or spec is None or not spec.stdin_open:
+            raise EnterError(name, "its standard input is not open")
+        return (sys.executable, "-I", "-S", str(INPUT_HELPER), str(pid), str(directory.path))
 
     def attach_command(self, name: str, *, tty: bool = False) -> AttachCommand:
         """Return the commands that run a program with a container's namespaces, cgroups, seccomp filter and

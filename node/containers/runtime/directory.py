@@ -19,7 +19,8 @@ This module defines the names, formats and atomicity of these files:
     stdout, stdout.OFFSET, reader.stdout, stderr, ...   See logs.py.
 
 SIGHUP makes the supervisor read `stop`, `lease`, `signal` and `time_limit`. SIGTERM means that the host is shutting
-down: the supervisor stops the container gracefully and records it as lost.
+down: the supervisor stops the container gracefully and records it as lost. SIGUSR1 ends the input of a command
+with `stdin_open`.
 
 The existence of `supervisor`, `running` and `exit` is itself a signal. The supervisor therefore writes each under its
 name with a leading dot, possibly overwriting an old file, and then renames it. `exit` is not synced, because a power

@@ -147,6 +147,7 @@ class LogChunk:
 
 
 COPY_HELPER = Path(__file__).with_name("copy_files.py")
+INPUT_HELPER = Path(__file__).with_name("write_input.py")
 RELAY_HELPER = Path(__file__).with_name("relay_port.py")
 
 

@@ -249,7 +249,7 @@ class ContainerSpec:
     terminal: bool = False
     """Whether the command's stdin, stdout and stderr are a terminal."""
     stdin_open: bool = False
-    """Whether the command's stdin stays open and never reaches end of file."""
+    """Whether the command's stdin is a pipe that stays open until a session has sent its input."""
     files: FileMounts = field(default_factory=FileMounts)
     privileges: Privileges = field(default_factory=Privileges)
     limits: AdditionalLimits = field(default_factory=AdditionalLimits)

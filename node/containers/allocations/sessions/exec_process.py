@@ -42,6 +42,8 @@ class ExecRequest(msgspec.Struct, frozen=True, array_like=True):
     """The USER[:GROUP] of the image that runs the command, or "" for the task's user."""
     port: int = 0
     """The TCP port of the task to which the session connects instead of running a command, or 0."""
+    input_of: int = 0
+    """The attempt whose standard input the session provides instead of running a command, or 0."""
 
 
 class ExecSession(msgspec.Struct):

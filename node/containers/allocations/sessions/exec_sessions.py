@@ -125,6 +125,9 @@ class ExecSessions:
         elif request.port:
             arguments = [*attach.relay, str(request.port)]
             action = f"port {request.port}"
+        elif request.input_of:
+            arguments = [*attach.command]
+            action = "standard input"
         elif attach.refusal:
             raise CallerError(f"Cannot run a command in task {container}: {attach.refusal}.")
         else:
@@ -142,6 +145,8 @@ class ExecSessions:
         return token
 
     async def _attach_command(self, container: str, request: ExecRequest) -> AttachCommand:
+        if request.input_of:
+            return AttachCommand(self._runtime.access.input_command(container), files=())
         for _ in range(round(THAW_WAIT_S / THAW_POLL_S)):
             if not self._runtime.freezer.is_frozen(container):
                 break
@@ -241,7 +246,10 @@ def check(request: ExecRequest) -> None:
             "",
             f"The arguments must not contain NUL characters, and can have at most {ARGV_BYTES_MAX:,} bytes in total.",
         )
-    if request.port:
+    if request.input_of:
+        if request != ExecRequest(idle_s=request.idle_s, input_of=request.input_of):
+            raise InvalidValue("input_of", request.input_of, "Combine it only with task and idle_s.")
+    elif request.port:
         if not 1 <= request.port <= PORT_MAX or request.argv or request.copy or request.tty or request.user:
             raise InvalidValue("port", request.port, f"Use 1 to {PORT_MAX}, without argv, copy, tty and user.")
     elif request.copy:

@@ -15,6 +15,7 @@
 #include "supervise_inside.h"
 #include "supervise_memory.h"
 #include "supervise_notices.h"
+#include "supervise_output.h"
 #include "supervise_range.h"
 #include "supervise_state.h"
 #include "supervise_usage.h"
@@ -346,6 +347,10 @@ void on_signal(void) {
         }
         if (info.ssi_signo == SIGHUP) {
             on_control_files();
+        }
+        if (info.ssi_signo == SIGUSR1 && config.stdin_open) {
+            config.stdin_open = 0;
+            close(INPUT_FD);
         }
         if (info.ssi_signo == SIGQUIT) {
             begin_stop(0);

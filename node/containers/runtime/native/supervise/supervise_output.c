@@ -206,8 +206,8 @@ int open_terminal(struct stream *stream) {
 
 void open_input(void) {
     int ends[2];
-    if (pipe2(ends, O_CLOEXEC) < 0 || dup2(ends[0], 0) < 0 ||
-        (config.owner >= 0 && fchown(0, config.owner, config.owner) < 0)) {
+    if (pipe2(ends, O_CLOEXEC) < 0 || dup2(ends[0], 0) < 0 || dup3(ends[1], INPUT_FD, O_CLOEXEC) < 0 ||
+        close(ends[1]) < 0 || (config.owner >= 0 && fchown(0, config.owner, config.owner) < 0)) {
         fail("cannot create the input pipe: %s", strerror(errno));
     }
 }

@@ -19,7 +19,10 @@ int open_stream(struct stream *stream);
 /* Create a pseudo-terminal for the stream and return the command's side. */
 int open_terminal(struct stream *stream);
 
-/* Replace stdin with a pipe that stays open and never has data. The command inherits it. */
+enum { INPUT_FD = 100 };
+
+/* Replace stdin with a pipe, which the command inherits. Its other end is INPUT_FD, through which write_input.py can
+ * send data. It stays open until SIGUSR1 arrives. */
 void open_input(void);
 
 #endif
