@@ -38,8 +38,6 @@ class WarningCode(enum.StrEnum):
     """The job requests a QOS, but the cluster has none."""
     PARTITION_IGNORED = "partition-ignored"
     """The job cannot use all of the partitions that it lists."""
-    PRIVATE_DIRECTORY = "private-directory"
-    """The script writes to a directory that exists only inside its container."""
     LAB_SCRIPT = "lab-script"
     """The script belongs to the owner of a lab, so it has no output file."""
     CHANGED_BY_RULE = "changed-by-rule"

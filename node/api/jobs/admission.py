@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from node.api.framework import host_accounts
 from node.api.framework.request import RequestContext
 from node.api.jobs.admission_checks import Request, run_checks
-from node.api.jobs.admission_context import Submitter, with_context, with_service_context
+from node.api.jobs.admission_context import Submitter, check_output_files, with_context, with_service_context
 from node.api.jobs.admission_rule import with_submit_rule
 from node.api.jobs.partitions import admit_partitions
 from node.api.jobs.warnings import WARNINGS_MAX, dependency_warnings, ineffective_options, warnings_of
@@ -170,6 +170,8 @@ async def _admit_change(
         spec = context.services.jobs.machine.with_needed_nodes(request.owner, spec)
     spec, check_warnings = run_checks(request, replace(change, new=spec))
     warnings += check_warnings
+    if change.source is Source.DEFINITION:
+        check_output_files(context, spec)
     require_version(spec, context.services.jobs.machine.version)
     if kind is not Work.SITE and change.source is not Source.STORED:
         warnings += ineffective_options(context.services, spec)

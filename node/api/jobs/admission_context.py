@@ -22,7 +22,7 @@ from fofoca.sync_manifest import MANIFEST
 from node.api.framework.request import RequestContext
 from node.api.schema.job_schema import JobBody, decode, job_spec, read_submission
 from node.base.errors import Conflict
-from node.base.notation.output_paths import private_directory
+from node.base.notation.output_paths import lost_output, private_directory
 from node.host.mounts import shared_directory
 from node.images import busybox
 from scheduler.model.errors import InvalidSpec
@@ -143,6 +143,23 @@ def with_service_context(context: RequestContext, spec: JobSpec, submitter: Subm
         on_host, warnings = shared
         return replace(on_host, user=rules.admin_account), warnings
     return replace(spec, image=LAB_IMAGE), [_without_directory(context, submitter)]
+
+
+def check_output_files(context: RequestContext, spec: JobSpec) -> None:
+    """Raise InvalidSpec if a job would write its output to a file that is deleted with its container."""
+    rules = context.services.admission
+    script = spec.script
+    if spec.user is None or script is None:
+        return
+    kept = [volume.target for volume in spec.files.volumes]
+    is_shared = rules.shares_files and spec.user == rules.admin_account
+    if is_shared and shared_directory.uses_temporary([script.directory]):
+        kept.append(script.directory)
+    files = {"output": script.stdout or ("" if script.has_text else os.devnull), "error": script.stderr}
+    if lost := lost_output(script.directory, files, kept):
+        option, explanation = lost
+        field = "script.stdout" if option == "output" else "script.stderr"
+        raise InvalidSpec(field, files[option] or "slurm-%j.out", explanation)
 
 
 def _inheriting(spec: JobSpec, submitter: Submitter) -> JobSpec:

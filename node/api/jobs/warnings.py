@@ -5,7 +5,6 @@ This node can detect most causes itself. For a dependency on a job of another ho
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator, Sequence
 
 from cluster.ingress import host_name_problem
@@ -14,7 +13,6 @@ from node.api.framework.forwarded_requests import PREFIX
 from node.api.framework.request import RequestContext
 from node.api.framework.services import Services
 from node.base.errors import Busy, PeerError, WouldWait
-from node.base.notation.output_paths import private_directory_warnings
 from node.peers.dependents import UNKNOWN_JOBS_METHOD
 from scheduler.home.dependencies import DependencyState, JobProgress, evaluate, format_dependency
 from scheduler.model.file_patterns import is_shared_file
@@ -96,26 +94,14 @@ def ineffective_options(services: Services, spec: JobSpec) -> Iterator[WarningTe
         yield as_advice(f"{text}. The host name of rank N is job$FOFOCA_JOB_ID-N")
     for rule in spec.deploy.ingress_rules:
         if problem := host_name_problem(rule.host):
-            yield as_advice(f"the ingress cannot serve {rule.host}, because {problem}. Check its spelling")
-    if not (services.admission.shares_files and spec.user == services.admission.admin_account):
-        yield from _lost_files(spec)
+            yield JobWarning(f"the ingress cannot serve {rule.host}, because {problem}. Check its spelling", "")
     # Local accounts have a higher limit, and a default is not the user's choice.
     if spec.user is None and spec.script is None and spec.pids_max > max(DEFAULT_PIDS_MAX, services.admission.pids_max):
         limit = f"this node allows {services.admission.pids_max} processes per task"
         yield as_advice(f"--pids {spec.pids_max} may be lowered: {limit}. An operator can raise runtime.pids_max")
 
 
-def _lost_files(spec: JobSpec) -> Iterator[WarningText]:
-    """Warn about a script's files. Without a local account, or under `srun` and `salloc`, it has no output file."""
-    script = spec.script
-    if spec.user is None or script is None or not script.has_text:
-        return
-    if script.stdout != os.devnull or script.stderr:
-        for text in private_directory_warnings(script.directory, {"output": script.stdout, "error": script.stderr}):
-            yield as_advice(text, WarningCode.PRIVATE_DIRECTORY)
-
-
-async def dependency_warnings(context: RequestContext, specs: Sequence[JobSpec]) -> list[WarningText]:
+async def dependency_warnings(context: RequestContext, specs: Sequence[JobSpec]) -> list[str]:
     """Return the warnings about dependencies on jobs that other home nodes do not have."""
     dependencies = [dependency for spec in specs for dependency in spec.queueing.after]
     by_home: dict[str, dict[int, None]] = {}

@@ -1,4 +1,4 @@
-"""Warn about output files that a script with a local account would lose or could not create.
+"""Find output files that a job with a local account would lose or could not create.
 
 `files` maps the options `output` and `error` to file names. An empty name is the default file in `directory`.
 """
@@ -6,27 +6,22 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 
 from fofoca.local_system import PRIVATE_DIRECTORIES
 
 
-def private_directory_warnings(directory: str, files: Mapping[str, str]) -> Iterator[str]:
-    loses_output = False
+def lost_output(directory: str, files: Mapping[str, str], kept: Sequence[str] = ()) -> tuple[str, str] | None:
+    """Return an option whose file would be deleted with its job, and an explanation. `kept` directories outlive it."""
     for option, parent in _parents(directory, files):
-        if private := private_directory(parent):
-            loses_output = True
-            if parent == private:
-                consequence = "the file will be deleted when the job finishes"
-            else:
-                consequence = "the job will fail because that directory does not exist there"
-            yield f"--{option} writes to {parent}, but each job has a private {private} on its node: {consequence}"
-    private = private_directory(directory)
-    if private and not loses_output:
-        yield (
-            f"the working directory is {directory}, but each job has a private {private} on its node: files that the "
-            "job writes there will be deleted when it finishes"
-        )
+        private = private_directory(parent)
+        if private and not any(f"{parent}/".startswith(f"{path}/") for path in kept):
+            reason = f"Each job has a private {private}, so a file in {parent} would be lost."
+            advice = "Choose a path that the nodes share"
+            if not os.path.isabs(files[option]):
+                advice += ", submit the job from such a directory, or use `fofoca submit --sync`"
+            return option, f"{reason} {advice}."
+    return None
 
 
 def missing_directory_warnings(directory: str, files: Mapping[str, str]) -> Iterator[str]:

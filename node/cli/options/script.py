@@ -12,7 +12,7 @@ import click
 
 from fofoca.command_words import as_argument
 from fofoca.local_system import current_umask, exportable, linux_path
-from node.base.notation.output_paths import missing_directory_warnings, private_directory_warnings
+from node.base.notation.output_paths import missing_directory_warnings
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
@@ -113,8 +113,6 @@ def _warn(path: Path, directives: Mapping[str, str], overrides: Mapping[str, Any
     directory = os.path.abspath(options.get("chdir", ""))
     files = {option: options.get(option, "") for option in ("output", "error")}
     mistakes = [*submission_warnings(options), *missing_directory_warnings(directory, files)]
-    if strict:  # The agent reports these only after it has accepted the job.
-        mistakes += private_directory_warnings(directory, files)
     warnings = [
         f"{path}: {text.removeprefix('Warning: ')}"
         for text in mistakes

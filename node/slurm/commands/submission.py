@@ -25,7 +25,7 @@ from node.slurm.syntax import parse_memory
 
 PRINTED_WARNINGS = (
     "nobody-told", "qos-ignored", "beyond-limit", "whole-budget", "operators-only",
-    "private-directory", "partition-ignored", "beyond-memory", "lab-script", "changed-by-rule", "rule-notice",
+    "partition-ignored", "beyond-memory", "lab-script", "changed-by-rule", "rule-notice",
 )  # fmt: skip
 
 

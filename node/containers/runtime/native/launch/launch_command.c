@@ -133,6 +133,15 @@ static void read_file(const char *path) {
     }
 }
 
+static void enter_directory(void) {
+    if (chdir(self.directory) < 0) {
+        print_error("cannot change to %s: %s. To send a copy of the directory, add --sync to `fofoca run` or `submit`. "
+                    "To use another one, add --chdir.",
+                    self.directory, strerror(errno));
+        give_up(1);
+    }
+}
+
 /* Open an output file, or exit. O_NONBLOCK avoids waiting for a reader if the path is a FIFO. */
 static int open_output(const char *path) {
     int flags = O_WRONLY | O_CREAT | O_APPEND | O_NOCTTY | O_NONBLOCK | O_CLOEXEC | (self.append ? 0 : O_TRUNC);
@@ -143,10 +152,10 @@ static int open_output(const char *path) {
         usleep(50000);
         fd = open_output_file(AT_FDCWD, path, flags, 0);
     }
-    int own = errno == ENOENT && !strncmp(path, "/tmp/", 5);
     if (fd < 0) {
-        print_error("can't write the output file %s: %s%s", path, strerror(errno),
-                    own ? " (the job has a private /tmp)" : "");
+        int error = errno;
+        enter_directory(); /* a missing working directory is the more useful reason */
+        print_error("can't write the output file %s: %s", path, strerror(error));
         give_up(1);
     }
     fcntl(fd, F_SETFL, O_APPEND);
@@ -296,12 +305,7 @@ int run(const char *file, char **command) {
         update_times(self.environment);
         open_files();
     }
-    if (chdir(self.directory) < 0) {
-        print_error("cannot change to %s: %s; going to /tmp instead", self.directory, strerror(errno));
-        if (chdir("/tmp") < 0) {
-            die(NOT_EXECUTED, "/tmp");
-        }
-    }
+    enter_directory();
     if (!command) {
         command = self.command;
     }
