@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import glob
 import os
 import posixpath
 import re
 import shlex
 from collections.abc import Sequence
-from itertools import pairwise
 from pathlib import Path
 
 from fofoca import local_system
@@ -18,8 +16,6 @@ _INTERPRETER = re.compile(r"python[\d.]*|sh|ash|bash|Rscript|perl|ruby|julia|nod
 _PUNCTUATION = "();<>|&`\n"
 _SEPARATOR = re.compile(r"[();|&`\n]+")
 _BEFORE_PROGRAM = re.compile(r"if|then|elif|else|while|until|do|exec|env|time|timeout|nice|nohup|[!{]|[-\d].*|\w+=.*")
-_WRITERS = (">", ">>", "tee", "touch", "mkdir")
-_AWK_OUTPUT = re.compile(r'print.*> *"[^/]')
 _BUILTINS = ("alias", "bg", "cd", "command", "fg", "getopts", "hash", "jobs", "read", "type", "ulimit", "umask", "wait")
 
 
@@ -67,28 +63,6 @@ def absolute_paths(command: Sequence[str], directory: os.PathLike[str]) -> list[
     """Return the words of a command and the values of its options that are absolute paths in `directory`."""
     values = (word.rpartition("=")[2] for words in _simple_commands(command) for word in words)
     return [value for value in values if f"{value}/".startswith(os.path.join(directory, ""))]
-
-
-def uses_directory(command: Sequence[str], directory: str) -> bool:
-    """Return whether a command reads a file of `directory`, also by a pattern, or writes to a relative path."""
-    if any(os.path.isfile(os.path.join(directory, path)) for path in named_paths(command, directory)):
-        return True
-    for words in _simple_commands(command):
-        if words[:1] == ["cd"]:
-            return False
-        if words[:1] == ["awk"] and any(map(_AWK_OUTPUT.search, words)):
-            return True
-        for previous, word in pairwise(words):
-            if word.startswith(("/", "$", "~", "-")):
-                continue
-            if previous in _WRITERS or ("*" in word and word != "*" and any(glob.iglob(word, root_dir=directory))):
-                return True
-    return False
-
-
-def shell_variables(command: Sequence[str]) -> set[str]:
-    """Return the names of the variables that the command of `sh -c` expands."""
-    return set(re.findall(r"\$\{?(\w+)", command[2])) if _is_shell_command(command) else set()
 
 
 def program_file(command: Sequence[str]) -> str:

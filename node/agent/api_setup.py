@@ -99,6 +99,7 @@ def _admission_rules(config: AgentConfig, base: BaseParts, parts: SchedulerParts
         uses_nat=parts.home.image_required and config.network.mode == "nat",
         shares_files=lab_hints.SHARED_FILES_VARIABLE in os.environ,
         is_lab=lab_hints.AGENT_VARIABLE in os.environ,
+        lab_image=lab_hints.default_image(),
         homes_by_owner=homes is not None and homes.is_per_owner,
         check_notify=parts.notifier.check,
         notify_warning=parts.notifier.warning,

@@ -12,7 +12,9 @@ AGENT_VARIABLE = "FOFOCA_LAB_AGENT"
 NETWORK_VARIABLE = "FOFOCA_LAB_NETWORK"
 """Set to `SEALED` or `ONLINE` for the agents of a lab whose nodes have network namespaces."""
 SHARED_FILES_VARIABLE = "FOFOCA_LAB_SHARED_FILES"
-"""Set for the agents of a lab with containers and `--shared-files`."""
+"""Set for the agents of a lab with containers that shares files. It is also the default of `lab up --shared-files`."""
+IMAGE_VARIABLE = "FOFOCA_LAB_IMAGE"
+"""The user sets this to give a lab a default image."""
 SEALED = "sealed"
 ONLINE = "online"
 
@@ -28,6 +30,11 @@ _NETWORK_ERRORS = re.compile(
     re.IGNORECASE,
 )
 """The messages of common C libraries, language runtimes and package managers when there is no route or DNS server."""
+
+
+def default_image() -> str:
+    """Return the default image of this agent's lab, or ""."""
+    return os.environ.get(IMAGE_VARIABLE, "") if AGENT_VARIABLE in os.environ else ""
 
 
 def sealed_hint() -> str:

@@ -73,7 +73,7 @@ def submit_job(
         if pip:
             body = _with_packages(body, pip)
         elif not options["image"]:
-            body = with_submitter(body, Path(), options["export"], session)
+            body = with_submitter(body, Path(), options["export"])
         strict = 1 if options["strict"] else None
         response = send(lambda sent: connect.agents().submit_job(sent, **query, strict=strict).json(), body)
     if "test_only" not in query and not is_synced() and "submitter" in body and body.get("queueing", {}).get("after"):
@@ -100,7 +100,7 @@ def _cancel(job_id: int) -> None:
 
 
 def with_submitter(
-    body: dict[str, Any], directory: Path, export: str | None = None, session: tuple[str, ...] = ()
+    body: dict[str, Any], directory: Path, export: str | None = None
 ) -> dict[str, Any]:
     """Return the body of a job, a schedule or a workflow with the field `submitter`, if a node can use that."""
     if not submitter.is_local(connect.agents().addresses):
@@ -113,8 +113,6 @@ def with_submitter(
 
         env = exported(export, os.environ)
     body = submitter.with_submitter(body, directory, env)
-    if session:
-        body["submitter"]["command"] = session
     if click.get_current_context().params.get("wait"):
         body["submitter"]["waits"] = True
     return body

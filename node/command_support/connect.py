@@ -112,7 +112,7 @@ def lab_runtime() -> str:
 
 
 def lab_shares_files() -> bool:
-    """Return whether the selected cluster is the current user's lab, and has containers and `--shared-files`."""
+    """Return whether the selected cluster is the current user's lab, and has containers and shares files."""
     from node.lab import layout
 
     return bool(os.environ.get(IN_LAB) or lab_runtime()) and layout.shared_files_marker().exists()

@@ -20,6 +20,11 @@ import trio
 from node.host.durable_file import write_durably
 from node.host.errors import HostError
 
+FIRST_USER_ID = 1_900_000_000
+"""The first container id in a new configuration.
+
+It is above Debian's subordinate ids (up to 600,100,000) and systemd's container ids (up to 1,879,048,191).
+"""
 RANGE_WIDTH = 65_536
 RESERVED_PREFIX = "@"
 """The name prefix of ranges that are reserved for host accounts. No owner's name starts with it."""

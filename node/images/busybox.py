@@ -9,7 +9,6 @@ import os
 import shutil
 import struct
 import subprocess
-from functools import cache
 from pathlib import Path
 
 from node.host import bundled_programs
@@ -49,16 +48,6 @@ def build_busybox_rootfs(dest: Path) -> None:
     for name, text in _ETC_FILES.items():
         (dest / "etc" / name).write_text(text)
     _reset_mtimes(dest)
-
-
-@cache
-def commands() -> frozenset[str]:
-    """Return the names of the commands in the image, or none if this host cannot build it. The first call blocks."""
-    try:
-        listing = subprocess.run([_find_static_busybox(), "--list"], check=True, capture_output=True, text=True)
-    except (HostError, OSError, subprocess.CalledProcessError):
-        return frozenset()
-    return frozenset(("busybox", *listing.stdout.split()))
 
 
 def _find_static_busybox() -> Path:

@@ -18,6 +18,7 @@ from typing import Any
 
 from node.base.own_modules import RUN_MODULE
 from node.host.accounts import NOBODY
+from node.host.user_ranges import FIRST_USER_ID
 from node.lab import layout
 from node.lab.host_process import HOSTS
 from node.lab.state import LabNode
@@ -164,6 +165,7 @@ def write(
     if shape.has_power_switch:
         sections["power"] = {f"{action}_program": str(layout.power_program(action)) for action in ("off", "on")}
     if runtime == "lxc":
+        sections["runtime"] |= _container_ids()
         layout.public_sockets_directory().mkdir(exist_ok=True)
         layout.public_sockets_directory().chmod(0o755)
         sections["host"] = {"socket": str(layout.users_socket(node.name)), "network": bool(node.netns)}
@@ -183,6 +185,13 @@ def shape_of(node: LabNode) -> NodeShape:
     ratios = (resources.get("overcommit_cpu"), resources.get("overcommit_memory"))
     catalogue = sections["door"].get("catalogue")
     return NodeShape(resources["cpu_milli"], resources["memory_bytes"], *ratios, catalogue, "power" in sections)
+
+
+def _container_ids() -> dict[str, int]:
+    """Keep containers out of the ranges in /etc/subuid, unless this machine is a container that lacks such high IDs."""
+    id_maps = [list(map(int, line.split())) for line in Path("/proc/self/uid_map").read_text().splitlines()]
+    has_ids = any(first <= FIRST_USER_ID < first + count for first, _, count in id_maps)
+    return {"first_user_id": FIRST_USER_ID} if has_ids else {}
 
 
 def _probe_timing(count: int) -> dict[str, float]:

@@ -262,7 +262,8 @@ def _require_set_id_filter() -> None:
     kernel = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
     if kernel >= (6, 6) and ctypes.CDLL("libseccomp.so.2").seccomp_syscall_resolve_name(b"fchmodat2") < 0:
         raise LabFailure(
-            "Cannot use --shared-files as root, because libseccomp is too old for this kernel. Upgrade it."
+            "Cannot share your files with the lab, because libseccomp is too old for this kernel. "
+            "Upgrade it, or add --no-shared-files."
         )
 
 

@@ -88,7 +88,7 @@ class Tour:
     def _start_lab(self, runtime: str) -> None:
         self._step("Start a cluster of three nodes on this machine")
         selected_runtime = "" if runtime == "auto" else f" --runtime {runtime}"
-        self._type(f"fofoca lab up --shared-files --overcommit 2 --no-ha{selected_runtime}")
+        self._type(f"fofoca lab up --overcommit 2 --no-ha{selected_runtime}")
 
     def _run_program(self) -> None:
         self._step("Run a program on its data")
@@ -130,7 +130,7 @@ class Tour:
         if (scripts / "fofoca").exists() and not shutil.which("fofoca"):
             directory = "$PWD/.venv/bin" if scripts == Path.cwd() / ".venv/bin" else shlex.quote(str(scripts))
             self._print(f"    export PATH={directory}:$PATH", "green")
-        self._print("    fofoca lab up --shared-files", "green")
+        self._print("    fofoca lab up", "green")
         self._print("    fofoca run YOUR_COMMAND", "green")
         self._print("\nThe quick start, docs/quickstart.md, continues from there.")
 

@@ -36,7 +36,7 @@ class LabPlan:
     image: bool = True
     protected: bool = False
     online: bool = False
-    shared_files: bool = False
+    shared_files: bool = True
 
 
 def describe(plan: LabPlan, isolated: bool) -> tuple[Lab, list[configuration.NodeEndpoint]]:

@@ -87,7 +87,7 @@ def has_uplink() -> bool:
 
 
 def shared_files_marker() -> Path:
-    """Return the path of the file that exists only in a lab with containers and `--shared-files`."""
+    """Return the path of the file that exists only in a lab with containers that shares files."""
     return state_directory() / "shared-files"
 
 

@@ -19,6 +19,10 @@ from tests.waiting import eventually as eventually
 
 FOFOCA = str(Path(sys.executable).with_name("fofoca"))
 COMMAND_TIMEOUT_S = HANG_S
+BUSYBOX_LAB = {"FOFOCA_LAB_SHARED_FILES": "0", "FOFOCA_LAB_IMAGE": "busybox"}
+"""Most tests examine containers, so their labs run commands in busybox instead of the test's directory."""
+DEFAULT_LAB = dict.fromkeys(BUSYBOX_LAB, "")
+"""The environment for a lab as a user starts it."""
 
 
 @dataclass(frozen=True)
@@ -105,7 +109,7 @@ class CommandLine:
         if "FOFOCA_COMMAND_SERVER" in os.environ:
             inherited["FOFOCA_COMMAND_SERVER"] = os.environ["FOFOCA_COMMAND_SERVER"]
         ha_setting = "" if self.high_availability else "0"
-        return {**inherited, "FOFOCA_LAB": self.lab, "FOFOCA_LAB_HA": ha_setting, **self.environment}
+        return {**inherited, **BUSYBOX_LAB, "FOFOCA_LAB": self.lab, "FOFOCA_LAB_HA": ha_setting, **self.environment}
 
 
 def stop(process: subprocess.Popen[str]) -> None:

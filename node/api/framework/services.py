@@ -93,7 +93,9 @@ class AdmissionRules:
     plain_restriction: str = ""
     """The reason why only administrators may run plain processes on this node, if that is so."""
     shares_files: bool = False
-    """Whether this is a lab with containers and `--shared-files`."""
+    """Whether this is a lab with containers that gives its owner's jobs their real directory."""
+    lab_image: str = ""
+    """The default image of a lab, for work that would otherwise lack an account or a shared directory."""
     is_lab: bool = False
     uses_nat: bool = False
     """Whether containers reach the containers of other nodes only on published ports."""

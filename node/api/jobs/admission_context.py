@@ -8,23 +8,17 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
-import shutil
 import stat
-from collections.abc import Iterator
 from pathlib import Path
 
 import msgspec
 from msgspec.structs import replace
 
-from fofoca.command_words import programs, shell_variables, uses_directory
-from fofoca.sync_manifest import MANIFEST
 from node.api.framework.request import RequestContext
 from node.api.schema.job_schema import JobBody, decode, job_spec, read_submission
 from node.base.errors import Conflict
 from node.base.notation.output_paths import lost_output, private_directory
 from node.host.mounts import shared_directory
-from node.images import busybox
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.job_warning import WarningCode, WarningText, as_advice
@@ -33,11 +27,8 @@ from scheduler.model.spec.part import VARIABLE
 from scheduler.model.spec.script import Script
 from scheduler.model.spec.user import HOST_IMAGE
 
-LAB_IMAGE = "busybox"
 ACCOUNT_VARIABLES = re.compile(r"HOME|USER|LOGNAME|MAIL|XDG_.*")
 """Matches the variables that would be wrong for another account."""
-IMAGE_VARIABLES = re.compile(rf"{ACCOUNT_VARIABLES.pattern}|PATH|HOSTNAME|SHELL|SHLVL|TERM|TMPDIR|OLDPWD")
-"""Matches the variables that would be wrong in an image."""
 
 Decision = tuple[JobSpec, list[WarningText]]
 
@@ -45,7 +36,7 @@ Decision = tuple[JobSpec, list[WarningText]]
 class Submitter(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The current directory, umask and environment of a client on a node, for its commands without an image.
 
-    `command` is the command of an interactive session, whose job runs only a placeholder.
+    `command` is ignored. Clients of releases 0.9 and 0.10 send it.
     `waits` is true if the client waits for the job, and can then fetch the results from a copy of the directory.
     """
 
@@ -101,17 +92,8 @@ def with_context(context: RequestContext, spec: JobSpec, submitter: Submitter | 
         if may_sync and private_directory(submitter.directory):
             raise _sync_required(submitter)
         return _inheriting(replace(spec, image=HOST_IMAGE), submitter), []
-    command = submitter.command or spec.argv
-    if rules.is_lab and _runs_in_busybox(spec, command, submitter if caller.admin else None):
-        if may_sync and caller.admin and uses_directory(command, submitter.directory):
-            raise _sync_required(submitter)
-        expanded = (name for name in shell_variables(command) if not IMAGE_VARIABLES.fullmatch(name))
-        env = {name: submitter.env[name] for name in expanded if name in submitter.env} | dict(spec.env)
-        warnings = [] if spec.files.has_work_directory else [_without_directory(context, submitter)]
-        if MANIFEST in spec.files.artifacts and caller.admin and not rules.shares_files:
-            text = f"the command runs with the programs of the image {LAB_IMAGE}, which can differ from yours"
-            warnings.append(as_advice(f"{text}. To use yours, start the lab with --shared-files"))
-        return replace(spec, image=LAB_IMAGE, env=tuple(sorted(env.items()))), warnings
+    if rules.lab_image:
+        return replace(spec, image=rules.lab_image), []
     if not caller.admin or rules.admin_account is None:
         return spec, []  # The home node refuses a job without an image.
     if may_sync:
@@ -122,27 +104,24 @@ def with_context(context: RequestContext, spec: JobSpec, submitter: Submitter | 
 def _as_admin_account(context: RequestContext, spec: JobSpec, submitter: Submitter, account: str) -> Decision:
     """Return the spec for an administrator's command on the host's file system."""
     rules = context.services.admission
-    command = submitter.command or spec.argv
     env = {name: value for name, value in submitter.env.items() if not ACCOUNT_VARIABLES.fullmatch(name)}
-    warnings = list(_private_programs(context, command, submitter, account)) if rules.is_lab else []
+    warnings = []
     if rules.shares_files and (reason := shared_directory.unavailable_reason(Path(submitter.directory))):
         warnings.append(as_advice(f"the lab cannot share {submitter.directory}, because {reason}"))
     if not spec.files.has_work_directory:
-        warnings.append(as_advice(f"the command runs as the user {account}, who needs access to its files"))
-        if rules.is_lab:
-            warnings += _closed_directory(context, spec.script.directory if spec.script else submitter.directory)
+        warnings.append(JobWarning(f"the command runs as the user {account}, who needs access to its files", ""))
     return _inheriting(replace(spec, image=HOST_IMAGE), replace(submitter, env=env)), warnings
 
 
 def with_service_context(context: RequestContext, spec: JobSpec, submitter: Submitter | None) -> Decision:
-    """Return a service's spec with the shared directory or the image of a lab, if it needs one, and warnings."""
+    """Return a service's spec with the shared directory or the default image of a lab, if it needs one, and warnings."""
     rules = context.services.admission
     if spec.image or not (rules.is_lab and rules.has_containers):
         return spec, []
     if shared := _in_shared_directory(context, spec, submitter):
         on_host, warnings = shared
         return replace(on_host, user=rules.admin_account), warnings
-    return replace(spec, image=LAB_IMAGE), [_without_directory(context, submitter)]
+    return replace(spec, image=rules.lab_image), []
 
 
 def check_output_files(context: RequestContext, spec: JobSpec) -> None:
@@ -182,7 +161,7 @@ def _sync_required(submitter: Submitter) -> InvalidSpec:
 
 
 def _in_shared_directory(context: RequestContext, spec: JobSpec, submitter: Submitter | None) -> Decision | None:
-    """Return the spec for work of the owner of a lab with `--shared-files`, or None if the option does not apply."""
+    """Return the spec for work of the owner of a lab that shares files, or None for other work."""
     caller = context.principal
     is_owner = caller.admin and (caller.account is None or caller.account.uid == 0)
     is_script = spec.image == HOST_IMAGE and spec.is_batch_script
@@ -202,16 +181,6 @@ def _in_shared_directory(context: RequestContext, spec: JobSpec, submitter: Subm
         return spec, []
     text = f"the job can only read {directory}, because it could otherwise gain root. To write files, use a project's "
     return spec, [as_advice(f"{text}own directory")]
-
-
-def _without_directory(context: RequestContext, submitter: Submitter | None) -> WarningText:
-    text = f"the command runs in the image {LAB_IMAGE}, without your directory"
-    if not context.principal.admin:
-        return as_advice(f"{text}. To send a copy of it with a job, add --sync")
-    if not context.services.admission.shares_files:
-        return as_advice(f"{text}. To use your files and programs, start the lab with --shared-files")
-    reason = submitter and shared_directory.unavailable_reason(Path(submitter.directory))
-    return as_advice(f"{text}, because {reason}" if reason else text)
 
 
 def _as_plain_process(context: RequestContext, spec: JobSpec, submitter: Submitter | None) -> Decision:
@@ -246,25 +215,8 @@ def _as_script_of_nobody(
         waits = spec.attached or submitter.waits
         if not _is_open(context, directory, for_writing=waits):
             raise _sync_required(submitter)
-    warnings = [] if spec.files.has_work_directory else list(_closed_directory(context, directory, may_sync=may_sync))
     spec, warning = _with_output_in_logs(context, spec, submitter, stdout=os.devnull, account="nobody")
-    return spec, [warning, *warnings]
-
-
-def _closed_directory(context: RequestContext, directory: str, *, may_sync: bool = False) -> Iterator[WarningText]:
-    """Warn if a job of the lab's owner cannot write to its directory. A schedule cannot have a copy instead."""
-    if not directory or _is_open(context, directory, for_writing=True):
-        return
-    problem = "cannot write to" if _is_open(context, directory, for_writing=False) else "will fail to enter"
-    advice = "To get the files that it writes, add --sync"
-    if not may_sync:
-        target = shlex.quote(f"/home/{os.path.basename(directory) or 'job'}-jobs")
-        is_project = directory not in ("/", "/root", "/tmp")  # noqa: S108 (a name only)
-        create = f"cp -rT {shlex.quote(directory)} {target}" if is_project else f"mkdir -p {target}"
-        advice = f"Run `{create} && chown -R nobody {target} && cd {target}`, and submit it there"
-        advice += "" if is_project else " with its files"
-        advice += "" if context.services.admission.shares_files else ", or start the lab with --shared-files"
-    yield as_advice(f"the job {problem} {directory}, because it runs as the user nobody. {advice}")
+    return spec, [warning]
 
 
 def _with_output_in_logs(
@@ -303,35 +255,3 @@ def _is_open(context: RequestContext, directory: str, *, for_writing: bool) -> b
     except (OSError, ValueError):
         return False
     return can_enter and (can_write or not for_writing) and not private_directory(directory)
-
-
-def _private_programs(
-    context: RequestContext, command: tuple[str, ...], submitter: Submitter, account: str
-) -> Iterator[WarningText]:
-    """Warn about the submitter's programs that another account cannot start, such as a Python below /root."""
-    for program in programs(command):
-        located = os.path.join(submitter.directory, program) if "/" in program else program
-        path = shutil.which(located, path=submitter.env.get("PATH", os.defpath))
-        real_directory = os.path.dirname(os.path.realpath(path or "/"))
-        is_copied = not os.path.isabs(program) and "/" in program and real_directory.startswith(submitter.directory)
-        # The interpreter of a virtual environment is a link to one that everyone can run.
-        directories = [real_directory, *([os.path.dirname(path)] if path and "/" not in program else ())]
-        if path and not is_copied and not all(_is_open(context, name, for_writing=False) for name in directories):
-            text = f"the job runs as the user {account}, who cannot access {path}"
-            text += "" if "/" in program else f". It uses the next {program} in PATH"
-            yield as_advice(f"{text}. To use yours, start the lab with --shared-files")
-
-
-def _runs_in_busybox(spec: JobSpec, command: tuple[str, ...], submitter: Submitter | None) -> bool:
-    """Return whether a command starts no program that only the machine has. `submitter` adds its own programs."""
-    available = busybox.commands()
-    search_path = submitter.env.get("PATH", os.defpath) if submitter is not None else os.defpath
-    has_own_uploads = spec.files.has_work_directory and MANIFEST not in spec.files.artifacts
-    for program in programs(command):
-        if "/" in program and not os.path.isabs(program):
-            is_local = submitter is not None and os.path.isfile(os.path.join(submitter.directory, program))
-            if is_local and not has_own_uploads:
-                return False
-        elif os.path.basename(program) not in available and shutil.which(program, path=search_path):
-            return False
-    return bool(available)

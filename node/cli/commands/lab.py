@@ -86,8 +86,9 @@ def lab() -> None:
 )  # fmt: skip
 @click.option("--power", is_flag=True, help="Let the agents switch nodes off and on, as `fofoca node sleep` does.")
 @click.option(
-    "--shared-files", is_flag=True,
-    help="Run work without an image in your real directory, with your programs. A lab without root always does that.",
+    "--shared-files/--no-shared-files", default=True, envvar="FOFOCA_LAB_SHARED_FILES",
+    help="Run your work without an image in your real directory, or treat it as a real cluster would. "
+    "A lab without root always uses your directory.  [default: shared]",
 )  # fmt: skip
 def up(
     nodes: int,

@@ -108,7 +108,7 @@ class HostFolders:
     remote_writable: bool = False
     """Whether network and automounted file systems are writable too."""
     shared: tuple[str, ...] = ()
-    """In a lab with `--shared-files`, the directory of its owner's job or "", followed by the active environments."""
+    """In a lab that shares files, the directory of its owner's job or "", followed by the active environments."""
 
 
 @dataclass(frozen=True, slots=True)

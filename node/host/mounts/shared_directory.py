@@ -1,4 +1,4 @@
-"""Give a job of a lab with `--shared-files` its owner's directory and environment.
+"""Give a job of root's lab its owner's directory and environment.
 
 The job runs as nobody, in the sandbox. An idmapped mount makes it the owner of its project's files, and only of those.
 The other files of the machine stay read-only. A seccomp filter prevents set-user-ID files, which root would own.

@@ -21,15 +21,11 @@ from node.config.agent import AgentConfig
 from node.config.host import LOGIN, SANDBOX
 from node.config.node_address import with_own_pool
 from node.host.durable_file import write_durably
+from node.host.user_ranges import FIRST_USER_ID
 from node.peers.joining.invitation import Welcome
 from node.security.keys import read_keys
 
 CONFIG = Path("/etc/fofoca/agent.toml")
-FIRST_USER_ID = 1_900_000_000
-"""The first container id in a new configuration.
-
-It is above Debian's subordinate ids (up to 600,100,000) and systemd's container ids (up to 1,879,048,191).
-"""
 KEY_NAME = "cluster.key"
 AGENT_UNIT = "fofoca.service"
 UNITS = (AGENT_UNIT, "fofoca-containers.service")
