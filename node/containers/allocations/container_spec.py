@@ -275,7 +275,8 @@ def _environment(
     }
     if allocation.spec.time_limit_s:
         task_variables["FOFOCA_TIME_LIMIT_S"] = f"{allocation.spec.time_limit_s:.15g}"
-    defaults = {"PATH": DEFAULT_PATH}
+    # Python would otherwise hold its output back, and lose it when the task is stopped.
+    defaults = {"PATH": DEFAULT_PATH, "PYTHONUNBUFFERED": "1"}
     if user is not None:
         defaults["HOSTNAME"] = hostname_of(allocation)
         defaults["HOME"] = user.home
