@@ -101,6 +101,9 @@ class LxcAccess(ProcessAccess):
         else:
             command = [*self._program, "--with"] if variables else []
         command += [*variables, *self._attach, "-n", container, *selinux.attach_options(spec)]
+        if spec.login is not None and spec.privileges.selinux_context is None:
+            # It has no profile to apply. lxc-attach would request one by an obsolete key, which LXC logs to the task.
+            command.append("--elevated-privileges=LSM")
         command += ["-f", str(directory.path / "config"), "-o", str(directory.path / "lxc.log"), "-l", "ERROR"]
         ids = "0:0"
         if spec.session is not None:
