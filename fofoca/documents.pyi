@@ -352,6 +352,7 @@ class ExecBody(TypedDict):
     idle_s: NotRequired[int]
     user: NotRequired[str]
     port: NotRequired[int]
+    input_of: NotRequired[int]
 
 class ExpectedStartDocument(TypedDict):
     job: int

@@ -99,9 +99,7 @@ def _cancel(job_id: int) -> None:
         connect.agents().cancel_job(job_id)
 
 
-def with_submitter(
-    body: dict[str, Any], directory: Path, export: str | None = None
-) -> dict[str, Any]:
+def with_submitter(body: dict[str, Any], directory: Path, export: str | None = None) -> dict[str, Any]:
     """Return the body of a job, a schedule or a workflow with the field `submitter`, if a node can use that."""
     if not submitter.is_local(connect.agents().addresses):
         return body

@@ -133,7 +133,9 @@ class InputForwarder:
         def next_chunk(_size: int) -> bytes:
             nonlocal sent_bytes
             with progress:
-                progress.wait_for(lambda: session.is_closed or sent_bytes - acknowledged_bytes <= UNACKNOWLEDGED_BYTES_MAX)
+                progress.wait_for(
+                    lambda: session.is_closed or sent_bytes - acknowledged_bytes <= UNACKNOWLEDGED_BYTES_MAX
+                )
             if session.is_closed:
                 raise BrokenPipeError
             chunk = self._chunk_at(sent_bytes)

@@ -61,7 +61,13 @@ COMMAND_NOT_FOUND = 127
 )
 @connect.connection_options
 def run(
-    command: tuple[str, ...], quiet: bool, interactive: bool, no_input: bool, tty: bool, pip: tuple[str, ...], **given: Any
+    command: tuple[str, ...],
+    quiet: bool,
+    interactive: bool,
+    no_input: bool,
+    tty: bool,
+    pip: tuple[str, ...],
+    **given: Any,
 ) -> None:
     """Run a job, stream its output, and return its exit code.
 
@@ -119,7 +125,9 @@ def _run_attached(
     forwards = has_input and connect.agents().get_cluster_version().json()["active"] >= 11
     if has_input and not forwards:
         _refuse_input()
-    accepted = job_body.submit_job(command, options | {"stdin_open": True} if forwards else options, pip=pip, attached=1)
+    accepted = job_body.submit_job(
+        command, options | {"stdin_open": True} if forwards else options, pip=pip, attached=1
+    )
     forwarder = None
     if forwards:
         from node.cli.task_input import InputForwarder
