@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 from node.base.errors import NodeError
+from node.base.notation.output_paths import lost_output
 from node.base.notation.task_ranges import KEPT_OUTPUT_SUFFIX
 from node.slurm.options.option_parser import ParsedOptions
 from node.slurm.options.steps import StepRequest
@@ -34,6 +35,14 @@ def shared_patterns(parsed: ParsedOptions) -> dict[str, str]:
     if shared.get("error") == shared.get("output"):
         shared.pop("error", None)
     return shared
+
+
+def check_task_files(parsed: ParsedOptions) -> None:
+    """Raise NodeError if the tasks would write files that a caller outside their job could never read."""
+    files = {option: pattern for option, pattern in _file_patterns(parsed).items() if not is_shared_file(pattern)}
+    if lost := lost_output(os.path.join(os.getcwd(), parsed.get("chdir")), files):
+        option, explanation = lost
+        raise NodeError(f"Cannot use --{option}={files[option]}. {explanation}")
 
 
 def _joins_errors(parsed: ParsedOptions) -> bool:

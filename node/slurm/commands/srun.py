@@ -16,6 +16,7 @@ from node.slurm.cluster_name import cluster_name
 from node.slurm.commands.components import enter_job, is_heterogeneous, on_named_component, run_on_components
 from node.slurm.commands.job_containers import step_agents
 from node.slurm.commands.mpi import LAUNCHER_VARIABLE
+from node.slurm.commands.output_files import check_task_files
 from node.slurm.commands.step import run_step
 from node.slurm.commands.step_parts import print_messages
 from node.slurm.commands.submission import print_warnings
@@ -116,6 +117,8 @@ def _exclude_nodes_without_features(agents: Agents, allocation: SlurmAllocation,
 
 
 def _run(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions) -> int:
+    if os.environ.get("FOFOCA_JOB_ID") != allocation.job:
+        check_task_files(parsed)
     environment = _environment(parsed, allocation)
     if "bcast" in parsed:
         parsed.words = [_broadcast(agents, allocation, parsed), *parsed.words[1:]]
