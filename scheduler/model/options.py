@@ -334,7 +334,8 @@ LIFE = (
            needs=("processes", "terminal"), since=3, compose="tty", docker="tty"),
     Option("stdin-open", "life.stdin_open", FLAG,
         "Keep standard input open, so that reads block instead of returning end of file.",
-           "Use this for programs that exit at the end of their input.", needs=("processes", "stdin"),
+           "Use this for programs that exit at the end of their input. `fofoca run` sets it for redirected input, and "
+           "closes the input at its end.", needs=("processes", "stdin"),
            since=3,
            compose="stdin_open"),
     Option("signal", "life.warn_signal", Value("warning", "[B:]NAME[@TIME]"),
@@ -497,7 +498,7 @@ NOTIFY = (
 
 SCRIPT = (
     Option("chdir", "script.directory", Value("folder", "DIRECTORY"), "Working directory of the task.",
-           "If the directory does not exist, the task reports that and runs in `/tmp`. For users without an account on "
+           "If a node lacks the directory, another is tried, and then the task fails. For users without an account on "
            "the node, this sets the working directory of a command (a job without `text`), which defaults to the "
            "image's.", default="the current directory, unless a command has an image", short="D",
            compose="working_dir", docker="workdir", since=2, fast=TEMPLATE),

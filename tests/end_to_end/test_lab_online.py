@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from node.images.busybox import build_busybox_rootfs
-from tests.end_to_end.command_line import FOFOCA, eventually
+from tests.end_to_end.command_line import BUSYBOX_LAB, FOFOCA, eventually
 from tests.end_to_end.outside_world import (
     INDEX_ADDRESS,
     INDEX_NAME,
@@ -75,6 +75,7 @@ class TestOnlineLab:
     @pytest.fixture(scope="class", autouse=True)
     @classmethod
     def _lab(cls, world):
+        world.environment |= BUSYBOX_LAB
         world.output(FOFOCA, "lab", "up", "--online")
 
     def test_machine_gets_no_route_or_firewall_rule(self, world):
@@ -152,6 +153,7 @@ class TestSealedLab:
     @classmethod
     def _lab(cls, world, tmp_path_factory):
         """Start the lab in a project whose modules have the names of Fofoca's."""
+        world.environment |= BUSYBOX_LAB
         project = tmp_path_factory.mktemp("project")
         for name in ("node", "scheduler", "cluster", "fofoca", "trio", "queue"):
             (project / f"{name}.py").write_text("raise SystemExit('the wrong module')\n")

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.command_line import COMMAND_TIMEOUT_S, FOFOCA, TIMEOUT_FACTOR, CommandLine
+from tests.end_to_end.command_line import COMMAND_TIMEOUT_S, DEFAULT_LAB, FOFOCA, TIMEOUT_FACTOR, CommandLine
 from tests.end_to_end.transcript import copy_sweep_example, run_transcript
 
 pytestmark = pytest.mark.slow
@@ -33,11 +33,11 @@ def test_quick_start_works_as_documented(fofoca: CommandLine, tmp_path: Path, ru
     def run(line: str) -> str:
         if line.startswith("cd "):
             return ""
-        if line == "fofoca lab up --shared-files":
+        if line == "fofoca lab up":
             line += f" --runtime {runtime}"
         if line.startswith("fofoca lab kill"):
             assert run_transcript("examples/parameter-sweep/README.md", run, lambda name, text: None) == 2
-        return output_of(line, directory, fofoca.full_environment())
+        return output_of(line, directory, fofoca.full_environment() | DEFAULT_LAB)
 
     try:
         assert run_transcript("docs/quickstart.md", run, lambda name, text: None) == 13
@@ -57,10 +57,10 @@ def test_batch_job_guide_works_in_the_quick_starts_lab(fofoca: CommandLine, tmp_
         if line.startswith("export "):
             exports.append(line)
             return ""
-        return output_of("; ".join([*exports, line]), directory, fofoca.full_environment())
+        return output_of("; ".join([*exports, line]), directory, fofoca.full_environment() | DEFAULT_LAB)
 
     try:
-        run(f"fofoca lab up --shared-files --runtime {runtime}")
+        run(f"fofoca lab up --runtime {runtime}")
         count = run_transcript("docs/guides/batch-jobs.md", run, lambda name, text: (directory / name).write_text(text))
         assert count == 28
     finally:

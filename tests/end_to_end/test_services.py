@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 
 from node.containers.runtime.factory import lxc_problems
-from tests.end_to_end.command_line import FOFOCA, TIMEOUT_FACTOR, CommandLine, eventually
+from tests.end_to_end.command_line import DEFAULT_LAB, FOFOCA, TIMEOUT_FACTOR, CommandLine, eventually
 from tests.end_to_end.docker import images
 from tests.end_to_end.load import Load
 from tests.end_to_end.transcript import run_transcript
@@ -214,7 +214,7 @@ def type_line(fofoca: CommandLine, tmp_path: Path) -> Iterator[Callable[[str], s
     """
     (tmp_path / ".venv").mkdir()
     (tmp_path / ".venv/bin").symlink_to(Path(FOFOCA).parent)
-    environment = {**fofoca.full_environment(), "FOFOCA_LAB": f"{fofoca.lab}t"}
+    environment = {**fofoca.full_environment(), **DEFAULT_LAB, "FOFOCA_LAB": f"{fofoca.lab}t"}
 
     def run(line: str) -> str:
         line = f"({line.removesuffix('&')}) >behind 2>&1 &" if line.endswith("&") else line

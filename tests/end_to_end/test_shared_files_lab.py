@@ -1,4 +1,4 @@
-"""Root's lab with --shared-files runs work in the real directory, and a running lab can grow."""
+"""Root's lab runs work in the real directory, and a running lab can grow."""
 
 from __future__ import annotations
 
@@ -10,14 +10,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.end_to_end.command_line import CommandLine, eventually
+from tests.end_to_end.command_line import DEFAULT_LAB, FOFOCA, CommandLine, eventually, stop
+from tests.waiting import HANG_S
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 
 
 @pytest.fixture(scope="module")
 def lab(fofoca: CommandLine) -> Iterator[CommandLine]:
-    fofoca.ok("lab", "up", "--nodes", 1, "--shared-files")
+    fofoca.environment |= DEFAULT_LAB
+    fofoca.ok("lab", "up", "--nodes", 1)
     yield fofoca
     fofoca("lab", "down")
 
@@ -66,8 +68,59 @@ def test_array_script_schedule_and_service_write_to_the_directory(lab: CommandLi
     lab.ok("service", "rm", "web")
 
 
-def test_run_mentions_unread_standard_input(lab: CommandLine) -> None:
-    assert "add -i" in lab("run", "true", stdin="1\n").err
+def shell(lab: CommandLine, line: str) -> subprocess.CompletedProcess[str]:
+    command = ["bash", "-c", f"PATH={Path(FOFOCA).parent}:$PATH; {line}"]
+    environment = lab.full_environment()
+    return subprocess.run(command, env=environment, capture_output=True, text=True, timeout=HANG_S, check=False)
+
+
+@pytest.mark.parametrize(
+    ("line", "expected"),
+    [
+        ("seq 5 >lines; fofoca run --image busybox wc -l <lines", "5"),
+        ("seq 900000 | fofoca run sh -c 'tail -1 /dev/stdin'", "900000"),
+        ("(until [ -e started ]; do sleep 0.1; done; echo late) | fofoca run sh -c 'touch started; cat'", "late"),
+        ("yes | fofoca run head -1", "y"),
+        ("seq 3 | fofoca run --array 1-2 wc -l | cut -d' ' -f2", "3 3"),
+        ("seq 3 | fofoca run --retries 1 sh -c 'wc -l; [ $FOFOCA_ATTEMPT = 2 ]'", "3 3"),
+        ('seq 2 | while read n; do fofoca run -n sh -c "cat; echo $n"; done', "1 2"),
+        ("seq 2 >lines; while read n; do fofoca run echo $n; done <lines", "1 2"),
+    ],
+    ids=["file", "large", "slow", "endless", "array", "retry", "loop", "file-loop"],
+)
+def test_every_attempt_receives_the_redirected_input(lab: CommandLine, line: str, expected: str) -> None:
+    done = shell(lab, line)
+    assert (done.returncode, done.stdout.split()) == (0, expected.split()), done.stderr
+
+
+def test_run_does_not_wait_for_a_silent_pipe(lab: CommandLine) -> None:
+    process = lab.start("run", "true", stdin=subprocess.PIPE)
+    try:
+        assert process.wait(HANG_S) == 0
+    finally:
+        stop(process)
+
+
+def test_job_is_cancelled_if_a_retry_cannot_get_the_whole_input(lab: CommandLine) -> None:
+    done = shell(lab, "head -c 70M /dev/zero | fofoca run --retries 1 sh -c 'wc -c; [ $FOFOCA_ATTEMPT = 2 ]'")
+    assert (done.returncode, done.stdout) == (74, f"{70 << 20}\n")
+    assert "Redirect it from a file" in done.stderr
+    assert "--no-input" in shell(lab, "yes | fofoca run --reuse --array 1-2 cat").stderr
+
+
+def test_prints_of_python_survive_a_signal(lab: CommandLine, monkeypatch) -> None:
+    monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
+    program = "import os; print('partial'); os.kill(os.getpid(), 15)"
+    assert lab("run", "--", sys.executable, "-c", program).out == "partial\n"
+    assert lab("run", "--env", "PYTHONUNBUFFERED=", "--", sys.executable, "-c", program).out == ""
+
+
+def test_output_file_outside_the_shared_directory_is_refused(lab: CommandLine) -> None:
+    assert "private /tmp" in lab("run", "--output", "/tmp/result", "true").err
+
+
+def test_containers_have_ids_above_those_of_etc_subuid(lab: CommandLine) -> None:
+    assert int(lab.ok("run", "--image", "busybox", "cat", "/proc/self/uid_map").out.split()[1]) >= 1_900_000_000
 
 
 def test_added_node_runs_jobs(lab: CommandLine) -> None:

@@ -114,7 +114,7 @@ def _as_admin_account(context: RequestContext, spec: JobSpec, submitter: Submitt
 
 
 def with_service_context(context: RequestContext, spec: JobSpec, submitter: Submitter | None) -> Decision:
-    """Return a service's spec with the shared directory or the default image of a lab, if it needs one, and warnings."""
+    """Return a service's spec with a lab's shared directory or default image, if it needs one, and warnings."""
     rules = context.services.admission
     if spec.image or not (rules.is_lab and rules.has_containers):
         return spec, []

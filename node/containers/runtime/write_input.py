@@ -3,8 +3,8 @@
     python -I -S write_input.py SUPERVISOR_PID CONTAINER_DIRECTORY
 
 The supervisor holds the pipe open until this script signals the end. A task therefore never mistakes a broken transfer
-for the end of its input. The script prints one byte for each BLOCK_BYTES that it has copied, so that the client need not
-send a request that blocks while the task does not read.
+for the end of its input. The script prints one byte for each BLOCK_BYTES that it has copied, so that the client need
+not send a request that blocks while the task does not read.
 """
 
 from __future__ import annotations

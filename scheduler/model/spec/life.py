@@ -27,7 +27,7 @@ class Life(Part, frozen=True):
     """A task's lifecycle options.
 
     The restart delay doubles from `backoff_s` up to `backoff_max_s`, where 0 selects the cluster's setting. Standard
-    input is empty unless `terminal` or `stdin_open` is set.
+    input is empty unless `terminal` or `stdin_open` is set. With the latter, an exec session can provide it.
     """
 
     restart: Restart = Restart.ALWAYS

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.end_to_end.command_line import eventually
 from tests.end_to_end.slurm.accounts import SMALL, User
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
@@ -46,9 +47,32 @@ def test_only_the_task_without_an_input_file_is_not_started(ana: User, options: 
     assert [task["index"] for task in tasks if task["result"]["not_started"]] == [missing]
 
 
-def test_agent_warns_about_a_private_directory_only_if_the_job_writes_there(ana: User) -> None:
+def test_output_file_in_the_private_tmp_is_refused(ana: User) -> None:
     script = str(ana.write("job.sh", "#!/bin/sh\ntrue\n"))
-    warning = "each job has a private /tmp"
-    assert ana.shell("sbatch --wait --mem=64M --chdir=/tmp job.sh").err.count(warning) == 1
-    assert ana("run", *SMALL, "--chdir", "/tmp", script).err.count(warning) == 1
-    assert warning not in ana.fofoca.ok("run", *SMALL, "--image", "busybox", "--chdir", "/tmp", script).err
+    for line in (
+        "sbatch --chdir=/tmp job.sh",
+        "fofoca run --error /dev/shm/errors true",
+        "srun --mem=64M --output=/tmp/task-%t true",
+    ):
+        refused = ana.shell(line)
+        assert refused.code, line
+        assert "Each job has a private /" in refused.err
+    ana.fofoca.ok("run", *SMALL, "--image", "busybox", "--chdir", "/tmp", script)
+
+
+def test_task_without_its_directory_is_not_started(ana: User) -> None:
+    job = ana("submit", *SMALL, "--chdir", "/nowhere", "--", "true").out.strip()
+    assert ana("wait", job).code == 1
+    (task,) = ana("job", job, "--json").json["tasks"]
+    assert task["result"]["not_started"]
+    assert "add --sync" in task["reason"]
+    assert task["node"] != task["previous"][0]["node"]
+    assert ana.shell("salloc --mem=64M srun --chdir=/nowhere true").code
+
+
+def test_exec_leaves_the_log_unchanged(ana: User) -> None:
+    job = ana("submit", *SMALL, "--", "sh", "-c", "until [ -e /tmp/end ]; do sleep 0.1; done").out.strip()
+    eventually("the command is executed", lambda: ana("exec", job, "--", "touch", "/tmp/end").code == 0)
+    assert ana("wait", job).code == 0
+    logs = ana("logs", job)
+    assert logs.out + logs.err == ""

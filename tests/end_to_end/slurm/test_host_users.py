@@ -83,16 +83,14 @@ def test_output_file_is_limited_to_users_permissions(ana: User, ben: User) -> No
         ran = ana.run("echo never", "--output", path)
         assert ran.code == 1
         assert f"can't write the output file {path if path.startswith('/') else ana.home / path}: " in ran.err
-    assert (
-        "No such file or directory (the job has a private /tmp)" in ana.run("echo never", "--output", "/tmp/none/x").err
-    )
     assert secret.read_text() == "ben's"
     assert not Path("/etc/cron.d/fofoca-test").exists()
 
 
 def test_script_does_not_run_in_other_users_directory(ana: User, ben: User) -> None:
     ran = ana.run("pwd; ls", "--chdir", str(ben.home), "--output", "/dev/null")
-    assert ran.out.startswith(f"fofoca: cannot change to {ben.home}: Permission denied; going to /tmp instead\n/tmp\n")
+    assert ran.code == 1
+    assert f"cannot change to {ben.home}: Permission denied." in ran.err
 
 
 def test_lab_admin_rights_require_read_access_to_key(ana: User) -> None:

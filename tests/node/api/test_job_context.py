@@ -36,22 +36,16 @@ SYNC = "sync-required"
         (PLAIN_LAB, ROOT, {}, ("", "", "/etc", "inherited")),
         (PLAIN_LAB, ANA, {"image": "host"}, ("", "", "/etc", "inherited")),
         (ROOT_LAB, ROOT, {}, SYNC),
-        (ROOT_LAB, ROOT, {"argv": ["sh", "-c", "cat x | bash"]}, SYNC),
-        (ROOT_LAB, ROOT, {"argv": ["cat", "passwd"]}, SYNC),
-        (ROOT_LAB, ROOT, {"argv": ["sh", "-c", "echo bash"]}, ("busybox", "", "", None)),
-        (ROOT_LAB, ROOT, {"argv": ["sh", "-c", "echo 1 >new$N.txt"]}, SYNC),
-        (ROOT_LAB, ROOT, {"argv": ["sh", "-c", "cat pass*"]}, SYNC),
-        (ROOT_LAB, ROOT, {"argv": ["sh", "-c", "echo 1 >/tmp/new 2>&1"]}, ("busybox", "", "", None)),
-        (ROOT_LAB, ROOT, {"argv": ["sh", "-c", "cd /data; echo 1 >new"]}, ("busybox", "", "", None)),
-        (ROOT_LAB, ROOT, {"argv": ["sh", "-c", "echo ${A} $B"]}, ("busybox", "", "", "inherited")),
+        (ROOT_LAB, ROOT, {"argv": ["echo"]}, SYNC),
+        (ROOT_LAB | {"shares_files": True}, ROOT, {}, ("host", "nobody", "/etc", "inherited")),
+        (ROOT_LAB | {"lab_image": "busybox"}, ROOT, {}, ("busybox", "", "", None)),
+        (ROOT_LAB | {"lab_image": "busybox"}, ANA, {}, ("host", "ana", "/etc", "inherited")),
         (ROOT_LAB, ROOT, {"files": {"artifacts": ["out"]}}, ("host", "nobody", "", "inherited")),
-        (ROOT_LAB, TOKEN, {"argv": ["cat", "passwd"]}, ("busybox", "", "", None)),
         (ROOT_LAB, TOKEN, {}, UNCHANGED),
     ],
 )
 async def test_command_runs_where_a_script_would(cluster: FakeCluster, monkeypatch, rules, caller, body, expected):
     monkeypatch.setattr(Authenticator, "principal", lambda *_: caller)
-    monkeypatch.setattr("node.images.busybox.commands", lambda: {"sh", "cat", "echo"})
     node = cluster["n1"]
     for name, value in rules.items():
         monkeypatch.setitem(vars(node.services.admission), name, value)
@@ -68,7 +62,7 @@ async def test_command_runs_where_a_script_would(cluster: FakeCluster, monkeypat
     assert dict(spec.env)["B"] == "own"
 
 
-async def test_script_of_root_gets_a_copy_or_advice_if_it_cannot_write(cluster: FakeCluster, monkeypatch):
+async def test_script_of_root_gets_a_copy_if_it_cannot_write(cluster: FakeCluster, monkeypatch):
     monkeypatch.setattr(Authenticator, "principal", lambda *_: ROOT)
     node = cluster["n1"]
     for name, value in ROOT_LAB.items():
@@ -77,5 +71,5 @@ async def test_script_of_root_gets_a_copy_or_advice_if_it_cannot_write(cluster: 
     async with node.client() as client:
         waiting = await client.post("/v1/jobs", json=job | {"submitter": SUBMITTER | {"waits": True}})
         detached = await client.post("/v1/jobs", json=job)
-    assert "add --sync" in detached.text
+    assert detached.is_success
     assert waiting.json()["code"] == SYNC

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import pwd
-import re
 from typing import Any
 
 import msgspec
@@ -14,7 +13,7 @@ from node.api.schema.job_schema import read_submission
 from node.base.errors import InvalidValue
 from node.base.notation.job_components import VARIABLE, component_variables, variables
 from node.base.notation.job_syntax import parse_dependencies
-from node.base.notation.output_paths import missing_directory_warnings, private_directory_warnings
+from node.base.notation.output_paths import lost_output, missing_directory_warnings
 from node.base.notation.task_ranges import element_number
 from node.host.public_programs import PROGRAMS
 from node.slurm.commands.program import COMMANDS
@@ -224,26 +223,24 @@ def test_after_dependency_delay_is_in_minutes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("options", "directory", "told"),
+    ("files", "directory", "option"),
     [
-        (
-            {},
-            "/tmp/work",
-            "--output writes to /tmp/work, but each job has a private /tmp .* the job will fail",
-        ),
-        ({"output": "/tmp/out"}, "/", "--output writes to /tmp, .* the file will be deleted"),
-        ({"output": "o", "error": "/run/x/%j/e"}, "/", "--error writes to /run/x/%j, but each job has a private /run"),
-        (
-            {"output": "/nowhere/x"},
-            "/",
-            "--output writes to /nowhere: the job will fail unless this directory exists",
-        ),
+        ({"output": ""}, "/tmp/work", "output"),
+        ({"output": "/tmp/out"}, "/", "output"),
+        ({"output": "o", "error": "/run/x/%j/e"}, "/", "error"),
+        ({"output": "/out"}, "/tmp", None),
+        ({"output": "logs/out"}, "/tmp/kept", None),
+        ({"output": "../out"}, "/tmp/kept", "output"),
     ],
 )
-def test_unreachable_output_path_gets_warning(options: dict[str, str], directory: str, told: str) -> None:
-    files = {"output": "", **options}
-    (warning,) = [*private_directory_warnings(directory, files), *missing_directory_warnings(directory, files)]
-    assert re.search(told, warning)
+def test_output_file_in_a_private_directory_is_lost(files: dict[str, str], directory: str, option: str | None) -> None:
+    lost = lost_output(directory, files, kept=["/tmp/kept"])
+    assert (lost and lost[0]) == option
+
+
+def test_missing_output_directory_gets_warning() -> None:
+    (warning,) = missing_directory_warnings("/", {"output": "/nowhere/x"})
+    assert "--output writes to /nowhere: the job will fail unless this directory exists" in warning
     assert not list(missing_directory_warnings("/", {"output": "slurm-%j.out"}))
 
 
@@ -260,11 +257,6 @@ def test_switches_option_has_a_maximum_waiting_time() -> None:
     expected = {"nodes": 2, "within": "switch", "domains_max": 1, "within_wait_s": 90.0}
     assert body("-N", "2", "--switches=1@1:30")["gang"] == expected
     assert body("-N", "2", "--switches=1@0")["gang"] == {"nodes": 2, "prefer_within": "switch"}
-
-
-def test_private_working_directory_causes_a_warning_if_the_output_is_elsewhere() -> None:
-    (warning,) = private_directory_warnings("/tmp/work", {"output": "/out"})
-    assert "the working directory is /tmp/work" in warning
 
 
 def test_umask_of_zero_is_submitted() -> None:

@@ -246,10 +246,9 @@ def check(request: ExecRequest) -> None:
             "",
             f"The arguments must not contain NUL characters, and can have at most {ARGV_BYTES_MAX:,} bytes in total.",
         )
-    if request.input_of:
-        if request != ExecRequest(idle_s=request.idle_s, input_of=request.input_of):
-            raise InvalidValue("input_of", request.input_of, "Combine it only with task and idle_s.")
-    elif request.port:
+    if request.input_of and request != ExecRequest(idle_s=request.idle_s, input_of=request.input_of):
+        raise InvalidValue("input_of", request.input_of, "Combine it only with task and idle_s.")
+    if request.port:
         if not 1 <= request.port <= PORT_MAX or request.argv or request.copy or request.tty or request.user:
             raise InvalidValue("port", request.port, f"Use 1 to {PORT_MAX}, without argv, copy, tty and user.")
     elif request.copy:
@@ -257,7 +256,7 @@ def check(request: ExecRequest) -> None:
             raise InvalidValue("copy", request.copy, "Use 'get' or 'put'.")
         if not request.path.startswith("/"):
             raise InvalidValue("path", request.path, "Use an absolute path in the container.")
-    elif not request.argv or not request.argv[0]:
+    elif not (request.input_of or (request.argv and request.argv[0])):
         raise InvalidValue("argv", list(request.argv), "A command is required.")
     if request.user and (request.copy or len(request.user) > USER_LENGTH_MAX):
         raise InvalidValue("user", request.user[:USER_LENGTH_MAX], "Use USER or USER:GROUP, and only with a command.")
