@@ -251,6 +251,15 @@ def write_some(descriptor: int, data: memoryview) -> int:
         return 0
 
 
+def enlarge_pipe(descriptor: int, size_bytes: int) -> None:
+    """Let one read return more data, if the descriptor is a pipe and the kernel allows it."""
+    if sys.platform == "linux":
+        import fcntl
+
+        with suppress(OSError):
+            fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, size_bytes)
+
+
 def may_have_data(descriptor: int) -> bool:
     """Return whether a descriptor is neither a terminal nor at its end, without reading it. Raises OSError."""
     status = os.fstat(descriptor)

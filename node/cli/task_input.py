@@ -13,7 +13,7 @@ import time
 from contextlib import suppress
 from functools import partial
 
-from fofoca.local_system import IS_WINDOWS, read_some
+from fofoca.local_system import IS_WINDOWS, enlarge_pipe, read_some
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
 from node.command_support.exec_session import CHUNK_BYTES, UNREACHABLE_STATUSES, ExecSession, retry_while_unreachable
@@ -22,10 +22,10 @@ from scheduler.model.formatting import format_size
 
 KEPT_BYTES_MAX = 64 << 20
 """How much of a pipe stays in memory, for retries and slower tasks."""
-BLOCK_BYTES = 64 << 10
-"""The amount of input that one byte of a session's output acknowledges, as in write_input.py."""
-UNACKNOWLEDGED_BYTES_MAX = 256 << 10
-"""With one more chunk, this fits into a session's pipe."""
+BLOCK_BYTES = 256 << 10
+"""The input that one byte of a session's output acknowledges, as in write_input.py. A session's pipe holds a block and
+a chunk.
+"""
 POLL_S = 0.01
 POLL_S_MAX = 0.5
 IDLE_S = 3600
@@ -42,6 +42,7 @@ class RepeatableInput:
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
+        enlarge_pipe(descriptor, CHUNK_BYTES)
         is_file = stat.S_ISREG(os.fstat(descriptor).st_mode) and not IS_WINDOWS
         self._file_start = os.lseek(descriptor, 0, os.SEEK_CUR) if is_file else None
         self._chunks: dict[int, bytes] = {}
@@ -133,9 +134,7 @@ class InputForwarder:
         def next_chunk(_size: int) -> bytes:
             nonlocal sent_bytes
             with progress:
-                progress.wait_for(
-                    lambda: session.is_closed or sent_bytes - acknowledged_bytes <= UNACKNOWLEDGED_BYTES_MAX
-                )
+                progress.wait_for(lambda: session.is_closed or sent_bytes - acknowledged_bytes <= BLOCK_BYTES)
             if session.is_closed:
                 raise BrokenPipeError
             chunk = self._chunk_at(sent_bytes)

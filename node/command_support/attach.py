@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterator
 from types import FrameType
 
-from fofoca.local_system import known_signals, read_some, single_keys
+from fofoca.local_system import enlarge_pipe, known_signals, read_some, single_keys
 from node.command_support.exec_session import CHUNK_BYTES, ExecSession
 
 FORWARDED_SIGNALS = known_signals("INT", "TERM", "HUP", "QUIT")
@@ -34,11 +34,7 @@ def attach(session: ExecSession, *, interactive: bool, tty: bool, raises_interru
 
 def _run(session: ExecSession, interactive: bool) -> int:
     if interactive:
-        if sys.platform == "linux":
-            import fcntl
-
-            with contextlib.suppress(OSError):  # enlarge the pipe buffer if the kernel allows it
-                fcntl.fcntl(0, fcntl.F_SETPIPE_SZ, CHUNK_BYTES)
+        enlarge_pipe(0, CHUNK_BYTES)
         session.feed(lambda size: read_some(sys.stdin.fileno(), size))
     else:
         session.end_input()

@@ -42,7 +42,10 @@ def memory_advice(job: JobDocument) -> list[str]:
 
 def _describe_task(task: TaskDocument) -> str:
     where = f" on {task['node']}" if task.get("node") else ""
-    if task.get("reason"):
+    result = task.get("result")
+    if result and result.get("not_started") and not result["error"] and result["last_lines"]:
+        reason = result["last_lines"].strip().removeprefix("fofoca: ")
+    elif task.get("reason"):
         reason = task["reason"]
     elif task.get("exit_code") is not None:
         reason = f"exit code {task['exit_code']}"

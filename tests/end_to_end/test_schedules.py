@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from node.containers.runtime.factory import lxc_problems
-from tests.end_to_end.command_line import FOFOCA, TIMEOUT_FACTOR, CommandLine, eventually
+from tests.end_to_end.command_line import DEFAULT_LAB, FOFOCA, TIMEOUT_FACTOR, CommandLine, eventually
 from tests.end_to_end.transcript import commands_of
 
 pytestmark = [pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems())), pytest.mark.slow]
@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_prob
 
 def test_manuals_schedule_example_works(fofoca: CommandLine, tmp_path: Path) -> None:
     own_lab = CommandLine(f"{fofoca.lab}t")
-    environment = own_lab.full_environment()
+    environment = own_lab.full_environment() | DEFAULT_LAB
     environment["PATH"] = f"{Path(FOFOCA).parent}:{environment['PATH']}"
     outputs = {}
     try:

@@ -77,7 +77,7 @@ class ExecBody(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """A request to run a command in a task, to copy files, or to connect to the task's TCP `port`.
 
     `user` is a USER[:GROUP] of the task's image. With `input_of`, the session's input becomes the standard input of
-    that attempt of a task with `life.stdin_open`. Each byte of its output then acknowledges 64 KiB.
+    that attempt of a task with `life.stdin_open`. Each byte of its output then acknowledges 256 KiB.
     """
 
     argv: tuple[str, ...] = ()

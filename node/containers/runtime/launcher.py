@@ -8,6 +8,7 @@ from pathlib import Path
 
 from node.containers.runtime import compiler
 from node.containers.runtime.spec import ContainerSpec, Session
+from scheduler.model.placeholders import HOLD, PLACEHOLDER_SCRIPT, SLEEP_SCRIPT
 
 LAUNCHER = compiler.Program("launch", shared=("kept_output.c", "launch_report.c", "sockets.c", "ulimits.c", "writer.c"))
 JOB_DIRECTORY = "/run/job"
@@ -69,6 +70,8 @@ def _session_fields(spec: ContainerSpec, session: Session) -> Iterator[str]:
         yield "D"
     if spec.login is not None:
         yield "L"
+    if spec.script in (HOLD, SLEEP_SCRIPT) or PLACEHOLDER_SCRIPT in spec.argv:
+        yield "P"
     if spec.reuse_owner and spec.within:
         yield f"S{spec.files.shm_bytes or spec.memory_bytes}"
     yield from (f"V{name}={value}" for name, value in spec.env)

@@ -21,7 +21,7 @@ from node.host import pidfds
 
 INPUT_FD = 100
 """The supervisor's end of the pipe, as in supervise_output.h."""
-BLOCK_BYTES = 64 << 10
+BLOCK_BYTES = 256 << 10
 
 
 def copy(pipe: int) -> None:

@@ -62,12 +62,14 @@ def test_output_file_in_the_private_tmp_is_refused(ana: User) -> None:
 
 def test_task_without_its_directory_is_not_started(ana: User) -> None:
     job = ana("submit", *SMALL, "--chdir", "/nowhere", "--", "true").out.strip()
-    assert ana("wait", job).code == 1
+    waited = ana("wait", job)
+    assert (waited.code, "--sync" in waited.err) == (1, True)
     (task,) = ana("job", job, "--json").json["tasks"]
     assert task["result"]["not_started"]
-    assert "add --sync" in task["reason"]
     assert task["node"] != task["previous"][0]["node"]
-    assert ana.shell("salloc --mem=64M srun --chdir=/nowhere true").code
+    for line in ("salloc --mem=64M srun --chdir=/nowhere true", "srun --mem=64M --chdir=/nowhere true"):
+        step = ana.shell(line)
+        assert (step.code, "cannot change to /nowhere" in step.err) == (1, True), step.err
 
 
 def test_exec_leaves_the_log_unchanged(ana: User) -> None:

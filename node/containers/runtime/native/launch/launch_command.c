@@ -27,7 +27,7 @@ enum { JOIN_SESSION_KEYRING = 1 }; /* from <linux/keyctl.h>, which musl lacks */
 static struct {
     uid_t uid;
     gid_t gid, groups[GROUPS_MAX];
-    int group_count, umask, append, login, writes_directly;
+    int group_count, umask, append, login, writes_directly, is_placeholder;
     int has_report; /* whether REPORT_FD is open */
     const char *directory, *input, *output, *errors;
     char **environment, **command;
@@ -120,6 +120,9 @@ static void read_file(const char *path) {
             case 'L':
                 self.login = 1;
                 break;
+            case 'P':
+                self.is_placeholder = 1;
+                break;
             case 'S':
                 self.shm_bytes = strtoull(at + 1, NULL, 10);
                 break;
@@ -135,9 +138,8 @@ static void read_file(const char *path) {
 
 static void enter_directory(void) {
     if (chdir(self.directory) < 0) {
-        print_error("cannot change to %s: %s. To send a copy of the directory, add --sync to `fofoca run` or `submit`. "
-                    "To use another one, add --chdir.",
-                    self.directory, strerror(errno));
+        print_error("cannot change to %s: %s. Add --chdir, or send a copy with `fofoca run --sync`.", self.directory,
+                    strerror(errno));
         give_up(1);
     }
 }
@@ -305,7 +307,10 @@ int run(const char *file, char **command) {
         update_times(self.environment);
         open_files();
     }
-    enter_directory();
+    /* An interactive job's session reports a missing directory, because its client never reads the job's log. */
+    if (command || !self.is_placeholder) {
+        enter_directory();
+    }
     if (!command) {
         command = self.command;
     }
