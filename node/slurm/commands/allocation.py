@@ -240,9 +240,10 @@ def read_allocation(agents: Agents, job: int, task: int = 0) -> SlurmAllocation:
 
 def _allocation(job: int, output: Output) -> SlurmAllocation:
     """Parse the output of `PRINT_ENVIRONMENT`, without waiting for the session to close."""
-    data = b""
-    for out, _, _ in output:
+    data = errors = b""
+    for out, err, _ in output:
         data += out
+        errors += err
         if data.endswith(b"\0\0"):
             break
     text = data.decode("utf-8", "surrogateescape")
@@ -252,5 +253,6 @@ def _allocation(job: int, output: Output) -> SlurmAllocation:
             name, _, value = entry.partition("=")
             variables[name] = value
     if "SLURM_JOB_ID" not in variables:
-        raise NodeError(f"Cannot start steps in job {job}: it does not run a batch script.")
+        reason = errors.decode(errors="replace").strip().removeprefix("fofoca: ") or "it does not run a batch script."
+        raise NodeError(f"Cannot start steps in job {job}: {reason}")
     return SlurmAllocation.read(variables)
