@@ -40,7 +40,7 @@ FILE = {
     "configs": {"conf": {"file": "./app.conf"}},
 }
 _VOLATILE_PATTERNS = (
-    (r"(?m)^(FOFOCA_\w+|container|TERM)=.*\n", ""),  # Podman sets TERM even without a terminal
+    (r"(?m)^(FOFOCA_\w+|PYTHONUNBUFFERED|container|TERM)=.*\n", ""),  # Podman sets TERM even without a terminal
     (r"[ \t]+(?=\n|$)", ""),
 )
 

@@ -90,7 +90,7 @@ def test_output_file_is_limited_to_users_permissions(ana: User, ben: User) -> No
 def test_script_does_not_run_in_other_users_directory(ana: User, ben: User) -> None:
     ran = ana.run("pwd; ls", "--chdir", str(ben.home), "--output", "/dev/null")
     assert ran.code == 1
-    assert f"cannot change to {ben.home}: Permission denied." in ran.err
+    assert f"cannot change to {ben.home}: Permission denied." in ran.out
 
 
 def test_lab_admin_rights_require_read_access_to_key(ana: User) -> None:
@@ -159,7 +159,7 @@ def test_command_reads_and_writes_the_current_directory(ana: User, tmp_path: Pat
     assert (ana.home / "output").read_text() == f"{ana.uid} account\n"
     monkeypatch.chdir(tmp_path)
     Path("input").write_text("owner")
-    ana.fofoca.ok(*command)
+    ana.fofoca.ok("run", "--image", "host", "--sync", *command[1:])
     assert Path("output").read_text() == "65534 owner\n"
 
 

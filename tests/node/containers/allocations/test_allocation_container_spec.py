@@ -138,6 +138,7 @@ def test_environment_is_minimal_and_job_variables_take_precedence() -> None:
         "FOFOCA_TASK_INDEX": "3",
         "FOFOCA_ATTEMPT": "2",
         "FOFOCA_NODE": "n2",
+        "PYTHONUNBUFFERED": "1",
     }
 
 
