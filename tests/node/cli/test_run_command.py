@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Callable
 from typing import Any
 
@@ -40,6 +41,19 @@ def test_exit_code_comes_from_tasks(
 ) -> None:
     prepare(agent, state, *tasks)
     assert fofoca("run", "--image", "x", "--", "true").code == code
+
+
+@pytest.mark.parametrize(("data", "code"), [(b"", 0), (b"line\n", 2)])
+def test_input_is_refused_during_an_upgrade(
+    fofoca: Callable[..., Any], agent: Any, monkeypatch: pytest.MonkeyPatch, data: bytes, code: int
+) -> None:
+    prepare(agent, "succeeded", task())
+    agent.prepare("GET", "/v1/cluster/version", {"active": 10})
+    reader, writer = os.pipe()
+    with open(reader) as stdin, open(writer, "wb", buffering=0) as pipe:
+        monkeypatch.setattr("sys.stdin", stdin)
+        pipe.write(data)
+        assert fofoca("run", "--image", "x", "--", "true").code == code
 
 
 def test_stdout_and_stderr_stay_separate(fofoca: Callable[..., Any], agent: Any) -> None:

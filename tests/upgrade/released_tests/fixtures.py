@@ -9,6 +9,7 @@ import shutil
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.end_to_end.command_line import BUSYBOX_LAB
 from tests.upgrade import released
 
 CURRENT_FILES = (
@@ -69,6 +70,8 @@ def adapt(tree: Path, commit: str) -> None:
     for name in CURRENT_FILES:
         if (tree / name).parent.exists():
             shutil.copyfile(released.REPOSITORY / name, tree / name)
+    for path in tree.glob("tests/end_to_end/command_line.py"):  # The releases' labs used busybox by default.
+        path.write_text(path.read_text().replace('"FOFOCA_LAB": self.', f'**{BUSYBOX_LAB}, "FOFOCA_LAB": self.'))
     for edit in EDITS.get(commit[:7], ()):
         path = tree / edit.file
         source = path.read_text()
