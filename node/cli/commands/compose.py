@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from fofoca.documents import ProjectDocument, ServiceDocument
+from fofoca.documents import ProjectDocument, ServiceDocument, SubmittedDocument
 from fofoca.routes import API
 from node.base.errors import ApiProblem, ClientError, InvalidValue
 from node.base.plain_text import printable
@@ -19,7 +19,7 @@ from node.cli import interactive as session
 from node.cli import output
 from node.cli.commands import logs as log_command
 from node.cli.commands.exec import exec as exec_command
-from node.cli.commands.run import follow_job
+from node.cli.commands.run import has_redirected_input, run_attached
 from node.cli.commands.service import shared_option
 from node.cli.commands.volume import (
     caller,
@@ -482,7 +482,7 @@ def execute(service: str, index: int | None, no_tty: bool, tty: bool, **given: A
 @env_option
 @user_option
 @workdir_option
-@click.option("--interactive", "-i", is_flag=True, help="Forward standard input.")
+@click.option("--interactive", "-i", is_flag=True, help="Forward standard input even if it is a terminal.")
 @click.option("--tty", "-t", is_flag=True, help="Allocate a pseudo-TTY.")
 @click.option("--entrypoint", metavar="COMMAND", help="Replace the entrypoint. With an empty value, none runs.")
 @no_tty_option
@@ -519,9 +519,13 @@ def run(service: str, command: tuple[str, ...], interactive: bool, tty: bool, no
             accepted = agents.submit_job(body | {"argv": ["sh", "-c", PLACEHOLDER_SCRIPT]}).json()
         output.print_warnings(accepted)
         raise click.exceptions.Exit(session.run(agents, accepted["id"], resolve, interactive=interactive, tty=tty))
-    with deployment.errors():
-        accepted = agents.submit_job(body, attached=1).json()
-    follow_job(accepted, quiet=False)
+
+    def submit(life: dict[str, Any]) -> SubmittedDocument:
+        with deployment.errors():
+            return agents.submit_job(body | {"life": body.get("life", {}) | life} if life else body, attached=1).json()
+
+    code, _ = run_attached(submit, quiet=False, has_input=has_redirected_input())
+    raise click.exceptions.Exit(code)
 
 
 def _session_command(body: dict[str, Any]) -> list[str]:

@@ -95,10 +95,17 @@ def run(
         raise click.UsageError("--pip cannot be combined with -i or -t. Use an image with the packages.")
     if interactive and no_input:
         raise click.UsageError("-i cannot be combined with --no-input.")
-    has_input = not no_input and _has_redirected_input(given)
+    has_other_use = given["input"] or given["terminal"] or "-" in (given["each_line"], given["each_row"])
+    has_input = not (no_input or has_other_use) and has_redirected_input()
     if interactive or tty:
         _with_terminal(command, given, interactive=interactive or has_input, tty=tty)
-    code, job_id = _run_attached(command, given, pip, quiet=quiet, has_input=has_input)
+    if has_input and given["reuse"]:
+        raise CommandError("Cannot forward standard input to the tasks of --reuse. To run without it, add --no-input.")
+
+    def submit(options: dict[str, Any]) -> SubmittedDocument:
+        return job_body.submit_job(command, given | options, pip=pip, attached=1)
+
+    code, job_id = run_attached(submit, quiet=quiet, has_input=has_input)
     _receive_results(job_id, quiet=quiet)
     may_be_image = not given["image"] and not click.get_current_context().meta[job.DASHES]
     if code == COMMAND_NOT_FOUND and may_be_image and not quiet and not os.path.isfile(command[0]):
@@ -106,28 +113,24 @@ def run(
     raise click.exceptions.Exit(code)
 
 
-def _has_redirected_input(options: dict[str, Any]) -> bool:
-    """Return whether standard input can still have data, and no option gives it or the task's input another use."""
-    if options["input"] or options["terminal"] or "-" in (options["each_line"], options["each_row"]):
-        return False
+def has_redirected_input() -> bool:
     try:
         return may_have_data(sys.stdin.fileno())
     except (OSError, ValueError):  # Standard input is closed.
         return False
 
 
-def _run_attached(
-    command: tuple[str, ...], options: dict[str, Any], pip: tuple[str, ...], *, quiet: bool, has_input: bool
+def run_attached(
+    submit: Callable[[dict[str, Any]], SubmittedDocument], *, quiet: bool, has_input: bool
 ) -> tuple[int, int]:
-    """Submit a job, connect its standard streams, and return its exit code and its ID."""
-    if has_input and options["reuse"]:
-        raise CommandError("Cannot forward standard input to the tasks of --reuse. To run without it, add --no-input.")
+    """Submit a job, connect its standard streams, and return its exit code and its ID.
+
+    `submit` receives additional fields of the job's `life`, and must set `attached`.
+    """
     forwards = has_input and connect.agents().get_cluster_version().json()["active"] >= 11
     if has_input and not forwards:
         _refuse_input()
-    accepted = job_body.submit_job(
-        command, options | {"stdin_open": True} if forwards else options, pip=pip, attached=1
-    )
+    accepted = submit({"stdin_open": True} if forwards else {})
     forwarder = None
     if forwards:
         from node.cli.task_input import InputForwarder
@@ -152,7 +155,7 @@ def _refuse_input() -> None:
     """Raise CommandError if standard input has data, which a cluster that is being upgraded cannot take."""
     if has_unread_data(sys.stdin.fileno()):
         raise CommandError(
-            "Cannot forward standard input before cluster version 11. Add -i to forward it, or --no-input to ignore it."
+            "Cannot forward standard input before cluster version 11. Add -i to forward it, or </dev/null to ignore it."
         )
 
 
@@ -161,11 +164,6 @@ def _receive_results(job_id: int, *, quiet: bool) -> None:
         from node.cli.job_results import receive_results
 
         receive_results(job_id, ".", quiet=quiet)
-
-
-def follow_job(accepted: SubmittedDocument, *, quiet: bool) -> NoReturn:
-    """Stream the output of a job that was submitted with `attached`, and exit with its exit code."""
-    raise click.exceptions.Exit(follow_output(accepted, quiet=quiet))
 
 
 def follow_output(accepted: SubmittedDocument, *, quiet: bool, stdout_fd: int = 1) -> int:
