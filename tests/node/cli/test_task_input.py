@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import os
+from contextlib import closing
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+from fofoca.errors import ApiProblem
 from fofoca.local_system import may_have_data
 from node.cli import task_input
+from tests.waiting import eventually
 
 
 def test_only_open_or_unread_input_may_have_data(tmp_path: Path) -> None:
@@ -47,3 +51,15 @@ def test_file_is_read_from_its_position_which_stays(tmp_path: Path) -> None:
         source = task_input.RepeatableInput(file.fileno())
         assert [source.chunk_at(offset) for offset in (0, 2, 0)] == [b"2\n", b"", b"2\n"]
         assert file.read() == b"2\n"
+
+
+@pytest.mark.parametrize("statuses", [(403,), (503, 403)])
+def test_job_is_cancelled_if_a_running_task_cannot_get_its_input(
+    agent: Any, monkeypatch: pytest.MonkeyPatch, statuses: tuple[int, ...]
+) -> None:
+    monkeypatch.setattr(task_input, "LOST_ATTEMPT_S", 0.0)
+    agent.prepare("GET", "/v1/jobs/1", {"tasks": [{"index": 0, "attempt": 1, "state": "running"}]})
+    agent.prepare("POST", "/v1/jobs/1/exec", *(ApiProblem(status, {}) for status in statuses))
+    with open(__file__, "rb") as file, closing(task_input.InputForwarder(agent, 1, file.fileno())) as forwarder:
+        eventually("the job is cancelled", lambda: ("DELETE", "/v1/jobs/1", None) in agent.requests)
+    assert "status 403" in forwarder.failure
