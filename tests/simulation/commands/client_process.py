@@ -58,6 +58,7 @@ def client_substitutes(loop: GuestLoop, cluster: Cluster) -> dict[str, object]:
         "node.slurm.agent_client.monotonic": time.monotonic,
         "node.slurm.agent_client.time": time.time,
         "node.cli.job_body.with_submitter": _with_default_image,
+        "node.base.notation.output_paths.PRIVATE_DIRECTORIES": (),  # The accounts' homes are temporary directories.
         **_only_for_clients(REAL_FOR_CLIENTS),
     }
 
