@@ -112,7 +112,7 @@ class HostGrants(msgspec.Struct, frozen=True):
             hostname=allocation.spec.networking.hostname or default_hostname,
             host_network=uses_host_network,
             script=text,
-            workdir=script.directory or user.home,
+            workdir=script.directory or _default_directory(user.home),
             host_folders=folders,
             session=self.session(allocation),
             tmpfs_bytes=0,
@@ -221,6 +221,11 @@ class HostGrants(msgspec.Struct, frozen=True):
         }
         text = ",".join(name for name, offered in supported.items() if offered)
         return {HOST: text} if text else {}
+
+
+def _default_directory(home: str) -> str:
+    """Return the directory of a job that requests none. Debian's accounts without a home, such as nobody, get /tmp."""
+    return "/tmp" if home == "/nonexistent" else home  # noqa: S108 (private to the job)
 
 
 def _may_follow_other_jobs(job: JobSpec) -> bool:
