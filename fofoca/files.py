@@ -19,6 +19,7 @@ from fofoca.risks import MISSING_RESULTS, Danger, require_complete
 from fofoca.routes import API
 from fofoca.sync_manifest import MANIFEST
 from fofoca.transport.agents import Agents
+from fofoca.warning_kinds import WarningText, as_advice
 
 if TYPE_CHECKING:
     from fofoca.sync_cache import SyncCache
@@ -36,7 +37,7 @@ CALL_JOURNAL = ".fofoca/result.journal"
 
 Progress = Callable[[str, int, int], None]
 """Receives the name of a transfer, the number of bytes transferred so far, and the total or 0 if it is unknown."""
-Warn = Callable[[str], None]
+Warn = Callable[[WarningText], None]
 
 
 class NoArtifacts(ClientError):
@@ -129,7 +130,7 @@ def download(
     is_script = bool(job["asked"].get("directory")) and not job["asked"].get("command")  # Only rank 0 has artifacts.
     aside = f"checkpoint-{job['id']}"
     if checkpoints:
-        warn(f"only {aside} has the last complete checkpoint of a task that has not succeeded")
+        warn(as_advice(f"only {aside} has the last complete checkpoint of a task that has not succeeded"))
     paths = list[Path]()
     staged = dict[str, Path]()
     local_names = ResultNames(directory)
@@ -169,7 +170,7 @@ def download(
         ) from None
     finally:
         for text in local_names.warnings():
-            warn(f"job {job['id']}: {text}")
+            warn(as_advice(f"job {job['id']}: {text}"))
     require_complete(agents, dangers, warn, paths)
     return paths
 

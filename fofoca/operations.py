@@ -36,6 +36,7 @@ from fofoca.risks import MISSING_RESULTS, Danger, require_complete
 from fofoca.routes import API
 from fofoca.steps import Operation, Result
 from fofoca.transport.agents import ApiResponse
+from fofoca.warning_kinds import WarningText, as_delay, relayed
 from fofoca.workflows import rerun_body
 
 LONG_POLL_S = 10.0
@@ -97,7 +98,9 @@ class Operations:
     def _list(self, request: Request[Decoded]) -> Operation[ApiResponse[Decoded]]:
         response = yield from self._get(request)
         if response.missing:
-            warn_caller(f"The list may be incomplete, because these nodes did not respond: {response.missing}.")
+            warn_caller(
+                as_delay(f"The list may be incomplete, because these nodes did not respond: {response.missing}.")
+            )
         return response
 
     def _change(self, request: Request[Decoded], *, repeatable: bool = True) -> Operation[ApiResponse[Decoded]]:
@@ -107,7 +110,7 @@ class Operations:
         document = response.json() if is_json else None
         if isinstance(document, dict):
             for warning in document.get("warnings", ()):
-                warn_caller(with_keywords(warning))
+                warn_caller(relayed(with_keywords(warning)))
         return response
 
     def request(self, method: str, path: str, body: Any = None) -> Operation[Any]:
@@ -132,7 +135,7 @@ class Operations:
 
     def _transfer(self, function: Callable[..., Result], **arguments: Any) -> Operation[Result]:
         """Call a function that transfers files, and issue its warnings in the caller's thread."""
-        texts: list[str] = []
+        texts: list[WarningText] = []
         try:
             return (
                 yield from self.cluster.transfer(
@@ -141,7 +144,7 @@ class Operations:
             )
         finally:
             for text in texts:
-                warn_caller(with_keywords(text))
+                warn_caller(relayed(with_keywords(text)))
 
     def upload(self, body: Mapping[str, Any], base: LocalPath = ".", sync: bool = False) -> Operation[dict[str, Any]]:
         """Upload the local paths in the body of a job or workflow, and return the body with their digests instead."""
@@ -172,7 +175,7 @@ class Operations:
             self.submit_with(lambda sent: self.cluster.submit(API.submit_job(sent)), body)
         )
         for text in submitted.get("warnings", ()):
-            warn_caller(f"Job {submitted['id']}: {with_keywords(text)}")
+            warn_caller(relayed(f"Job {submitted['id']}: {with_keywords(text)}"))
         return int(submitted["id"])
 
     def rerun(
@@ -396,7 +399,7 @@ def warnings_from(origin: Origin | None) -> Iterator[None]:
         _origin.reset(token)
 
 
-def warn_caller(text: str) -> None:
+def warn_caller(text: WarningText) -> None:
     """Issue a warning at the first caller outside this package, so that filters and the location apply to it."""
     file, line, namespace = _origin.get() or find_caller()
     module = namespace.get("__name__", "<string>")

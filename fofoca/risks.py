@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from fofoca.errors import Conflict, IncompleteResults
 from fofoca.transport.agents import Agents
+from fofoca.warning_kinds import WarningText, as_cost
 
 OMITTED_FILES = "omitted-files"
 OUTSIDE_PATHS = "outside-paths"
@@ -32,13 +33,13 @@ def require_consent(agents: Agents, dangers: Sequence[Danger]) -> None:
 
 
 def require_complete(
-    agents: Agents, dangers: Sequence[Danger], warn: Callable[[str], None], paths: Sequence[Path] = ()
+    agents: Agents, dangers: Sequence[Danger], warn: Callable[[WarningText], None], paths: Sequence[Path] = ()
 ) -> None:
     """Report the defects of a finished transfer. Raises IncompleteResults unless the user has accepted all of them."""
     if not all(is_accepted(agents, danger.code) for danger in dangers):
         raise IncompleteResults(_refusal(agents, dangers), paths)
     for danger in dangers:
-        warn(danger.text)
+        warn(as_cost(danger.text))
 
 
 def is_accepted(agents: Agents, code: str) -> bool:

@@ -10,6 +10,7 @@ from fofoca.discovery import IN_LAB
 from fofoca.errors import ApiProblem, ClientError
 from fofoca.local_system import current_umask, is_in_private_directory
 from fofoca.transport.agents import AgentAddress, Agents
+from fofoca.warning_kinds import as_advice
 
 if TYPE_CHECKING:  # Most submissions transfer no files, and need not import that code.
     from fofoca.files import Progress, Warn
@@ -111,7 +112,7 @@ def _lacks_program(job: Mapping[str, Any], directory: str | os.PathLike[str], wa
     if program_file(job["argv"]) in missing:
         return True
     for path in missing:
-        warn(f"{path} is not among the uploads. If the job reads it, add --sync")
+        warn(as_advice(f"{path} is not among the uploads. If the job reads it, add --sync"))
     return False
 
 

@@ -49,6 +49,7 @@ from fofoca.sync_manifest import (
 )
 from fofoca.sync_selection import RULES_FILE, DirectoryTooLarge, Selection, add_rules
 from fofoca.transport.agents import Agents
+from fofoca.warning_kinds import as_advice
 
 ATTEMPTS_MAX = 4
 REUSED_ARCHIVES_MAX = 24
@@ -115,7 +116,7 @@ def with_directory(
             files["inputs"] = [*files.get("inputs", ()), *inputs]
         bodies.append({**job, "files": files})
     for text in (*unused_environment(jobs, root), *unsaved_results(jobs)):
-        warn(text)
+        warn(as_advice(text))
     return bodies
 
 
@@ -126,7 +127,7 @@ def _receive_results(
     if is_accepted(agents, MISSING_RESULTS):
         return
     for job_id, manifest in missing_results(agents, SyncCache(root), inherited).items():
-        warn(f"the results of job {job_id} are downloaded first, because the new job may read them")
+        warn(as_advice(f"the results of job {job_id} are downloaded first, because the new job may read them"))
         try:
             download(agents, job_id, root, progress, warn)
         except (NotFound, NoArtifacts) as error:
@@ -188,7 +189,11 @@ def copy_again(agents: Agents, manifest: str, warn: Warn, progress: Progress | N
     if old is None:  # The node warns about the old copy.
         return {}
     if old.directory != str(Path.cwd()):
-        warn(f"the job was submitted in {old.directory}. Fetch its new results there with `fofoca job download`")
+        warn(
+            as_advice(
+                f"the job was submitted in {old.directory}. Fetch its new results there with `fofoca job download`"
+            )
+        )
         return {}
     _receive_results(agents, Path.cwd(), warn, progress)
     with SyncCache.locked(Path.cwd()) as known:

@@ -43,6 +43,7 @@ from fofoca.sync_manifest import (
 )
 from fofoca.sync_selection import BUILD_FILES, DirectoryTooLarge, Selection, followed, project_rules
 from fofoca.tar.extraction import temporary_beside
+from fofoca.warning_kinds import WarningText, as_advice
 
 CLOCK_SKEW_MAX_NS = 900 * 10**9
 """A result that is less far in the future comes from a node with a fast clock. It would look newer than later edits."""
@@ -64,7 +65,7 @@ def merge_results(
     directory: Path,
     job_id: int,
     known: SyncCache,
-    warn: Callable[[str], None],
+    warn: Callable[[WarningText], None],
     originals: Mapping[str, Original] = {},
 ) -> tuple[list[Path], list[Danger]]:
     """Move the extracted results of tasks into a directory. Return their paths, and the differences from a local run.
@@ -79,7 +80,7 @@ def merge_results(
         paths = merge.run()
     finally:
         for text in _describe(merge.notes):
-            warn(f"job {job_id}: {text}")  # Python would show the equal warnings of several jobs only once.
+            warn(as_advice(f"job {job_id}: {text}"))  # Python would show the equal warnings of several jobs only once.
     return paths, [Danger(DIFFERENT_RESULTS, f"Job {job_id}: {text}.") for text in _describe(merge.differences)]
 
 

@@ -16,6 +16,7 @@ from fofoca.operations import LocalPath, Operations, warn_caller
 from fofoca.routes import API
 from fofoca.steps import Blocking, Operation
 from fofoca.transport.agents import ApiResponse
+from fofoca.warning_kinds import relayed
 from fofoca.workflows import Step, WorkflowError, correction_body, parse_workflow, read_workflow, workflow_body
 
 
@@ -47,7 +48,7 @@ def submit_workflow(
 
     submitted = yield from operations.submit_with(send, operations.described(body, base))
     for text in submitted.get("warnings", ()):
-        warn_caller(text)
+        warn_caller(relayed(text))
     return dict(submitted["jobs"])
 
 

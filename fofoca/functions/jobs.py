@@ -46,6 +46,7 @@ from fofoca.operations import warn_caller
 from fofoca.requirements import Requirements
 from fofoca.routes import API
 from fofoca.sync_manifest import MANIFEST
+from fofoca.warning_kinds import as_advice, as_delay
 
 CPU_MILLI_DEFAULT = 1_000
 MEMORY_BYTES_DEFAULT = 256 << 20
@@ -196,8 +197,11 @@ class Jobs:
         for description in sorted(descriptions - self._known_state):
             self._known_state.add(description)
             warn_caller(
-                f"Each call resets {description}, because the main script is sent with every call. "
-                "To keep it for a worker's lifetime, set it up in the Executor's initializer, or move it to a module."
+                as_advice(
+                    f"Each call resets {description}, because the main script is sent with every call. "
+                    "To keep it for a worker's lifetime, set it up in the Executor's initializer, or "
+                    "move it to a module."
+                )
             )
 
     def _check_uploads(self, *, throttle: bool) -> None:
@@ -381,7 +385,11 @@ class Jobs:
         except ApiProblem as problem:
             if problem.code != "version-too-low" and problem.document.get("field") != "queueing.worker_pool":
                 raise
-            warn_caller("Warm workers do not yield to waiting jobs until the cluster has been upgraded to release 0.6.")
+            warn_caller(
+                as_delay(
+                    "Warm workers do not yield to waiting jobs until the cluster has been upgraded to release 0.6."
+                )
+            )
             job_id = self.run(self.operations.submit_body(body))
         return self.client.job(job_id), included
 

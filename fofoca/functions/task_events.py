@@ -15,6 +15,7 @@ from fofoca.errors import ClusterWarning
 from fofoca.functions.worker.events import Entry, TaskWarning
 from fofoca.functions.worker.layout import OFFSET_BYTES
 from fofoca.operations import warn_caller
+from fofoca.warning_kinds import relayed
 
 SHOWN_MAX = 10_000
 _registry: dict[Any, Any] = {}
@@ -113,7 +114,7 @@ def _show(entries: Sequence[Entry]) -> None:
 
 def _issue_notice(text: str) -> None:
     try:
-        warn_caller(text)
+        warn_caller(relayed(text))
     except ClusterWarning:  # A filter has turned it into an error, which no caller would receive in this thread.
         log.warning("%s", text)
 

@@ -22,6 +22,7 @@ from fofoca.errors import AgentUnreachable, ApiProblem, InvalidArgument, NoAgent
 from fofoca.routes import ResponseApi
 from fofoca.transport.http_connection import BadResponse, Connection, Response
 from fofoca.transport.json_body import encode_body
+from fofoca.warning_kinds import WarningText, relayed
 
 if TYPE_CHECKING:
     import ssl
@@ -115,7 +116,7 @@ class RiskPrompt(Protocol):
     def confirm(self, dangers: Sequence[str]) -> None:
         """Ask whether to continue, and raise an exception if the user declines."""
 
-    def warn(self, warning: str) -> None:
+    def warn(self, warning: WarningText) -> None:
         """Show a warning about an operation that was performed."""
 
 
@@ -290,7 +291,7 @@ class Agents(ResponseApi):
                 prompt.confirm(problem.document["warnings"])
                 consent += risk_codes
         for warning in response.risk_warnings():
-            prompt.warn(warning)
+            prompt.warn(relayed(warning))
         return response
 
     def post_bytes(self, request: Request[Decoded], body: bytes) -> ApiResponse[Decoded]:

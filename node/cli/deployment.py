@@ -18,6 +18,7 @@ from fofoca.archives import Archive
 from fofoca.documents import ServiceDocument
 from fofoca.files import upload_archive
 from fofoca.routes import API
+from fofoca.warning_kinds import as_advice
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from node.cli import job_body, lab_urls, output
@@ -26,7 +27,7 @@ from node.cli.operating import evaluate, operate, wait_for_service
 from node.cli.progress import transfer_progress
 from node.command_support import connect
 from node.command_support.exit_codes import TASK_FAILED, CommandError
-from node.command_support.risk_prompt import TERMINAL
+from node.command_support.risk_prompt import TERMINAL, print_warning
 from node.operations.program import Memo, call, perform
 from node.operations.projects import ProjectBody, ProjectPlan, ProjectService
 from node.operations.services import AwaitJob, RunOnce
@@ -126,7 +127,7 @@ class Deployment:
             status = self.send()
         if not self.project and status["name"] != self.name:
             text = f"{self.name} is short for {status['name']}, so this updates that service of a Compose project"
-            output.print_warnings({"warnings": [f"{text}. To create a separate service, use another name."]})
+            print_warning(as_advice(f"{text}. To create a separate service, use another name."))
         output.print_warnings(status)
         wait_for_service(status, self.owner, detach=self.context.params["detach"], as_json=self.as_json)
 
@@ -155,7 +156,7 @@ def _omit_newer_keys(deployments: Sequence[Deployment], problem: ApiProblem) -> 
     removed = [section.pop(key) for section in sections for key in keys if key in section]
     if removed:
         warning = "`monitor`, `failure_action` and `pull_policy` have no effect until the upgrade is over"
-        output.print_warnings({"warnings": [warning]})
+        print_warning(as_advice(warning))
     return bool(removed)
 
 

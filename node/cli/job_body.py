@@ -18,6 +18,7 @@ from fofoca.job_syntax import apply_implied_options
 from fofoca.local_system import current_umask, linux_path
 from fofoca.quantities import has_no_unit
 from fofoca.sync_manifest import MANIFEST
+from fofoca.warning_kinds import as_advice
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import resolve_shorthands, with_gpus
 from node.cli.arguments import with_option_names
@@ -309,7 +310,9 @@ def fields_of(options: Mapping[str, Any], rows: Iterable[Option]) -> dict[str, A
 
 def _warn_about_bare_time(text: str, seconds: float) -> None:
     if has_no_unit(text) and 0 < seconds <= DOUBTFUL_TIME_MAX_S:
-        TERMINAL.warn(f"The time limit {text} is in seconds. Write {text}m for minutes, or {text}s for seconds.")
+        TERMINAL.warn(
+            as_advice(f"The time limit {text} is in seconds. Write {text}m for minutes, or {text}s for seconds.")
+        )
 
 
 def _set_fields(body: dict[str, Any], path: str, fields: Mapping[str, Any]) -> None:

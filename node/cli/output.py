@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Literal, TextIO, TypeVar
 
 from fofoca.documents import AmountsDocument
+from fofoca.warning_kinds import as_delay, relayed
 from node.base.notation.host_lists import compress_hosts
 from node.base.plain_text import printable
 from node.base.terminal.streams import verbatim
@@ -231,7 +232,7 @@ def print_history_notes(headers: Mapping[str, str], advice: str = "") -> None:
 def note_absent(response: ApiResponse[Item]) -> Item:
     """Print the unreachable and the sleeping hosts whose data a response lacks, and return its document."""
     if response.missing:
-        print_warning(f"No response from {response.missing}. Data that is stored only there is not included.")
+        print_warning(as_delay(f"No response from {response.missing}. Data that is stored only there is not included."))
     note_sleeping(response)
     return response.json()
 
@@ -239,7 +240,7 @@ def note_absent(response: ApiResponse[Item]) -> Item:
 def note_sleeping(response: ApiResponse[Any]) -> None:
     if response.sleeping:
         hosts = compress_hosts(response.sleeping.split(","))
-        print_warning(f"Data that is stored only on sleeping hosts is not included: {hosts}.")
+        print_warning(as_delay(f"Data that is stored only on sleeping hosts is not included: {hosts}."))
 
 
 def print_warnings(response: WithWarnings) -> None:
@@ -249,4 +250,4 @@ def print_warnings(response: WithWarnings) -> None:
             continue
         # Agents keep this wording, because released Slurm commands parse it.
         reworded = text.replace("it waits until ", "the job will stay pending until ", 1)
-        print_warning(reworded)
+        print_warning(relayed(reworded))

@@ -15,6 +15,7 @@ from fofoca.documents import TransferBody, TransferDocument
 from fofoca.local_system import known_signals
 from fofoca.routes import API
 from fofoca.transport.agents import Agents, ApiResponse
+from fofoca.warning_kinds import relayed
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
 from node.base.plain_text import printable
 from node.cli import output
@@ -136,7 +137,7 @@ def started(name: str, owner: str | None, body: TransferBody) -> Iterator[Transf
             except ClientError as error:
                 print(f"fofoca: Cannot cancel the transfer, which expires in a minute: {error}", file=sys.stderr)
     for warning in transfer.status["warnings"]:
-        print_warning(f"{name}: {warning}")
+        print_warning(relayed(f"{name}: {warning}"))
 
 
 def _keep_alive(agents: Agents, transfer: Transfer, done: threading.Event) -> None:

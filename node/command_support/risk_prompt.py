@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from fofoca.local_system import is_in_foreground
+from fofoca.warning_kinds import WarningText
 from node.base.errors import Conflict
 from node.base.plain_text import printable
 
@@ -21,7 +22,7 @@ if TYPE_CHECKING:
 ANSWER_BYTES_MAX = 4096
 
 
-def print_warning(warning: str) -> None:
+def print_warning(warning: WarningText) -> None:
     """Print a warning on stderr, after any output that is still buffered."""
     sys.stdout.flush()
     print(f"fofoca: warning: {printable(warning)}", file=sys.stderr)
@@ -78,7 +79,7 @@ class TerminalPrompt:
         except OSError as error:
             raise Conflict(f"Cannot read the answer from the terminal: {error.strerror}.") from None
 
-    def warn(self, warning: str) -> None:
+    def warn(self, warning: WarningText) -> None:
         if warning not in self.printed:
             self.printed.add(warning)
             print_warning(warning)

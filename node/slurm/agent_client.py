@@ -21,6 +21,7 @@ from fofoca.documents import EventDocument, JobDocument, TaskDocument, WaitingDo
 from fofoca.routes import API, DocumentApi
 from fofoca.transport.http_connection import BadResponse, Connection
 from fofoca.transport.json_body import encode_body
+from fofoca.warning_kinds import WarningText, as_advice, as_delay, relayed
 from node.base.errors import AgentUnreachable, ApiProblem, NoAgent, NodeError, is_outcome_unknown
 from node.command_support.exit_codes import TEMPORARY_FAILURE
 from node.command_support.task_pages import TASKS_PER_PAGE, tasks_from
@@ -108,7 +109,7 @@ def _position(job: ListedJob) -> tuple[float, int]:
     return job["submitted_unix_s"], job["id"]
 
 
-def warn(text: str) -> None:
+def warn(text: WarningText) -> None:
     print(f"{os.path.basename(sys.argv[0])}: {text}", file=sys.stderr)
 
 
@@ -209,7 +210,7 @@ class AgentClient(DocumentApi):
                 break
             after = self._headers[NEXT_AFTER]
         if missing:
-            warn(f"no response from {missing}: events recorded there may be missing")
+            warn(as_delay(f"no response from {missing}: events recorded there may be missing"))
             self._lacks_records = True
         return events
 
@@ -232,17 +233,21 @@ class AgentClient(DocumentApi):
     def warn_about_history(self) -> None:
         """Print which expired or unreachable jobs the responses so far have lacked."""
         for note in self._notes:
-            warn(f"warning: {note}")
+            warn(relayed(f"warning: {note}"))
 
     def _with_all_tasks(self, listed: list[ListedJob], query: Mapping[str, QueryValue]) -> list[ListedJob]:
         missing = self.missing
         if missing:
-            warn(missing_jobs_warning(missing))
+            warn(as_delay(missing_jobs_warning(missing)))
         if any(job["asked"].get("whole_node") for job in listed):
             self._add_node_sizes(listed)
         for job in listed:
             if job["asked"].get("array") and any(text.endswith(",...") for text in job.get("untried", {}).values()):
-                warn(f"job {job['id']} has too many ranges of elements that have not run: only the first are listed")
+                warn(
+                    as_advice(
+                        f"job {job['id']} has too many ranges of elements that have not run: only the first are listed"
+                    )
+                )
         failed_homes: set[str] = set()  # each of them has already cost all retries
         for job in listed:
             if len(job["listed"]) < TASKS_PER_PAGE:
@@ -255,7 +260,9 @@ class AgentClient(DocumentApi):
                 if "ids" in query:
                     raise
                 failed_homes.add(job["home"])
-            warn(f"no response from {job['home']}: only {TASKS_PER_PAGE:,} tasks of job {job['id']} are listed")
+            warn(
+                as_delay(f"no response from {job['home']}: only {TASKS_PER_PAGE:,} tasks of job {job['id']} are listed")
+            )
         self.missing = ",".join(sorted({*filter(None, missing.split(",")), *failed_homes}))
         self._lacks_records |= bool(self.missing)
         return listed
@@ -348,7 +355,7 @@ class AgentClient(DocumentApi):
                 problem = {"title": f"HTTP status {status}"}
             raise ApiProblem(status, problem)
         for warning in json.loads(headers.get(WARNINGS, "[]")):
-            warn(f"warning: {warning}")
+            warn(relayed(f"warning: {warning}"))
         return response
 
     def _on_headers(self, headers: Mapping[str, str]) -> None:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 
 from fofoca.documents import TaskStepsDocument
 from fofoca.routes import API
+from fofoca.warning_kinds import as_advice, as_delay
 from node.base.errors import ApiProblem
 from node.slurm.agent_client import HOME_UNREACHABLE, AgentClient, warn
 from node.slurm.jobs import ListedJob
@@ -28,7 +29,12 @@ class StepFetcher:
             self._job_id = job["id"]
             self._reports = job["steps"] if "steps" in job else self._fetch(job)
             if any(map(_lacks_steps, self._reports)):
-                warn(f"job {job['id']} had more steps than are stored: its steps and DerivedExitCode omit the earliest")
+                warn(
+                    as_advice(
+                        f"job {job['id']} had more steps than are stored: its steps and "
+                        "DerivedExitCode omit the earliest"
+                    )
+                )
         return self._reports
 
     def _fetch(self, job: ListedJob) -> Sequence[TaskStepsDocument]:
@@ -44,7 +50,7 @@ class StepFetcher:
             if problem.type == HOME_UNREACHABLE:
                 self._unresponsive.add(job["home"])
             if problem.status != 404:
-                warn(f"cannot fetch the steps of job {job['id']}: {problem}")
+                warn(as_advice(f"cannot fetch the steps of job {job['id']}: {problem}"))
             return ()
         if missing := self._agent.missing:
             self._unresponsive.update(missing.split(","))
@@ -59,4 +65,4 @@ def _lacks_steps(report: TaskStepsDocument) -> bool:
 
 
 def _warn_missing(nodes: str, job: ListedJob) -> None:
-    warn(f"no response from {nodes}: some steps of job {job['id']} may be missing")
+    warn(as_delay(f"no response from {nodes}: some steps of job {job['id']} may be missing"))

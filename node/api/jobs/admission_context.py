@@ -109,7 +109,7 @@ def _as_admin_account(context: RequestContext, spec: JobSpec, submitter: Submitt
     if rules.shares_files and (reason := shared_directory.unavailable_reason(Path(submitter.directory))):
         warnings.append(as_advice(f"the lab cannot share {submitter.directory}, because {reason}"))
     if not spec.files.has_work_directory:
-        warnings.append(JobWarning(f"the command runs as the user {account}, who needs access to its files", ""))
+        warnings.append(as_advice(f"the command runs as the user {account}, who needs access to its files"))
     return _inheriting(replace(spec, image=HOST_IMAGE), replace(submitter, env=env)), warnings
 
 

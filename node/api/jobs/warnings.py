@@ -94,14 +94,14 @@ def ineffective_options(services: Services, spec: JobSpec) -> Iterator[WarningTe
         yield as_advice(f"{text}. The host name of rank N is job$FOFOCA_JOB_ID-N")
     for rule in spec.deploy.ingress_rules:
         if problem := host_name_problem(rule.host):
-            yield JobWarning(f"the ingress cannot serve {rule.host}, because {problem}. Check its spelling", "")
+            yield as_advice(f"the ingress cannot serve {rule.host}, because {problem}. Check its spelling")
     # Local accounts have a higher limit, and a default is not the user's choice.
     if spec.user is None and spec.script is None and spec.pids_max > max(DEFAULT_PIDS_MAX, services.admission.pids_max):
         limit = f"this node allows {services.admission.pids_max} processes per task"
         yield as_advice(f"--pids {spec.pids_max} may be lowered: {limit}. An operator can raise runtime.pids_max")
 
 
-async def dependency_warnings(context: RequestContext, specs: Sequence[JobSpec]) -> list[str]:
+async def dependency_warnings(context: RequestContext, specs: Sequence[JobSpec]) -> list[WarningText]:
     """Return the warnings about dependencies on jobs that other home nodes do not have."""
     dependencies = [dependency for spec in specs for dependency in spec.queueing.after]
     by_home: dict[str, dict[int, None]] = {}

@@ -7,8 +7,10 @@ from pathlib import Path
 import click
 
 from fofoca.local_system import require_linux
+from fofoca.warning_kinds import as_advice
 from node.cli.local_config import DEFAULT_CONFIG_PATH
 from node.cli.run_agent import run_agent
+from node.command_support.risk_prompt import print_warning
 
 
 @click.command()
@@ -39,5 +41,5 @@ def agent(path: Path, check: bool, first_start: Path | None) -> None:
 
         server_context(settings.api.tls_cert, settings.api.tls_key or "")
     if conflict := settings.files.name_conflict():
-        click.echo(f"fofoca: warning: {conflict}, so rename it", err=True)
+        print_warning(as_advice(f"{conflict}, so rename it"))
     print(f"{path} is valid: node {settings.node_name} of cluster {settings.cluster.name}")

@@ -11,12 +11,14 @@ from typing import TYPE_CHECKING
 import click
 
 from fofoca.local_system import require_linux
+from fofoca.warning_kinds import as_advice, as_cost
 from node.base.errors import InvalidConfig
 from node.base.plain_text import printable
 from node.cli import output
 from node.cli.commands.backup import backup, repair, restore
 from node.cli.local_config import config_option, find_local_config, load_local_config
 from node.command_support.exit_codes import TASK_FAILED, CommandError
+from node.command_support.risk_prompt import print_warning
 from scheduler.model.formatting import abbreviate_list
 
 if TYPE_CHECKING:
@@ -152,13 +154,13 @@ def _check_volumes(data_dir: Path, *, leave: bool) -> None:
     directory = data.user_volumes
     if count := len(list(data.backups.glob("*/config"))):
         advice = "To move them, start the agent and run `fofoca node drain NODE --move-volumes`."
-        click.echo(f"fofoca: warning: {data.backups} has backups of {count} of the volumes. {advice}", err=True)
+        print_warning(as_advice(f"{data.backups} has backups of {count} of the volumes. {advice}"))
     volume_names = sorted(str(path.relative_to(directory)) for path in volume_paths(directory))
     if not volume_names:
         return
     names = printable(abbreviate_list(volume_names, 5))
     if leave:
-        click.echo(f"fofoca: warning: The only copy of these volumes stays in {directory}: {names}.", err=True)
+        print_warning(as_cost(f"The only copy of these volumes stays in {directory}: {names}."))
         return
     danger = f"This host holds the only copy of these volumes: {names}. No task can use their files in {directory}."
     remedy = "Start the agent, and move them with `fofoca node drain NODE --move-volumes`."

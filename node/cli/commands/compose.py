@@ -13,6 +13,7 @@ import click
 
 from fofoca.documents import ProjectDocument, ServiceDocument, SubmittedDocument
 from fofoca.routes import API
+from fofoca.warning_kinds import as_advice
 from node.base.errors import ApiProblem, ClientError, InvalidValue
 from node.base.plain_text import printable
 from node.cli import interactive as session
@@ -34,6 +35,7 @@ from node.cli.operating import operate, wait_for_service
 from node.cli.options.environment import variables
 from node.command_support import connect
 from node.command_support.exit_codes import INTERRUPTED, TEMPORARY_FAILURE, CommandError
+from node.command_support.risk_prompt import print_warning
 from node.operations.services import display_state, ready_count
 from scheduler.model.placeholders import PLACEHOLDER_SCRIPT
 from scheduler.services.projects import qualified_name
@@ -174,7 +176,7 @@ def _deploy(
         words.append(f"--pull={pull}")
     deployments = [_translate(project, name, [*words, f"--replicas={replicas[name]}"]) for name in names]
     for warning in move_ports_to_ingress({deployment.name: deployment.body for deployment in deployments}, ingress):
-        _note(f"warning: {warning}")
+        print_warning(as_advice(warning))
     substitutes = project.build(names, always=flags["build"], plan=plan)
     for deployment in deployments:
         if deployment.name in substitutes:
@@ -212,9 +214,11 @@ def _replicas(project: Project, name: str, scaled: int | None) -> int:
     if project.file.flag("keep_scale"):
         return current
     if current > in_file:
-        _note(
-            f"warning: {name} goes from {current} instances to 1, because the file sets no number. To keep the "
-            "current number, add `x-fofoca: {keep_scale: true}` at the top level of the file."
+        print_warning(
+            as_advice(
+                f"{name} goes from {current} instances to 1, because the file sets no number. To keep the "
+                "current number, add `x-fofoca: {keep_scale: true}` at the top level of the file."
+            )
         )
     return in_file
 
@@ -244,9 +248,11 @@ def _refuse_volumes_of_orphans(project: Project, deployments: Sequence[Deploymen
 
 def _warn_about_orphans(project: Project) -> None:
     if orphans := project.orphans():
-        _note(
-            f"warning: Project {project.name} has services that the file does not define: {', '.join(orphans)}. "
-            "Add --remove-orphans to remove them."
+        print_warning(
+            as_advice(
+                f"Project {project.name} has services that the file does not define: {', '.join(orphans)}. "
+                "Add --remove-orphans to remove them."
+            )
         )
 
 

@@ -21,6 +21,7 @@ from fofoca.tar.extraction import PathEscapeError, copy_into, decode_path, path_
 from fofoca.tar.members import ArchiveMember, EntryKind, TarError, format_name
 from fofoca.tar.reader import TarReader
 from fofoca.transport.agents import Agents
+from fofoca.warning_kinds import as_advice
 from node.base.errors import ClientError
 from node.base.plain_text import printable
 from node.cli.arguments import find_task
@@ -152,7 +153,7 @@ def _get(session: ExecSession, target: str) -> None:
     if extractor.failed is not None:
         raise CommandError(f"{target}: {extractor.failed}", TASK_FAILED)
     for warning in extractor.warnings:
-        print_warning(warning)
+        print_warning(as_advice(warning))
     if extractor.skipped_links:
         links = abbreviate_list(extractor.skipped_links, 1)
         click.echo(f"fofoca: Skipped links that point outside the copied directory: {printable(links)}", err=True)

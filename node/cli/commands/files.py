@@ -12,6 +12,7 @@ from fofoca import files as transfers
 from fofoca.archives import NEVER_UNIX_S
 from fofoca.documents import FileDocument, NamedJobsDocument, RerunBody
 from fofoca.errors import IncompleteResults
+from fofoca.warning_kinds import as_advice
 from fofoca.workflows import rerun_body
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
@@ -127,7 +128,7 @@ def _current_files(job_id: int) -> dict[str, list[str]]:
     except ApiProblem:  # The request for the rerun reports this in its own terms.
         return {}
     if any(task.get("row") for task in job["tasks"]):
-        print_warning("each task keeps its row. To use an edited table, submit the sweep again")
+        print_warning(as_advice("each task keeps its row. To use an edited table, submit the sweep again"))
     with transfer_progress("uploading") as progress:
         return copy_again(agents, manifest, print_warning, progress)
 

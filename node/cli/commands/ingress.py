@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import os
-import sys
 import time
 from typing import IO, TYPE_CHECKING
 
 import click
 
 from fofoca.documents import HostNameDocument, IngressBody, IngressDocument
+from fofoca.warning_kinds import relayed
 from node.base.errors import ApiProblem
 from node.cli import output
 from node.cli.field_errors import errors_named
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.command_support.risk_prompt import print_warning
 from scheduler.model.formatting import abbreviate_list
 
 if TYPE_CHECKING:
@@ -96,7 +97,7 @@ def _certificate_problems(routes: list[HostNameDocument]) -> list[str]:
 
 def _warn(problems: list[str]) -> None:
     for problem in dict.fromkeys(problems):
-        print(f"fofoca: warning: {problem}", file=sys.stderr)
+        print_warning(relayed(problem))
 
 
 def _read_pem(file: IO[bytes]) -> str:

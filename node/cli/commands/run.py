@@ -18,6 +18,7 @@ import click
 from fofoca.documents import JobDocument, SubmittedDocument, TaskDocument
 from fofoca.local_system import has_unread_data, is_closed_pipe, may_have_data, signal_main_thread
 from fofoca.transport.agents import Agents
+from fofoca.warning_kinds import as_advice
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.plain_text import printable
 from node.cli import job_body
@@ -190,7 +191,9 @@ def follow_output(accepted: SubmittedDocument, *, quiet: bool, stdout_fd: int = 
         _cancel(agents, job_id, quiet or pipe_closed, open_outputs)
         raise click.exceptions.Exit(PIPE_CLOSED if pipe_closed else INTERRUPTED) from None
     except AgentUnreachable:
-        print_warning(f"job {job_id} may still be running. Check `fofoca job show {job_id}` before you repeat it")
+        print_warning(
+            as_advice(f"job {job_id} may still be running. Check `fofoca job show {job_id}` before you repeat it")
+        )
         raise
     finally:
         signal.signal(signal.SIGTERM, previous_handler)

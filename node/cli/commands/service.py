@@ -13,6 +13,7 @@ import click
 from fofoca.documents import InstanceDocument, ServiceDocument
 from fofoca.submitter import with_submitter
 from fofoca.transport.agents import Agents
+from fofoca.warning_kinds import as_advice
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.plain_text import printable
 from node.cli import job_body, output
@@ -29,7 +30,7 @@ from node.cli.options.service_file import read_service_file
 from node.cli.service_definition import definition_lines, read_definition
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
-from node.command_support.risk_prompt import TERMINAL
+from node.command_support.risk_prompt import TERMINAL, print_warning
 from node.operations.services import display_state, ready_count, summary
 from scheduler.model import migrations
 from scheduler.model.options import SERVICE_OPTIONS
@@ -143,7 +144,7 @@ def _warn_about_other_services(deployments: Sequence[Deployment]) -> None:
         names = {service["name"] for service in listed if service["owner"] == owner}
         if others := sorted(names - {qualified_name(project, deployment.name) for deployment in deployments}):
             advice = "To remove those that the file no longer defines, run `fofoca compose up --remove-orphans`."
-            output.print_warnings({"warnings": [f"These services are unchanged: {', '.join(others)}. {advice}"]})
+            print_warning(as_advice(f"These services are unchanged: {', '.join(others)}. {advice}"))
 
 
 class FileOption(click.Option):

@@ -9,6 +9,7 @@ from typing import Literal
 import click
 
 from fofoca.documents import HourDocument, UserStatusDocument, WorkloadsDocument
+from fofoca.warning_kinds import as_advice, as_delay
 from node.base.plain_text import printable
 from node.cli import output
 from node.command_support import connect
@@ -98,7 +99,7 @@ def history(name: str | None, site: str | None, node: str | None, hours: int) ->
     """
     response = connect.agents().list_hourly_usage(user=name, site=site, node=node, hours=hours)
     if response.missing:
-        print_warning(f"No response from {response.missing}. The usage there is not included.")
+        print_warning(as_delay(f"No response from {response.missing}. The usage there is not included."))
     output.note_sleeping(response)
     listed = response.json()
     if name and not listed:
@@ -132,7 +133,10 @@ def suspend(name: str, as_json: bool) -> None:
     status = _change(name, "suspend", as_json=as_json)
     if not describe_workloads(status["workloads"]):
         print_warning(
-            f"{name} has no workloads. If the name is misspelled, undo the suspension with `fofoca user resume {name}`."
+            as_advice(
+                f"{name} has no workloads. If the name is misspelled, undo the suspension with "
+                f"`fofoca user resume {name}`."
+            )
         )
 
 

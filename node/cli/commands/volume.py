@@ -12,6 +12,7 @@ from pathlib import Path
 import click
 
 from fofoca.documents import VolumeDocument
+from fofoca.warning_kinds import as_advice, as_delay
 from node.cli import output, volume_transfer
 from node.cli.archive_input import read_archive
 from node.cli.commands import volume_backup
@@ -121,7 +122,7 @@ def _refuse_container_roots(names: tuple[str, ...], owner: str | None) -> None:
 
 def _ignore_image(_context: click.Context, _option: click.Parameter, image: str | None) -> None:
     if image:
-        print_warning("--image has no effect, because the agent transfers the files itself.")
+        print_warning(as_advice("--image has no effect, because the agent transfers the files itself."))
 
 
 IMAGE = click.option("--image", hidden=True, expose_value=False, callback=_ignore_image, help="Has no effect.")
@@ -226,12 +227,16 @@ def move(names: tuple[str, ...], node: str, owner: str | None) -> None:
         mounted = service.get("volumes", ())
         elsewhere = [volume for volume in mounted if nodes.get(volume, node) != node]
         if elsewhere and set(names) & set(mounted):
-            print_warning(f"{service['name']} cannot start until you also move {', '.join(elsewhere)} to {node}.")
+            print_warning(
+                as_delay(f"{service['name']} cannot start until you also move {', '.join(elsewhere)} to {node}.")
+            )
     for container in sorted(set(map(container_of, names)) - {""}):
         if len({location for volume, location in nodes.items() if container_of(volume) == container}) > 1:
             print_warning(
-                f"The container {container} cannot be restored from its snapshots on other nodes. Run `fofoca "
-                f"container move {container} {node}` to move them all."
+                as_advice(
+                    f"The container {container} cannot be restored from its snapshots on other nodes. Run `fofoca "
+                    f"container move {container} {node}` to move them all."
+                )
             )
 
 

@@ -19,6 +19,7 @@ from fofoca.documents import (
 from fofoca.quantities import parse_duration
 from fofoca.routes import API
 from fofoca.timestamps import parse_since
+from fofoca.warning_kinds import as_cost
 from node.base.notation.client_parsers import adapted
 from node.cli import output
 from node.cli.field_errors import errors_named
@@ -96,7 +97,7 @@ def set_(
         policy = connect.agents().update_volume_backups(name, body, owner=owner).json()
     if keep and "h" not in keep:
         advice = f"To retain the recent backups too, use --keep 24h,{keep}."
-        print_warning(f"Each backup now deletes the earlier ones of the same day. {advice}")
+        print_warning(as_cost(f"Each backup now deletes the earlier ones of the same day. {advice}"))
     return policy
 
 

@@ -14,9 +14,9 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from fofoca.job_syntax import normalize_signal
+from fofoca.warning_kinds import as_advice
 from node.base.notation.quantities import parse_size
 from node.base.notation.signal_names import is_systemd_halt_signal
-from node.base.plain_text import printable
 from node.cli.compose.document import FILES_MAX
 from node.cli.compose.extension import EXTENSION, project_flags, service_options
 from node.cli.compose.keys import check_field
@@ -51,6 +51,7 @@ from node.cli.compose.values import (
 from node.cli.options import project
 from node.cli.options.environment import read_lines
 from node.command_support.exit_codes import CommandError
+from node.command_support.risk_prompt import print_warning
 from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
 from scheduler.model.resources import format_amount
 from scheduler.model.spec.networking import PORTS_MAX
@@ -193,7 +194,7 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
             file=sys.stderr,
         )
     for warning in file.warnings:
-        print(printable(f"fofoca: {path}: warning: {name}: {warning}"), file=sys.stderr)
+        print_warning(as_advice(f"{path}: {name}: {warning}"))
     return _combine_options({key: value for key, value in options.items() if value is not None})
 
 

@@ -17,6 +17,7 @@ from tarfile import TarInfo
 from typing import IO, Any
 
 from fofoca.routes import API
+from fofoca.warning_kinds import as_advice
 from node.base.plain_text import printable
 from node.cli import volume_transfer
 from node.cli.lxc_import.config_file import read_config
@@ -128,7 +129,7 @@ class LxcImport:
             text = f"The configuration has no memory limit, so the default of {default} applies. Add --memory SIZE."
             warnings = [*warnings, text]
         for warning in warnings:
-            print_warning(warning)
+            print_warning(as_advice(warning))
         if strict and warnings:
             raise CommandError(f"Cannot create {self._name} with --strict, because of the warnings above.")
         if self._is_running:

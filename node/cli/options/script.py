@@ -12,10 +12,11 @@ import click
 
 from fofoca.command_words import as_argument
 from fofoca.local_system import current_umask, exportable, linux_path
+from fofoca.warning_kinds import as_advice
 from node.base.notation.output_paths import missing_directory_warnings
-from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.command_support.risk_prompt import print_warning
 from node.slurm.commands.submission import with_default_memory
 from node.slurm.options.clusters import check_cluster_names
 from node.slurm.options.command_line import effective_options
@@ -60,7 +61,8 @@ def script_body(
         raise CommandError(f"{path}: {error.strerror}") from None
     except OptionError as error:
         raise CommandError(f"{path}: {str(error).removeprefix('error: ')}") from None
-    output.print_warnings({"warnings": [f"{path}: {warning}" for warning in warnings]})
+    for warning in warnings:
+        print_warning(as_advice(f"{path}: {warning}"))
     options = parsed.values
     if export:
         options["export"] = export
@@ -122,4 +124,5 @@ def _warn(path: Path, directives: Mapping[str, str], overrides: Mapping[str, Any
     if warnings and strict:
         raise click.UsageError(f"{'; '.join(warnings)}. Correct the script, or omit --strict.")
     warnings += [f"{path}: {warning}" for warning in ignored]
-    output.print_warnings({"warnings": warnings})
+    for warning in warnings:
+        print_warning(as_advice(warning))

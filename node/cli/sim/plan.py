@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from fofoca.warning_kinds import as_advice
 from node.cli.output import bar, print_json
 from node.cli.progress import progress_line
 from node.cli.sim.agents_policy import (
@@ -22,6 +23,7 @@ from node.cli.sim.progress import check_writable, open_result
 from node.cli.sim.scenario_files import Inputs, read_inputs
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.command_support.risk_prompt import print_warning
 
 if TYPE_CHECKING:
     from sim.purchase.request import PurchaseRequest
@@ -234,7 +236,7 @@ def _print_cautions(result: PurchasePlan) -> None:
         if line.startswith("Caution: ") or (
             number == 0 and (result.caveats or result.basis.pinned_services or not result.meets_targets)
         ):
-            print(f"warning: {line.removeprefix('Caution: ')}", file=sys.stderr)
+            print_warning(as_advice(line.removeprefix("Caution: ")))
 
 
 def _print_plan(result: PurchasePlan) -> None:

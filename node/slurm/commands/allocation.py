@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 
 from fofoca.local_system import current_umask
 from fofoca.transport.agents import Agents
+from fofoca.warning_kinds import as_advice
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError, NodeError
 from node.command_support.exec_session import ExecSession
 from node.command_support.exit_codes import raise_signalled
@@ -79,7 +80,7 @@ def allocation_request(
     else:
         of_steps = frozenset()
     of_job = [{name: value for name, value in later.items() if name not in of_steps} for later in others]
-    print_warnings(program, [*warnings, *ignored_in_later_components(options, of_job)], options)
+    print_warnings(program, map(as_advice, [*warnings, *ignored_in_later_components(options, of_job)]), options)
     if "verbose" in options:
         print("\n".join(f"{program}: {line}" for line in describe_options(components[0])), file=sys.stderr)
     options["output"] = "/dev/null"

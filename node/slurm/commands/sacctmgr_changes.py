@@ -6,14 +6,14 @@ A command computes all of its changes before it sends the first, so a mistyped w
 from __future__ import annotations
 
 import re
-import sys
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from fofoca.documents import SettingChangeBody
+from fofoca.warning_kinds import as_advice, as_delay
 from node.base.errors import ApiProblem, InvalidValue
 from node.slurm import settings_writer
-from node.slurm.agent_client import AgentClient
+from node.slurm.agent_client import AgentClient, warn
 from node.slurm.associations import ROOT, AccountTree
 from node.slurm.cluster_name import cluster_name
 from node.slurm.limit_words import Fields, find_word, limited_gres, set_word, tres_name
@@ -154,16 +154,17 @@ def _warn_about_unknown_gres(agent: AgentClient, command: Command) -> None:
     try:
         offered = {tres_name(name) for node in agent.list_nodes() for name in node["allocatable"].get("extra", {})}
     except ApiProblem as problem:
-        print(f"sacctmgr: warning: The limit is stored, but its GRES could not be checked: {problem}", file=sys.stderr)
+        warn(as_advice(f"warning: The limit is stored, but its GRES could not be checked: {problem}"))
         return
     offered_names = sorted(offered)
     for tres in dict.fromkeys(map(tres_name, names)):
         if tres not in offered_names:
             advice = f"The nodes have {', '.join(offered_names)}." if offered_names else "The nodes have no GRES."
-            print(
-                f"sacctmgr: warning: No node has {tres}, so its limit has no effect until a node offers it. {advice} "
-                f"To remove the limit, set {tres}=-1.",
-                file=sys.stderr,
+            warn(
+                as_delay(
+                    f"warning: No node has {tres}, so its limit has no effect until a node offers it. {advice} "
+                    f"To remove the limit, set {tres}=-1."
+                )
             )
 
 
@@ -199,7 +200,7 @@ def _send(agent: AgentClient, changes: list[Change], tree: AccountTree) -> list[
         settings_writer.write(agent, _bodies(required, tree))
         for kind, name, _, is_optional in changes:
             if is_optional:
-                print(f"sacctmgr: warning: {kind} {name} was not changed: {problem}", file=sys.stderr)
+                warn(as_advice(f"warning: {kind} {name} was not changed: {problem}"))
         return required
     return changes
 

@@ -9,13 +9,14 @@ from typing import Any
 
 from fofoca.documents import TaskDocument
 from fofoca.local_system import current_umask
+from fofoca.warning_kinds import as_advice
 from node.base.errors import NodeError
 from node.base.notation.output_paths import missing_directory_warnings
 from node.base.terminal.streams import discard_output
 from node.command_support.repeated_commands import require_own_process
 from node.command_support.task_pages import with_all_tasks
 from node.host.login_environment import login_environment
-from node.slurm.agent_client import AgentClient
+from node.slurm.agent_client import AgentClient, warn
 from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.commands.submission import (
     dry_run,
@@ -66,7 +67,7 @@ def main(arguments: Sequence[str]) -> int:
         raise OptionError("error: --wait applies to the whole job. Set it on the first component.")
     print_warnings(
         "sbatch",
-        [line for component in (options, *later_components) for line in ignored_options(component, SBATCH)],
+        [as_advice(line) for component in (options, *later_components) for line in ignored_options(component, SBATCH)],
         options,
     )
     if "verbose" in options:
@@ -81,7 +82,7 @@ def main(arguments: Sequence[str]) -> int:
         print(f"sbatch: {warning}", file=sys.stderr)
     options = with_site_defaults(site, with_default_requeue(site, options), sets_memory=not later_components)
     body = job_body(options, submission, later_components)
-    print_warnings("sbatch", ignored_in_later_components(options, later_components), options)
+    print_warnings("sbatch", map(as_advice, ignored_in_later_components(options, later_components)), options)
     return _submit(body, options)
 
 
@@ -106,7 +107,7 @@ def _effective_options(
         if "ignore-pbs" in directives[0]:  # SBATCH_IGNORE_PBS=0 does not revoke it.
             options["ignore-pbs"] = ""
         translated, warnings = foreign_options(text, options)
-        print_warnings("sbatch", warnings, options)
+        print_warnings("sbatch", map(as_advice, warnings), options)
         directives[0].values |= translated
     return effective_options(SBATCH, typed, from_variables, directives)
 
@@ -168,7 +169,7 @@ def _print_job_id(job: int, options: Mapping[str, str]) -> None:
             print(f"Submitted batch job {job}", flush=True)
     except OSError as error:
         discard_output(1)
-        print(f"sbatch: Warning: submitted job {job}, but cannot write the output: {error.strerror}.", file=sys.stderr)
+        warn(as_advice(f"Warning: submitted job {job}, but cannot write the output: {error.strerror}."))
 
 
 def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:

@@ -9,12 +9,13 @@ from functools import partial
 from typing import Literal
 
 from fofoca.documents import JobAction
+from fofoca.warning_kinds import as_advice, as_delay, relayed
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges
 from node.base.terminal.streams import print_file
 from node.command_support.repeated_commands import require_own_process
-from node.slurm.agent_client import AgentClient, ClusterUnreachable
+from node.slurm.agent_client import AgentClient, ClusterUnreachable, warn
 from node.slurm.commands import scontrol_power, scontrol_reservations, scontrol_steps
 from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.commands.scontrol_prompt import REQUEUE_SIGNALS, run_prompt
@@ -190,7 +191,7 @@ def _requeue_jobs(words: Sequence[str], *, hold: bool) -> int:
 def _mark_special_exit(agent: AgentClient, job: int, ranges: Ranges) -> None:
     run, elements = current_runs(agent, (job, ranges))[0]
     if elements:
-        print("scontrol: warning: The array elements are held, but are shown as PENDING.", file=sys.stderr)
+        warn(as_advice("warning: The array elements are held, but are shown as PENDING."))
     else:
         agent.control_job(run, "hold", special_exit=1)
 
@@ -269,7 +270,7 @@ def _requeue(agent: AgentClient, job: int, ranges: Ranges, *, hold: bool, only_r
         ids = ", ".join(map(str, created["jobs"].values()))
         print(f"scontrol: Job {name} has finished, so it was submitted again as job {ids}", file=sys.stderr)
         for warning in created.get("warnings", ()):
-            print(f"scontrol: warning: {warning}", file=sys.stderr)
+            warn(relayed(f"warning: {warning}"))
         for dependent in created.get("dependents", ()):
             print(f"scontrol: A cancelled dependent job was submitted again as job {dependent}", file=sys.stderr)
 
@@ -397,7 +398,7 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
         print_response_warnings("scontrol", updated, ("changed-by-rule", "rule-notice"))
         resized = listed[0]["state"] == "pending" and not job_changes.SIZE_FIELDS.isdisjoint(fields)
         if resized and (reason := agent.explain_job(listed[0]["id"]).get("unschedulable")):
-            print(f"scontrol: warning: Job {job} cannot start: {reason}.", file=sys.stderr)
+            warn(as_delay(f"warning: Job {job} cannot start: {reason}."))
         return 0
     print(f"scontrol: error: {detail}\n{sentence} for job {job}", file=sys.stderr)
     return 1
@@ -423,7 +424,7 @@ def _drain(name: str, reason: str) -> None:
     except scontrol_power.ServiceAtRisk as error:
         AgentClient().control_node(name, "cordon", reason=reason or None)
         advice = str(error).removeprefix("error: ")
-        print(f"scontrol: warning: {name} accepts no new tasks, but its services stay. {advice}", file=sys.stderr)
+        warn(as_advice(f"warning: {name} accepts no new tasks, but its services stay. {advice}"))
 
 
 def _update_node(names: str, assignments: dict[str, str]) -> int:

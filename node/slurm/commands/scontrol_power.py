@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
+from fofoca.warning_kinds import relayed
 from node.base.errors import ApiProblem
 from node.base.notation.host_lists import expand_hosts
 from node.slurm.agent_client import AgentClient, warn
@@ -68,7 +69,7 @@ def reboot(words: Sequence[str]) -> int:
 
 def _print_warnings(response: SwitchedHostsDocument) -> None:
     for warning in response.get("warnings", ()):
-        warn(f"warning: {warning}")
+        warn(relayed(f"warning: {warning}"))
 
 
 def cancel_reboot(words: Sequence[str]) -> int:

@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Any
 
 from fofoca.documents import ScheduleDocument
+from fofoca.warning_kinds import as_advice, relayed
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.timezone import local_timezone
 from node.base.terminal.streams import print_file
 from node.host.login_environment import login_environment
-from node.slurm.agent_client import AgentClient, current_user
+from node.slurm.agent_client import AgentClient, current_user, warn
 from node.slurm.cluster_name import cluster_name
 from node.slurm.commands.own_cluster import require_own_cluster
 from node.slurm.commands.submission import print_warnings, with_default_memory, with_default_requeue
@@ -96,7 +97,7 @@ def _install(agent: AgentClient, text: str, installed: Sequence[ScheduleDocument
     _remove(agent, [schedule for schedule in installed if int(schedule["name"].removeprefix(PREFIX)) > len(bodies)])
     if any(entry.variables.get("MAILTO") for entry, _ in bodies):
         warning = "MAILTO sends no mail. Each job writes its output to a file, which `#SCRON --output=FILE` selects."
-        print(f"scrontab: warning: {warning}", file=sys.stderr)
+        warn(relayed(f"warning: {warning}"))
 
 
 def _body(agent: AgentClient, entry: CrontabEntry) -> dict[str, Any]:
@@ -108,7 +109,7 @@ def _body(agent: AgentClient, entry: CrontabEntry) -> dict[str, Any]:
     try:
         (parsed,) = effective_options(SBATCH, [], {}, [entry.options])
         check_cluster_names(parsed.get("clusters"), "--clusters", cluster_name)
-        print_warnings("scrontab", ignored_options(parsed.values, SBATCH), parsed.values)
+        print_warnings("scrontab", map(as_advice, ignored_options(parsed.values, SBATCH)), parsed.values)
         options = with_default_memory(site, {"export": "NONE", **parsed.values})
         body = job_body(with_default_requeue(site, options), submission)
     except (InvalidValue, OptionError) as error:

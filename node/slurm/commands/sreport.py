@@ -10,6 +10,7 @@ from itertools import pairwise
 from typing import Literal, NamedTuple
 
 from fofoca.documents import UsageDocument
+from fofoca.warning_kinds import as_delay
 from node.base.errors import InvalidValue
 from node.base.notation.timestamps import parse_timestamp
 from node.command_support.exit_codes import TEMPORARY_FAILURE
@@ -126,7 +127,7 @@ def main(arguments: Sequence[str]) -> int:
     agent = AgentClient()
     usage = agent.list_usage(first=_day(start_s), last=_day(end_s - 1))
     if missing := agent.missing:
-        warn(f"no response from {missing}: recent usage of jobs submitted there may be missing")
+        warn(as_delay(f"no response from {missing}: recent usage of jobs submitted there may be missing"))
     agent.warn_about_history()
     tree = AccountTree([*_former_accounts(usage), *agent.list_settings()])
     used = {name: _used(usage, options, name, tree) for name in _resources(parsed.each("tres"), usage)}

@@ -12,6 +12,7 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from fofoca.transport.agents import Agents
+from fofoca.warning_kinds import as_advice
 from node.slurm.cluster_name import cluster_name
 from node.slurm.commands.components import enter_job, is_heterogeneous, on_named_component, run_on_components
 from node.slurm.commands.job_containers import step_agents
@@ -82,7 +83,7 @@ def _other_allocation(agents: Agents, job: str) -> SlurmAllocation:
 def _in_existing_job(parsed: ParsedOptions, job: str) -> int:
     options_applied = os.environ.pop(OPTIONS_APPLIED, "")
     if not options_applied:
-        print_warnings("srun", ignored_option_warnings(parsed, SRUN), parsed.values)
+        print_warnings("srun", map(as_advice, ignored_option_warnings(parsed, SRUN)), parsed.values)
     if LAUNCHER_VARIABLE in os.environ:
         parsed.values.pop("verbose", None)  # MPICH 4.0 always starts its daemons with -v.
     if "verbose" in parsed:
@@ -96,7 +97,9 @@ def _in_existing_job(parsed: ParsedOptions, job: str) -> int:
     if "constraint" in parsed:
         _exclude_nodes_without_features(agents, allocation, parsed)
     if "immediate" in parsed and not options_applied:
-        print_warnings("srun", ["--immediate is ignored: a step waits for its job's resources"], parsed.values)
+        print_warnings(
+            "srun", [as_advice("--immediate is ignored: a step waits for its job's resources")], parsed.values
+        )
     if "test-only" in parsed:
         step_request(parsed, allocation)  # Only validate the options.
         return 0

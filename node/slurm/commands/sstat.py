@@ -6,6 +6,7 @@ import sys
 from collections.abc import Sequence
 from functools import partial
 
+from fofoca.warning_kinds import as_advice
 from node.base.errors import ClientError, NodeError
 from node.base.terminal.streams import verbatim
 from node.slurm.agent_client import AgentClient, warn
@@ -78,7 +79,7 @@ def _with_current_usage(record: AccountingRecord) -> AccountingRecord:
             nodes = map(allocation.nodes.index, record.line.nodes)
             parts = list(threads.map(partial(containers.sample_step, int(record.step)), nodes))
     except (ClientError, NodeError) as error:
-        warn(f"cannot measure step {record.id}: {error}")
+        warn(as_advice(f"cannot measure step {record.id}: {error}"))
         return record
     total = total_usage(parts)
     if not total.peak_kb:  # Its tasks have not started yet, or have just exited.

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from fofoca.documents import PartitionDocument, SubmittedDocument
+from fofoca.warning_kinds import WarningText, as_advice
 from node.base.errors import ApiProblem
 from node.slurm.options.option_warnings import NEED_NODE_SUPPORT, node_warnings
 from node.slurm.options.request import check_in_order
@@ -34,7 +35,7 @@ def submit_line() -> str:
     return " ".join((os.path.basename(sys.argv[0]), *sys.argv[1:]))
 
 
-def print_warnings(program: str, warnings: Iterable[str], options: Mapping[str, str]) -> None:
+def print_warnings(program: str, warnings: Iterable[WarningText], options: Mapping[str, str]) -> None:
     """Print each warning about ignored options once, unless the options include --quiet."""
     if "quiet" not in options:
         for warning in dict.fromkeys(warnings):
@@ -46,7 +47,7 @@ def supported_by_nodes(site: Site, options: Mapping[str, str]) -> dict[str, str]
     if options.keys().isdisjoint(NEED_NODE_SUPPORT):
         return dict(options)
     warnings = dict(node_warnings(options, site.list_nodes()))
-    print_warnings(os.path.basename(sys.argv[0]), warnings.values(), options)
+    print_warnings(os.path.basename(sys.argv[0]), map(as_advice, warnings.values()), options)
     return {name: value for name, value in options.items() if name != "switches" or name not in warnings}
 
 
