@@ -36,6 +36,7 @@ TARGETS = {"account": "account lab", "association": "user ana", "qos": "qos shor
 @pytest.fixture(autouse=True)
 def store(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> ClusterSettings:
     """Serve the settings endpoints from a real store, with a QOS, two accounts and a user."""
+    monkeypatch.setattr("sys.argv", ["sacctmgr"])
     settings = ClusterSettings()
 
     def request(_: AgentClient, method: str, path: str, body: Any = None) -> Any:
