@@ -11,8 +11,20 @@ import threading
 from collections.abc import Callable
 from typing import Any, TypeVar
 
+from fofoca.errors import UnsafeCall
 from fofoca.functions.machine.graph import Graph
-from fofoca.functions.machine.model import Action, CancelJob, Delete, Deliver, Finish, Preserve, StartWorker, Wake, Warn
+from fofoca.functions.machine.model import (
+    Action,
+    CancelJob,
+    Delete,
+    Deliver,
+    Finish,
+    Preserve,
+    StartWorker,
+    Wake,
+    Warn,
+    Work,
+)
 from fofoca.functions.task_events import TaskEvents
 from fofoca.operations import warnings_from
 
@@ -111,13 +123,13 @@ def _perform(action: Action) -> None:
         case Finish(future, work, outcome):
             with warnings_from(work.origin):
                 try:
-                    outcome = _publish(work.check_versions, outcome)
+                    outcome = _publish(work, outcome)
                 finally:
                     future._finish(outcome)
         case Deliver(batch, work, number, piece):
             with warnings_from(work.origin):
                 try:
-                    piece = piece and piece._replace(outcome=_publish(work.check_versions, piece.outcome))
+                    piece = piece and piece._replace(outcome=_publish(work, piece.outcome))
                 finally:
                     batch.put(number, piece)
         case Warn(work, text):
@@ -133,8 +145,12 @@ def _perform(action: Action) -> None:
             source.store.delete(source)
 
 
-def _publish(check_versions: Any, outcome: Any) -> Any:
+def _publish(work: Work, outcome: Any) -> Any:
     """Show the events of an outcome. Return it, with an error if its task had other packages than this process."""
+    check_versions = work.check_versions
+    if outcome is not None and isinstance(outcome.error, UnsafeCall) and work.refusals is not None:
+        outcome.error.is_reported = work.keep_going
+        work.refusals.append(outcome.error)
     if outcome is not None and outcome.events is not None:
         outcome.events.publish()
         if check_versions is not None and outcome.error is None:

@@ -141,11 +141,15 @@ class Executor(concurrent.futures.Executor):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Wait for all calls. After Ctrl-C, cancel them instead."""
+        """Wait for all calls. After Ctrl-C, cancel them instead. Raises UnsafeCall if the program has seen none."""
         if isinstance(error, KeyboardInterrupt):
             self._interrupt()
-        else:
-            self.shutdown()
+            return
+        self.shutdown()
+        refusals = self._jobs.refusals
+        # A program that ignores the results runs the calls for their effects, which it would not find.
+        if error is None and refusals and not any(each.__traceback__ or each.is_reported for each in refusals):
+            raise refusals[0]
 
     @cached_property
     def parallelism(self) -> int:
@@ -207,7 +211,9 @@ class Executor(concurrent.futures.Executor):
         if options:
             return self.with_options(**options)._submit(work, needs)
         self._require_open()
-        own = work._replace(origin=find_caller(), check_versions=self._jobs.check_versions)
+        own = work._replace(
+            origin=find_caller(), check_versions=self._jobs.check_versions, refusals=self._jobs.refusals
+        )
         call = Call(own, [need._call.value for need in needs])
         future = Future[Any](call)
         future._needs = needs
@@ -344,7 +350,13 @@ class Executor(concurrent.futures.Executor):
         shape = shape._replace(chunksize=size)
         pieces = None if is_ordered else Pieces()
         name = _name_of(fn)
-        common = Work(name, code=code, origin=find_caller(), check_versions=self._jobs.check_versions)
+        common = Work(
+            name,
+            code=code,
+            origin=find_caller(),
+            check_versions=self._jobs.check_versions,
+            refusals=self._jobs.refusals,
+        )
         common = common._replace(number=next(_map_numbers[name]))
         workers_max = 0 if self._warm is None else self.parallelism
         batches = []

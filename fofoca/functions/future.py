@@ -10,7 +10,7 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 from fofoca.client import Job
-from fofoca.errors import InvalidArgument, ResultLost
+from fofoca.errors import InvalidArgument, ResultLost, UnsafeCall
 from fofoca.functions import sources
 from fofoca.functions.driver import event, graph, wait_until
 from fofoca.functions.machine.model import Call, Outcome
@@ -88,6 +88,12 @@ class Future(concurrent.futures.Future[Value]):
                 return cast("Value", self._result)
         finally:
             del self  # The traceback would form a reference cycle with the future's exception.
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        error = super().exception(timeout)
+        if isinstance(error, UnsafeCall):
+            error.is_reported = True
+        return error
 
     def release(self) -> None:
         """Free the value here and in the cluster, once this call and the calls that depend on it have finished."""

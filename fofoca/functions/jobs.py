@@ -92,6 +92,8 @@ class Jobs:
         risks: frozenset[str] = frozenset(),
     ) -> None:
         self.risks = risks
+        self.refusals: list[UnsafeCall] = []
+        """The errors of the calls that were refused in their tasks."""
         self.client = client
         self.operations = client._operations
         self.run = client._run
@@ -103,6 +105,10 @@ class Jobs:
             variables[layout.RETURNED_FILES] = "\n".join(self.returned_files)
         if risks:
             variables[layout.ACCEPTED_RISKS] = " ".join(sorted(risks))
+        names = (name for name in sorted(os.environ) if name.isascii() and not name.startswith("FOFOCA_"))
+        variables[layout.CLIENT_VARIABLES] = "=".join(names)
+        if not (sync or body.get("files", {}).get("uploads") or body.get("files", {}).get("inputs")):
+            variables[layout.HAS_NO_FILES] = "1"
         if python:
             variables[layout.OWN_PYTHON] = "1"
         # Process 1 would ignore the SIGABRT of a failed assertion in a library.

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import glob
 import logging
 import os
 import select
 import signal
+import tempfile
 import weakref
 from concurrent.futures import CancelledError
 from contextlib import chdir
@@ -151,8 +153,9 @@ def test_call_that_has_changed_a_file_of_finished_calls_is_not_retried(client, f
         results = pool.map(append, range(3), chunksize=3, return_exceptions=True, timeout=TIMEOUT_S)
         assert [number for number, value in enumerate(results) if value] == [failing]
     assert "is not retried, because it has changed rows" in results.job.logs()
-    with pytest.warns(library.ClusterWarning, match="incomplete"):
-        (rows,) = (path for path in results.job.download("files") if path.name == "rows")
+    with pytest.raises(library.IncompleteResults) as incomplete:
+        results.job.download("files")
+    (rows,) = (path for path in incomplete.value.paths if path.name == "rows")
     assert rows.read_text() == ("x12", "0x2")[failing]
 
 
@@ -306,3 +309,33 @@ def test_cancelled_map_with_large_arguments_cancels_each_call(pool: library.Exec
     values = pool.map(lambda _: signal.pause(), inputs, chunksize=1, return_exceptions=True, timeout=TIMEOUT_S)
     pool.client.job(values.job.id).cancel()
     assert list(map(type, values)) == [CancelledError] * 4
+
+
+@pytest.mark.parametrize("uses_map", [False, True])
+def test_lost_file_fails_a_program_that_ignores_the_results(client, uses_map: bool) -> None:
+    def write(name: str) -> None:
+        Path(name).touch()
+
+    with pytest.raises(library.UnsafeCall, match="wrote out"), library.Executor(client, cpu=0.1) as pool:
+        pool.map(write, ["out"]) if uses_map else pool.submit(write, "out")
+
+
+def test_call_that_looks_for_the_clients_variables_or_files_fails(client, monkeypatch) -> None:
+    for name in ("MODE", "SENT", "TMP"):
+        monkeypatch.setenv(name, "local")
+    calls = {
+        "variable MODE": lambda: os.getenv("MODE", "default"),
+        "listed": lambda: list(Path().glob("*.txt")),
+        "listed 'data'": lambda: glob.glob("data/*"),
+    }
+
+    def harmless() -> str:
+        with tempfile.TemporaryDirectory() as directory:  # The library reads TMP.
+            return os.getenv("UNSET", os.environ["SENT"]) + "".join(os.listdir(directory))
+
+    with library.Executor(client, cpu=0.1, env={"SENT": "sent"}, keep_warm="1m") as pool:
+        for text, call in calls.items():
+            assert text in str(pool.submit(call).exception(TIMEOUT_S))
+        assert pool.submit(harmless).result(TIMEOUT_S) == "sent"
+        accepting = pool.with_options(accept_risks=["unsent-variables", "unsent-files"])
+        assert [accepting.submit(call).result(TIMEOUT_S) for call in calls.values()] == ["default", [], []]

@@ -21,6 +21,7 @@ from .loading import loads, run_initializer, stored
 from .module_state import module_state
 from .results import describe, dump_value, module_versions
 from .supervisor import CURRENT, LAST_START_AT, STARTED_AT, Supervisor
+from .surroundings import surroundings
 from .work_directory import work_directory
 
 TYPE_CHECKING = False
@@ -61,6 +62,7 @@ def _load(sections: list[bytes], needs: list[Any]) -> list[Any]:
         loaded = [loads(section, needs) for section in (first, *sections[1:])]
     initializer.refresh()
     work_directory.record(may_have_changed=initializer.is_loaded != was_set_up or len(sys.modules) != module_count)
+    surroundings.begin()
     return loaded
 
 
@@ -79,7 +81,7 @@ def _complete(value: Any) -> object:
 def _refusal(*, is_last: bool) -> Exception | None:
     """Return the error for the calls since the previous check, if their results may differ from the local ones."""
     refusals = [module_state.refusal(), generators.refusal(), work_directory.refusal(is_last=is_last)]
-    return refusals[0] or refusals[1] or refusals[2]
+    return next(filter(None, [*refusals, surroundings.refusal()]), None)
 
 
 def _records(values: list[object], error: BaseException | None, seconds: float | None = None) -> Iterator[Record]:

@@ -12,9 +12,12 @@ REPEATED_NUMBERS = "repeated-random-numbers"
 OUTDATED_UPLOADS = "outdated-uploads"
 PACKAGE_VERSIONS = "package-versions"
 UNSENT_MODULES = "unsent-modules"
+UNSENT_VARIABLES = "unsent-variables"
+UNSENT_FILES = "unsent-files"
 PARTIAL_MAP = "partial-map"
 CODES = (
     LOST_FILES, MODULE_VARIABLES, REPEATED_NUMBERS, OUTDATED_UPLOADS, PACKAGE_VERSIONS, UNSENT_MODULES, PARTIAL_MAP,
+    UNSENT_VARIABLES, UNSENT_FILES,
 )  # fmt: skip
 REFUSAL = "fofoca-refusal"
 """The first argument of the RuntimeError that stands for `UnsafeCall`. The second is the message."""
