@@ -53,7 +53,7 @@ def write(shell, run, **contents):
 
 
 def files(shell, run):
-    return {path.name: path.read_text() for path in directory(shell, run).iterdir()}
+    return {path.name: path.read_text() for path in directory(shell, run).iterdir() if path.is_file()}
 
 
 def archives(shell):
