@@ -97,7 +97,7 @@ def _admission_rules(config: AgentConfig, base: BaseParts, parts: SchedulerParts
         has_containers=parts.home.image_required,
         plain_restriction=plain_processes.restriction(config, base.runtime.name),
         uses_nat=parts.home.image_required and config.network.mode == "nat",
-        shares_files=lab_hints.SHARED_FILES_VARIABLE in os.environ,
+        shares_files=lab_hints.shares_files(),
         is_lab=lab_hints.AGENT_VARIABLE in os.environ,
         lab_image=lab_hints.default_image(),
         homes_by_owner=homes is not None and homes.is_per_owner,

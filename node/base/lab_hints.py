@@ -32,6 +32,11 @@ _NETWORK_ERRORS = re.compile(
 """The messages of common C libraries, language runtimes and package managers when there is no route or DNS server."""
 
 
+def shares_files() -> bool:
+    """Return whether this agent is in a lab that shares files. Other agents can inherit the user's variable."""
+    return AGENT_VARIABLE in os.environ and SHARED_FILES_VARIABLE in os.environ
+
+
 def default_image() -> str:
     """Return the default image of this agent's lab, or ""."""
     return os.environ.get(IMAGE_VARIABLE, "") if AGENT_VARIABLE in os.environ else ""

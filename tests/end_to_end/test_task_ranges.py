@@ -123,6 +123,8 @@ def test_killed_workers_and_agents_lose_no_task_and_rerun_only_their_own(arrays:
     tasks = arrays.wait_for_tasks(job)
     assert Counter(task["state"] for task in tasks) == {"succeeded": 100}
     first = [task for task in tasks if task["attempt"] == 1]
-    assert all(list(arrays.data.glob(f"n2/output/{job}.{task['index']}.1/stdout")) for task in first)
-    twice = [task for task in tasks if len(list(arrays.data.glob(f"n2/output/{job}.{task['index']}.*"))) > 1]
+    assert all(list(arrays.data.glob(f"n2/output/batch/*/{job}/{job}.{task['index']}.1/stdout")) for task in first)
+    twice = [
+        task for task in tasks if len(list(arrays.data.glob(f"n2/output/batch/*/{job}/{job}.{task['index']}.*"))) > 1
+    ]
     assert len(twice) <= 1

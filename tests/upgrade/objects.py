@@ -7,7 +7,7 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-from node.api.schema.setting_fields import RETIRED_FIELD
+from node.api.schema.setting_fields import ALWAYS_TRUE
 from node.base.errors import ApiProblem
 from scheduler.model.cluster_version import CURRENT
 from scheduler.model.settings import FIELD_VERSIONS, KINDS
@@ -56,8 +56,9 @@ INSPECT_DB = "cd /run/secrets; stat -c '%a %g' open shared; cat stored; grep -c 
 
 
 def _without_new_fields(setting: dict[str, object]) -> dict[str, object]:
-    """Remove the fields that only upgraded nodes report, and the one that they have retired."""
-    setting.pop(RETIRED_FIELD, None)
+    """Remove the fields that only upgraded nodes report, and those that they have retired."""
+    for _, retired in ALWAYS_TRUE:
+        setting.pop(retired, None)
     kind = KINDS[str(setting["kind"])]
     return {field: value for field, value in setting.items() if FIELD_VERSIONS.get((kind, field)) != CURRENT}
 

@@ -61,7 +61,8 @@ def incompatibilities(name: str, then: dict[str, Any], now: dict[str, Any]) -> I
     for key in ("choices", "kinds"):
         if gone := set(then.get(key, ())) - set(now.get(key, ())):
             yield f"may not be {gone}"
-    for key in ("takes", "many", "unpacked"):
+    # The simulator declared --settings as repeatable only to warn that it used just the last one.
+    for key in ("takes", "unpacked") if name.endswith(" --settings") else ("takes", "many", "unpacked"):
         if then.get(key) != now.get(key) and then.get(key) is not False:
             yield f"{key} {now[key]}, not {then[key]}"
     if "called" in then:

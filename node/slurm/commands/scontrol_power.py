@@ -30,7 +30,7 @@ def refusing_risks(command: str) -> Iterator[None]:
     except ApiProblem as problem:
         if problem.code != "in-use":
             raise
-        advice = f"To stop them, run `fofoca node {command} --accept-risk in-use`."
+        advice = f"To stop them, run `fofoca node {command}` with --accept-risk in-use."
         raise ServiceAtRisk(" ".join(["error:", *problem.document["warnings"], advice])) from None
 
 

@@ -103,7 +103,7 @@ class World:
         ClusterObjects(node.effects, store).follow()
         self.ingress = IngressDirectory(store, None, self.machine)
         self.api = make_cluster(1)["n1"]
-        sites = SimpleNamespace(show=FakeSites().show, ensure_awake=self._wake_site)
+        sites = SimpleNamespace(show=FakeSites().show, may_exist=FakeSites().may_exist, ensure_awake=self._wake_site)
         self.api.provide(
             {SiteDirectory: sites, IngressDirectory: self.ingress},
             peers=Wire().join("n1"),

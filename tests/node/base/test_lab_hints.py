@@ -26,3 +26,11 @@ def test_address_of_a_lab_node_needs_no_outside_access(monkeypatch: pytest.Monke
     monkeypatch.setenv(lab_hints.NETWORK_VARIABLE, lab_hints.SEALED)
     assert not lab_hints.connection_hint("10.78.0.1")
     assert "--online" in lab_hints.connection_hint("registry.example")
+
+
+def test_users_variable_shares_no_files_outside_a_lab(monkeypatch) -> None:
+    monkeypatch.setenv(lab_hints.SHARED_FILES_VARIABLE, "0")
+    monkeypatch.delenv(lab_hints.AGENT_VARIABLE, raising=False)
+    assert not lab_hints.shares_files()
+    monkeypatch.setenv(lab_hints.AGENT_VARIABLE, "1")
+    assert lab_hints.shares_files()

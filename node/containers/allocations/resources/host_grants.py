@@ -101,7 +101,7 @@ class HostGrants(msgspec.Struct, frozen=True):
         directories = HOME_DIRECTORIES if writable is None else writable
         folders = HostFolders(uses_host_image, directories, self.agent, remote_writable=writable is None)
         is_of_administrator = user.uid == self.settings.admin_uid and user.name != allocation.owner
-        if uses_host_image and is_of_administrator and lab_hints.SHARED_FILES_VARIABLE in os.environ:
+        if uses_host_image and is_of_administrator and lab_hints.shares_files():
             environments = (value for name, value in spec.env if name in ENVIRONMENT_VARIABLES)
             folders = replace(folders, shared=(script.directory, *environments))
         return replace(
