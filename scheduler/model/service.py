@@ -71,7 +71,7 @@ class Service(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     address_step: int = 0
     """How many candidate addresses the service skipped because older services had them."""
     fallback_replicas: int | None = None
-    """The most instances that run if the current rollout fails, because the policy forbids more of `fallback`."""
+    """The most instances that run if the current rollout fails. Others of `fallback` are forbidden or have finished."""
     stopped_replicas: int = 0
     """The number of instances before a user stopped the service, or 0 if it is not stopped."""
     final_failure: str = ""

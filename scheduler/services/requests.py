@@ -297,13 +297,16 @@ class ServiceRequests(Component):
         """Return the most instances that an automatic rollback may run, or None for any number.
 
         Admission checks only the new version, so a failed rollout must not multiply a version that the policy forbids.
+        It must not repeat finished instances either, such as a migration.
         """
         fallback = new.spec_of(new.fallback)
         if fallback is None or not new.may_roll_back:
             return None
         if old.fallback_replicas is not None:
             return old.fallback_replicas
-        if new.replicas > old.replicas and user_bounds.exceeds(self._job_policy.settings.policy, fallback):
+        has_finished = bool(old.finished_jobs) and fallback.deploy.can_finish
+        is_forbidden = user_bounds.exceeds(self._job_policy.settings.policy, fallback)
+        if new.replicas > old.replicas and (has_finished or is_forbidden):
             return old.replicas
         return None
 

@@ -52,3 +52,17 @@ def test_new_controller_does_not_count_an_exit_again():
     cluster.advance(30.0)
     assert cluster.show("n2").service.keeper != "n1"
     assert running(cluster) == ["1"]
+
+
+def test_failed_update_does_not_run_a_completed_version_again():
+    cluster = ServiceCluster()
+    deploy(cluster, NO_RESTART)
+    exit_all(cluster, 0)
+    cluster.until(lambda: cluster.show().service.replicas == 0)
+
+    cluster.request(cluster.deploy_event(replace(NO_RESTART, env=version(2).env), 1))
+    cluster.until(lambda: running(cluster) == ["2"])
+    exit_all(cluster, 1)
+    cluster.advance(30.0)
+
+    assert (cluster.show().service.failed, running(cluster)) == (2, [])
