@@ -178,9 +178,6 @@ class IncompleteResults(ClientError):
 class UnsafeCall(ClientError):
     """A call was refused or has failed, because its result could differ from that of a local call."""
 
-    is_reported = False
-    """Whether the program receives it as a value, such as from `Future.exception`."""
-
 
 class RemoteError(ClientError):
     """A function raised an exception that cannot be pickled. `__cause__` has the traceback."""

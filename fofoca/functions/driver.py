@@ -11,7 +11,6 @@ import threading
 from collections.abc import Callable
 from typing import Any, TypeVar
 
-from fofoca.errors import UnsafeCall
 from fofoca.functions.machine.graph import Graph
 from fofoca.functions.machine.model import (
     Action,
@@ -125,6 +124,7 @@ def _perform(action: Action) -> None:
                 try:
                     outcome = _publish(work, outcome)
                 finally:
+                    future._unread = work.unread
                     future._finish(outcome)
         case Deliver(batch, work, number, piece):
             with warnings_from(work.origin):
@@ -148,9 +148,8 @@ def _perform(action: Action) -> None:
 def _publish(work: Work, outcome: Any) -> Any:
     """Show the events of an outcome. Return it, with an error if its task had other packages than this process."""
     check_versions = work.check_versions
-    if outcome is not None and isinstance(outcome.error, UnsafeCall) and work.refusals is not None:
-        outcome.error.is_reported = work.keep_going
-        work.refusals.append(outcome.error)
+    if outcome is not None and work.unread is not None:
+        work.unread.add(outcome.error)
     if outcome is not None and outcome.events is not None:
         outcome.events.publish()
         if check_versions is not None and outcome.error is None:

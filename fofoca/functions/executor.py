@@ -141,15 +141,11 @@ class Executor(concurrent.futures.Executor):
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
-        """Wait for all calls. After Ctrl-C, cancel them instead. Raises UnsafeCall if the program has seen none."""
+        """Wait for all calls. After Ctrl-C, cancel them instead."""
         if isinstance(error, KeyboardInterrupt):
             self._interrupt()
-            return
-        self.shutdown()
-        refusals = self._jobs.refusals
-        # A program that ignores the results runs the calls for their effects, which it would not find.
-        if error is None and refusals and not any(each.__traceback__ or each.is_reported for each in refusals):
-            raise refusals[0]
+        else:
+            self.shutdown()
 
     @cached_property
     def parallelism(self) -> int:
@@ -211,9 +207,7 @@ class Executor(concurrent.futures.Executor):
         if options:
             return self.with_options(**options)._submit(work, needs)
         self._require_open()
-        own = work._replace(
-            origin=find_caller(), check_versions=self._jobs.check_versions, refusals=self._jobs.refusals
-        )
+        own = work._replace(origin=find_caller(), check_versions=self._jobs.check_versions, unread=self._jobs.unread)
         call = Call(own, [need._call.value for need in needs])
         future = Future[Any](call)
         future._needs = needs
@@ -300,7 +294,7 @@ class Executor(concurrent.futures.Executor):
             shape = MapShape(token, len(calls), chunksize or 0)
             own = replace(references, blobs={})
             job, batches = self._map(fn, calls, shape, own, return_exceptions, ordered) if calls else (None, [])
-            return Results(job, batches, deadline, return_exceptions=return_exceptions)
+            return Results(job, batches, deadline, return_exceptions=return_exceptions, unread=self._jobs.unread)
 
         results = submit_part()
         if buffersize and results._batches:
@@ -355,7 +349,7 @@ class Executor(concurrent.futures.Executor):
             code=code,
             origin=find_caller(),
             check_versions=self._jobs.check_versions,
-            refusals=self._jobs.refusals,
+            unread=self._jobs.unread,
         )
         common = common._replace(number=next(_map_numbers[name]))
         workers_max = 0 if self._warm is None else self.parallelism
@@ -413,6 +407,8 @@ class Executor(concurrent.futures.Executor):
 
         With `cancel_futures`, the calls that have not been placed on a node are cancelled. Ctrl-C during the wait
         cancels all calls. The wait includes done callbacks, so it is skipped if one of them calls this method.
+
+        If the program has read no error, this raises one that a call may have had only because it ran in a task.
         """
         wait = wait and not self._is_in_callback()
         with self._lock:
@@ -441,6 +437,8 @@ class Executor(concurrent.futures.Executor):
         except KeyboardInterrupt:
             self._interrupt()
             raise
+        if wait and not cancel_futures and sys.exc_info()[1] is None:
+            self._jobs.unread.raise_first()
 
     def _is_in_callback(self) -> bool:
         """Return whether the current thread is running a done callback of this executor or of a variant."""

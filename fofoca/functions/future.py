@@ -10,10 +10,11 @@ from functools import partial
 from typing import Any, TypeVar, cast
 
 from fofoca.client import Job
-from fofoca.errors import InvalidArgument, ResultLost, UnsafeCall
+from fofoca.errors import InvalidArgument, ResultLost
 from fofoca.functions import sources
 from fofoca.functions.driver import event, graph, wait_until
 from fofoca.functions.machine.model import Call, Outcome
+from fofoca.functions.unread_errors import UnreadErrors
 
 Value = TypeVar("Value")
 
@@ -32,6 +33,7 @@ class Future(concurrent.futures.Future[Value]):
         self._repeat: Callable[..., Future[Value]] | None = None
         """Submits the call again, with replacements for `_needs`. Both are dropped when the call succeeds."""
         self._repetition: Future[Value] | None = None
+        self._unread: UnreadErrors | None = None
         self._is_remote = False
         """Whether `result` must still download the value."""
         self._download_lock = threading.RLock()
@@ -87,13 +89,17 @@ class Future(concurrent.futures.Future[Value]):
                     self._is_remote = False
                 return cast("Value", self._result)
         finally:
+            self._mark_reported()
             del self  # The traceback would form a reference cycle with the future's exception.
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
         error = super().exception(timeout)
-        if isinstance(error, UnsafeCall):
-            error.is_reported = True
+        self._mark_reported()
         return error
+
+    def _mark_reported(self) -> None:
+        if self._exception is not None and self._unread is not None:
+            self._unread.mark_reported()
 
     def release(self) -> None:
         """Free the value here and in the cluster, once this call and the calls that depend on it have finished."""

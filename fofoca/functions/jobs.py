@@ -29,6 +29,7 @@ from fofoca.functions.map_results import Progress
 from fofoca.functions.module_changes import ModuleChanges
 from fofoca.functions.objects import Blob, Objects
 from fofoca.functions.shared_generators import mark_sent
+from fofoca.functions.unread_errors import UnreadErrors
 from fofoca.functions.upload_changes import UploadChanges
 from fofoca.functions.versions import VersionCheck
 from fofoca.functions.watcher import Watcher
@@ -68,6 +69,10 @@ _arguments: WeakValueDictionary[str, Source] = WeakValueDictionary()
 """The uploaded arguments of all executors by digest, so that none is evicted while any of them refers to it."""
 
 
+def _own_variables(names: set[str]) -> list[str]:
+    return sorted(name for name in names if name.isascii() and not name.startswith("FOFOCA_"))
+
+
 class TaskFiles(NamedTuple):
     """The calls of one task, with the archives and the locations of the inputs that they need."""
 
@@ -92,8 +97,7 @@ class Jobs:
         risks: frozenset[str] = frozenset(),
     ) -> None:
         self.risks = risks
-        self.refusals: list[UnsafeCall] = []
-        """The errors of the calls that were refused in their tasks."""
+        self.unread = UnreadErrors()
         self.client = client
         self.operations = client._operations
         self.run = client._run
@@ -105,8 +109,10 @@ class Jobs:
             variables[layout.RETURNED_FILES] = "\n".join(self.returned_files)
         if risks:
             variables[layout.ACCEPTED_RISKS] = " ".join(sorted(risks))
-        names = (name for name in sorted(os.environ) if name.isascii() and not name.startswith("FOFOCA_"))
-        variables[layout.CLIENT_VARIABLES] = "=".join(names)
+        self._variable_names = set(os.environ)
+        variables[layout.CLIENT_VARIABLES] = "=".join(_own_variables(self._variable_names))
+        if "TZ" in os.environ:  # The C library reads it, so a call could not be refused for it.
+            variables["TZ"] = os.environ["TZ"]
         if not (sync or body.get("files", {}).get("uploads") or body.get("files", {}).get("inputs")):
             variables[layout.HAS_NO_FILES] = "1"
         if python:
@@ -196,7 +202,10 @@ class Jobs:
                 self._directory.refresh(throttle=throttle)
             elif OUTDATED_UPLOADS not in self.risks:
                 self._check_uploads(throttle=throttle)
-            context = shared_generators(), self._module_changes.changes  # The initializer may share generators too.
+            has_new_names = len(os.environ) != len(self._variable_names)
+            new_names = _own_variables(os.environ.keys() - self._variable_names) if has_new_names else []
+            # The initializer may share generators too.
+            context = shared_generators(), self._module_changes.changes, new_names
         return code, layout.CONTEXT + pickle.dumps(context) if any(context) else b""
 
     def _warn_about_resets(self, descriptions: set[str]) -> None:

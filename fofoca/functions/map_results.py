@@ -17,6 +17,7 @@ from fofoca.functions.driver import event, graph
 from fofoca.functions.future import Future
 from fofoca.functions.machine.model import Call, Content, Outcome, Piece
 from fofoca.functions.payload import decode_results
+from fofoca.functions.unread_errors import UnreadErrors
 from fofoca.functions.worker.supervisor import CRASH, OUT_OF_MEMORY
 
 Value = TypeVar("Value")
@@ -137,7 +138,9 @@ class Results(Iterator[Value]):
         *,
         owns_job: bool = True,
         return_exceptions: bool = False,
+        unread: UnreadErrors | None = None,
     ) -> None:
+        self._unread = unread
         self.job: Job | Any = job  # With `Any`, type checkers do not demand a test for None.
         self._batches = batches
         self._ended_batches = 0
@@ -184,6 +187,8 @@ class Results(Iterator[Value]):
             self._ended_batches += 1
             return
         values, errors = _unpack(piece)
+        if errors and self._unread is not None:
+            self._unread.mark_reported()
         if self._returns_exceptions:
             values += errors
         elif errors:

@@ -13,6 +13,7 @@ from concurrent.futures import CancelledError
 from contextlib import chdir
 from functools import partial
 from pathlib import Path
+from time import localtime
 
 import pytest
 
@@ -62,7 +63,7 @@ def test_output_and_values_arrive_while_a_batch_runs(client, tmp_path, capsys, c
             single = pool.submit(wait_for, "c")
             assert next(results) == "a"
             eventually("all calls have logged", lambda: len(caplog.records) >= 3)
-            assert sorted(capsys.readouterr().err.split()) == ["a", "b", "c"]
+            assert sorted(capsys.readouterr().err.replace("\n", "")) == ["a", "b", "c"]  # Lines can interleave.
         finally:
             os.write(pipes["b"], b".")
             os.write(pipes["c"], b".")
@@ -320,9 +321,24 @@ def test_lost_file_fails_a_program_that_ignores_the_results(client, uses_map: bo
         pool.map(write, ["out"]) if uses_map else pool.submit(write, "out")
 
 
+def test_shutdown_raises_an_unread_error_only_if_the_task_may_be_its_cause(client) -> None:
+    pool = library.Executor(client, cpu=0.1)
+    pool.submit(int, "not a number")
+    pool.shutdown()
+
+    pool = library.Executor(client, cpu=0.1)
+    pool.submit(open, "data.csv")
+    with pytest.raises(FileNotFoundError, match="has not read its result"):
+        pool.shutdown()
+
+    with library.Executor(client, cpu=0.1) as pool, pytest.raises(FileNotFoundError):
+        list(pool.map(open, ["a", "b"]))
+
+
 def test_call_that_looks_for_the_clients_variables_or_files_fails(client, monkeypatch) -> None:
     for name in ("MODE", "SENT", "TMP"):
         monkeypatch.setenv(name, "local")
+    monkeypatch.setenv("TZ", "JST-9")
     calls = {
         "variable MODE": lambda: os.getenv("MODE", "default"),
         "listed": lambda: list(Path().glob("*.txt")),
@@ -336,6 +352,9 @@ def test_call_that_looks_for_the_clients_variables_or_files_fails(client, monkey
     with library.Executor(client, cpu=0.1, env={"SENT": "sent"}, keep_warm="1m") as pool:
         for text, call in calls.items():
             assert text in str(pool.submit(call).exception(TIMEOUT_S))
+        assert pool.submit(lambda: localtime(0).tm_hour).result(TIMEOUT_S) == 9
+        monkeypatch.setenv("LATE", "local")
+        assert "variable LATE" in str(pool.submit(lambda: os.getenv("LATE")).exception(TIMEOUT_S))
         assert pool.submit(harmless).result(TIMEOUT_S) == "sent"
         accepting = pool.with_options(accept_risks=["unsent-variables", "unsent-files"])
         assert [accepting.submit(call).result(TIMEOUT_S) for call in calls.values()] == ["default", [], []]

@@ -42,7 +42,7 @@ class Project:
     def submit(self, function):
         task = self.root.parent / f"task{next(self._numbers)}"
         code = self.code()
-        context = layout.CONTEXT + pickle.dumps(((), self.changes.changes))
+        context = layout.CONTEXT + pickle.dumps(((), self.changes.changes, []))
         call = payload.calls_archive([(context + pickling.dumps((function, (), {})), [])])
         for archive in (payload.runtime_archive(), call, pack_bytes(code.files)):
             extract(archive.chunks(), task)

@@ -130,8 +130,8 @@ class Work(NamedTuple):
     is_inline: bool = False
     """Whether a warm worker sends even a large value with its outcome."""
     check_versions: Any = None
-    refusals: Any = None
-    """The executor's list, to which an `UnsafeCall` of this work is added."""
+    unread: Any = None
+    """The executor's `UnreadErrors`."""
     number: int = 1
     """The position among this process's calls of `submit`, or among its maps, with a function of this name."""
 

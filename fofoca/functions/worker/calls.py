@@ -49,11 +49,11 @@ def _load(sections: list[bytes], needs: list[Any]) -> list[Any]:
     module_count = len(sys.modules)
     was_set_up = initializer.is_loaded
     first = sections[0]
-    shared_generators, changes = (), {}
+    shared_generators, changes, new_variables = (), {}, []
     if first.startswith(CONTEXT):
         file = io.BytesIO(first)
         file.seek(len(CONTEXT))
-        shared_generators, changes = pickle.load(file)  # noqa: S301 (the user's own data)
+        shared_generators, changes, new_variables = pickle.load(file)  # noqa: S301 (the user's own data)
         first = file.read()
     module_state.begin(changes)
     run_initializer()
@@ -62,7 +62,7 @@ def _load(sections: list[bytes], needs: list[Any]) -> list[Any]:
         loaded = [loads(section, needs) for section in (first, *sections[1:])]
     initializer.refresh()
     work_directory.record(may_have_changed=initializer.is_loaded != was_set_up or len(sys.modules) != module_count)
-    surroundings.begin()
+    surroundings.begin(new_variables)
     return loaded
 
 

@@ -18,9 +18,8 @@ def _is_called_by_user() -> bool:
     while frame.f_back and f"{frame.f_globals.get('__name__')}.".startswith(tuple(f"{name}." for name in _READERS)):
         frame = frame.f_back
     path = frame.f_code.co_filename
-    return "-packages/" not in path and not path.startswith(
-        ("<frozen", os.path.dirname(os.__file__), os.path.dirname(__file__))
-    )
+    is_installed = "-packages/" in path or path.startswith(("<frozen", os.path.dirname(os.__file__)))
+    return not is_installed and str(frame.f_globals.get("__name__")).partition(".")[0] not in ("fofoca", __package__)
 
 
 class _Listing:
@@ -42,15 +41,17 @@ class _Surroundings:
     def __init__(self) -> None:
         self.refusals: list[Refusal] = []
         self._is_watching = False
+        self._unsent = set(os.environ.get(CLIENT_VARIABLES, "").split("=")) - os.environ.keys()
 
-    def begin(self) -> None:
+    def begin(self, new_variables: list[str]) -> None:
         """Watch the calls from now on. The variables that imports have derived are compared in `module_state.py`."""
         self.refusals.clear()
+        self._unsent.update(new_variables)
         if self._is_watching:
             return
         self._is_watching = True
         if not is_accepted(UNSENT_VARIABLES):
-            self._watch_variables(set(os.environ.get(CLIENT_VARIABLES, "").split("=")) - os.environ.keys())
+            self._watch_variables(self._unsent)
         if HAS_NO_FILES in os.environ and not is_accepted(UNSENT_FILES):
             for name in ("listdir", "scandir"):
                 setattr(os, name, _Listing(getattr(os, name)))

@@ -6,6 +6,7 @@ so a worker whose call has changed one must be replaced.
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import sys
@@ -134,6 +135,8 @@ class _WorkDirectory:
         is_relative = isinstance(error, FileNotFoundError) and not str(error.filename or "/").startswith("/")
         if error is not None and is_relative and "*" not in self._returned:
             error.add_note("A task has its own directory. To give it a copy of yours, pass sync=True to the Executor.")
+        elif isinstance(error, OSError) and error.errno == errno.EROFS:
+            error.add_note("To write files in your directory, use relative paths, and pass sync=True to the Executor.")
 
     def restore(self) -> bool:
         """Delete the files that a call has added. Return whether the directory has its recorded state again."""
