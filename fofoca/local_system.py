@@ -265,7 +265,9 @@ def may_have_data(descriptor: int) -> bool:
     status = os.fstat(descriptor)
     if os.isatty(descriptor) or (not IS_WINDOWS and os.path.samestat(status, os.stat(os.devnull))):
         return False
-    if IS_WINDOWS or stat.S_ISCHR(status.st_mode):
+    if sys.platform == "win32":
+        return True
+    if stat.S_ISCHR(status.st_mode):
         return True
     if stat.S_ISREG(status.st_mode):  # The files of /proc have no size.
         return bool(os.pread(descriptor, 1, os.lseek(descriptor, 0, os.SEEK_CUR)))

@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import os
 import stat
+import sys
 import threading
 import time
 from contextlib import suppress
 from functools import partial
 
-from fofoca.local_system import IS_WINDOWS, enlarge_pipe, read_some
+from fofoca.local_system import enlarge_pipe, read_some
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
 from node.command_support.exec_session import CHUNK_BYTES, UNREACHABLE_STATUSES, ExecSession, retry_while_unreachable
@@ -43,7 +44,7 @@ class RepeatableInput:
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         enlarge_pipe(descriptor, CHUNK_BYTES)
-        is_file = stat.S_ISREG(os.fstat(descriptor).st_mode) and not IS_WINDOWS
+        is_file = stat.S_ISREG(os.fstat(descriptor).st_mode)
         self._file_start = os.lseek(descriptor, 0, os.SEEK_CUR) if is_file else None
         self._chunks: dict[int, bytes] = {}
         self._end = 0
@@ -51,7 +52,8 @@ class RepeatableInput:
 
     def chunk_at(self, offset: int) -> bytes:
         """Return the chunk that follows an earlier one, or b"" at the end. This call blocks. Raises OSError."""
-        if self._file_start is not None:  # The position stays, so a loop that reads the same file is not disturbed.
+        # The position stays, so a loop that reads the same file is not disturbed.
+        if sys.platform != "win32" and self._file_start is not None:
             return os.pread(self._descriptor, CHUNK_BYTES, self._file_start + offset)
         if offset == self._end:
             with self._reading:

@@ -349,7 +349,7 @@ def test_sleeping_host_is_known_to_be_off(shell):
 def test_scontrol_names_the_services_that_cannot_move(shell):
     start(shell, hosts=4)
     shell.ok("service", "deploy", "pinned", "--image", IMAGE, "--constraint", "node=n4", "--", "serve")
-    advice = "pinned on n4. To stop them, run `fofoca node reboot n4 --accept-risk in-use`."
+    advice = "pinned on n4. To stop them, run `fofoca node reboot n4` with --accept-risk in-use."
     assert advice in shell.run("scontrol reboot n4").err
 
 
