@@ -88,7 +88,7 @@ def test_scontrol_closes_a_node_without_taking_its_service_down(shell: Shell) ->
     shell.start_cluster([HOST] * 2)
     deploy(shell, "pinned", "n2")
     down = shell.run("scontrol update NodeName=n2 State=DOWN Reason=fan")
-    assert (down.code, "fofoca node drain n2 --deadline 0 --accept-risk in-use" in down.err) == (1, True), down.err
+    assert (down.code, "fofoca node drain n2 --deadline 0` with --accept-risk in-use" in down.err) == (1, True)
     assert closed_nodes(shell) == []
     drain = shell.run("scontrol update NodeName=n2 State=DRAIN Reason=fan")
     assert (drain.code, "its services stay" in drain.err, closed_nodes(shell)) == (0, True, ["n2"]), drain.err

@@ -49,7 +49,7 @@ struct config {
      * `node_number` is 0 if it needs no low IDs. */
     long long pid_max, node_number;
     char pid_file[TEXT_MAX];
-    char write_lease[TEXT_MAX]; /* the file for supervise_write_lease.c, if the task has such a lease */
+    char write_lease[TEXT_MAX];   /* the file for supervise_write_lease.c, if the task has such a lease */
     long long output_quota_bytes; /* this line and the next: see extend_head in supervise_output.c */
     char output_lock[TEXT_MAX];
     /* For join.c. */
