@@ -122,14 +122,14 @@ def _perform(action: Action) -> None:
         case Finish(future, work, outcome):
             with warnings_from(work.origin):
                 try:
-                    outcome = _publish(work, outcome)
+                    outcome = _publish(work, future, outcome)
                 finally:
                     future._unread = work.unread
                     future._finish(outcome)
         case Deliver(batch, work, number, piece):
             with warnings_from(work.origin):
                 try:
-                    piece = piece and piece._replace(outcome=_publish(work, piece.outcome))
+                    piece = piece and piece._replace(outcome=_publish(work, batch.future, piece.outcome))
                 finally:
                     batch.put(number, piece)
         case Warn(work, text):
@@ -145,11 +145,11 @@ def _perform(action: Action) -> None:
             source.store.delete(source)
 
 
-def _publish(work: Work, outcome: Any) -> Any:
+def _publish(work: Work, future: object, outcome: Any) -> Any:
     """Show the events of an outcome. Return it, with an error if its task had other packages than this process."""
     check_versions = work.check_versions
     if outcome is not None and work.unread is not None:
-        work.unread.add(outcome.error)
+        work.unread.add(future, outcome.error)
     if outcome is not None and outcome.events is not None:
         outcome.events.publish()
         if check_versions is not None and outcome.error is None:

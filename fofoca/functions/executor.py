@@ -408,9 +408,14 @@ class Executor(concurrent.futures.Executor):
         With `cancel_futures`, the calls that have not been placed on a node are cancelled. Ctrl-C during the wait
         cancels all calls. The wait includes done callbacks, so it is skipped if one of them calls this method.
 
-        If the program has read no error, this raises one that a call may have had only because it ran in a task.
+        If the program has discarded a result, this raises the error that its call may have had only in a task.
         """
         wait = wait and not self._is_in_callback()
+        self._shut_down(wait=wait, cancel_futures=cancel_futures)
+        if wait and not cancel_futures and sys.exc_info()[1] is None:
+            self._jobs.unread.raise_discarded()
+
+    def _shut_down(self, *, wait: bool, cancel_futures: bool) -> None:
         with self._lock:
             self._is_shut_down = True
             unfinished = list(self._unfinished)
@@ -437,8 +442,6 @@ class Executor(concurrent.futures.Executor):
         except KeyboardInterrupt:
             self._interrupt()
             raise
-        if wait and not cancel_futures and sys.exc_info()[1] is None:
-            self._jobs.unread.raise_first()
 
     def _is_in_callback(self) -> bool:
         """Return whether the current thread is running a done callback of this executor or of a variant."""

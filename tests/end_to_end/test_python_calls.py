@@ -334,6 +334,10 @@ def test_shutdown_raises_an_unread_error_only_if_the_task_may_be_its_cause(clien
     with library.Executor(client, cpu=0.1) as pool, pytest.raises(FileNotFoundError):
         list(pool.map(open, ["a", "b"]))
 
+    with library.Executor(client, cpu=0.1) as pool:
+        kept, results = pool.submit(open, "a"), pool.map(open, ["b"], return_exceptions=True)
+    assert [type(error) for error in (kept.exception(), *results)] == [FileNotFoundError] * 2
+
 
 def test_call_that_looks_for_the_clients_variables_or_files_fails(client, monkeypatch) -> None:
     for name in ("MODE", "SENT", "TMP"):
