@@ -200,7 +200,7 @@ def test_service_follows_its_volume_to_another_node(lab: CommandLine) -> None:
     lab.ok("service", "scale", "keeper", 0)
     export = [FOFOCA, "volume", "export", "moved"]
     written = subprocess.run(export, env=lab.full_environment(), capture_output=True, check=True).stdout
-    eventually("deleted", lambda: lab("volume", "rm", "moved").code == 0)
+    eventually("deleted", lambda: lab("volume", "rm", "moved", "--force").code == 0)
     there = ("--image", "busybox", "--volume", "moved:/data", "--constraint", f"node={other}")
     lab.ok("run", *there, "--", "true")
     subprocess.run([*export[:2], "import", "moved"], env=lab.full_environment(), input=written, check=True)
