@@ -25,7 +25,8 @@ class AdditionalLimits:
 
 def find_rlimit_mismatch(rlimits: Iterable[Rlimit], pid: int) -> str | None:
     """Describe the first rlimit of a process that differs from `rlimits`. Return None if all match or it has exited."""
-    with suppress(ProcessLookupError):
+    # Without CAP_SYS_RESOURCE, the limits of a process that has changed its user cannot be read.
+    with suppress(ProcessLookupError, PermissionError):
         for rlimit in rlimits:
             soft, hard = resource.prlimit(pid, _number(rlimit.name))
             if (soft, hard) != _pair(rlimit):

@@ -94,7 +94,7 @@ class OutputStore:
         Returns False if `claim` exceeds its owner's quota.
         """
         if self.has(name):
-            return self.batch.directory_of(name) is not None
+            return self._claim_stored(name, claim)
         unfinished = self._directory / f"{name}{_UNFINISHED}"
         unfinished.mkdir(mode=0o700)
         try:
@@ -109,11 +109,21 @@ class OutputStore:
     def move_in(self, name: str, source: Path, claim: Claim | None = None) -> bool:
         """Like `adopt`, but move the output directory of a range's task into the store, unless it is already gone."""
         if not source.exists():
-            return name not in self._sizes
+            return self._claim_stored(name, claim)
         self.forget(name)
         if (source / steps.STEPS).exists():
             self._store_steps(source / steps.STEPS, source)
         return self._add(name, source, claim)
+
+    def _claim_stored(self, name: str, claim: Claim | None) -> bool:
+        """Charge output that an earlier agent has stored without a claim, as release 0.10 always did."""
+        with self._adopting:
+            if name not in self._sizes:
+                return True
+            if claim is None or not self.batch.add(name, self._directory / name, *claim):
+                return False
+            self._bytes -= self._sizes.pop(name)
+            return True
 
     def _add(self, name: str, source: Path, claim: Claim | None) -> bool:
         if claim is not None and self.batch.add(name, source, *claim):

@@ -216,3 +216,17 @@ def test_container_without_output_has_nothing_to_store(tmp_path: Path, logs: Log
         True,
         False,
     ]
+
+
+@pytest.mark.parametrize("is_in_range", [False, True])
+@pytest.mark.parametrize(("quota_bytes", "is_whole"), [(1 << 20, True), (1, False)])
+def test_output_that_an_earlier_agent_stored_is_whole_within_the_quota(
+    tmp_path, logs, is_in_range, quota_bytes, is_whole
+):
+    logs.write("1.0.1", "stdout", (0, b"result"))
+    adopt(OutputStore(tmp_path / "output", 10, 1 << 20), logs, "1.0.1")
+    store = OutputStore(tmp_path / "output", 10, 1 << 20, quota_bytes=quota_bytes)
+    claim = Claim("ana", 1.0)
+    for _ in range(2):
+        stored = store.move_in("1.0.1", tmp_path / "gone", claim) if is_in_range else store.adopt(logs, "1.0.1", claim)
+        assert (stored, store.read("1.0.1", "stdout", 0, 100).data) == (is_whole, b"result")
