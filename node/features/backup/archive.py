@@ -99,6 +99,7 @@ class ClusterBackup(msgspec.Struct, frozen=True, kw_only=True):
     `summary`: the agent's summary, or None before release 0.8.
     `original_rows`: the home node, table, key and value of each row that is reduced in `ledgers` (see `summary.py`).
     `original_files`: the real `files`, if any row is reduced. `decrypt` puts the original rows and files back.
+    `dedicated_cores` and `login_profile`: settings of the host that made the backup, or None before release 0.11.
     """
 
     cluster: str
@@ -119,6 +120,8 @@ class ClusterBackup(msgspec.Struct, frozen=True, kw_only=True):
     summary: BackupSummary | None = None
     original_rows: tuple[tuple[str, str, str, bytes], ...] = ()
     original_files: dict[str, bytes] | None = None
+    dedicated_cores: bool | None = None
+    login_profile: bool | None = None
 
 
 class Recipient(msgspec.Struct, frozen=True):

@@ -111,6 +111,8 @@ class BackupCollector:
             images=tuple(images),
             image_digests=tuple(sorted({entry.digest for entry in named_images if entry.digest})),
             objects=objects,
+            dedicated_cores=bool(config.limits.dedicated_cores),
+            login_profile=config.host.is_login,
         )
 
     def _read_files(self) -> tuple[str, dict[str, bytes]]:
