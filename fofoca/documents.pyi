@@ -1093,6 +1093,7 @@ class PolicyDocument(TypedDict):
     inherit_sandbox: bool
     rerun_new_ids: bool
     reserve_usage: bool
+    strict: bool | None
 
 class PortDocument(TypedDict):
     protocol: str

@@ -271,7 +271,7 @@ class Allowed(enum.StrEnum):
 
 
 class Policy(Setting, frozen=True, tag="policy", forbid_unknown_fields=False):
-    """The bounds on what regular users may choose. For null, the node's `limits.strict_defaults` decides."""
+    """The bounds on what regular users may choose. For null, `strict` decides."""
 
     require_association: bool = False
     """Whether a user must be a member of an account, and accounts without members are closed."""
@@ -308,6 +308,8 @@ class Policy(Setting, frozen=True, tag="policy", forbid_unknown_fields=False):
     """Whether a rerun of failed tasks gets its own Slurm IDs by default, instead of those of its first job."""
     reserve_usage: bool = False
     """Whether new tasks must fit beside the measured usage of a Compose service without memory keys."""
+    strict: bool | None = None
+    """Whether `services` and `stop_grace_max_s` have strict defaults. If unset, they have in a new cluster."""
 
 
 class Power(Setting, frozen=True, tag="power"):
@@ -367,6 +369,7 @@ _NEWEST_FIELDS: dict[type[Setting], tuple[str, ...]] = {
         "inherit_sandbox",
         "rerun_new_ids",
         "reserve_usage",
+        "strict",
     ),
     Safety: ("final_removal",),
 }
@@ -417,6 +420,7 @@ FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
     (Power, "start_rate"): 10,
     (Power, "keep_sessions"): 10,
     (Power, "keep_leader"): 10,
+    (Policy, "strict"): 11,
 }
 """The cluster version that introduced each field that the previous release rejects, by kind of setting and field."""
 

@@ -79,6 +79,7 @@ OTHER_FIELDS = {
     "rebalance_moves_per_hour",
     "rerun_new_ids",
     "reserve_usage",
+    "strict",
     "schedule_lost_grace_s",
     *("batch_lost_grace_s", "builder_image", "python_image", "python_index", "service_users"),
     # These depend on other home nodes or on the calling process.
