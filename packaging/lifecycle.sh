@@ -99,11 +99,11 @@ create_ingress_account() {
         echo "fofoca: warning: cannot create the account fofoca-ingress, which the ingress needs" >&2
 }
 
-# Later boots apply all of 10-fofoca.conf. This only raises limits, so that an operator's higher values stay.
-raise_kernel_limits() {
-    sed -n 's/^-\{0,1\}\(net[^ ]*\) = /\1 /p' /usr/lib/sysctl.d/10-fofoca.conf | tr . / | while read -r key limit; do
-        if [ -w "/proc/sys/$key" ] && [ "$(cat "/proc/sys/$key")" -lt "$limit" ]; then
-            echo "$limit" >"/proc/sys/$key" || true
+# Later boots apply all of 10-fofoca.conf. This lowers no value, and systemd-sysctl lets an operator's files win.
+raise_kernel_settings() {
+    sed -n 's/^-\{0,1\}\([a-z][^ ]*\) = /\1 /p' /usr/lib/sysctl.d/10-fofoca.conf | tr . / | while read -r key value; do
+        if [ -w "/proc/sys/$key" ] && [ "$(cat "/proc/sys/$key")" -lt "$value" ]; then
+            /lib/systemd/systemd-sysctl --prefix "/$key" || true
         fi
     done
 }
@@ -115,7 +115,7 @@ activate() {
     create_ingress_account
     has_systemd || return 0
     reload_systemd
-    raise_kernel_limits
+    raise_kernel_settings
     if systemctl is-active --quiet NetworkManager.service; then nmcli general reload conf || true; fi
     case $(cat $former_state 2>/dev/null) in
         "") control=${1:-systemctl} ;;
@@ -203,7 +203,7 @@ unload_apparmor_profiles() {
     fi
 }
 
-# Deletes the configuration and all data except users' volumes.
+# Deletes the configuration and all data except users' volumes and backups, of which this may be the only copy.
 purge() {
     # An agent of a checkout may have taken over. Agents and containers' supervisors lock these files.
     for lock in "$data/ledger.db.lock" "$data/etcd.lock" "$data"/containers/*/spec; do
@@ -216,14 +216,19 @@ purge() {
     [ -z "$(mounts_below_data)" ] || fail "not purged: something is still mounted below $data; unmount it, then purge again"
     rm -rf /etc/fofoca /run/fofoca
     unload_apparmor_profiles
+    [ -d "$data" ] || return 0
+    find "$data/" -xdev -mindepth 1 -maxdepth 1 ! -name volumes ! -name backups ! -name snapshots -exec rm -rf {} +
     # An owner's directory is empty once all of their volumes have been removed.
     rmdir "$data"/volumes/* 2>/dev/null || true
-    if [ -n "$(ls -A "$data/volumes" 2>/dev/null)" ]; then
-        echo "fofoca: users' volumes stay in $data/volumes; delete them by hand if nobody needs them" >&2
-        find "$data" -xdev -mindepth 1 -maxdepth 1 ! -name volumes -exec rm -rf {} +
-    elif mountpoint --quiet "$data"; then
-        find "$data" -xdev -mindepth 1 -delete
-    else
-        rm -rf "$data"
+    keep_unless_empty volumes "users' volumes"
+    keep_unless_empty backups "the backups of other hosts' volumes"
+    keep_unless_empty snapshots "the snapshots of the cluster's state, which contain its key,"
+    rmdir "$data" 2>/dev/null || true
+}
+
+# keep_unless_empty DIRECTORY DESCRIPTION
+keep_unless_empty() {
+    if [ -e "$data/$1" ] && ! rmdir "$data/$1" 2>/dev/null; then
+        echo "fofoca: $2 stay in $data/$1; delete them by hand if nobody needs them" >&2
     fi
 }

@@ -41,6 +41,7 @@ CREATED_BY_FOFOCA = re.compile(
 SET_UP_STEPS = re.compile(
     r"sysctls: net/(ipv4/ip_forward|ipv[46]/conf/[^/]+/(force_)?forwarding|ipv4/conf/all/accept_redirects) "
     r"|sysctls: net/(core/netdev_max_backlog|ipv[46]/neigh/default/gc_thresh[23]) "
+    r"|sysctls: (kernel/(keys/max(keys|bytes)|pid_max|(dmesg|kptr)_restrict)|fs/(inotify/\w+|protected_\w+links)) "
     r"|sysctls: net/ipv6/conf/[^/]+/accept_ra |controllers: .*\(added\)$"
 )
 """The changes that docs/operations/network.md documents, with their side effects in the kernel."""

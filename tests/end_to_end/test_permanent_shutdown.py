@@ -80,3 +80,21 @@ def test_package_purge_never_deletes_through_mounted_user_volume(tmp_path):
     assert done.returncode == 0, done.stderr
     assert precious.exists()
     assert done.stdout.split() == ["precious", "/etc:", "/var/lib:"]
+
+
+@pytest.mark.root
+@pytest.mark.skipif(not shutil.which("unshare"), reason="needs util-linux")
+def test_package_purge_keeps_backups_and_names_them():
+    lines = """
+        set -e
+        for each in /var/lib /run /etc; do mount -t tmpfs tmpfs $each; done
+        mkdir /var/lib/fofoca && cd /var/lib/fofoca
+        mkdir -p backups/1 snapshots volumes/ana images
+        touch backups/1/config snapshots/key ledger.db
+        sh -c "$0" postrm purge && find * | sort
+    """
+    command = ["unshare", "--mount", "sh", "-c", lines, render("deb/postrm")]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.stdout.split() == ["backups", "backups/1", "backups/1/config", "snapshots", "snapshots/key"]
+    assert "/var/lib/fofoca/backups" in done.stderr
+    assert "/var/lib/fofoca/snapshots" in done.stderr

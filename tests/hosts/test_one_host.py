@@ -406,6 +406,7 @@ def test_purge_leaves_nothing_behind(host: Host) -> None:
     host.run("fofoca container rm --force box")
     host.run("cd /usr/local/bin && find . -lname fofoca-slurm -delete && rm fofoca-slurm")  # The operator added them.
     type_from_guide(host, "apt purge fofoca")
+    host.run("cd /var/lib && rm -r fofoca/snapshots && rmdir fofoca")  # The purge keeps the backups.
     assert changes(host, installed=False) == []
     assert host.run("find /etc /run /tmp /usr /var -xdev -iname '*fofoca*' -prune") == ""
     assert host.attempt("ps -eo args | grep -E '[f]ofoca|^httpd|[e]tcd '").stdout == ""

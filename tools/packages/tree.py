@@ -36,6 +36,7 @@ HOST_FILES = {
     "network-manager.conf": "usr/lib/NetworkManager/conf.d/50-fofoca.conf",
     "sysctl.conf": "usr/lib/sysctl.d/10-fofoca.conf",
 }
+MONITORING_FILES = ("prometheus/fofoca.rules.yml", "prometheus/prometheus.yml", "grafana/fofoca.json")
 LOAD_PROGRAMS = "import sys; sys.path.append(sys.argv[1]); import node.agent.agent, fofoca.functions.executor"
 
 
@@ -138,6 +139,8 @@ def _add_host_files(tree: Tree) -> None:
     _add_command(tree)
     for name, target in HOST_FILES.items():
         copy(PACKAGING / "host" / name, tree.root / target)
+    for name in MONITORING_FILES:
+        copy(PACKAGING / name, tree.root / "usr/share/fofoca" / name)
     for unit in CHECKOUT.glob("node/peers/joining/*.service"):
         text = unit.read_text().replace("/usr/local/bin/fofoca", "/usr/bin/fofoca")
         write(tree.root / "usr/lib/systemd/system" / unit.name, text)

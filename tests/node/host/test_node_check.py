@@ -258,6 +258,30 @@ def test_suggested_command_fixes_wrong_sysctl(host: HostView, setting: sysctls.S
     assert setting.is_ok(line[2]), "what the fix sets is sound"
 
 
+def test_package_corrects_the_kernel_defaults_that_the_check_rejects(host: HostView) -> None:
+    defaults = """
+        kernel.keys.maxkeys = 200
+        kernel.keys.maxbytes = 20000
+        fs.inotify.max_user_instances = 128
+        fs.inotify.max_user_watches = 8192
+        kernel.pid_max = 32768
+        net.ipv4.neigh.default.gc_thresh3 = 1024
+        net.core.netdev_max_backlog = 1000
+        kernel.dmesg_restrict = 0
+        kernel.kptr_restrict = 0
+        fs.protected_symlinks = 0
+        fs.protected_hardlinks = 0
+    """
+
+    def complaints_after(text: str) -> list[str]:
+        for name, value in re.findall(r"^ *([a-z]\S+) = (\d+)$", text, re.MULTILINE):
+            (host.root / "proc/sys" / name.replace(".", "/")).write_text(value)
+        return [finding.name for finding in sysctls.check_sysctls(host) if finding.severity is not checks.Severity.OK]
+
+    assert len(complaints_after(defaults)) == 11
+    assert complaints_after((Path(__file__).parents[3] / "packaging/host/sysctl.conf").read_text()) == []
+
+
 def test_sysctl_missing_from_kernel_is_skipped(tmp_path: Path) -> None:
     assert list(sysctls.check_sysctls(HostView(tmp_path))) == []
 
