@@ -79,6 +79,7 @@ class MemberEvents:
         """Stop waiting for a removed host. It stays in the view until gossip drops it, so that users can see it."""
         self._parts.home.on_forgotten(fx, node)
         self._parts.leader.on_forgotten(node)
+        self._parts.services.table.on_member(node)
         self._stored_usage.on_members()
 
     def on_begin_timeline(self, fx: Effects, event: events.BeginTimeline) -> None:

@@ -69,7 +69,7 @@ class InstanceTable(Component):
         self._local_services: Callable[[], list[str]] = list
         self._synced_nodes: set[str] = set()
         self._failed_nodes: set[str] = set()
-        """The nodes that have not been alive since their hosts failed. A removal changes their membership to LEFT."""
+        """The nodes that have not been alive since their hosts failed or were removed."""
         self._failed_boots: dict[str, int] = {}
         """By node, the boot epoch of the last agent that failed with its host and has been succeeded by another."""
         self._announced_boots: dict[str, int] = {}
@@ -230,7 +230,8 @@ class InstanceTable(Component):
             self._failed_boots[node] = former_boot_epoch
 
     def on_member(self, node: str) -> None:
-        if self._view.membership(node) is Membership.FAILED:
+        is_removed = node in self._view.removed and not self._view.alive(node)
+        if is_removed or self._view.membership(node) is Membership.FAILED:
             self._failed_nodes.add(node)
         elif self._view.alive(node) and node in self._failed_nodes:
             self._failed_nodes.remove(node)

@@ -9,7 +9,7 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler.model.events import CancelJob, HostsChanged, UsageStored
-from scheduler.model.job import OnLost, State
+from scheduler.model.job import Constraint, OnLost, Operator, State
 from scheduler.model.settings import Account
 from scheduler.queries.stored_usage import merged
 from sim.faults.plan import Fault, FaultKinds
@@ -17,7 +17,7 @@ from sim.faults.world import World
 from tests.scheduler.cluster import SPEC, Cluster, plan
 from tests.scheduler.queue.rule_cluster import LAB, RuleCluster
 from tests.scheduler.schedules.schedule_cluster import ScheduleCluster
-from tests.scheduler.services.service_cluster import KEY, ServiceCluster
+from tests.scheduler.services.service_cluster import KEY, ServiceCluster, version
 from tests.scheduler.settings.accounting_jobs import GPU_TASK, waits_for
 
 
@@ -154,6 +154,22 @@ def test_instances_of_a_removed_home_are_replaced_without_downtime():
     homes = instances(30)
     assert (len(homes), number in homes) == (3, False)
     assert all(job.state.final for job in cluster.agent(home)._parts.home.jobs.values())
+
+
+@pytest.mark.parametrize("gone", ["n1", "n2"])
+def test_instances_on_a_host_stop_counting_when_it_is_removed_without_having_failed(gone):
+    cluster = ServiceCluster(nodes=2)
+    pinned = replace(version(1), constraints=(Constraint("node", Operator.IN, (gone,)),))
+    cluster.request(cluster.deploy_event(pinned, replicas=1))
+    cluster.until(lambda: cluster.healthy(1))
+    other = next(name for name in cluster.world.hosts if name != gone)
+    cluster.world.hosts[gone].crash()
+    cluster.run(4)
+    assert cluster.serving(other)
+    remove(cluster, gone)
+    cluster.run(2)
+    assert not cluster.serving(other)
+    assert not any(instance.ready for instance in cluster.show(other).instances)
 
 
 def copy_usage(cluster: Cluster, name: str) -> dict:
