@@ -16,7 +16,7 @@ from scheduler.home.jobs import Job
 from scheduler.model.job import Constraint, JobSpec, Operator
 from scheduler.model.job_warning import WarningText, as_advice
 from scheduler.model.service import IMPLICIT_RULES, Service
-from scheduler.model.spec.health import Health, OnUnhealthy
+from scheduler.model.spec.health import Health, ImageHealth, OnUnhealthy
 from scheduler.model.spec.life import Restart
 from scheduler.model.spec.networking import Protocol
 from scheduler.model.spec.service import ServiceMember
@@ -101,10 +101,11 @@ def instance_spec(
 
 
 def _port_check(spec: JobSpec, port: int) -> Health:
+    """Return the implied check of a port. The timings that were given without a check apply to it."""
     check = Health(tcp=port, interval_s=PORT_CHECK_INTERVAL_S)
-    if not spec.project:
-        return check
-    return replace(check, start_period_s=PROJECT_START_S, unhealthy=OnUnhealthy.REPORT)
+    if spec.project:
+        check = replace(check, start_period_s=PROJECT_START_S, unhealthy=OnUnhealthy.REPORT)
+    return (spec.life.image_health or ImageHealth()).apply_to(check)
 
 
 def fits_in_place_of(spec: JobSpec, former: JobSpec | None) -> bool:

@@ -32,6 +32,7 @@ from scheduler.model.service import Instance, InstanceState, Service, ServiceSta
 from scheduler.model.settings import Partition, Reservation, User
 from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.files import ROOT_TARGET, Files, Volume
+from scheduler.model.spec.health import Health, ImageHealth
 from scheduler.model.spec.life import Life
 from scheduler.model.spec.networking import Networking, Publish
 from scheduler.model.system_container import POWEROFF_EXIT_CODE
@@ -823,3 +824,10 @@ def test_nodes_without_services_settle_without_announcements(monkeypatch):
     cluster.run(SETTLE_MIN_S + 1)
     assert all(cluster.agent(name)._parts.services.table.settled for name in cluster.world.hosts)
     assert received == []
+
+
+def test_health_timings_apply_to_the_implied_port_check():
+    life = Life(image_health=ImageHealth(start_period_s=180.0, failures_max=7))
+    spec = replace(WEB, networking=Networking(publish=(Publish(port=80, host_port=8088),)), life=life)
+    service = Service("ana", "web", 1, "n1", (ServiceVersion(1, spec),), 1)
+    assert instance_spec(service, 1).life.health == Health(tcp=80, interval_s=5.0, start_period_s=180.0, failures_max=7)
