@@ -92,7 +92,7 @@ def _admission_rules(config: AgentConfig, base: BaseParts, parts: SchedulerParts
     return AdmissionRules(
         host_network=config.host.allows_network,
         pids_max=config.runtime.pids_max,
-        strict_defaults=bool(config.limits.strict_defaults),
+        is_strict_by_default=base.strictness.default,
         admin_account=admin_account,
         has_containers=parts.home.image_required,
         plain_restriction=plain_processes.restriction(config, base.runtime.name),

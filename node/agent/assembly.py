@@ -35,6 +35,7 @@ from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.placement_policy import configured_score_function, report_policy_error
 from node.agent.services import NodeServices
 from node.agent.sites import NodeSites
+from node.agent.strictness import Strictness, read_note
 from node.api.framework.tls import server_context
 from node.base import logs
 from node.base.errors import Busy, NodeError
@@ -107,7 +108,7 @@ from node.version.local import LocalVersion
 from node.version.monitor import VersionMonitor
 from node.volumes.host_volumes import HostVolumes
 from node.volumes.instance_volumes import InstanceVolumes
-from node.volumes.quotas import VolumeQuotas
+from node.volumes.quotas import VolumeQuotas, default_quota_bytes
 from node.volumes.registry import VolumeRegistry
 from node.volumes.transfers import VolumeTransfers
 from node.volumes.user_volumes import UserVolumes
@@ -238,6 +239,7 @@ class Assembly:
             events=events,
             tokens=TokenRegistry(self._directory.tokens, store),
             suspensions=Suspensions(store),
+            strictness=self._strictness(store),
             images=await self._images(ImageNames(store), peers, members, hosts, client, runtime),
             registries=SharedRegistries(allowed_registries, client),
             secrets=StoredSecrets(store, box),
@@ -292,12 +294,20 @@ class Assembly:
             is_host=is_host,
         )
 
+    def _strictness(self, store: Store) -> Strictness:
+        configured = self._config.limits.strict_defaults
+        has_note = not self._failover_host and read_note(self._directory, configured)
+        return Strictness(store, self._directory, configured, has_note=has_note)
+
     def _volumes(self, store: Store, peers: Peers, emit: EventSink) -> UserVolumes:
+        configured_bytes = self._config.files.own_volumes_bytes
+        has_default = configured_bytes is None and not self._config.is_diskless()
         return UserVolumes(
             registry=VolumeRegistry(store),
             quotas=VolumeQuotas(store),
             directory=self._directory.user_volumes,
-            bytes_max=self._config.files.own_volumes_bytes,
+            bytes_max=configured_bytes or 0,
+            default_bytes=default_quota_bytes(self._directory.root) if has_default else 0,
             peers=peers,
             notify=emit,
             has_disk=not self._failover_host,

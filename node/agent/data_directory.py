@@ -78,6 +78,11 @@ class DataDirectory:
         return self.root / "host_volumes.json"
 
     @property
+    def strictness(self) -> Path:
+        """Whether this host had lenient defaults before its upgrade (node.agent.strictness)."""
+        return self.root / "strictness"
+
+    @property
     def was_used(self) -> bool:
         """Whether an agent has run in this directory. If so, a missing ledger means that the ledger was lost."""
         return self.boot.exists()

@@ -53,4 +53,4 @@ async def delete_earlier_files(store: Store, directory: Path) -> None:
 def backed_up_files(directory: DataDirectory) -> list[Path]:
     """Return the files that a cluster backup includes if they exist. Image names are useless without the images."""
     earlier = (name for name, kind in EARLIER_FILES.items() if kind is not IMAGE_NAMES)
-    return [directory.tokens, directory.homes, *(directory.root / name for name in earlier)]
+    return [directory.tokens, directory.homes, directory.strictness, *(directory.root / name for name in earlier)]

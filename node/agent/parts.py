@@ -9,6 +9,7 @@ from node.agent.actions import ActionHandlers
 from node.agent.notify.notifier import Notifier
 from node.agent.services import NodeServices
 from node.agent.sites import NodeSites
+from node.agent.strictness import Strictness
 from node.containers.allocations.hooks import NodeHooks
 from node.containers.allocations.monitoring.disk_watch import DiskWatch
 from node.containers.allocations.monitoring.memory_watch import MemoryWatch
@@ -74,6 +75,7 @@ class BaseParts:
     events: ClusterEvents
     tokens: TokenRegistry
     suspensions: Suspensions
+    strictness: Strictness
     images: ImageExchange
     registries: SharedRegistries
     secrets: StoredSecrets

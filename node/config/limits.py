@@ -33,18 +33,16 @@ class LimitsSection(
     )
     dedicated_cores: bool | None = setting(
         None,
-        "Whether each batch script runs on CPU cores of its own. `fofoca cluster create` and `fofoca lab up` enable "
-        "this setting, and `fofoca cluster join` copies it from the inviting node.",
+        "Whether each batch script runs on CPU cores of its own. New clusters enable this setting, and "
+        "`fofoca cluster join` and `restore` write the cluster's value.",
         trade_off="A script cannot use idle cores beyond its request.",
         unset="false",
     )
     strict_defaults: bool | None = setting(
         None,
-        "Whether the unset fields of the cluster setting `policy/default` are strict. A regular user's batch job then "
-        "has a stop grace period of at most 30 seconds, and a user with a maximum time or a budget cannot run "
-        "services. The package and labs enable this setting. `fofoca cluster create` resets it, and "
-        "`fofoca cluster join` copies it from the inviting node.",
-        unset="false",
+        "The value of `strict` for the requests that this node admits, while the cluster setting `policy/default` "
+        "has none. Prefer that setting, which applies to all nodes.",
+        unset="true, unless the cluster was lenient before release 0.11",
     )
     disks: dict[str, str] = setting(  # noqa: RUF009 (a field with a default factory)
         dict,

@@ -3,26 +3,34 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Mapping
 from typing import Any
 
 from node.config.agent import AgentConfig, all_sections
 from node.config.section import TERMS, declaration_of, describe_bounds, describe_type, documented, fields_of
 
 
+def to_tables(config: AgentConfig) -> dict[str, dict[str, Any]]:
+    """Return the settings that differ from their defaults, by the documented names of their sections and keys."""
+    tables = {}
+    for section in all_sections():
+        values = dataclasses.asdict(getattr(config, section.section))
+        defaults = dataclasses.asdict(section())
+        if changed := {documented(name): value for name, value in values.items() if value != defaults[name]}:
+            tables[documented(section.section)] = changed
+    return tables
+
+
+def format_tables(tables: Mapping[str, Mapping[str, Any]]) -> str:
+    lines: list[str] = []
+    for name, table in tables.items():
+        lines += [f"[{name}]", *(f"{key} = {_toml(value)}" for key, value in table.items()), ""]
+    return "\n".join(lines)
+
+
 def to_toml(config: AgentConfig) -> str:
     """Return a configuration as TOML, omitting the settings that have their default value."""
-    lines: list[str] = []
-    for section in all_sections():
-        values = getattr(config, section.section)
-        defaults = section()
-        changed = [
-            entry.name
-            for entry in dataclasses.fields(section)
-            if getattr(values, entry.name) != getattr(defaults, entry.name)
-        ]
-        if changed:
-            lines += [f"[{section.section}]", *(f"{name} = {_toml(getattr(values, name))}" for name in changed), ""]
-    return "\n".join(lines)
+    return format_tables(to_tables(config))
 
 
 def document() -> str:
@@ -63,7 +71,7 @@ def _toml(value: Any) -> str:
     if isinstance(value, str):
         escaped = value.replace("\\", "\\\\").replace('"', '\\"')
         return '"' + "".join(c if c.isprintable() else f"\\u{ord(c):04X}" for c in escaped) + '"'
-    if isinstance(value, tuple):
+    if isinstance(value, tuple | list):
         return "[" + ", ".join(_toml(item) for item in value) + "]"
     if isinstance(value, dict):
         return "{ " + ", ".join(f"{_toml(key)} = {_toml(item)}" for key, item in value.items()) + " }"

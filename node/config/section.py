@@ -26,8 +26,7 @@ from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
 TEXT_LENGTH_MAX = 4_096
 LIST_LENGTH_MAX = 1_000
 TERMS = {"door": "gateway", "stand_in": "failover", "stand_in_after_s": "failover_after_s"}
-"""The documented names of sections and settings that were released under another. Files can use either name. Generated
-files use the released one, so that a rollback can read them."""
+"""The documented names of sections and settings that were released under another. Files can use either name."""
 
 _QUANTITIES: dict[str, Callable[[str, str], float]] = {
     "_bytes": parse_size,

@@ -379,12 +379,13 @@ class FilesSection(
         pattern=r"[a-z0-9]([a-z0-9_-]{0,30}[a-z0-9])?",
         expected="a table of strings, with names of 1 to 32 lowercase letters, digits, _ and -",
     )
-    own_volumes_bytes: int = setting(
-        0,
-        "Total disk space on this node for named volumes that users create. One user can use at most half of it.",
+    own_volumes_bytes: int | None = setting(
+        None,
+        "Total disk space on this node for named volumes that users create. One user can use at most half of it. "
+        "With 0, only the quotas of the cluster settings `volumes/NAME` apply.",
         trade_off="If project quotas (ext4, XFS) or qgroups (btrfs) are enabled, the file system enforces the per-user "
         "limit. Otherwise the limit is checked only when a volume is created, and existing volumes can grow beyond it.",
-        unset="only the quotas of the cluster settings `volumes/NAME` apply",
+        unset="half of the disk of node.data_dir, unless the node is diskless or a setting `volumes/NAME` exists",
         low=0,
         high=1 << 50,
     )

@@ -53,7 +53,7 @@ from scheduler.model.events import (
 )
 from scheduler.model.instance_volumes import LIFETIME
 from scheduler.model.job import Constraint, JobSpec, Operator, State
-from scheduler.model.job_warning import WarningText, as_advice, as_cost
+from scheduler.model.job_warning import WarningText, as_advice
 from scheduler.model.risk import Risk
 from scheduler.model.schedule import Schedule, ScheduleView
 from scheduler.model.service import ServiceView, service_key
@@ -389,31 +389,25 @@ class HomeService:
 
         `former` is the service's current spec. A volume that it has is never dropped because `replicas` has grown.
         """
-        warnings = []
+        paths, risks = await self._image_volume_paths(spec, former)
         spec = implied.without_image_volumes(spec)
+        if former is not None:
+            risks += await self.unsaved_file_risks(former, spec)
         stored_paths = [volume.target for volume in implied.image_volumes(former)] if former is not None else []
-        try:
-            paths = await self._images.volumes(spec.image_digest)
-        except (ImageError, OSError) as error:
-            paths = list(stored_paths)
-            if former is not None:
-                paths += former.deploy.image_volumes
-            warnings.append(as_advice(f"cannot check whether the image has a VOLUME that needs a new volume: {error}"))
+        warnings = []
         per_instance_paths: list[str] = []
-        risks: list[Risk] = []
         for path in implied.unmounted(spec, paths):
             extended = implied.with_image_volume(spec, path)
-            loss_warning = f"the files in the image's VOLUME {path} are lost when an instance restarts"
+            loss = f"the files in the image's VOLUME {path} are lost when an instance restarts"
             if extended is None:
-                danger = f"{loss_warning}: no volume can be mounted there"
+                danger = f"{loss}: no volume can be mounted there"
             elif path in stored_paths:
                 spec = extended
                 continue
             elif replicas > 1 or spec.deploy.is_global:
-                per_instance_paths.append(path)
                 danger = f"each instance has its own volume for the image's VOLUME {path}. {LIFETIME}"
             elif reason := await self._volume_refusal(owner, extended):
-                danger = f"{loss_warning}: {reason}"
+                danger = f"{loss}: {reason}"
             else:
                 spec = extended
                 warnings.append(
@@ -424,11 +418,36 @@ class HomeService:
                     )
                 )
                 continue
-            if implied.is_loss_accepted(spec, former, path):
-                warnings.append(as_cost(danger))
-            else:
+            if extended is not None:
+                per_instance_paths.append(path)  # This also records that the user has accepted the loss.
+            if not implied.is_loss_accepted(spec, former, path):
                 risks.append(implied.loss_risk(spec, path, danger))
         return implied.with_instance_volumes(spec, per_instance_paths), warnings, risks
+
+    async def _image_volume_paths(self, spec: JobSpec, former: JobSpec | None) -> tuple[list[str], list[Risk]]:
+        """Return the `VOLUME` paths of a spec's image. If they are unknown, return the earlier ones and any risk."""
+        earlier_paths = implied.earlier_paths(spec, former)
+        is_unchanged = former is not None and former.image_digest == spec.image_digest
+        try:
+            paths = await self._images.volumes(spec.image_digest)
+        except (ImageError, OSError) as error:
+            return earlier_paths, [] if is_unchanged else implied.unknown_volume_risks(spec, str(error))
+        if is_unchanged:  # The name that had the paths may now refer to another image.
+            return sorted({*paths, *earlier_paths}), []
+        if paths or not spec.image_digest or self._images.knows_volumes(spec.image_digest):
+            return paths, []
+        # An existing service reaches such an image by a rollback.
+        reason = "only the name of an imported image records that, and it has none"
+        return earlier_paths, implied.unknown_volume_risks(spec, reason) if former is None else []
+
+    async def unsaved_file_risks(self, running: JobSpec, successor: JobSpec) -> list[Risk]:
+        """Return the risks of replacing instances that have no volume for a `VOLUME`, as release 0.10 allowed."""
+        try:
+            paths = await self._images.volumes(running.image_digest)
+        except (ImageError, OSError) as error:
+            log.info("cannot check the VOLUME paths of a service's image", service=running.name, why=str(error))
+            return []
+        return implied.unsaved_file_risks(running, successor, paths)
 
     async def _volume_refusal(self, owner: str, spec: JobSpec) -> str:
         """Return why a spec's last volume cannot be created, or "" if it can be or exists."""
@@ -440,7 +459,7 @@ class HomeService:
         exists = self._volumes is not None and self._volumes.registry.node_of(owner, name)
         if exists or name in planned:
             return ""
-        return "no node that can run the service has a volume quota"
+        return "no node that can run the service has a volume quota. An operator can set one"
 
     def explain(self, job_id: int) -> Explanation:
         """Explain why a job is pending, or why it was placed where it runs."""

@@ -169,6 +169,11 @@ class ImageExchange:
                 paths += self._names.volumes(digest)
         return sorted(set(paths))
 
+    def knows_volumes(self, digests: str) -> bool:
+        """Return whether `volumes` is complete. The paths of an imported image are stored with its name."""
+        named = self._names.by_digest()
+        return all("@" in digest or digest in named for digest in split_stack(digests))
+
     # --- API operations
 
     def list(self) -> Sequence[Image]:

@@ -1,13 +1,12 @@
 """Write the configuration files of a lab's agents, and the cluster key.
 
-Timeouts are shorter than in a real cluster, so that a failed node's tasks visibly move within seconds. A large lab
-detects failures more slowly.
+A node has the defaults of every new host. Timeouts are shorter, so that a failed node's tasks visibly move within
+seconds. A large lab detects failures more slowly.
 """
 
 from __future__ import annotations
 
 import contextlib
-import json
 import os
 import socket
 import tomllib
@@ -17,7 +16,10 @@ from pathlib import Path
 from typing import Any
 
 from node.base.own_modules import RUN_MODULE
+from node.config import reference
+from node.config.new_host import new_host_config
 from node.host.accounts import NOBODY
+from node.host.mounts.memory_storage import is_in_memory
 from node.host.user_ranges import FIRST_USER_ID
 from node.lab import layout
 from node.lab.host_process import HOSTS
@@ -34,6 +36,7 @@ QUICK_PROBES_NODES_MAX = 12
 FULL_REPORTS_NODES_MAX = 32
 REPORT_DELIVERIES_PER_S = 600
 OWN_VOLUMES_BYTES = 4 << 30
+"""The volume quota of a lab in memory, whose nodes count as diskless and therefore get no default."""
 
 
 @dataclass(frozen=True)
@@ -153,10 +156,9 @@ def write(
             "mode": "routed",
             "address_pool6": layout.container_subnet6(node.number),
         },
-        "limits": {"dedicated_cores": True, "strict_defaults": True},
         "scheduler": {"lost_grace_s": LOST_GRACE_S, **_report_rate(len(all_endpoints))},
         "ledger": {"member_port": endpoint.member_port, "member_away_s": MEMBER_UNREACHABLE_S},
-        "door": {
+        "gateway": {
             "listen": f"{endpoint.host}:{endpoint.gateway_port}",
             "front_ends": layout.reverse_proxies(bool(node.netns)),
             **({"catalogue": shape.catalogue} if shape.catalogue else {}),
@@ -165,17 +167,19 @@ def write(
     if shape.has_power_switch:
         sections["power"] = {f"{action}_program": str(layout.power_program(action)) for action in ("off", "on")}
     if runtime == "lxc":
-        sections["runtime"] |= _container_ids()
         layout.public_sockets_directory().mkdir(exist_ok=True)
         layout.public_sockets_directory().chmod(0o755)
         sections["host"] = {"socket": str(layout.users_socket(node.name)), "network": bool(node.netns)}
-        sections["host"] |= {"admin_uid": NOBODY, "isolation": "login"}
+        sections["host"] |= {"admin_uid": NOBODY}
         homes = layout.homes_directory()
         homes.mkdir(mode=0o700, parents=True, exist_ok=True)
-        sections["files"] = {"own_volumes_bytes": OWN_VOLUMES_BYTES}
+        if is_in_memory(Path(node.data)):
+            sections["files"] = {"own_volumes_bytes": OWN_VOLUMES_BYTES}
         sections["files.volumes"] = {"homes": f"{homes}:rw,create"}
+    for name, defaults in _defaults(runtime).items():
+        sections[name] = defaults | sections.get(name, {})
     first_start(node).touch()
-    Path(node.config).write_text("\n".join(_table(name, values) for name, values in sections.items()))
+    Path(node.config).write_text(reference.format_tables(sections))
 
 
 def shape_of(node: LabNode) -> NodeShape:
@@ -183,15 +187,24 @@ def shape_of(node: LabNode) -> NodeShape:
     sections = tomllib.loads(Path(node.config).read_text())
     resources = sections["resources"]
     ratios = (resources.get("overcommit_cpu"), resources.get("overcommit_memory"))
-    catalogue = sections["door"].get("catalogue")
+    catalogue = (sections.get("gateway") or sections["door"]).get("catalogue")
     return NodeShape(resources["cpu_milli"], resources["memory_bytes"], *ratios, catalogue, "power" in sections)
 
 
-def _container_ids() -> dict[str, int]:
-    """Keep containers out of the ranges in /etc/subuid, unless this machine is a container that lacks such high IDs."""
+def _defaults(runtime: str) -> dict[str, dict[str, Any]]:
+    """Return the settings of a new host that this machine can provide."""
+    tables = reference.to_tables(new_host_config())
+    if runtime != "lxc":
+        del tables["host"]
+    if runtime != "lxc" or not _has_high_ids():
+        del tables["runtime"]["first_user_id"]
+    return tables
+
+
+def _has_high_ids() -> bool:
+    """Return whether this machine has the IDs for containers. It may be a container with fewer IDs itself."""
     id_maps = [list(map(int, line.split())) for line in Path("/proc/self/uid_map").read_text().splitlines()]
-    has_ids = any(first <= FIRST_USER_ID < first + count for first, _, count in id_maps)
-    return {"first_user_id": FIRST_USER_ID} if has_ids else {}
+    return any(first <= FIRST_USER_ID < first + count for first, _, count in id_maps)
 
 
 def _probe_timing(count: int) -> dict[str, float]:
@@ -220,11 +233,6 @@ def _overcommit(shape: NodeShape) -> dict[str, Any]:
     if len(fixed) == len(ratios):
         return fixed
     return {"overcommit": "auto", **fixed}
-
-
-def _table(name: str, values: dict[str, Any]) -> str:
-    # JSON strings, numbers and lists of strings are also valid TOML.
-    return "\n".join([f"[{name}]", *(f"{key} = {json.dumps(value)}" for key, value in values.items())]) + "\n"
 
 
 def agent_command(node: LabNode) -> list[str]:

@@ -51,10 +51,43 @@ def image_change_risks(former: JobSpec | None, spec: JobSpec) -> list[Risk]:
 
 
 def is_loss_accepted(spec: JobSpec, former: JobSpec | None, path: str) -> bool:
-    """Return whether the user has declared a `VOLUME` temporary, or already runs the image without a volume there."""
-    if path in spec.deploy.volumes:
+    """Return whether the user has declared a `VOLUME` temporary, or has accepted that in an earlier deployment."""
+    if path in spec.deploy.volumes and not spec.project:  # Docker Compose would keep such an anonymous volume.
         return True
-    return former is not None and untagged(former.image) == untagged(spec.image) and bool(unmounted(former, [path]))
+    if former is None or untagged(former.image) != untagged(spec.image):
+        return False
+    return path in former.deploy.private_paths or with_image_volume(spec, path) is None
+
+
+def unsaved_file_risks(running: JobSpec, successor: JobSpec, paths: Sequence[str]) -> list[Risk]:
+    """Return a risk for each `VOLUME` among `paths` that has no volume, although nobody has declared it temporary."""
+    risks = []
+    for path in unmounted(successor, unmounted(running, paths)):
+        if path in (*running.deploy.private_paths, *successor.deploy.volumes) or not with_image_volume(running, path):
+            continue
+        danger = (
+            f"The service {running.name} has no volume for its image's VOLUME {path}, so new instances start without "
+            "the files there."
+        )
+        remedy = "Save them with `fofoca job cp`, and then deploy the service again, which creates the volume."
+        risks.append(Risk(RiskCode.EPHEMERAL_VOLUME, danger, remedy))
+    return risks
+
+
+def unknown_volume_risks(spec: JobSpec, reason: str) -> list[Risk]:
+    """Return the risk of an image whose `VOLUME` paths cannot be read. A root volume would store all of them."""
+    if spec.files.root_volume:
+        return []
+    danger = f"Cannot check whether {spec.image} has a VOLUME, whose files {spec.name} would lose at a restart:"
+    return [Risk(RiskCode.EPHEMERAL_VOLUME, f"{danger} {reason.rstrip('.')}.", "Fix that, and repeat the deployment.")]
+
+
+def earlier_paths(*specs: JobSpec | None) -> list[str]:
+    """Return the `VOLUME` paths that earlier deployments have recorded in these specs."""
+    paths: set[str] = set()
+    for spec in filter(None, specs):
+        paths.update(spec.deploy.image_volumes, (volume.target for volume in image_volumes(spec)))
+    return sorted(paths)
 
 
 def loss_risk(spec: JobSpec, path: str, danger: str) -> Risk:

@@ -4,7 +4,9 @@ settings.
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Callable, Iterable, Mapping
+from pathlib import Path
 
 import msgspec
 
@@ -23,6 +25,8 @@ from scheduler.placement.fit import first_unmet
 QUOTAS_MAX = 1_000
 PER_OWNER_DIVISOR = 2
 """One user's volumes may take at most half of a quota."""
+DEFAULT_SHARE = 0.5
+"""The part of a node's disk for user volumes, if no quota is set. The rest is for backups, images and output."""
 
 
 class QuotaEntry(msgspec.Struct, frozen=True, array_like=True):
@@ -83,6 +87,11 @@ class VolumeQuotas(Table[QuotaEntry]):
         )
         if name not in self._values and len(self._values) >= QUOTAS_MAX:
             raise Busy(f"The limit of {QUOTAS_MAX:,} names for {KIND}/NAME has been reached. Reuse an existing name.")
+
+
+def default_quota_bytes(directory: Path) -> int:
+    """Return the quota of a node that stores its data in `directory`. Raises OSError."""
+    return int(shutil.disk_usage(directory).total * DEFAULT_SHARE)
 
 
 def quota_refusal(

@@ -71,6 +71,7 @@ class UserVolumes:
     """Manages user volumes on one node.
 
     `directory` holds the volumes that are stored here. `bytes_max` is the quota from this node's configuration.
+    `default_bytes` is its quota while the cluster's settings have none.
     `notify` records events. `has_disk` is false on a failover agent, which has the name of a failed node but none of
     its volumes.
     """
@@ -85,6 +86,7 @@ class UserVolumes:
         notify: Callable[[list[Notice]], object],
         *,
         has_disk: bool = True,
+        default_bytes: int = 0,
     ) -> None:
         self.registry = registry
         self.quotas = quotas
@@ -99,6 +101,7 @@ class UserVolumes:
         self.directory = directory
         self.root_limits = RootLimits(directory)
         self._configured = [VolumeQuota(size_bytes_max=bytes_max)] if bytes_max else []
+        self._default = [VolumeQuota(size_bytes_max=default_bytes)] if default_bytes else []
         self._applied_limits: dict[str, int] = {}
         """The file system quota that was last requested for each user."""
         self._missing: set[UserVolume] = set()
@@ -457,8 +460,10 @@ class UserVolumes:
         return True
 
     def _local_quotas(self) -> list[VolumeQuota]:
+        if not self.quotas.settings():  # Otherwise the default would undo the operator's choice of nodes and users.
+            return self._configured + self._default
         me = self._machine.node_status(self._peers.name) if self._machine is not None else None
-        if me is None or me.report is None or not self.quotas.entries():
+        if me is None or me.report is None:
             return self._configured
         return self._configured + self.quotas.for_node({NODE: me.name, **dict(me.report.labels)})
 

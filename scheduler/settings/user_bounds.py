@@ -25,10 +25,12 @@ MEMORY_LIMIT_BYTES_MIN = 32 << 20
 _DEFAULT_GRACE_S = (KILL_WAIT_S, JobSpec(name="job", argv=("true",), request=Resources()).stop_grace_s)
 
 
-def with_strict_defaults(policy: Policy) -> Policy:
-    """Return a policy whose unset fields have the defaults of new installations."""
+def effective_policy(policy: Policy, *, is_strict_by_default: bool) -> Policy:
+    """Return a policy in which `strict` is set. If it is true, the unset fields have their strict defaults."""
+    if not (is_strict_by_default if policy.strict is None else policy.strict):
+        return replace(policy, strict=False)
     grace_s = KILL_WAIT_S if policy.stop_grace_max_s is None else policy.stop_grace_max_s
-    return replace(policy, services=policy.services or Allowed.UNLIMITED, stop_grace_max_s=grace_s)
+    return replace(policy, strict=True, services=policy.services or Allowed.UNLIMITED, stop_grace_max_s=grace_s)
 
 
 def check_new_work(rules: JobPolicy, policy: Policy, owner: str, spec: JobSpec) -> None:

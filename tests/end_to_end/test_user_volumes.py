@@ -9,7 +9,6 @@ import bz2
 import gzip
 import io
 import lzma
-import re
 import shutil
 import signal
 import subprocess
@@ -519,10 +518,6 @@ def test_service_waits_for_its_missing_volume_until_it_is_removed(lab: CommandLi
 
 
 def test_settings_grant_volume_quota_by_node_and_account(lab: CommandLine) -> None:
-    configuration = Path(f"/run/fofoca-lab-{lab.lab}/n3.toml")
-    configuration.write_text(re.sub(r"own_volumes_bytes = \d+", "", configuration.read_text()))
-    lab.ok("lab", "kill", "n3")
-    lab.ok("lab", "start", "n3")
     lab.ok("settings", "set", "account/physics", "users=dora")
     lab.ok("settings", "set", "volumes/few", "size_max=1G", "constraints=node=n3", "accounts=physics")
     assert "size_max=1G constraints=node=n3 accounts=physics" in lab.ok("settings", "show").out

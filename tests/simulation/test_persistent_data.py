@@ -111,7 +111,8 @@ async def test_image_volume_that_would_lose_its_files_is_risky(cluster):
     assert "add --instance-volume /data" in refused["detail"]
     await send(cluster, "PUT", "services/db", body, headers=dict([refused["consent"].split(": ")]))
     update = await send(cluster, "PATCH", "services/db", {"env": {"V": "2"}}, headers=ASK)
-    assert "are lost when an instance restarts" in update["warnings"][0]
+    assert not update.get("warnings")
+    await send(cluster, "POST", "services/db/restart", headers=ASK)
     await send(cluster, "PUT", "services/cache", body | {"deploy": {"volumes": ["/data"]}}, headers=ASK)
 
 

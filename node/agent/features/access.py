@@ -31,6 +31,7 @@ def start(wiring: Wiring, config: AgentConfig, base: BaseParts) -> None:
     wiring.nursery.start_soon(base.tokens.persist_forever)
     base.key_rotation.subscribe(apply_new_keys)
     wiring.nursery.start_soon(base.key_rotation.run)
+    wiring.nursery.start_soon(base.strictness.pass_on, base.version, base.members.alive)
     wiring.api.add(TokenRegistry, base.tokens)
     wiring.api.add(KeyRotation, base.key_rotation)
     wiring.api.add(Invitations, _invitations(config, base.gossip))
@@ -58,7 +59,6 @@ def _invitations(config: AgentConfig, gossip: GossipService) -> Invitations:
         routed=config.network.mode == "routed",
         dedicated_cores=bool(config.limits.dedicated_cores),
         login_profile=config.host.is_login,
-        strict_defaults=bool(config.limits.strict_defaults),
         api_port=config.api.port,
     )
     return Invitations(facts)

@@ -21,7 +21,7 @@ from node.history.facets import ArchiveFacets
 from node.peers.events.cluster import ClusterEvents
 from scheduler.model.job import JobSpec
 from scheduler.model.settings import Policy
-from scheduler.settings.user_bounds import with_strict_defaults
+from scheduler.settings.user_bounds import effective_policy
 
 if TYPE_CHECKING:
     from node.driver.home_service import HomeService
@@ -85,7 +85,7 @@ class AdmissionRules:
     """Whether jobs of this host's users may use the host network."""
     pids_max: int
     """The number of processes that this node allows a task (`runtime.pids_max`)."""
-    strict_defaults: bool
+    is_strict_by_default: Callable[[], bool]
     admin_account: HostUser | None
     """The account for administrators' commands on the host's file system (`host.admin_uid`)."""
     has_containers: bool = False
@@ -149,6 +149,4 @@ class Services:
     def policy(self) -> Policy:
         """The bounds for regular users, with this node's defaults."""
         policy = self.jobs.machine.cluster_settings.policy
-        if not self.admission.strict_defaults:
-            return policy
-        return with_strict_defaults(policy)
+        return effective_policy(policy, is_strict_by_default=self.admission.is_strict_by_default())

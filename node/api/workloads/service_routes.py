@@ -324,6 +324,7 @@ async def restart(context: RequestContext) -> Any:
     async def commit(service: Service, admitted: JobSpec) -> ServiceView:
         # A key rotation or an automatic rollback may have changed the spec since its admission.
         current = context.services.services.spec_of(service.key) or admitted
+        context.check_risks(*await context.services.jobs.unsaved_file_risks(current, current))
         spec, warnings = context.services.jobs.with_current_secrets(service.owner, current)
         view = await _redeploy(context, service.key, spec=spec)
         return msgspec.structs.replace(view, warnings=(*view.warnings, *warnings))

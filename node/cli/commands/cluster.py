@@ -110,6 +110,7 @@ def certificate() -> None:
 @click.option(
     "--hosts", default=1, show_default=True, type=click.IntRange(1, 1_000), help="Number of hosts that can join."
 )
+@host_start.discard_secrets_option
 def create(
     cluster_name: str,
     name: str | None,
@@ -121,20 +122,24 @@ def create(
     alone: bool,
     nat: bool,
     hosts: int,
+    discard_secrets: bool,
 ) -> None:
     """Create a cluster with this host as its first node.
 
-    The command checks the host, generates a key, writes the configuration and starts the agent with systemd. It then
-    prints the command to run on the other hosts. Repeating it leaves the host and the cluster unchanged.
+    The command checks the host, completes its configuration and starts the agent with systemd. It then prints the
+    command to run on the other hosts. A host that has run alone keeps its key, its settings and its data. Repeating
+    the command leaves the host and the cluster unchanged.
     """
     require_linux("`fofoca cluster create`")
     from node.peers.joining import host_setup
 
     config = host_setup.existing_config(path)
     _refuse_second_pool(config, network)
+    name_source = click.get_current_context().get_parameter_source("cluster_name")
+    has_default_name = name_source is click.core.ParameterSource.DEFAULT
     if host_setup.is_member(config):
         requested = _requested(name, address, network)
-        if click.get_current_context().get_parameter_source("cluster_name") is click.core.ParameterSource.DEFAULT:
+        if has_default_name:
             cluster_name = config.cluster.name
         requested |= {"cluster.name": cluster_name, "network.mode": "nat" if nat else None}
         is_running = host_start.report_unchanged(path, config, requested, as_json)
@@ -145,18 +150,11 @@ def create(
     else:
         host_setup.refuse_lost_key(path, config)
         host_start.check_host(config, force)
-        address = address or host_setup.default_address()
-        ports = (config.gossip.port, config.api.port)
-        host_start.configure_first_host(
-            path,
-            previous=config,
-            name=name,
-            address=address,
-            network=network,
-            cluster=cluster_name,
-            keys="",
-            ports=ports,
-            routed=not nat,
+        address = address or config.node.address or host_setup.default_address()
+        if has_default_name and path.exists():
+            cluster_name = host_setup.default_cluster_name(config) or cluster_name
+        host_start.configure_new_cluster(
+            path, config, name, address, network, cluster_name, nat=nat, discard_secrets=discard_secrets
         )
         pool = host_setup.current_config(path).runtime.address_pool
         click.echo(f"Created cluster {cluster_name} with this host as its first node, at {address}.", err=as_json)
@@ -271,6 +269,7 @@ def uninvite(invitation_id: str) -> None:
 @click.option("--token", metavar="TOKEN", help="Token printed by `fofoca cluster invite`.")
 @click.option("--token-file", metavar="FILE", type=click.File("rb"), help="Read the token from a file, or - for stdin.")
 @host_start.host_options
+@host_start.discard_secrets_option
 def join(
     node_address: str,
     token: str | None,
@@ -281,11 +280,15 @@ def join(
     path: Path,
     force: bool,
     as_json: bool,
+    discard_secrets: bool,
 ) -> None:
     """Join this host to a cluster. ADDRESS is the node that created the invitation.
 
     The command checks the host, obtains the cluster key and an unused container network, writes the configuration and
     starts the agent with systemd. Repeating it changes nothing, even if the token has expired.
+
+    A host that has run alone keeps its jobs, images and volumes, but its tokens stop working. If it has secrets, the
+    command is refused, because the cluster's key cannot decrypt them.
     """
     require_linux("`fofoca cluster join`")
     from node.peers.joining import host_setup
@@ -303,6 +306,7 @@ def join(
         address=address,
         network=network,
         force=force,
+        discard_secrets=discard_secrets,
     )
     if has_joined:
         previous_config = config
@@ -359,16 +363,20 @@ def _configure_member(
     address: str | None,
     network: str | None,
     force: bool,
+    discard_secrets: bool,
 ) -> bool:
     """Write the configuration and key of the inviter's cluster. Return False if this host already belongs to it."""
     import msgspec
 
+    from node.agent import strictness
+    from node.agent.data_directory import DataDirectory
     from node.peers.joining import host_setup
     from node.peers.joining.invitation import Newcomer
 
     if host_setup.is_member(config) and host_setup.is_known_host(config, inviter.host):
         return False
     host_start.check_host(config, force)
+    host_start.refuse_renaming(config, name)
     address = address or host_setup.address_towards(inviter.host)
     newcomer = Newcomer(name or config.node_name, address, () if network else host_setup.networks())
     welcome = _request_join(inviter, invitation, newcomer)
@@ -378,7 +386,11 @@ def _configure_member(
         raise host_setup.already_member(path, config)
     if network:
         welcome = msgspec.structs.replace(welcome, address_pool=network, address_pool_range=None)
+    remedy = "To keep them, run `fofoca cluster create` here and let the other hosts join, or copy them first."
+    host_start.give_up_secrets(config, welcome.keys, remedy, discard=discard_secrets)
     host_setup.write(path, config, name, address, welcome)
+    if config.data_dir.exists():  # The cluster's choice replaces this host's.
+        strictness.write_note(DataDirectory(config.data_dir), is_lenient=False)
     return True
 
 

@@ -156,18 +156,7 @@ def restore(
         _restore_data(contents, segments, config, path=path, part=part, files=files, saved=saved)
     if writes_config:
         assert address is not None
-        ports = (contents.gossip_port, contents.api_port)
-        host_start.configure_first_host(
-            path,
-            previous=config,
-            name=name,
-            address=address,
-            network=network,
-            cluster=contents.cluster,
-            keys=contents.keys,
-            ports=ports,
-            routed=contents.routed,
-        )
+        host_start.configure_restored_host(path, config, name, address, network, contents)
     elif keep_config and contents.keys:
         host_setup.write_key(config.key_file, contents.keys)
     headline = f"Restored part {part} of {file}." if part > 1 else f"Restored {file}."

@@ -16,6 +16,7 @@ from node.command_support.exit_codes import TASK_FAILED, CommandError
 
 if TYPE_CHECKING:
     from node.config.agent import AgentConfig
+    from node.features.backup.archive import ClusterBackup
 
 STARTUP_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.5
@@ -45,6 +46,11 @@ def host_options(function: Any) -> Any:
     return function
 
 
+discard_secrets_option = click.option(
+    "--discard-secrets", is_flag=True, help="Continue even if the cluster's key cannot decrypt this host's secrets."
+)
+
+
 def check_host(previous_config: AgentConfig, force: bool) -> None:
     """Print the errors of `fofoca node check`. Raises CommandError if there are any, unless `force` is true."""
     from node.cli.commands.check import check_containers
@@ -69,10 +75,14 @@ def start(path: Path, previous_config: AgentConfig, as_json: bool, *, joins: boo
     warn_about_firewall(load_local_config(path))
 
     if host_setup.has_service_manager() and path == host_setup.CONFIG:
-        from node.agent import removal
+        from node.agent import own_data, removal
+        from node.agent.data_directory import DataDirectory
 
         host_setup.stop_service()
-        removal.leave(previous_config, forget=joins)
+        # Containers that keep their addresses also keep their firewall rules and their ingress.
+        keeps_pool = load_local_config(path).runtime.address_pool == previous_config.runtime.address_pool
+        if joins or not (keeps_pool and own_data.has_workloads(DataDirectory(previous_config.data_dir))):
+            removal.leave(previous_config, forget=joins)
         host_setup.start_service()
         _wait_until_ready(nodes_min=2 if joins else 1)
         click.echo("The agent is running. To list the nodes, run: fofoca node ls", err=as_json)
@@ -138,46 +148,125 @@ def make_image(as_json: bool) -> None:
         click.echo("Try it: fofoca run --image busybox -- echo hello", err=as_json)
 
 
-def configure_first_host(
+def configure_new_cluster(
     path: Path,
     previous: AgentConfig,
     name: str | None,
     address: str,
     network: str | None,
     cluster: str,
-    keys: str,
-    ports: tuple[int, int],
     *,
-    routed: bool,
-) -> str:
-    """Write the configuration and key of a cluster's first node, and return its container network.
-
-    A new key is generated if `keys` is empty. `ports` are the gossip port and the API port.
-    """
-    import base64
-    import secrets
-
-    from node.config.agent import AgentConfig
+    nat: bool,
+    discard_secrets: bool,
+) -> None:
+    """Make this host the first node of a cluster. It keeps its key, its settings and its data."""
+    from node.agent import own_data
+    from node.agent.data_directory import DataDirectory
+    from node.config.new_host import new_host_config
     from node.peers.joining import host_setup
-    from node.peers.joining.address_plan import NEW_CLUSTER_POOL, free_pool
     from node.peers.joining.invitation import Welcome
 
-    is_new = not keys
-    keys = keys or base64.b64encode(secrets.token_bytes(32)).decode() + "\n"
-    pool = network or previous.runtime.address_pool
-    if pool == AgentConfig().runtime.address_pool:
-        pool = free_pool(network or NEW_CLUSTER_POOL, host_setup.networks())
-    gossip_port, api_port = ports
+    refuse_renaming(previous, name)
+    keys = ""
+    if not previous.key_file.exists():
+        keys = _new_key()
+        remedy = f"To keep them, set cluster.key_file in {path} to the file with their key."
+        give_up_secrets(previous, keys, remedy, discard=discard_secrets)
+    else:
+        previous.cluster_keys()  # This replaces the package's placeholder, and reports a file that is not valid.
+    if own_data.has_workloads(DataDirectory(previous.data_dir)):  # Running containers have addresses in the pool.
+        pool = previous.runtime.address_pool
+        if network not in (None, pool):
+            raise CommandError(
+                f"Cannot change the container network: this host has jobs or services in {pool}. "
+                "Omit --network, or remove them first."
+            )
+    else:
+        pool = _first_pool(previous, network)
     welcome = Welcome(
         cluster=cluster,
         keys=keys,
         seeds=(),
-        gossip_port=gossip_port,
-        api_port=api_port,
+        gossip_port=previous.gossip.port,
+        api_port=previous.api.port,
         address_pool=pool,
-        routed=routed,
-        dedicated_cores=is_new,
+        routed=not nat and host_setup.configured_mode(path) != "nat",
+        dedicated_cores=bool(new_host_config().limits.dedicated_cores),
         login_profile=previous.host.is_login,
     )
     host_setup.write(path, previous, name, address, welcome)
+
+
+def configure_restored_host(
+    path: Path, previous: AgentConfig, name: str | None, address: str, network: str | None, backup: ClusterBackup
+) -> None:
+    """Write the configuration and key of a restored cluster's first node."""
+    from node.agent import strictness
+    from node.agent.data_directory import DataDirectory
+    from node.peers.joining import host_setup
+    from node.peers.joining.invitation import Welcome
+
+    welcome = Welcome(
+        cluster=backup.cluster,
+        keys=backup.keys or _new_key(),
+        seeds=(),
+        gossip_port=backup.gossip_port,
+        api_port=backup.api_port,
+        address_pool=_first_pool(previous, network),
+        routed=backup.routed,
+        dedicated_cores=bool(
+            previous.limits.dedicated_cores if backup.dedicated_cores is None else backup.dedicated_cores
+        ),
+        login_profile=previous.host.is_login if backup.login_profile is None else backup.login_profile,
+    )
+    host_setup.write(path, previous, name, address, welcome)
+    if backup.dedicated_cores is None:  # Before release 0.11, a cluster was lenient unless its hosts' files differed.
+        strictness.write_note(DataDirectory(previous.data_dir), is_lenient=not previous.limits.strict_defaults)
+
+
+def _new_key() -> str:
+    import base64
+    import secrets
+
+    return base64.b64encode(secrets.token_bytes(32)).decode() + "\n"
+
+
+def _first_pool(previous: AgentConfig, network: str | None) -> str:
+    from node.config.agent import AgentConfig
+    from node.peers.joining import host_setup
+    from node.peers.joining.address_plan import NEW_CLUSTER_POOL, free_pool
+
+    pool = network or previous.runtime.address_pool
+    if pool == AgentConfig().runtime.address_pool:
+        return free_pool(network or NEW_CLUSTER_POOL, host_setup.networks())
     return pool
+
+
+def refuse_renaming(previous: AgentConfig, name: str | None) -> None:
+    """Raise CommandError if a new node name would separate this host from its volumes or workloads."""
+    from node.agent import own_data
+    from node.agent.data_directory import DataDirectory
+
+    if name is not None and (used := own_data.name_in_use(DataDirectory(previous.data_dir))) not in ("", name):
+        raise CommandError(
+            f"Cannot name this node {name}: it has volumes, jobs or services under the name {used}. "
+            f"Use --name {used}, or remove them first."
+        )
+
+
+def give_up_secrets(previous: AgentConfig, keys: str, remedy: str, *, discard: bool) -> None:
+    """Prepare this host for a new key file. Raises CommandError if that loses secrets, unless `discard` is true."""
+    from node.agent import own_data
+    from node.agent.data_directory import DataDirectory
+    from node.security.keys import parse_key
+    from scheduler.model.formatting import abbreviate_list
+
+    directory = DataDirectory(previous.data_dir)
+    new_keys = [parse_key(line) for line in map(str.strip, keys.splitlines()) if line and not line.startswith("#")]
+    if discard:
+        own_data.discard_unreadable(directory, new_keys)
+    elif unreadable := own_data.unreadable_with(directory, new_keys):
+        raise CommandError(
+            f"The cluster's key cannot decrypt this host's secrets: {abbreviate_list(unreadable, 5)}. Nothing was "
+            f"changed. {remedy} To give them up, add --discard-secrets."
+        )

@@ -15,13 +15,14 @@ from dataclasses import replace
 from pathlib import Path
 
 from node.base.errors import InvalidValue, NodeError
+from node.base.notation.toml_files import read_toml
 from node.config import agent, reference
 from node.config.addresses import split_address
 from node.config.agent import AgentConfig
 from node.config.host import LOGIN, SANDBOX
+from node.config.new_host import new_host_config
 from node.config.node_address import with_own_pool
 from node.host.durable_file import write_durably
-from node.host.user_ranges import FIRST_USER_ID
 from node.peers.joining.invitation import Welcome
 from node.security.keys import read_keys
 
@@ -33,6 +34,7 @@ UNIT_DIRECTORY = Path("/etc/systemd/system")
 EXECUTABLE = "/usr/local/bin/fofoca"
 DEFAULT_ROUTE_PROBE = "192.0.2.1"
 """A documentation address (RFC 5737), which only the host's default route matches."""
+ALL_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104
 HEADER = (
     "# Written by `fofoca cluster`. See docs/reference/configuration.md in the manual for all settings. "
     "Validate with `fofoca agent --check`.\n"
@@ -80,8 +82,25 @@ def networks() -> tuple[str, ...]:
 
 
 def current_config(path: Path) -> AgentConfig:
-    """Return this host's configuration, or the initial one if there is none."""
-    return agent.load(path) if path.exists() else _initial_config()
+    """Return this host's configuration. On a host that is still unused, it includes the defaults of new hosts."""
+    if not path.exists():
+        return new_host_config()
+    config = agent.load(path)
+    if _has_run(config) or is_member(config):
+        return config
+    tables = read_toml(path)
+    for name, defaults in reference.to_tables(new_host_config()).items():
+        tables[name] = defaults | tables.get(name, {})
+    return agent.from_tables(tables)
+
+
+def _has_run(config: AgentConfig) -> bool:
+    return (config.data_dir / "host-id").exists()
+
+
+def default_cluster_name(config: AgentConfig) -> str | None:
+    """Return the cluster name that this host has chosen or used, if there is one."""
+    return config.cluster.name if _has_run(config) or config.cluster.name != AgentConfig().cluster.name else None
 
 
 def existing_config(path: Path) -> AgentConfig:
@@ -116,14 +135,19 @@ def _has_address(config: AgentConfig) -> bool:
 
 def refuse_lost_key(path: Path, config: AgentConfig) -> None:
     """Raise InvalidValue if a host of a cluster has lost its key. A new one could not decrypt the host's data."""
-    has_run = (config.data_dir / "host-id").exists()
-    if has_run and _has_address(config) and config.cluster.key_file and not config.key_file.exists():
+    if _has_run(config) and _has_address(config) and config.cluster.key_file and not config.key_file.exists():
         raise InvalidValue(
             "cluster.key_file",
             str(config.key_file),
             f"This host belongs to cluster {config.cluster.name}, but its key is missing. Copy the file from another "
             f"host. To create a new cluster instead, remove {path} first.",
         )
+
+
+def configured_mode(path: Path) -> str | None:
+    """Return the network mode that a valid configuration file states, even if it is the default."""
+    mode: str | None = read_toml(path).get("network", {}).get("mode") if path.exists() else None
+    return mode
 
 
 def own_address(config: AgentConfig) -> str:
@@ -155,36 +179,32 @@ def _hosts_of(seeds: tuple[str, ...]) -> list[str]:
     return [split_address("cluster.seeds", seed)[0] for seed in seeds]
 
 
-def _initial_config() -> AgentConfig:
-    """Return the configuration of a new host. Its container ids are above the subordinate ids of local users."""
-    config = AgentConfig()
-    runtime = replace(config.runtime, first_user_id=FIRST_USER_ID)
-    host = replace(config.host, isolation=LOGIN)
-    return replace(config, runtime=runtime, host=host, limits=replace(config.limits, strict_defaults=True))
-
-
 def write(path: Path, existing: AgentConfig, name: str | None, address: str, welcome: Welcome) -> None:
-    """Write the configuration file and the key file. Raises OSError on failure."""
+    """Write the configuration file and the key file. Raises OSError on failure.
+
+    If `welcome` has no keys, the host keeps its own.
+    """
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
-    key_file = path.parent / KEY_NAME
+    key_file = path.parent / KEY_NAME if welcome.keys else existing.key_file
+    api_host = existing.api.host if existing.api.host in ALL_ADDRESSES else address
     pool_range = existing.runtime.address_pool_range or welcome.address_pool_range
     config = replace(
         existing,
         node=replace(existing.node, name=name or existing.node.name, address=address),
         cluster=replace(existing.cluster, name=welcome.cluster, key_file=str(key_file), seeds=welcome.seeds),
         gossip=replace(existing.gossip, host=address, port=welcome.gossip_port),
-        api=replace(existing.api, host=address, port=welcome.api_port),
+        api=replace(existing.api, host=api_host, port=welcome.api_port),
         runtime=replace(existing.runtime, address_pool=welcome.address_pool, address_pool_range=pool_range),
         network=replace(existing.network, mode="routed" if welcome.routed else "nat"),
     )
-    if welcome.dedicated_cores and existing.limits.dedicated_cores is None:
-        config = replace(config, limits=replace(existing.limits, dedicated_cores=True))
-    if existing.host.isolation != SANDBOX:  # a new installation follows its cluster, which may be older
+    # A new installation has the current defaults, but follows its cluster, which may be older.
+    if existing.limits.dedicated_cores is not False:
+        config = replace(config, limits=replace(existing.limits, dedicated_cores=welcome.dedicated_cores or None))
+    if existing.host.isolation != SANDBOX:
         config = replace(config, host=replace(existing.host, isolation=LOGIN if welcome.login_profile else None))
-    if existing.limits.strict_defaults is not False:
-        config = replace(config, limits=replace(config.limits, strict_defaults=welcome.strict_defaults or None))
     config = with_own_pool(config)
-    write_key(key_file, welcome.keys)
+    if welcome.keys:
+        write_key(key_file, welcome.keys)
     _save_former(path)
     write_durably(path, (HEADER + reference.to_toml(config)).encode(), mode=0o644)
 

@@ -47,7 +47,6 @@ class Welcome(msgspec.Struct, frozen=True):
     routed: bool
     dedicated_cores: bool = False
     login_profile: bool = False
-    strict_defaults: bool = False
     address_pool_range: str | None = None
     """If this is set, the host derives its pool from its address, and `address_pool` gives only the size."""
 

@@ -40,7 +40,6 @@ class ClusterFacts(msgspec.Struct, frozen=True, kw_only=True):
     routed: bool
     dedicated_cores: bool = False
     login_profile: bool = False
-    strict_defaults: bool = False
     api_port: int
 
 
@@ -151,7 +150,6 @@ class Invitations:
             routed=facts.routed,
             dedicated_cores=facts.dedicated_cores,
             login_profile=facts.login_profile,
-            strict_defaults=facts.strict_defaults,
             address_pool_range=facts.pool_range,
         )
 

@@ -678,7 +678,7 @@ def _admission_rules(ingress: IngressDirectory) -> AdmissionRules:
     return AdmissionRules(
         host_network=False,
         pids_max=512,
-        strict_defaults=False,
+        is_strict_by_default=lambda: False,
         admin_account=None,
         homes_by_owner=False,
         check_notify=lambda spec, is_trusted: None,

@@ -4,15 +4,25 @@ import json
 import re
 import textwrap
 import time
+from dataclasses import replace
 from pathlib import Path
 
+import pytest
+
+from cluster.gossip.encryption import KeyRing
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, InvalidValue
+from node.cli.commands import host_start
 from node.config import agent as agent_config
+from node.config.new_host import new_host_config
+from node.features.backup.archive import ClusterBackup
 from node.host.preflight import checks
 from node.peers.joining import host_setup
 from node.peers.joining.invitation import Welcome
 from node.security.keys import create_key, read_keys
+from node.security.secret_box import SecretBox
+from node.store.cache_file import read_records, write_records
+from node.store.stored_secrets import PURPOSE, SECRETS, StoredSecret
 from tests.node.cli.joining_host import KEY
 from tests.node.cli.joining_host import welcoming as welcoming
 
@@ -46,12 +56,59 @@ def files_in(directory):
     return {path.name: path.read_bytes() for path in directory.iterdir() if path.is_file()}
 
 
-def test_create_starts_without_strict_defaults(welcoming, fofoca, tmp_path):
+def test_create_keeps_key_and_settings(welcoming, fofoca, tmp_path):
     path = tmp_path / "agent.toml"
-    path.write_text("[limits]\nstrict_defaults = true\n")
-    created = fofoca("cluster", "create", "--address", "192.168.1.11", "--config", str(path))
-    assert not agent_config.load(path).limits.strict_defaults
+    create_key(key_file := tmp_path / "own.key")
+    key = key_file.read_text()
+    path.write_text(
+        f'[node]\naddress = "192.168.1.11"\ndata_dir = "{tmp_path}"\n'
+        f'[cluster]\nname = "prod"\nkey_file = "{key_file}"\n'
+        '[api]\nhost = "0.0.0.0"\n[network]\nmode = "nat"\n[limits]\nstrict_defaults = true\n'
+        '[door]\nlisten = "127.0.0.1:8080"\n'
+    )
+    created = fofoca("cluster", "create", "--config", str(path))
     assert (created.code, created.err) == (0, "")
+    config = agent_config.load(path)
+    assert (config.key_file, key_file.read_text(), config.cluster.name) == (key_file, key, "prod")
+    assert (config.gossip.host, config.api.host, config.network.mode) == ("192.168.1.11", "0.0.0.0", "nat")
+    assert config.limits.strict_defaults
+    assert '[gateway]\nlisten = "127.0.0.1:8080"' in path.read_text()
+    assert "door" not in path.read_text()
+    assert (config.host, config.limits.dedicated_cores) == (new_host_config().host, True)
+
+
+def test_join_does_not_make_secrets_unreadable_silently(welcoming, fofoca, tmp_path):
+    path = tmp_path / "agent.toml"
+    path.write_text(f'[node]\ndata_dir = "{tmp_path}"\n')
+    create_key(tmp_path / "cluster.key")
+    box = SecretBox(KeyRing(read_keys(tmp_path / "cluster.key").primary), PURPOSE)
+    record = SECRETS.record(StoredSecret("ana", "word", box.encrypt(b"open", "ana/word"), 1))
+    write_records(tmp_path / "objects.db", {record.key: record})
+    (tmp_path / "strictness").write_text("lenient\n")
+    before = files_in(tmp_path)
+    options = ("--token", str(welcoming[0]), "--address", "192.168.1.12", "--config", str(path))
+    refused = fofoca("cluster", "join", "127.0.0.1", *options)
+    assert (refused.code, files_in(tmp_path)) == (2, before)
+    assert "secret ana/word" in refused.err
+    assert fofoca("cluster", "join", "127.0.0.1", *options, "--discard-secrets").code == 0
+    assert (read_records(tmp_path / "objects.db"), (tmp_path / "strictness").read_text()) == ([], "")
+
+
+def test_package_has_the_defaults_of_a_new_host():
+    packaged = agent_config.load(Path(__file__).parents[3] / "packaging/host/agent.toml")
+    assert replace(packaged, cluster=new_host_config().cluster) == new_host_config()
+
+
+@pytest.mark.parametrize("is_enabled", [True, False])
+def test_restored_host_gets_the_choices_of_its_cluster(tmp_path, is_enabled):
+    backup = ClusterBackup(
+        cluster="main", unix_s=0, keys=KEY, gossip_port=7946, api_port=8642, routed=True, ha_disabled=False,
+        ledgers={}, files={}, dedicated_cores=is_enabled, login_profile=is_enabled,
+    )  # fmt: skip
+    path = tmp_path / "agent.toml"
+    host_start.configure_restored_host(path, new_host_config(), None, "192.168.1.11", None, backup)
+    config = agent_config.load(path)
+    assert (bool(config.limits.dedicated_cores), config.host.is_login) == (is_enabled, is_enabled)
 
 
 def test_repeated_create_changes_nothing(welcoming, fofoca, tmp_path):

@@ -26,6 +26,9 @@ class Images:
             raise UnknownImage(reference)
         return DIGEST
 
+    def knows_volumes(self, digests: str) -> bool:
+        return True
+
     async def volumes(self, digests: str) -> list[str]:
         return []
 

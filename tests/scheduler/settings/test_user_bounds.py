@@ -48,7 +48,7 @@ def test_default_policy_changes_nothing():
 
 
 def test_grace_periods_of_jobs_and_services_have_their_own_bounds():
-    policy = user_bounds.with_strict_defaults(Policy(service_stop_grace_max_s=120))
+    policy = user_bounds.effective_policy(Policy(service_stop_grace_max_s=120), is_strict_by_default=True)
     (job, warnings), (service, _) = (
         user_bounds.clamp_stop_grace(policy, replace(spec, stop_grace_s=3600.0)) for spec in (JOB, SERVICE)
     )
