@@ -1588,6 +1588,20 @@ class SiteStatisticsDocument(TypedDict):
 class SnapshotBody(TypedDict):
     snapshot: NotRequired[str | None]
 
+class SnapshotDocument(TypedDict):
+    file: str
+    unix_s: float
+    size_bytes: int
+    nodes: list[str]
+    missing: str
+    empty: bool
+    earlier_cluster: bool
+
+class SnapshotsDocument(TypedDict):
+    snapshots: list[SnapshotDocument]
+    failure: str
+    has_other_copy: bool
+
 class SourceBody(TypedDict):
     session: NotRequired[str]
     digest: NotRequired[str]

@@ -47,6 +47,9 @@ class _Routes(BaseApi):
     def list_cluster_single_copies(self, /, **query):
         return self.get("/v1/cluster/single-copies", **query)
 
+    def get_cluster_snapshots(self, /, **query):
+        return self.get("/v1/cluster/snapshots", **query)
+
     def get_cluster_version(self, /, **query):
         return self.get("/v1/cluster/version", **query)
 

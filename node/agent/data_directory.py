@@ -83,6 +83,11 @@ class DataDirectory:
         return self.root / "strictness"
 
     @property
+    def snapshots(self) -> Path:
+        """Automatic backups of the cluster's state (node.features.backup.snapshot_directory)."""
+        return self.root / "snapshots"
+
+    @property
     def was_used(self) -> bool:
         """Whether an agent has run in this directory. If so, a missing ledger means that the ledger was lost."""
         return self.boot.exists()

@@ -151,17 +151,14 @@ def test_restore_has_uploads_and_archived_jobs(
     monkeypatch.chdir(tmp_path)
     Path("text").write_text("correct horse\n")
     job = fofoca.submit(*SMALL, "--hold", "--upload", "text", "--", "grep", "horse", "text")
-    options = ("backup", "--passphrase-file", "text", "--files", "files")
+    options = ("backup", "--passphrase-file", "text")
     assert "lack" not in fofoca.ok("cluster", "backup", *options).out
-    (saved,) = tmp_path.glob("files/*/*")
-    saved.write_text("damage")
-    assert f"lack their uploads: job {job}" in fofoca.ok("cluster", "restore", "--check", *options).out
-    fofoca.ok("cluster", "backup", *options)
     fofoca.ok("lab", "down")
 
     host = NewHost(fofoca, tmp_path, 1, cleanup)
     fofoca.ok("cluster", "restore", *options, *host.options)
     host.start()
+    assert "busybox" in host.client().ok("image", "ls").out
     host.client().ok("release", job)
     host.client().ok("wait", job)
     assert [listed["id"] for listed in host.client().ok("jobs", "--json").json] == [*finished, job]

@@ -43,14 +43,14 @@ def deploy(cli: CommandLine, name: str, rule: str, text: str, *options: object) 
     cli.ok("service", "deploy", name, *SMALL, "--ingress", rule, *options, "--", "sh", "-c", SERVE.format(text))
 
 
-def test_images_are_restored_from_the_directory_of_a_cluster_backup(lab: CommandLine, tmp_path: Path) -> None:
+def test_images_are_restored_from_the_directory_of_an_earlier_release(lab: CommandLine, tmp_path: Path) -> None:
     (tmp_path / "root").mkdir()
-    (tmp_path / "root/file").write_text("a long passphrase")
+    (tmp_path / "root/file").write_text("content")
     digest = lab.ok("image", "import", "own:1", tmp_path / "root", "--json").json["digest"]
-    options = ("--passphrase-file", tmp_path / "root/file", "--images", tmp_path / "images", "--partial")
-    lab.ok("cluster", "backup", tmp_path / "backup", *options)
+    lab.ok("image", "export", "own:1", "-o", tmp_path / f"{digest.removeprefix('sha256:')}.tar")
+    (tmp_path / "images.json").write_text(f'{{"own:1": "{digest}"}}')
     lab.ok("image", "rm", "own:1")
-    assert lab.ok("image", "restore", tmp_path / "images").out == "own:1: restored\n"
+    assert lab.ok("image", "restore", tmp_path).out == "own:1: restored\n"
     assert lab.ok("image", "show", "own:1", "--json").json[0]["digest"] == digest
 
 

@@ -1,15 +1,10 @@
-"""The record of hosts, the cluster version, high availability and cluster backups."""
+"""The record of hosts, the cluster version and high availability."""
 
 from __future__ import annotations
 
-from node.agent.data_directory import DataDirectory
-from node.agent.earlier_formats import backed_up_files
 from node.agent.features.wiring import Wiring
 from node.agent.parts import BaseParts, SchedulerParts
-from node.config.agent import AgentConfig
 from node.driver.host_removal import HostRemoval
-from node.features.backup.collector import BackupCollector
-from node.ledger.home_record import RecordLocator
 from node.ledger.managed_etcd.high_availability import HighAvailability
 from node.peers.gossip import GossipService
 from node.peers.links import serve_link_reports
@@ -19,7 +14,7 @@ from node.version.monitor import VersionMonitor
 FAILOVER_ONLY = "This agent only manages the jobs of a failed node. Send the request to a different node."
 
 
-def start(wiring: Wiring, config: AgentConfig, base: BaseParts, parts: SchedulerParts, location: RecordLocator) -> None:
+def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
     async def remove_once(name: str) -> None:
         if name not in base.hosts.removed():
             await parts.host_removal.remove(name)
@@ -30,13 +25,9 @@ def start(wiring: Wiring, config: AgentConfig, base: BaseParts, parts: Scheduler
     wiring.nursery.start_soon(base.members.homes.persist_forever)
     wiring.nursery.start_soon(parts.host_removal.resolve_dependencies)
     wiring.nursery.start_soon(base.version_monitor.run, parts.driver.post)
-    collector = None
     if base.protection is not None:
         wiring.nursery.start_soon(base.protection.run)
-        files = backed_up_files(DataDirectory(config.data_dir))
-        collector = BackupCollector(config, files, base.store, location, base.peers, base.backups)
     wiring.api.add_optional(HighAvailability, base.protection, FAILOVER_ONLY)
-    wiring.api.add_optional(BackupCollector, collector, FAILOVER_ONLY)
     wiring.api.add(GossipService, base.gossip)
     wiring.api.add(HostRemoval, parts.host_removal)
     wiring.api.add(Store, base.store)

@@ -1,7 +1,8 @@
-"""Endpoints to back up the cluster, and to list the data that has only one copy."""
+"""Endpoints to back up the cluster, and to list its snapshots and the data that has only one copy."""
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Annotated, Literal
 
 import msgspec
@@ -15,11 +16,12 @@ from node.api.framework.routes import MISSING, ResponseType, route
 from node.api.storage.images import list_cluster_images
 from node.api.storage.volumes import backup_fields
 from node.base.errors import InvalidValue
-from node.features.backup import archive, history, summary
-from node.features.backup.collector import BackupCollector
+from node.features.backup import archive, summary
+from node.features.backup.creation import BackupCreator
+from node.features.backup.snapshot_directory import SnapshotDirectory
+from node.features.backup.snapshots import ClusterSnapshots
 from node.features.backup.volumes.runner import VolumeBackups
 from node.images.exchange import ImageExchange
-from node.ledger.managed_etcd.high_availability import HighAvailability
 
 MEDIA_TYPE = "application/octet-stream"
 
@@ -53,37 +55,63 @@ class SingleCopyDocument(msgspec.Struct, frozen=True):
     backup_unix_s: float | None = None
 
 
+class SnapshotDocument(msgspec.Struct, frozen=True):
+    """An automatic backup of the cluster's state.
+
+    - `file`: its path on this node if that is among `nodes`, and otherwise on the first of them.
+    - `missing`: the data that could not be read, or "" if the snapshot is complete.
+    - `empty`: whether the cluster had no workloads, volumes or secrets.
+    - `earlier_cluster`: whether it is left from an earlier installation. Only an operator deletes such a snapshot.
+    """
+
+    file: str
+    unix_s: float
+    size_bytes: int
+    nodes: list[str]
+    missing: str
+    empty: bool
+    earlier_cluster: bool
+
+
+class SnapshotsDocument(msgspec.Struct, frozen=True):
+    """The snapshots. `failure` is the reason why the latest attempt gave no complete one, or ""."""
+
+    snapshots: list[SnapshotDocument]
+    failure: str
+    has_other_copy: bool
+
+
 @route("POST /v1/cluster/backup", responses=(ResponseType(MEDIA_TYPE),), admins="back up the cluster")
-async def back_up(
-    context: RequestContext,
-    body: BackupRequest,
-    *,
-    collector: BackupCollector,
-    protection: HighAvailability,
-    images: ImageExchange,
-) -> Response:
+async def back_up(context: RequestContext, body: BackupRequest, *, creator: BackupCreator) -> Response:
     """Return an encrypted backup of the cluster's job records and archive, settings, services, schedules and keys."""
-    services = context.services
-    locator = protection.place
-    backup = await collector.collect(
-        {services.node, *services.homes.states()},
-        images.imported_names(),
-        partial=body.partial,
-        ha_disabled=locator.now.version > 0 and locator.etcd is None,
-    )
+    backup = await trio.to_thread.run_sync(summary.for_clients, await creator.collect(partial=body.partial))
     recipient = archive.Recipient(bytes.fromhex(body.salt), bytes.fromhex(body.public_key))
-    job_archive = services.jobs.archive
-    if job_archive is not None:
-        backup = await history.with_archive(backup, job_archive.segments, partial=body.partial)
-    backup = await trio.to_thread.run_sync(summary.for_clients, backup)
     try:
-        if job_archive is not None and backup.archived_jobs:
-            writer = history.choose_writer(backup, recipient)
-            return StreamingResponse(history.stream(backup, job_archive.segments, writer), media_type=MEDIA_TYPE)
-        content = await trio.to_thread.run_sync(archive.encrypt, backup, recipient)
+        return StreamingResponse(creator.stream(backup, recipient), media_type=MEDIA_TYPE)
     except ValueError:
         raise InvalidValue("public_key", body.public_key, "Use an X25519 public key.") from None
-    return Response(content, media_type=MEDIA_TYPE)
+
+
+@route("GET /v1/cluster/snapshots", admins="list the snapshots of the cluster's state")
+async def list_snapshots(context: RequestContext, *, snapshots: ClusterSnapshots) -> SnapshotsDocument:
+    """List the automatic backups of the cluster's state, newest first."""
+    plan = snapshots.plan()
+    documents = []
+    for snapshot, nodes in sorted(plan.holders.items(), key=lambda item: -item[0].unix_s):
+        holding = snapshots.table.get(context.services.node if context.services.node in nodes else nodes[0])
+        assert holding is not None
+        document = SnapshotDocument(
+            file=str(SnapshotDirectory(Path(holding.directory)).path(snapshot)),
+            unix_s=snapshot.unix_s,
+            size_bytes=snapshot.size_bytes,
+            nodes=nodes,
+            missing=snapshot.missing,
+            empty=snapshot.is_empty,
+            earlier_cluster=not plan.is_own(snapshot),
+        )
+        documents.append(document)
+    status = snapshots.status()
+    return SnapshotsDocument(documents, status.failure, status.has_other_copy)
 
 
 @route("GET /v1/cluster/single-copies", headers=MISSING)

@@ -17,7 +17,16 @@ from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.notation.quantities import parse_duration
 from node.cli import output
 from node.cli.bulk import for_each
-from node.cli.commands import cluster_backup, cluster_version, host_start, ingress, protection, rebalance, single_copies
+from node.cli.commands import (
+    cluster_backup,
+    cluster_snapshots,
+    cluster_version,
+    host_start,
+    ingress,
+    protection,
+    rebalance,
+    single_copies,
+)
 from node.cli.names import NODE
 from node.command_support import connect
 from node.command_support.exit_codes import BAD_INPUT, TEMPORARY_FAILURE, CommandError
@@ -78,6 +87,7 @@ def show(as_json: bool) -> None:
 
 cluster.add_command(cluster_backup.backup)
 cluster.add_command(cluster_backup.restore)
+cluster.add_command(cluster_snapshots.snapshots)
 cluster.add_command(cluster_version.cluster_version)
 cluster.add_command(protection.protect)
 cluster.add_command(protection.recover)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -13,18 +13,21 @@ import click
 
 from fofoca.local_system import require_linux
 from fofoca.routes import API
+from fofoca.warning_kinds import as_advice
 from node.cli import output
 from node.cli.commands import host_start
-from node.cli.commands.image_backup import save_images
 from node.cli.progress import with_progress
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from node.command_support.risk_prompt import print_warning
 from scheduler.core.clock import format_time
 from scheduler.model.formatting import abbreviate_list
 
 if TYPE_CHECKING:
     from node.config.agent import AgentConfig
-    from node.features.backup.archive import Archive, BackupSummary, ClusterBackup
+    from node.features.backup.archive import Archive, BackupSummary, ClusterBackup, Recipient
+    from node.features.backup.missing import Stranded
+    from node.features.backup.stored_data import Source
 
 TIMEOUT_S = 900.0
 PASSPHRASE_LENGTH_MIN = 8
@@ -42,31 +45,21 @@ _passphrase_option = click.option(
 @click.command("backup", short_help="Back up the cluster into one encrypted file.")
 @_file_argument
 @_passphrase_option
-@click.option("--partial", is_flag=True, help="Omit job records and files that cannot be read, instead of failing.")
-@click.option(
-    "--images", metavar="DIRECTORY", type=click.Path(file_okay=False, path_type=Path),
-    help="Also copy the imported and built images to this directory, unencrypted. Only new ones are transferred.",
-)  # fmt: skip
-@click.option(
-    "--files", metavar="DIRECTORY", type=click.Path(file_okay=False, path_type=Path),
-    help="Also copy the uploads and artifacts that workloads need to this directory, unencrypted.",
-)  # fmt: skip
+@click.option("--partial", is_flag=True, help="Omit the data that cannot be read, instead of failing.")
+@click.option("--images", "--files", "directory", hidden=True)
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
-def backup(
-    file: Path, passphrase_file: Path | None, partial: bool, images: Path | None, files: Path | None, as_json: bool
-) -> None:
-    """Write the cluster's job records and archive, settings, services, schedules, sites, keys, token revocations and
-    suspensions to FILE. The cluster keeps running.
+def backup(file: Path, passphrase_file: Path | None, partial: bool, directory: str | None, as_json: bool) -> None:
+    """Write the cluster's state, its imported images, and the uploads and artifacts that its workloads need to FILE.
+    The cluster keeps running.
 
-    The file is encrypted with a passphrase, and cannot be restored without it. It does not contain images, volumes,
-    uploads, artifacts or task logs. This command works with and without high availability, and requires the admin
-    role. With high availability, a majority of the etcd members must be reachable, even with --partial.
+    The state consists of the job records and archive, settings, services, schedules, sites, secrets and keys. The file
+    is encrypted with a passphrase, and cannot be restored without it. It does not contain volumes or task logs. This
+    command requires the admin role. With high availability, a majority of the etcd members must be reachable, even with
+    --partial.
     """
     require_linux("`fofoca cluster backup`", or_macos=True)
-    from node.cli.commands.file_backup import save_files
     from node.features.backup import archive
-    from node.features.backup.missing import needed_archives
     from node.features.backup.summary import summarize
 
     if not os.path.isdir(file.parent):
@@ -75,25 +68,16 @@ def backup(
     passphrase = _read_passphrase(passphrase_file, confirm=True)
     if len(passphrase) < PASSPHRASE_LENGTH_MIN:
         raise CommandError(f"The passphrase is too short. Use at least {PASSPHRASE_LENGTH_MIN} characters.")
+    if directory is not None:
+        print_warning(as_advice(f"--images and --files have no effect, because {file} contains that data."))
     recipient = archive.new_recipient(passphrase)
     request = API.post_cluster_backup(
         {"public_key": recipient.public_key.hex(), "salt": recipient.salt.hex(), "partial": partial}
     )
-    chunks = connect.agents().post_stream(request, TIMEOUT_S)
-    contents = _save(file, with_progress(chunks, "Downloading the backup: "), passphrase)
-    summary = summarize(contents)
-    saved: set[Archive] = set()
-    if files is not None:
-        with _explain_failure("Cannot save the uploads and artifacts."):
-            saved = save_files(files, needed_archives(summary.needs))
-    if images is not None:
-        with _explain_failure("Cannot save the images."):
-            save_images(images, contents.images)
-    images_note = f" and the images in {images}" if images else ""
-    headline = f"Wrote {file} ({output.size(file.stat().st_size)}){images_note}."
-    _report(file, contents, summary, headline, as_json, saved, has_images=images is not None)
-    if files is not None and not partial and needed_archives(summary.needs) - saved:
-        raise CommandError(f"{files} lacks files that workloads need. To accept such a backup, add --partial.")
+    chunks = with_progress(connect.agents().post_stream(request, TIMEOUT_S), "Downloading the backup: ")
+    contents = _save(file, chunks, passphrase, recipient, partial=partial)
+    headline = f"Wrote {file} ({output.size(file.stat().st_size)})."
+    _report(file, contents, summarize(contents), headline, as_json, set(contents.attached or ()))
 
 
 @click.command("restore", short_help="Restore a cluster from a backup, starting with this host.")
@@ -103,8 +87,12 @@ def backup(
 @click.option("--keep-config", is_flag=True, help="Use the existing configuration file, and do not start the agent.")
 @click.option("--part", default=1, show_default=True, type=click.IntRange(1), help="Part of a large backup to restore.")
 @click.option(
-    "--files", metavar="DIRECTORY", type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Also restore the uploads and artifacts that `fofoca cluster backup --files` has saved there.",
+    "--data-from", metavar="PATH", multiple=True, type=click.Path(exists=True, path_type=Path),
+    help="Take missing images and files from another backup, or from an old host's data directory. Can be repeated.",
+)  # fmt: skip
+@click.option(
+    "--files", metavar="DIRECTORY", type=click.Path(file_okay=False, path_type=Path),
+    help="Take missing files from the directory of `fofoca cluster backup --files` of release 0.10 or older.",
 )  # fmt: skip
 @host_start.host_options
 def restore(
@@ -119,6 +107,7 @@ def restore(
     path: Path,
     force: bool,
     as_json: bool,
+    data_from: tuple[Path, ...],
     files: Path | None,
 ) -> None:
     """Restore a cluster from FILE, with this host as its first node. Power off the old hosts first.
@@ -126,10 +115,15 @@ def restore(
     Run this command on a new host instead of `fofoca cluster create`. This host takes over the jobs of all old nodes,
     and the other hosts then join it. The new hosts can have any names and addresses. Job ids are never reused.
 
+    FILE is a backup, or one of the files that `fofoca cluster snapshots` lists. A snapshot needs no passphrase, but the
+    file `key` in its directory. It contains no images or uploads, so they come from the data directory that it is in,
+    and from --data-from.
+
     Jobs submitted after the backup are lost, and tasks that finished after the backup run again.
     """
     require_linux("`fofoca cluster restore`", or_macos=True)
     from node.config import agent
+    from node.features.backup import stored_data
     from node.features.backup.restore import require_readable, require_restorable
     from node.features.backup.summary import summarize
     from node.peers.joining import host_setup
@@ -138,12 +132,17 @@ def restore(
     if not writes_config and (name or address or network):
         raise click.UsageError("Cannot use --name, --address or --network with --check, --keep-config or --part.")
     with _explain_failure(f"Cannot restore {file}."):
-        contents, segments = _read_backup(file, passphrase_file)
+        contents, segments, attachments = _read_backup(file, passphrase_file)
         # The agent that wrote a summary has validated the rows, which can be newer than this command.
         if contents.summary is None:
             require_readable(contents)
         summary = summarize(contents)
-        saved = _find_saved(files, summary)
+        sources = [attachments, *(_open_source(other, passphrase_file) for other in data_from)]
+        if files is not None:
+            sources.append(stored_data.FileStoreSource(files))
+        supplies = stored_data.locate(stored_data.needed(contents, summary), sources)
+        saved = {archive for archives in supplies.values() for archive in archives}
+        contents = stored_data.with_image_names(contents, saved)
         if check:
             require_restorable(contents, part, summary.parts)
             _report(file, contents, summary, f"{file} is intact.", as_json, saved)
@@ -153,7 +152,7 @@ def restore(
         if writes_config:
             host_start.check_host(config, force)
             address = address or host_setup.default_address()
-        _restore_data(contents, segments, config, path=path, part=part, files=files, saved=saved)
+        _restore_data(contents, segments, config, path=path, part=part, supplies=supplies)
     if writes_config:
         assert address is not None
         host_start.configure_restored_host(path, config, name, address, network, contents)
@@ -169,19 +168,29 @@ def restore(
         click.echo("Now run `fofoca cluster join` on this host.", err=as_json)
 
 
-def _save(file: Path, chunks: Iterable[bytes], passphrase: str) -> ClusterBackup:
+def _save(
+    file: Path, chunks: Iterable[bytes], passphrase: str, recipient: Recipient, *, partial: bool
+) -> ClusterBackup:
     """Write a backup and return its contents. It replaces an older one only after it has been verified."""
+    from tempfile import TemporaryFile
+
+    from node.cli.commands.backup_attachments import with_attachments
     from node.features.backup import archive
 
     verified: list[ClusterBackup] = []
 
     def verify(path: Path) -> None:
-        with _explain_failure("Cannot verify the downloaded backup."), path.open("rb") as opened:
+        with path.open("rb") as opened:
             verified.append(archive.decrypt(opened, passphrase))
 
-    with output.atomic_writer(file, 0o600, verify) as write:
-        for chunk in chunks:
-            write(chunk)
+    with (
+        _explain_failure("Cannot verify the downloaded backup."),
+        output.atomic_writer(file, 0o600, verify) as write,
+        TemporaryFile(dir=file.parent) as state,
+    ):
+        state.writelines(chunks)
+        for piece in with_attachments(state, passphrase, recipient, partial=partial):
+            write(piece)
     return verified[0]
 
 
@@ -201,29 +210,19 @@ def _require_replaceable(file: Path) -> None:
     )
 
 
-def _find_saved(files: Path | None, summary: BackupSummary) -> set[Archive]:
-    from node.cli.commands.file_backup import find_saved
-    from node.features.backup.missing import needed_archives
-
-    if files is None:
-        return set()
-    return find_saved(files, needed_archives(summary.needs))
-
-
 def _restore_data(
     contents: ClusterBackup,
     segments: Iterable[bytes],
     config: AgentConfig,
     path: Path,
     part: int,
-    files: Path | None,
-    saved: set[Archive],
+    supplies: Mapping[Source, set[Archive]],
 ) -> None:
     from node.agent import removal
     from node.agent.data_directory import DataDirectory
     from node.agent.earlier_formats import backed_up_files
-    from node.cli.commands.file_backup import restore_files
     from node.features.backup import restore as restoring
+    from node.features.backup import stored_data
     from node.features.backup.archive import BackupError
     from node.history import segment_file
     from node.ledger.factory import in_use
@@ -239,8 +238,8 @@ def _restore_data(
     restoring.require_unused(directory.ledger)  # The agent may have accepted a job before it stopped.
     removal.leave(config, forget=True)
     directory.prepare()
-    if files is not None:  # Jobs resume as soon as the agent starts, and fail without their uploads.
-        restore_files(files, saved, directory.files)
+    # Jobs resume as soon as the agent starts, and fail without their uploads.
+    stored_data.restore(supplies, directory.files, directory.images, config.images)
     if part == 1:
         for segment in segments:
             segment_file.store(directory.history, segment)
@@ -251,7 +250,7 @@ def _start_cluster(contents: ClusterBackup, config: AgentConfig, path: Path, as_
     from node.base.client.high_availability import set_high_availability
 
     is_running = host_start.start(path, config, as_json, joins=False)
-    if is_running:
+    if is_running and "busybox:latest" not in {record.name for record in contents.objects}:
         host_start.make_image(as_json)
     if contents.ha_disabled and is_running:
         set_high_availability(connect.agents(), protected=False)
@@ -272,17 +271,39 @@ def _explain_failure(summary: str) -> Iterator[None]:
         raise CommandError(f"{summary} {error.filename}: {error.strerror}.") from None
 
 
-def _read_backup(file: Path, passphrase_file: Path | None) -> tuple[ClusterBackup, Iterable[bytes]]:
-    """Verify a backup. Return its contents, and the segments of its job archive, which are read on demand."""
-    from node.features.backup import archive
+def _read_backup(file: Path, passphrase_file: Path | None) -> tuple[ClusterBackup, Iterable[bytes], Source]:
+    """Verify a backup. Return its contents, the segments of its job archive, and the source of its images and files.
+
+    The last two are read on demand.
+    """
+    from node.features.backup import archive, stored_data
+    from node.features.backup.snapshot_directory import SnapshotDirectory
 
     with file.open("rb") as opened:
-        archive.require_backup(opened.peek(len(archive.MAGIC)))
-        passphrase = _read_passphrase(passphrase_file, confirm=False)
-        contents = archive.decrypt(opened, passphrase)
-        if contents.archived_jobs and not opened.seekable():
-            raise archive.BackupError("A backup with archived jobs is read twice. Save it in a regular file first.")
-    return contents, archive.read_segments(file, passphrase) if contents.archived_jobs else ()
+        header = opened.peek(archive.HEADER_BYTES)
+        archive.require_backup(header)
+        secret: archive.Secret
+        if archive.is_snapshot(header):
+            secret = SnapshotDirectory(file.parent).key_of(header)
+        else:
+            secret = _read_passphrase(passphrase_file, confirm=False)
+        contents = archive.decrypt(opened, secret)
+        if (contents.archived_jobs or contents.attached) and not opened.seekable():
+            raise archive.BackupError("This backup must be read twice. Save it in a regular file first.")
+    segments = archive.read_segments(file, secret) if contents.archived_jobs else ()
+    if archive.is_snapshot(header):
+        return contents, segments, stored_data.DataDirectorySource(file.resolve().parent.parent)
+    return contents, segments, stored_data.BackupSource(file, secret, contents.attached or ())
+
+
+def _open_source(path: Path, passphrase_file: Path | None) -> Source:
+    from node.features.backup.stored_data import DataDirectorySource
+
+    if path.is_dir():
+        return DataDirectorySource(path)
+    with _explain_failure(f"Cannot read {path}."):
+        _, _, source = _read_backup(path, passphrase_file)
+    return source
 
 
 def _read_passphrase(path: Path | None, *, confirm: bool) -> str:
@@ -301,18 +322,19 @@ def _report(
     headline: str,
     as_json: bool,
     saved: Collection[Archive],
-    *,
-    has_images: bool = False,
 ) -> None:
     from node.features.backup.missing import find_stranded
+    from node.features.backup.stored_data import missing_images
 
     counts = summary.counts
     parts = summary.parts
     volumes = summary.volumes
     stranded = find_stranded(summary.needs, saved)
+    absent_images = missing_images(contents, saved)
     if as_json:
         result: dict[str, Any] = {"file": str(file), "cluster": contents.cluster, "unix_s": contents.unix_s}
         result |= {"nodes": list(contents.ledgers), "missing": contents.missing, "images": contents.images}
+        result["missing_images"] = absent_images
         if contents.archived_jobs or contents.missing_archived_jobs:
             result |= {"archived_jobs": contents.archived_jobs, "missing_archived_jobs": contents.missing_archived_jobs}
         output.print_json({**result, "volumes": volumes, "stranded": stranded._asdict(), "parts": parts, **counts})
@@ -327,16 +349,26 @@ def _report(
         print(f"The jobs submitted through {', '.join(contents.missing)} are missing.")
     if volumes:
         print(f"The data of these volumes is not included: {abbreviate_list(volumes, NAMES_SHOWN_MAX)}.")
-    if contents.images and not has_images:
-        print(f"These imported images are not included: {abbreviate_list(contents.images, NAMES_SHOWN_MAX)}.")
+    _report_stored_data(saved, absent_images, stranded)
+    if parts > 1:
+        print(f"The backup has {parts} parts. Restore each on a different host, with --part 1 to --part {parts}.")
+
+
+def _report_stored_data(saved: Collection[Archive], absent_images: list[str], stranded: Stranded) -> None:
+    if saved:
+        image_count = sum(archive.is_image for archive in saved)
+        print(f"Images included: {image_count:,}. Uploads and artifacts included: {len(saved) - image_count:,}.")
+    if absent_images:
+        print(f"These imported images are not included: {abbreviate_list(absent_images, NAMES_SHOWN_MAX)}.")
     for labels, data in (
         (stranded.uploads, "their uploads"),
         (stranded.artifacts, "the artifacts that they have as input"),
-        ([] if has_images else stranded.unnamed_images, "an image that no longer has a name"),
+        (stranded.unnamed_images, "an image that no longer has a name"),
     ):
         if labels:
             print(f"After a restore, these workloads lack {data}: {abbreviate_list(labels, NAMES_SHOWN_MAX)}.")
-    if (stranded.uploads or stranded.artifacts) and not saved:
-        print("To include uploads and artifacts, use the same --files DIRECTORY for the backup and the restore.")
-    if parts > 1:
-        print(f"The backup has {parts} parts. Restore each on a different host, with --part 1 to --part {parts}.")
+    if absent_images or any(stranded):
+        print(
+            "`fofoca cluster restore --data-from PATH` takes such data from another backup or an old host's data "
+            "directory. After a restore, workloads wait for their image until `fofoca image import` adds it again."
+        )

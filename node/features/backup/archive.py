@@ -10,16 +10,22 @@ clients ignore data at that position, so all of them can verify and save such a 
 Those clients decrypt the file in memory. A larger backup therefore has format 2, which release 0.6 introduced. It
 starts with `STREAM_MAGIC`, and has several messages with a length before each: the `ClusterBackup`, each segment, and
 an empty message. The nonce counts the messages, so none can be dropped or reordered.
+
+A client attaches images and users' files by rewriting the agent's file in format 2. The attachments are further
+messages after the empty one, where release 0.10 stops reading, and they end with another empty message.
+
+An automatic snapshot has no passphrase. Its X25519 key is derived from the cluster key, and its salt names that key.
 """
 
 from __future__ import annotations
 
 import hashlib
+import hmac
 import itertools
 import secrets
 import zlib
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import BinaryIO, NamedTuple
 
@@ -43,6 +49,13 @@ _NONCE_BYTES = 12
 _TAG_BYTES = 16
 _CHUNK_BYTES = 1 << 20
 _DAMAGED = "The passphrase is wrong, or the file is damaged or incomplete."
+_SNAPSHOT_SALT = b"snapshot"
+# The first byte of an attachment's messages. An attachment without an end could not be read completely.
+_START, _DATA, _END = b"S", b"D", b"E"
+HEADER_BYTES = len(MAGIC) + SALT_BYTES + KEY_BYTES
+
+Secret = str | bytes
+"""A passphrase, or the key of a snapshot."""
 
 
 class BackupError(NodeError):
@@ -50,10 +63,18 @@ class BackupError(NodeError):
 
 
 class Archive(NamedTuple):
-    """An upload, or the artifacts of a task."""
+    """An upload, the artifacts of a task, or an image, which has no owner. `digest` is the hash of its tar."""
 
     owner: str
     digest: str
+
+    @classmethod
+    def of_image(cls, digest: str) -> Archive:
+        return cls("", digest)
+
+    @property
+    def is_image(self) -> bool:
+        return not self.owner
 
 
 class WorkloadNeeds(msgspec.Struct, frozen=True, kw_only=True):
@@ -61,6 +82,7 @@ class WorkloadNeeds(msgspec.Struct, frozen=True, kw_only=True):
 
     `label`: the workload's name in messages.
     `is_instance`: whether it is the job of a service's instance.
+    `unnamed_images`: the digests of its images that have neither a name nor a registry, from release 0.11.
     """
 
     label: str
@@ -68,6 +90,7 @@ class WorkloadNeeds(msgspec.Struct, frozen=True, kw_only=True):
     uploads: list[Archive]
     artifacts: list[Archive]
     has_unnamed_image: bool
+    unnamed_images: list[str] = []
 
 
 class BackupSummary(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,8 +114,8 @@ class ClusterBackup(msgspec.Struct, frozen=True, kw_only=True):
     `ledgers`: the rows of each home node, as table, key and value.
     `files`: the replicated files of the data directory, by name.
     `missing`: the home nodes whose ledgers could not be read.
-    `images`: the names of the imported images, whose content is not included.
-    `image_digests`: the digests of all named images, or None in a backup of an earlier release.
+    `images`: the names of the imported images.
+    `image_digests`: the digests of the imported images, or None in a backup of an earlier release.
     `objects`: the cluster objects. Earlier releases stored them in `files`.
     `archived_jobs`: the number of jobs in the segments that follow.
     `missing_archived_jobs`: the number of archived jobs that could not be read.
@@ -100,6 +123,8 @@ class ClusterBackup(msgspec.Struct, frozen=True, kw_only=True):
     `original_rows`: the home node, table, key and value of each row that is reduced in `ledgers` (see `summary.py`).
     `original_files`: the real `files`, if any row is reduced. `decrypt` puts the original rows and files back.
     `dedicated_cores` and `login_profile`: settings of the host that made the backup, or None before release 0.11.
+    `image_names`: the records of the imported images' names, or None before release 0.11.
+    `attached`: the archives that follow the segments, or None. The file has an empty list, which `decrypt` fills in.
     """
 
     cluster: str
@@ -122,6 +147,8 @@ class ClusterBackup(msgspec.Struct, frozen=True, kw_only=True):
     original_files: dict[str, bytes] | None = None
     dedicated_cores: bool | None = None
     login_profile: bool | None = None
+    image_names: tuple[Record, ...] | None = None
+    attached: tuple[Archive, ...] | None = None
 
 
 class Recipient(msgspec.Struct, frozen=True):
@@ -135,6 +162,25 @@ def new_recipient(passphrase: str) -> Recipient:
     """Derive a public key from a passphrase and a new salt."""
     salt = secrets.token_bytes(SALT_BYTES)
     return Recipient(salt, _private_key(passphrase, salt).public_key().public_bytes_raw())
+
+
+def snapshot_key(cluster_key: bytes) -> bytes:
+    """Return the key of a cluster's snapshots. It does not reveal the cluster key."""
+    return hmac.digest(cluster_key, b"fofoca cluster snapshots", "sha256")
+
+
+def snapshot_recipient(key: bytes) -> Recipient:
+    public_key = X25519PrivateKey.from_private_bytes(key).public_key().public_bytes_raw()
+    return Recipient((_SNAPSHOT_SALT + hashlib.sha256(public_key).digest())[:SALT_BYTES], public_key)
+
+
+def is_snapshot(header: bytes) -> bool:
+    return header.startswith(_SNAPSHOT_SALT, len(MAGIC))
+
+
+def is_key_of(header: bytes, key: bytes) -> bool:
+    """Return whether a key opens the snapshot that starts with `header`."""
+    return len(key) == KEY_BYTES and header.startswith(snapshot_recipient(key).salt, len(MAGIC))
 
 
 class Writer:
@@ -163,7 +209,7 @@ class MessageWriter:
         self._cipher = AESGCM(key)
         self._numbers = itertools.count()
 
-    def start(self, backup: ClusterBackup) -> bytes:
+    def start(self, backup: ClusterBackup | Mapping[str, object]) -> bytes:
         return self._header + self.add(_compress(backup))
 
     def add(self, plaintext: bytes) -> bytes:
@@ -173,6 +219,25 @@ class MessageWriter:
     def finish(self) -> bytes:
         return self.add(b"")
 
+    def rewrite(self, file: BinaryIO, passphrase: str, fields: Mapping[str, object]) -> Iterator[bytes]:
+        """Yield a copy of a backup with some new fields. Continue it with `attach`, and end it with `finish`."""
+        sections = _sections(file, passphrase)
+        # A `ClusterBackup` would lose the fields of a later release.
+        yield self.start({**msgspec.msgpack.decode(next(sections) or b""), **fields, "attached": ()})
+        yield from map(self.add, _until_end(sections))
+        yield self.finish()
+
+    def attach(self, archive: Archive, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        """Yield an attachment. Raises BackupError for wrong content. After any error, the file is valid without it."""
+        checksum = hashlib.sha256()
+        yield self.add(_START + msgspec.msgpack.encode(archive))
+        for chunk in chunks:
+            checksum.update(chunk)
+            yield self.add(_DATA + zlib.compress(chunk, level=1))
+        if f"sha256:{checksum.hexdigest()}" != archive.digest:
+            raise BackupError("The cluster's copy is damaged.")
+        yield self.add(_END)
+
 
 def _new_header_and_key(magic: bytes, recipient: Recipient) -> tuple[bytes, bytes]:
     one_time_key = X25519PrivateKey.generate()
@@ -181,7 +246,7 @@ def _new_header_and_key(magic: bytes, recipient: Recipient) -> tuple[bytes, byte
     return header, _file_key(secret, header)
 
 
-def _compress(backup: ClusterBackup) -> bytes:
+def _compress(backup: ClusterBackup | Mapping[str, object]) -> bytes:
     return zlib.compress(msgspec.msgpack.encode(backup), level=3)
 
 
@@ -205,14 +270,17 @@ def require_backup(content: bytes) -> None:
         raise BackupError("It is not a cluster backup. Use a file written by `fofoca cluster backup`.")
 
 
-def _sections(file: BinaryIO, passphrase: str) -> Iterator[bytes]:
-    """Yield the encoded `ClusterBackup`, and then each segment. The file is verified only when the iteration ends."""
+def _sections(file: BinaryIO, secret: Secret) -> Iterator[bytes | None]:
+    """Yield the encoded `ClusterBackup`, and then each segment. The file is verified only when the iteration ends.
+
+    Format 2 instead marks the end of the segments with None, and then that of the attachments, if it has any.
+    """
     key_start = len(MAGIC) + SALT_BYTES
-    header = file.read(key_start + KEY_BYTES)
+    header = file.read(HEADER_BYTES)
     require_backup(header)
     try:
         one_time_key = X25519PublicKey.from_public_bytes(header[key_start:])
-        private_key = _private_key(passphrase, header[len(MAGIC) : key_start])
+        private_key = _private_key(secret, header[len(MAGIC) : key_start])
         key = _file_key(private_key.exchange(one_time_key), header)
         if header.startswith(MAGIC):
             yield from _split_plaintext(_decrypt_in_chunks(file, key, header))
@@ -220,6 +288,11 @@ def _sections(file: BinaryIO, passphrase: str) -> Iterator[bytes]:
             yield from _decrypt_messages(file, key, header)
     except (InvalidTag, ValueError, zlib.error, OverflowError, MemoryError):  # A damaged length causes the last two.
         raise BackupError(_DAMAGED) from None
+
+
+def _until_end(sections: Iterator[bytes | None]) -> Iterator[bytes]:
+    while (section := next(sections, None)) is not None:
+        yield section
 
 
 def _decrypt_in_chunks(file: BinaryIO, key: bytes, header: bytes) -> Iterator[bytes]:
@@ -252,36 +325,66 @@ def _split_plaintext(chunks: Iterator[bytes]) -> Iterator[bytes]:
             del buffer[:end]
 
 
-def _decrypt_messages(file: BinaryIO, key: bytes, header: bytes) -> Iterator[bytes]:
+def _decrypt_messages(file: BinaryIO, key: bytes, header: bytes) -> Iterator[bytes | None]:
     cipher = AESGCM(key)
     for number in itertools.count():
         length = int.from_bytes(file.read(LENGTH_BYTES))
         encrypted = file.read(length)
         plaintext = cipher.decrypt(number.to_bytes(_NONCE_BYTES), encrypted, header)
-        if not plaintext:
-            return
-        yield zlib.decompress(plaintext) if number == 0 else plaintext
+        yield zlib.decompress(plaintext) if number == 0 else plaintext or None
 
 
-def decrypt(file: BinaryIO, passphrase: str) -> ClusterBackup:
+def _skip_segments(sections: Iterator[bytes | None]) -> bytes:
+    """Return the encoded `ClusterBackup`. Also read the segments, because the file is verified only at their end."""
+    encoded = next(sections) or b""
+    deque(_until_end(sections), maxlen=0)
+    return encoded
+
+
+def decrypt(file: BinaryIO, secret: Secret) -> ClusterBackup:
     """Verify a whole file and return its backup. Raises BackupError if it is damaged or the passphrase is wrong."""
-    sections = _sections(file, passphrase)
-    encoded = next(sections)
-    deque(sections, maxlen=0)  # Read and discard the segments, because the file is verified only at its end.
-    backup = msgspec.msgpack.decode(encoded, type=ClusterBackup)
+    sections = _sections(file, secret)
+    backup = msgspec.msgpack.decode(_skip_segments(sections), type=ClusterBackup)
+    if backup.attached is not None:
+        attached = tuple(archive for archive, message in _attachment_messages(sections) if message == _END)
+        backup = msgspec.structs.replace(backup, attached=attached)
     for home, table, key, row in backup.original_rows:
         backup.ledgers[home][table][key] = row
     files = backup.files if backup.original_files is None else backup.original_files
     return msgspec.structs.replace(backup, files=files, original_rows=(), original_files=None)
 
 
-def read_segments(path: Path, passphrase: str) -> Iterator[bytes]:
+def read_segments(path: Path, secret: Secret) -> Iterator[bytes]:
     """Yield the segments of the job archive in a backup that `decrypt` has verified. Raises BackupError or OSError."""
     with path.open("rb") as file:
-        yield from itertools.islice(_sections(file, passphrase), 1, None)
+        yield from itertools.islice(_until_end(_sections(file, secret)), 1, None)
 
 
-def _private_key(passphrase: str, salt: bytes) -> X25519PrivateKey:
+def read_attachments(
+    path: Path, secret: Secret, wanted: Collection[Archive]
+) -> Iterator[tuple[Archive, Iterator[bytes]]]:
+    """Yield some of the archives in a backup's `attached`, each with its chunks. Raises BackupError or OSError."""
+    with path.open("rb") as file:
+        sections = _sections(file, secret)
+        _skip_segments(sections)
+        for archive, messages in itertools.groupby(_attachment_messages(sections), key=lambda pair: pair[0]):
+            if archive in wanted:
+                yield archive, (zlib.decompress(message[1:]) for _, message in messages if message != _END)
+
+
+def _attachment_messages(sections: Iterator[bytes | None]) -> Iterator[tuple[Archive, bytes]]:
+    """Yield each message with data and each end, together with its archive."""
+    archive = Archive("", "")
+    for message in _until_end(sections):
+        if message.startswith(_START):
+            archive = msgspec.msgpack.decode(message[1:], type=Archive)
+        else:
+            yield archive, message
+
+
+def _private_key(passphrase: Secret, salt: bytes) -> X25519PrivateKey:
+    if isinstance(passphrase, bytes):
+        return X25519PrivateKey.from_private_bytes(passphrase)
     secret = passphrase.encode(errors="surrogateescape")
     seed = hashlib.scrypt(secret, salt=salt, n=1 << 16, r=8, p=1, maxmem=1 << 27, dklen=KEY_BYTES)
     return X25519PrivateKey.from_private_bytes(seed)

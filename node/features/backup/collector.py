@@ -72,9 +72,7 @@ class BackupCollector:
         """The snapshot that each requesting node is reading."""
         peers.register(METHOD, self._on_read)
 
-    async def collect(
-        self, homes: Collection[str], images: Sequence[str], *, partial: bool, ha_disabled: bool
-    ) -> ClusterBackup:
+    async def collect(self, homes: Collection[str], *, partial: bool, ha_disabled: bool) -> ClusterBackup:
         """Return a backup with the ledgers of `homes`, and of former home nodes that are still in etcd.
 
         Raises Conflict if a ledger cannot be read and `partial` is false, and LedgerUnreachable if etcd fails.
@@ -95,7 +93,8 @@ class BackupCollector:
         ledgers = {home: result for home, result in results.items() if not isinstance(result, str)}
         await self._store.refresh()
         objects = tuple(without_copies_of(ledgers.values(), backed_up_records(self._store)))
-        named_images = [entry for _, entry in decodable(IMAGE_NAMES, self._store.cache.replica.records())]
+        names = decodable(IMAGE_NAMES, self._store.cache.replica.records())
+        imported = [(record, entry) for record, entry in names if entry.digest and not entry.registry_digest]
         keys, files = await trio.to_thread.run_sync(self._read_files)
         return ClusterBackup(
             cluster=config.cluster.name,
@@ -108,8 +107,9 @@ class BackupCollector:
             ledgers={home: {table: dict(rows[table]) for table in rows} for home, rows in sorted(ledgers.items())},
             files=files,
             missing=tuple(failures),
-            images=tuple(images),
-            image_digests=tuple(sorted({entry.digest for entry in named_images if entry.digest})),
+            images=tuple(sorted(entry.name for _, entry in imported)),
+            image_digests=tuple(sorted({entry.digest for _, entry in imported})),
+            image_names=tuple(record for record, _ in imported),
             objects=objects,
             dedicated_cores=bool(config.limits.dedicated_cores),
             login_profile=config.host.is_login,

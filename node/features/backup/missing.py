@@ -27,28 +27,34 @@ class Stranded(NamedTuple):
 def find_needs(ledgers: Sequence[Content], unix_s: float, named_images: Collection[str] | None) -> list[WorkloadNeeds]:
     """Return the unfinished and stored workloads that need data outside the backup.
 
-    `named_images` has the digests that an operator can export by name. If it is None, images are not checked.
+    `named_images` has the digests of the imported images that have a name. If it is None, images are not checked.
     """
     nodes = _load_parts(ledgers, unix_s)
     workloads = []
     for node in nodes:
         for workload in node.workloads():
             images = images_of(workload.spec)
+            unnamed = [] if named_images is None else [digest for digest in images if digest not in named_images]
             needs = WorkloadNeeds(
                 label=workload.label,
                 is_instance=workload.kind == "job" and workload.spec.service is not None,
                 uploads=sorted(_uploads(workload)),
                 artifacts=sorted(_inputs(workload, nodes)),
-                has_unnamed_image=named_images is not None and any(digest not in named_images for digest in images),
+                has_unnamed_image=bool(unnamed),
+                unnamed_images=unnamed,
             )
             if needs.uploads or needs.artifacts or needs.has_unnamed_image:
                 workloads.append(needs)
     return workloads
 
 
+def archives_of(workload: WorkloadNeeds) -> set[Archive]:
+    """Return a workload's uploads, its input artifacts and its images without a name."""
+    return {*workload.uploads, *workload.artifacts, *map(Archive.of_image, workload.unnamed_images)}
+
+
 def needed_archives(workloads: Sequence[WorkloadNeeds]) -> set[Archive]:
-    """Return the uploads and input artifacts of all workloads."""
-    return {archive for workload in workloads for archive in (*workload.uploads, *workload.artifacts)}
+    return {archive for workload in workloads for archive in archives_of(workload)}
 
 
 def find_stranded(workloads: Sequence[WorkloadNeeds], saved: Collection[Archive] = ()) -> Stranded:
@@ -61,7 +67,8 @@ def find_stranded(workloads: Sequence[WorkloadNeeds], saved: Collection[Archive]
             stranded.uploads.append(workload.label)
         if any(archive not in saved for archive in workload.artifacts):
             stranded.artifacts.append(workload.label)
-        if workload.has_unnamed_image:
+        images = [Archive.of_image(digest) for digest in workload.unnamed_images]
+        if workload.has_unnamed_image and not (images and all(image in saved for image in images)):
             stranded.unnamed_images.append(workload.label)
     return Stranded(*(list(dict.fromkeys(labels)) for labels in stranded))
 

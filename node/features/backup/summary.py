@@ -14,6 +14,7 @@ from node.features.backup.missing import find_needs
 from node.ledger.reduced_rows import reductions
 from node.store.kinds import Kind, V
 from node.store.maintenance import decodable
+from node.store.stored_secrets import SECRETS
 from node.volumes.quotas import VOLUME_QUOTAS
 from node.volumes.registry import VOLUMES
 from scheduler.model.actions import Put
@@ -46,6 +47,14 @@ def summarize(backup: ClusterBackup) -> BackupSummary:
         volumes=sorted(volume.key for volume in _entries(backup, VOLUMES) if volume.node),
         needs=find_needs(ledgers, backup.unix_s, backup.image_digests),
     )
+
+
+def is_empty(backup: ClusterBackup) -> bool:
+    """Return whether the cluster has no workloads, volumes or secrets."""
+    ledgers = list(backup.ledgers.values())
+    has_workloads = any(count_records(ledgers, table) for table in COUNTED_TABLES if table != "settings")
+    has_objects = any(record.kind in (VOLUMES.name, SECRETS.name) for record in backup.objects)
+    return not (has_workloads or has_objects or backup.archived_jobs)
 
 
 def _entries(backup: ClusterBackup, kind: Kind[V]) -> list[V]:

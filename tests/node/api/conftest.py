@@ -45,6 +45,8 @@ from node.driver.task_history import TaskHistory
 from node.driver.timings import Measures, MeasureSource
 from node.driver.trends import Trend
 from node.features.backup.collector import BackupCollector
+from node.features.backup.creation import BackupCreator
+from node.features.backup.snapshots import ClusterSnapshots
 from node.features.backup.volumes.runner import VolumeBackups
 from node.features.gateway.proxy.catalogue import Catalogue
 from node.features.gateway.sites.directory import SiteDirectory
@@ -523,7 +525,18 @@ def _idle_components() -> dict[type, Any]:
     """Return the components that most tests do not use."""
     catalogue = SimpleNamespace(policies={}, count_damaged=int, latest=lambda _: None, state=lambda _: BackupState.NONE)
     return {
-        **dict.fromkeys([BackupCollector, HighAvailability, Invitations, PowerFacts, Rebalancer, VersionMonitor]),
+        **dict.fromkeys(
+            [
+                BackupCollector,
+                BackupCreator,
+                ClusterSnapshots,
+                HighAvailability,
+                Invitations,
+                PowerFacts,
+                Rebalancer,
+                VersionMonitor,
+            ]
+        ),
         **dict.fromkeys([ExecSessions, HourlyUsage, SharedRegistries, StoredSecrets, VolumeTransfers], object()),
         Catalogue: Catalogue(),
         LoadHistory: FakeLoad(),

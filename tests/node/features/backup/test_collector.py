@@ -23,5 +23,5 @@ async def test_backup_gives_up_soon_on_a_host_that_does_not_respond(autojump_clo
     wire.join("n2")
 
     with pytest.raises(Conflict, match="Cannot back up the jobs of n2"):
-        await collector.collect(["n2"], [], partial=False, ha_disabled=False)
+        await collector.collect(["n2"], partial=False, ha_disabled=False)
     assert trio.current_time() == PROBE_TIMEOUT_S

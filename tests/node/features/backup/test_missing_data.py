@@ -39,5 +39,5 @@ async def test_only_unfinished_jobs_whose_data_is_lost_are_named(autojump_clock)
     needs = find_needs([ledger.durable], 100.0, {NAMED})
     assert find_stranded(needs) == Stranded([f"job {upload}"], [f"job {step}"], [f"job {unnamed}"])
     needed = needed_archives(needs)
-    assert [archive.digest for archive in needed] == [OTHER]
-    assert find_stranded(find_needs([ledger.durable], 100.0, None), needed) == Stranded([], [], [])
+    assert sorted((archive.is_image, archive.digest) for archive in needed) == [(False, OTHER), (True, OTHER)]
+    assert find_stranded(needs, needed) == Stranded([], [], [])
