@@ -60,6 +60,11 @@ class AmountsDocument(TypedDict):
     memory_bytes: int
     extra: NotRequired[dict[str, int]]
 
+class ApplicationCatalogueDocument(TypedDict):
+    kind: Literal["catalogue"]
+    name: str
+    text: str
+
 class ApplicationDocument(TypedDict):
     name: str
     about: str
@@ -520,6 +525,36 @@ class GangDocument(TypedDict):
     per_gpu: NotRequired[GangAmountDocument]
     tasks_per_gpu: NotRequired[int]
 
+class GatewayDocument(TypedDict):
+    kind: Literal["gateway"]
+    name: str
+    front_ends: list[str] | None
+    mode: str | None
+    hold_s: float | None
+    browser_hold_s: float | None
+    sites_max: int | None
+    sites_per_user_max: int | None
+    sites_up_per_user_max: int | None
+    connections_max: int | None
+    client_connections_max: int | None
+    waiting_max: int | None
+    site_waiting_max: int | None
+    site_requests_max: int | None
+    head_bytes_max: int | None
+    fields_max: int | None
+    body_bytes_max: int | None
+    head_timeout_s: float | None
+    stall_timeout_s: float | None
+    keep_alive_s: float | None
+    connect_timeout_s: float | None
+    answer_timeout_s: float | None
+    tunnel_idle_s: float | None
+    drain_timeout_s: float | None
+    stop_grace_s: float | None
+    access_log: bool | None
+    port: int | None
+    constraints: list[str]
+
 class GrantDocument(TypedDict):
     node: str
     cpu_milli: int
@@ -570,6 +605,15 @@ class HostPowerDocument(TypedDict):
     error: str
     boot_s: float
     slept_s: float
+
+class HostVolumeDocument(TypedDict):
+    kind: Literal["host-volume"]
+    name: str
+    path: str
+    options: list[str]
+    constraints: list[str]
+    create_program: str
+    create_timeout_s: float
 
 class HourDocument(TypedDict):
     unix_s: int
@@ -1505,7 +1549,7 @@ class SettingChangeBody(TypedDict):
 class SettingChangesBody(TypedDict):
     changes: Sequence[SettingChangeBody]
 
-SettingDocument: TypeAlias = PartitionDocument | AccountDocument | UserDocument | LicenceDocument | ReservationDocument | RankingDocument | PreemptionDocument | AssociationDocument | QosDocument | SafetyDocument | PolicyDocument | PowerDocument | VolumeQuotaDocument
+SettingDocument: TypeAlias = PartitionDocument | AccountDocument | UserDocument | LicenceDocument | ReservationDocument | RankingDocument | PreemptionDocument | AssociationDocument | QosDocument | SafetyDocument | PolicyDocument | PowerDocument | VolumeQuotaDocument | HostVolumeDocument | GatewayDocument | ApplicationCatalogueDocument
 
 class SettingNameDocument(TypedDict):
     kind: str

@@ -271,6 +271,7 @@ class Scheduler(Queries):
             events.SiteUsed: sites.on_used,
             events.SiteReady: sites.on_ready,
             events.SiteUnready: sites.on_unready,
+            events.SetSiteLimits: sites.on_set_limits,
             events.SleepSite: lambda fx, event: sites.on_sleep(fx, event.key),
             events.RestartSite: sites.on_restart,
             events.RemoveSite: lambda fx, event: sites.on_drop(fx, event.key),

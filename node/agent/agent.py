@@ -413,6 +413,7 @@ class Agent:
         base.hosts.power.follow(driver.post)
         base.hosts.cordons.follow(self._name, driver.post)
         base.volumes.follow(scheduler, driver.post)
+        parts.sites.follow_settings()
         if timeline is not None:
             driver.enqueue(scheduler.handle(trio.current_time(), timeline))
         driver.enqueue(number.outcome())
@@ -440,6 +441,7 @@ class Agent:
         if not self._failover_host:
             start_supervised(nursery, parts.hooks.check_health_forever)
             start_supervised(nursery, base.host_volumes.run, driver.machine)
+            start_supervised(nursery, base.new_homes.run)
         return parts
 
     def _connect(self, base: BaseParts, parts: SchedulerParts, identity: HomeIdentity, nursery: trio.Nursery) -> None:
@@ -491,7 +493,7 @@ class Agent:
         async with trio.open_nursery() as serving:
             await serving.start(serve, load, partial(serve_calls, services), listening)
             serving.start_soon(base.operations.run, send, lambda: parts.driver.machine.leader, base.members.alive)
-            await serving.start(parts.sites.serve, services.authenticator.verify)
+            await serving.start(parts.sites.gateway.run, services.authenticator.verify)
             serving.start_soon(services.authenticator.watch)
             if listening.users_socket is not None:
                 logins = SshLogins(base.runtime, parts.driver.machine.running_allocations, base.peers.address_of)

@@ -30,7 +30,6 @@ from node.base.version import version
 from node.config.agent import AgentConfig
 from node.driver.recorded_homes import RecordedHomes
 from node.host.accounts import account_of
-from node.host.mounts.volumes import read_roots
 from node.ledger.factory import read_home
 from node.ledger.home_record import RecordLocator
 from node.operations.runner import Caller
@@ -40,7 +39,6 @@ from node.security.tokens import Claims
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.notice import Notice, NoticeKind
-from scheduler.model.spec.files import HOMES
 
 if TYPE_CHECKING:
     from starlette.types import ASGIApp
@@ -72,6 +70,7 @@ def services(
         operations=base.operations,
         files=parts.files,
         volumes=base.volumes,
+        host_config=base.host_config,
         bounds=RequestLimits(
             body_bytes_max=api.body_bytes_max,
             image_bytes_max=api.image_bytes_max,
@@ -81,7 +80,6 @@ def services(
 
 
 def _admission_rules(config: AgentConfig, base: BaseParts, parts: SchedulerParts) -> AdmissionRules:
-    homes = read_roots(config.files.volumes).get(HOMES)
     admin_account = account_of(config.host.admin_uid) if config.host.admin_uid else None
     scheduling = config.scheduler
     rule = None
@@ -100,7 +98,6 @@ def _admission_rules(config: AgentConfig, base: BaseParts, parts: SchedulerParts
         shares_files=lab_hints.shares_files(),
         is_lab=lab_hints.AGENT_VARIABLE in os.environ,
         lab_image=lab_hints.default_image(),
-        homes_by_owner=homes is not None and homes.is_per_owner,
         check_notify=parts.notifier.check,
         notify_warning=parts.notifier.warning,
         ingress=parts.ingress,

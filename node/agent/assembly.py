@@ -28,7 +28,7 @@ from node.agent.earlier_formats import import_earlier_files
 from node.agent.edges import Edges
 from node.agent.features.jobs import open_archive
 from node.agent.image_prefetch import ImagePrefetcher
-from node.agent.network import open_configured, settings_of
+from node.agent.network import agent_ports, open_configured, settings_of
 from node.agent.notify.cluster_access import ClusterAccess
 from node.agent.notify.notifier import Notifier
 from node.agent.parts import BaseParts, SchedulerParts
@@ -71,7 +71,6 @@ from node.files.removals import Removals
 from node.files.store import FileStore
 from node.host.device_watch import DeviceWatch
 from node.host.mounts.secret_files import SecretFiles
-from node.host.mounts.volumes import read_roots
 from node.images.exchange import ImageExchange
 from node.images.names import ImageNames
 from node.images.registry.allowed import PURPOSE as REGISTRIES
@@ -99,15 +98,19 @@ from node.security.job_secrets import JobSecrets
 from node.security.keys import ClusterKeys
 from node.security.secret_box import SecretBox
 from node.store.credentials import Credentials
+from node.store.host_settings import HostSettings
 from node.store.store import Store
 from node.store.stored_secrets import PURPOSE as STORED_SECRETS
 from node.store.stored_secrets import StoredSecrets
 from node.store.suspensions import Suspensions
+from node.store.tables import Table
 from node.store.token_registry import TokenRegistry
 from node.version.local import LocalVersion
 from node.version.monitor import VersionMonitor
+from node.volumes.host_config import HostConfig
 from node.volumes.host_volumes import HostVolumes
 from node.volumes.instance_volumes import InstanceVolumes
+from node.volumes.new_homes import KNOWN_HOMES, NewHomes
 from node.volumes.quotas import VolumeQuotas, default_quota_bytes
 from node.volumes.registry import VolumeRegistry
 from node.volumes.transfers import VolumeTransfers
@@ -162,6 +165,7 @@ class Assembly:
         """
         self._config = config
         self._directory = directory
+        self._edges = edges
         self._failover_host = failover_host
         self._event_sink = event_sink
         self._name = config.node_name
@@ -221,7 +225,10 @@ class Assembly:
         client = RegistryClient(allowed_registries, self._name)
         volumes = self._volumes(store, peers, events.local.emit)
         instance_volumes = InstanceVolumes(volumes)
-        host_volumes = self._host_volumes(events.local.emit)
+        host_config = self._host_config(store)
+        known_homes = Table(store, KNOWN_HOMES)
+        host_volumes = self._host_volumes(host_config, known_homes, events.local.emit)
+        new_homes = NewHomes(host_config.settings, known_homes, host_volumes, peers, self._edges.run_home_program)
         box = SecretBox(gossip.key_ring, STORED_SECRETS)
         return BaseParts(
             version=self.version,
@@ -247,11 +254,18 @@ class Assembly:
             operations=Operations(store, SecretBox(gossip.key_ring, OPERATIONS.name), peers.name, hosts.removed()),
             volumes=volumes,
             instance_volumes=instance_volumes,
+            host_config=host_config,
             host_volumes=host_volumes,
+            new_homes=new_homes,
             volume_transfers=VolumeTransfers(volumes, peers),
             key_rotation=KeyRotation(self._keys, gossip.key_ring, self._config.key_file, peers, members.alive),
             grants=self._grants(
-                gossip.key_ring, volumes, instance_volumes, host_volumes, mounts="volumes" in runtime.features
+                gossip.key_ring,
+                volumes,
+                instance_volumes,
+                host_volumes,
+                new_homes,
+                mounts="volumes" in runtime.features,
             ),
             new_work=self._new_work_check(record, reserve),
             backups=self._backups(record),
@@ -355,10 +369,20 @@ class Assembly:
             homes=hosts.homes,
         )
 
-    def _host_volumes(self, emit: EventSink) -> HostVolumes:
-        roots = read_roots(self._config.files.volumes)
+    def _host_config(self, store: Store) -> HostConfig:
+        config = self._config
+        return HostConfig(
+            settings=HostSettings(store),
+            own_volumes=config.files.volumes,
+            own_gateway=config.door,
+            labels={"node": self._name, **config.node_labels()},
+            address=None if self._failover_host else config.node.address or config.gossip.host,
+            agent_ports=(*agent_ports(config), config.door.inside_port),
+        )
+
+    def _host_volumes(self, config: HostConfig, known_homes: Table[bool], emit: EventSink) -> HostVolumes:
         notify = (lambda _: None) if self._failover_host else emit  # The host's own agent reports its volumes.
-        return HostVolumes(self._name, roots, self._directory.host_volumes, notify)
+        return HostVolumes(self._name, config, self._directory.host_volumes, notify, lambda: not known_homes.is_empty())
 
     def _grants(
         self,
@@ -366,6 +390,7 @@ class Assembly:
         volumes: UserVolumes,
         instance_volumes: InstanceVolumes,
         host_volumes: HostVolumes,
+        new_homes: NewHomes,
         *,
         mounts: bool,
     ) -> Grants:
@@ -384,6 +409,8 @@ class Assembly:
             add_instance_volumes=instance_volumes.add,
             require_host_volumes=host_volumes.require,
             volume_devices=host_volumes.devices,
+            host_roots=host_volumes.roots,
+            provide_home=new_homes.provide,
         )
 
     def _new_work_check(self, record: HomeRecord, reserve: SpaceReserve) -> NewWorkCheck:
@@ -489,15 +516,13 @@ class Assembly:
         nursery: trio.Nursery,
     ) -> NodeSites:
         return NodeSites(
-            self._config,
+            base,
             driver,
             home,
-            base.peers,
             sessions,
             nursery,
             record=record,
             homes=homes,
-            usage_of=base.runtime.meter.usage_of,
             published=base.network is not None and bool(self.containers.published_host(base)),
         )
 
@@ -584,6 +609,7 @@ class Assembly:
             JobSecrets(base.gossip.key_ring, base.secrets.content),
             image_required="rootfs" in base.runtime.features,
             volumes=base.volumes,
+            host_volumes=base.host_config.settings.volumes,
             require_space=base.new_work.require,
             require_storage=base.new_work.require_storage,
             peers=base.peers,
@@ -592,7 +618,10 @@ class Assembly:
 
     def _service_control(self, home: HomeService, base: BaseParts) -> ServiceControl:
         settings = settings_of(self._config)
-        closed_ports = (*settings.blocked_ports, settings.internal_port)
+
+        def closed_ports() -> tuple[int | None, ...]:
+            return *settings.blocked_ports, settings.internal_port, base.host_config.settings.gateway().port
+
         if base.network is None:
             return ServiceControl(home, None, closed_ports)
         network = base.network

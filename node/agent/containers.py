@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
-from functools import cache, cached_property, partial
+from functools import cached_property, lru_cache, partial
 from pathlib import Path
 from typing import cast
 
@@ -58,7 +58,9 @@ from node.host.inventory import (
 from node.host.preflight.host_view import HostView
 from node.host.public_programs import MODULES_DIRECTORY, PROGRAMS_DIRECTORY
 from node.host.user_ranges import UserRanges
+from scheduler.executor.report_size import labels_fit
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
+from scheduler.model.spec.files import HOMES
 from scheduler.model.spec.health import CHECKS
 from scheduler.model.task_range import RANGES, RANGES_FOR_ALL
 from scheduler.placement.requirements import (
@@ -343,12 +345,27 @@ class NodeContainers:
         sampler = None if self._uses_part_of_host else UsageSampler()
         step_s = self._config.resources.overcommit_step_s
         period_s = min(PERIOD_S, step_s / SAMPLES_PER_STEP_MIN)
-        allowance_labels = cache(partial(base.grants.allowances.labels, runtime.features))
+
+        @lru_cache(maxsize=1)
+        def allowance_labels(_revision: int, unavailable: frozenset[str], *, has_quota: bool) -> dict[str, str]:
+            """Omit the cluster's volumes that do not fit, because labels that are too large would stop the agent."""
+            build = partial(base.grants.current_allowances().labels, runtime.features, has_user_volume_quota=has_quota)
+            optional = base.host_volumes.roots.keys() - unavailable - self._config.files.volumes.keys()
+            offered = build(unavailable=unavailable)
+            for name in sorted(optional, key=lambda name: (name != HOMES, name), reverse=True):
+                if labels_fit(self._name, base.inventory.allocatable, dict(base.inventory.labels) | labels | offered):
+                    break
+                log.error("cannot offer a host volume; remove or shorten some volumes or node labels", volume=name)
+                unavailable |= {name}
+                offered = build(unavailable=unavailable)
+            return offered
 
         def volume_labels() -> dict[str, str]:
-            unavailable = frozenset(base.host_volumes.errors)
-            offered = allowance_labels(has_user_volume_quota=base.volumes.are_offered(), unavailable=unavailable)
-            return offered | base.host_volumes.labels()
+            volumes = base.host_volumes
+            offered = allowance_labels(
+                volumes.revision, frozenset(volumes.errors), has_quota=base.volumes.are_offered()
+            )
+            return offered | volumes.labels()
 
         meter = UsageMeter(
             inventory=base.inventory,

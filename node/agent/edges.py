@@ -27,6 +27,7 @@ class Edges:
     caddy: type[CaddyProcess]
     compute_forecast: ComputeForecast
     run_power_program: RunProgram
+    run_home_program: RunProgram = run_operator_program
 
 
 INSTALLED = Edges(open_runtime, EtcdProcess, Restic, CaddyProcess, compute_in_child, run_operator_program)

@@ -125,7 +125,7 @@ def settings_of(config: AgentConfig) -> NetworkSettings:
         names=network.names,
         routed=network.mode == "routed",
         internal_port=config.door.inside_port,
-        blocked_ports=(config.api.port, config.gossip.port, *_member_ports(config), *_gateway_port(config)),
+        blocked_ports=(*agent_ports(config), *_gateway_port(config)),
         services=_service_pool(config, [subnet for _, range_ in networks.values() for subnet in range_ if subnet]),
     )
 
@@ -151,8 +151,9 @@ def _service_pool(config: AgentConfig, containers: Iterable[IPv4Network | IPv6Ne
     return pool
 
 
-def _member_ports(config: AgentConfig) -> tuple[int, int]:
-    return config.ledger.member_port, config.ledger.member_port + 1
+def agent_ports(config: AgentConfig) -> tuple[int, ...]:
+    """Return the ports of the API, of gossip and of the managed etcd."""
+    return config.api.port, config.gossip.port, config.ledger.member_port, config.ledger.member_port + 1
 
 
 def _gateway_port(config: AgentConfig) -> tuple[int, ...]:

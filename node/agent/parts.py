@@ -49,8 +49,10 @@ from node.store.stored_secrets import StoredSecrets
 from node.store.suspensions import Suspensions
 from node.store.token_registry import TokenRegistry
 from node.version.monitor import VersionMonitor
+from node.volumes.host_config import HostConfig
 from node.volumes.host_volumes import HostVolumes
 from node.volumes.instance_volumes import InstanceVolumes
+from node.volumes.new_homes import NewHomes
 from node.volumes.transfers import VolumeTransfers
 from node.volumes.user_volumes import UserVolumes
 from scheduler.model.cluster_version import ActiveVersion
@@ -82,7 +84,9 @@ class BaseParts:
     credentials: Credentials
     volumes: UserVolumes
     instance_volumes: InstanceVolumes
+    host_config: HostConfig
     host_volumes: HostVolumes
+    new_homes: NewHomes
     volume_transfers: VolumeTransfers
     operations: Operations
     key_rotation: KeyRotation

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 import trio
 
+from node.agent.gateway import NodeGateway
 from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import NodeError
-from node.config.addresses import split_address
-from node.config.agent import AgentConfig
+from node.base.supervision import start_supervised
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
-from node.containers.runtime.protocol import Usage
 from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
 from node.driver.host_views import Homes
@@ -25,12 +24,14 @@ from node.features.gateway.sites.local_sites import LocalSites
 from node.features.gateway.sites.ownership import SiteOwnership
 from node.ledger.home_record import HomeRecord
 from node.network.container_network import ContainerNetwork
-from node.peers.rpc import Peers
-from node.security.tokens import Principal
 from scheduler.model.errors import SchedulerError
-from scheduler.model.events import Event, MemberDown, MemberFailed, MemberForgotten, MemberLeft, MemberUp
-from scheduler.model.site import has_exclusive_home
+from scheduler.model.events import Event, MemberDown, MemberFailed, MemberForgotten, MemberLeft, MemberUp, SetSiteLimits
+from scheduler.model.site import Site, has_exclusive_home
+from scheduler.model.spec.files import HOMES
 from scheduler.model.task import AllocationId
+
+if TYPE_CHECKING:
+    from node.agent.parts import BaseParts
 
 RECHECK_S = 60.0
 """The interval at which `single_writer` is applied to sites that have arrived, or that could not be changed before."""
@@ -41,26 +42,26 @@ log = logs.get("door")
 class NodeSites:
     def __init__(
         self,
-        config: AgentConfig,
+        base: BaseParts,
         driver: SchedulerDriver,
         home: HomeService,
-        peers: Peers,
         sessions: ExecSessions,
         nursery: trio.Nursery,
         *,
         record: HomeRecord,
         homes: Homes,
-        usage_of: Callable[[str], Usage | None],
         published: bool,
     ) -> None:
         """Create the site components. Raises InvalidConfig if the application catalogue is invalid.
 
-        `usage_of` returns a container's current usage.
         `published` means that other nodes reach containers only through published ports, not by their addresses.
         """
-        self.config = config.door
+        peers = base.peers
+        self._config = base.host_config
+        self._new_homes = base.new_homes
+        catalogue_path = self._config.own_gateway.catalogue
         self.metrics = GatewayMetrics()
-        self.catalogue: Catalogue = read_catalogue(config.door.catalogue)
+        self.catalogue: Catalogue = read_catalogue(catalogue_path)
         self.ownership = SiteOwnership(driver, peers, record, homes.all_others, nursery)
         self.local_sites = LocalSites(driver, peers, self.ownership, nursery)
         self.call_handlers = SiteCallHandlers(
@@ -70,7 +71,7 @@ class NodeSites:
             ownership=self.ownership,
             complete=home.resolve_site_spec,
             set_frozen=sessions.set_frozen,
-            usage_of=usage_of,
+            usage_of=base.runtime.meter.usage_of,
             check_limits=home.limits.check_site,
         )
         self.directory = SiteDirectory(
@@ -82,12 +83,43 @@ class NodeSites:
             candidates=driver.machine.site_controllers,
             published=published,
         )
+        protect_port = base.network.block_gateway_port if base.network is not None else lambda _port: None
+        self.gateway = NodeGateway(self._config, self.directory, self.catalogue, self.metrics, protect_port)
         self._post = driver.post
         nursery.start_soon(self.directory.uses.run)
-        nursery.start_soon(reload_on_change, self.catalogue, config.door.catalogue)
+        nursery.start_soon(reload_on_change, self.catalogue, catalogue_path)
         self._scheduler = driver.machine
-        if config.door.catalogue is not None:
-            nursery.start_soon(self._apply_single_writers)
+        self._config.settings.subscribe(
+            lambda _: self.catalogue.use_cluster_text(self._config.settings.catalogue_text())
+        )
+        self._nursery = nursery
+
+    def follow_settings(self) -> None:
+        """Apply the settings to the scheduler and its sites, now and after each change. Call this after its restore."""
+        self._config.settings.subscribe(lambda _: self._post_limits())
+        self._nursery.start_soon(self._apply_single_writers)
+        start_supervised(self._nursery, self._remember_homes)
+
+    def _post_limits(self) -> None:
+        config = self._config.gateway()
+        self._post(
+            SetSiteLimits(
+                sites_max=config.sites_max,
+                sites_per_owner_max=config.sites_per_user_max,
+                sites_up_per_owner_max=config.sites_up_per_user_max,
+                site_drain_s=config.drain_timeout_s,
+            )
+        )
+
+    def _stored_sites(self) -> list[Site]:
+        return [self._scheduler.site_spec(summary.key) for summary in self._scheduler.site_claims()]
+
+    async def _remember_homes(self) -> None:
+        while True:
+            while HOMES not in self._config.settings.volumes():
+                await self._config.settings.changed.wait()
+            await aligned_sleep(RECHECK_S)
+            await self._new_homes.remember_existing((site.owner, site.spec) for site in self._stored_sites())
 
     async def _apply_single_writers(self) -> None:
         """Apply the catalogue's `single_writer` to the stored sites, which may never get a new specification.
@@ -97,6 +129,8 @@ class NodeSites:
         checked_revision = 0
         due_s = 0.0
         while True:
+            while self._config.own_gateway.catalogue is None and not self._config.settings.catalogue_text():
+                await self._config.settings.changed.wait()
             await aligned_sleep(POLL_INTERVAL_S)
             if self.catalogue.revision != checked_revision or trio.current_time() >= due_s:
                 checked_revision = self.catalogue.revision
@@ -104,8 +138,7 @@ class NodeSites:
                 await self._set_single_writers()
 
     async def _set_single_writers(self) -> None:
-        sites = [self._scheduler.site_spec(summary.key) for summary in self._scheduler.site_claims()]
-        for site in sites:
+        for site in self._stored_sites():
             app = self.catalogue.find(site.application)
             if app is not None and app.on_lost is not site.spec.on_lost and not has_exclusive_home(site.spec):
                 try:
@@ -140,20 +173,5 @@ class NodeSites:
             return None if attachment is None else AllocationId.parse(attachment.name)
 
         hosts = [gateway for gateway in network.gateways if ":" not in gateway]
-        await open_busy_endpoint(BusyEndpoint(self.directory, owner_of), hosts, self.config.inside_port, nursery)
-
-    async def serve(self, verify: Callable[[str], Principal], *, task_status: trio.TaskStatus[None]) -> None:
-        """Run this node's gateway, if one is configured, until cancelled.
-
-        Raises OSError if its address cannot be bound.
-        """
-        if self.config.listen is None:
-            task_status.started()
-            return
-        listen = split_address("gateway.listen", self.config.listen)
-        from node.features.gateway.proxy.server import serve  # Few nodes run a gateway.
-
-        async with trio.open_nursery() as nursery:
-            await nursery.start(serve, listen, self.config, self.directory, self.catalogue, verify, self.metrics)
-            log.info("the gateway is listening", listen=self.config.listen)
-            task_status.started()
+        port = self._config.own_gateway.inside_port
+        await open_busy_endpoint(BusyEndpoint(self.directory, owner_of), hosts, port, nursery)

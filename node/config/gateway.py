@@ -14,19 +14,19 @@ class GatewaySection(
     Section,
     name="door",
     about="The HTTP gateway, which starts or wakes a site's container when a request arrives and forwards the request "
-    "to it.",
+    "to it. These settings override the [cluster's](settings.md#hosts) on one host.",
 ):
     listen: str | None = setting(
         None,
         "Address (`host:port`) that the gateway listens on.",
         trade_off="Its clients can reach all sites. Behind a reverse proxy, use an address that only the proxy can "
         "connect to.",
-        unset="no gateway on this node, which can still manage sites and run their containers",
+        unset="the node's address with the `port` of `gateway/default`. Without that, the node has no gateway",
     )
     catalogue: str | None = setting(
         None,
-        "File that defines the applications that sites can run. docs/guides/sites.md describes its format.",
-        unset="only the built-in application `demo`",
+        "File with applications that replace or add to those of `fofoca app load`. docs/guides/sites.md describes it.",
+        unset="the cluster's applications",
         **PATH,
     )
     front_ends: tuple[str, ...] = setting(

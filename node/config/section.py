@@ -73,6 +73,8 @@ class Section:
 
     section: ClassVar[str] = ""
     about: ClassVar[str] = ""
+    _given: ClassVar[frozenset[str]] = frozenset()
+    """The settings that the file names. `read` sets it on the instance."""
 
     def __init_subclass__(cls, *, name: str = "", about: str = "", **rest: Any) -> None:
         super().__init_subclass__(**rest)
@@ -94,7 +96,14 @@ class Section:
             raise InvalidConfig(name, table, f"The section must be a TOML table, written as [{name}].")
         kinds = {field.name: kind for field, kind in fields_of(cls)}
         given = known_entries(table, kinds, cls.section)
-        return cls(**{key: _convert(documented(cls.section, key), value, kinds[key]) for key, value in given.items()})
+        values = {key: _convert(documented(cls.section, key), value, kinds[key]) for key, value in given.items()}
+        section = cls(**values)
+        object.__setattr__(section, "_given", frozenset(given))
+        return section
+
+    def is_given(self, name: str) -> bool:
+        """Return whether a setting with a constant default was set, even to that default."""
+        return name in self._given or getattr(self, name) != getattr(type(self), name)
 
 
 def documented(*path: str) -> str:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from typing import Any, cast
@@ -52,14 +52,14 @@ from scheduler.model.events import (
     UpdateJob,
 )
 from scheduler.model.instance_volumes import LIFETIME
-from scheduler.model.job import Constraint, JobSpec, Operator, State
+from scheduler.model.job import Constraint, JobKind, JobSpec, Operator, State
 from scheduler.model.job_warning import WarningText, as_advice
 from scheduler.model.risk import Risk
 from scheduler.model.schedule import Schedule, ScheduleView
 from scheduler.model.service import ServiceView, service_key
 from scheduler.model.settings import AnySetting
 from scheduler.model.spec.deploy import Pull
-from scheduler.model.spec.files import Files
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Files
 from scheduler.model.spec.user import HOST_IMAGE
 from scheduler.model.used_options import require_version
 from scheduler.queries.forecast import Forecast, with_verdict
@@ -83,6 +83,7 @@ class HomeService:
         *,
         image_required: bool,
         volumes: UserVolumes | None = None,
+        host_volumes: Callable[[], Collection[str]] = tuple,
         require_space: Callable[[], None] = lambda: None,
         require_storage: Callable[[], None] = lambda: None,
         peers: Peers | None = None,
@@ -91,7 +92,7 @@ class HomeService:
         """Create the service. `require_space` must raise DiskFull if no new work can be stored.
 
         `require_storage` replaces it for reruns and for submissions with an idempotency key. A failover agent accepts
-        those, because no other node can.
+        those, because no other node can. `host_volumes` returns the names of those that the cluster defines.
         """
         self.machine = driver.machine
         self.request: Callable[[Event], Awaitable[Any]] = driver.request
@@ -107,6 +108,7 @@ class HomeService:
         self._secrets = secrets
         self.image_required = image_required
         self._volumes = volumes
+        self._host_volumes = host_volumes
         self._require_space = require_space
         self._require_storage = require_storage
         self._waiting: dict[int, ParkingLot] = defaultdict(ParkingLot)
@@ -201,7 +203,7 @@ class HomeService:
             spec = msgspec.structs.replace(spec, queueing=msgspec.structs.replace(spec.queueing, qos=""))
         files = existing.files if existing is not None else _NO_FILES
         spec = self._secrets.encrypt(owner, spec, files, keep_sources=keep_sources)
-        return self._with_user_volumes(spec)
+        return self._with_user_volumes(owner, spec)
 
     def with_current_secrets(self, owner: str, spec: JobSpec) -> tuple[JobSpec, list[WarningText]]:
         """Return a service's spec with the current contents of its stored secrets, and warnings."""
@@ -362,25 +364,34 @@ class HomeService:
 
     def warnings(self, owner: str, spec: JobSpec) -> Sequence[WarningText]:
         """Return the reasons why a job would stay pending even on an idle cluster."""
-        return self.machine.warnings(owner, self._with_user_volumes(spec), trio.current_time())
+        return self.machine.warnings(owner, self._with_user_volumes(owner, spec), trio.current_time())
 
-    def _with_user_volumes(self, spec: JobSpec) -> JobSpec:
+    def _with_user_volumes(self, owner: str, spec: JobSpec) -> JobSpec:
         if self._volumes is None or not spec.files.volumes:
             return spec
-        return implied.with_root_volume(resolve_names(self.machine, spec))
+        return implied.with_root_volume(resolve_names(self.machine, spec, self._host_volume_names(owner, spec)))
+
+    def _host_volume_names(self, owner: str, spec: JobSpec) -> set[str]:
+        """Return the cluster's host volumes, and those with which a service has run, which only a file may define."""
+        names = set(self._host_volumes())
+        if spec.kind is JobKind.SERVICE:
+            names |= self.machine.proven_volume_names(service_key(owner, spec.name))
+        return names - {PERSONAL_VOLUMES_ROOT}
 
     def volume_name_warnings(self, owner: str, spec: JobSpec) -> list[WarningText]:
         if self._volumes is None or not spec.files.volumes:
             return []
         registry = self._volumes.registry
-        texts = ambiguous_names(self.machine, spec, lambda name: bool(registry.node_of(owner, name)))
+        texts = ambiguous_names(
+            self.machine, spec, self._host_volume_names(owner, spec), lambda name: bool(registry.node_of(owner, name))
+        )
         return list(map(as_advice, texts))
 
     async def subdirectory_warnings(self, owner: str, spec: JobSpec) -> list[WarningText]:
         """Return a warning for each subdirectory that a job mounts and its user volume does not have."""
         if self._volumes is None or not spec.files.volumes:
             return []
-        return await self._volumes.subdirectory_warnings(owner, self._with_user_volumes(spec))
+        return await self._volumes.subdirectory_warnings(owner, self._with_user_volumes(owner, spec))
 
     async def with_image_volumes(
         self, owner: str, spec: JobSpec, former: JobSpec | None, replicas: int

@@ -42,7 +42,7 @@ def ingress_hint(spec: JobSpec, published: Publish) -> str:
 class ServiceControl:
     """Deploys and queries services.
 
-    `ports` are the ports that users may publish on every node, or None if containers have no network. `closed` are
+    `ports` are the ports that users may publish on every node, or None if containers have no network. `closed` returns
     ports that nobody may publish. `address_of` returns a service's stable address by its key. `gateways` are the
     addresses at which this node serves DNS.
     """
@@ -51,7 +51,7 @@ class ServiceControl:
         self,
         home: HomeService,
         ports: Sequence[int] | None,
-        closed: Collection[int],
+        closed: Callable[[], Collection[int | None]],
         address_of: Callable[[str], str] = lambda key: "",
         gateways: Sequence[str] = (),
     ) -> None:
@@ -206,7 +206,7 @@ class ServiceControl:
         for published in publish:
             port = published.host_port or published.port
             protocol = published.protocol.value
-            if port in self._closed or (protocol, port) in busy_ports:
+            if port in self._closed() or (protocol, port) in busy_ports:
                 expected = (
                     f"A node already uses this port. Publish another one, such as {port + 8000}:{published.port}."
                 )

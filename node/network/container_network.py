@@ -354,6 +354,9 @@ class ContainerNetwork:
         self._firewall.check_accounts()
         self.checks_accounts = True
 
+    def block_gateway_port(self, port: int | None) -> None:
+        self._firewall.block_gateway_port(port)
+
     def take_gang_nodes(self) -> list[str]:
         """Return the nodes of the gangs that have attached a container since the last call."""
         nodes = sorted(self._gang_nodes)

@@ -67,6 +67,7 @@ class Firewall:
         self.draining = known_cluster.read_draining(directory)
         """The backends that have established UDP flows, but receive no new ones."""
         self._ingress = known_cluster.read_ingress(directory)
+        self._blocked_ports = settings.blocked_ports
         self._proxy_uids = settings.proxy_uids
         self._saved_cluster, self.routes, self._addresses = known_cluster.read(directory)
         self.routed_addresses = _routed_addresses(self.routes, self._addresses)
@@ -235,6 +236,15 @@ class Firewall:
         with self._rules_lock:
             self._context = replace(self._context, checks_accounts=True)
         self.load_rules()
+
+    def block_gateway_port(self, port: int | None) -> None:
+        """Close a port to containers, instead of the previous call's. Raises NetworkError, and can be repeated."""
+        ports = self._blocked_ports if port is None or port in self._blocked_ports else (*self._blocked_ports, port)
+        with self._rules_lock:
+            is_loaded = ports == self._context.blocked_ports and not self._needs_reload
+            self._context = replace(self._context, blocked_ports=ports)
+        if not is_loaded:
+            self.load_rules()
 
     def _add_queue_rule(self, queue: PacketQueue) -> None:
         try:

@@ -46,6 +46,7 @@ def in_order(settings: Named) -> list[tuple[str, str]]:
 def checked(kind: str, name: str, fields: dict[str, Any]) -> object:
     """Parse a setting, and run the checks that need no cluster. Raises InvalidValue with the setting's name."""
     from node.api.schema.setting_fields import KINDS, setting
+    from node.config.host_settings import HostSetting
     from node.volumes.quota_setting import VolumeQuota
     from scheduler.model.errors import InvalidSpec
     from scheduler.model.setting_checks import check_setting
@@ -54,7 +55,7 @@ def checked(kind: str, name: str, fields: dict[str, Any]) -> object:
         raise InvalidValue("kind", kind, f"Use one of {', '.join(KINDS)}.")
     try:
         value = setting(kind, fields)
-        if not isinstance(value, VolumeQuota):
+        if not isinstance(value, VolumeQuota | HostSetting):
             check_setting(f"{kind}/{name}", value)
     except (InvalidSpec, InvalidValue) as error:
         raise InvalidValue(f"{kind}/{name}: {error.field}", error.value, error.expected) from None

@@ -41,6 +41,9 @@ class Table(Generic[V]):
     def get(self, name: str) -> V | None:
         return self._values.get(name)
 
+    def is_empty(self) -> bool:
+        return not self._values
+
     def items(self) -> list[tuple[str, V]]:
         """Return the names and values, sorted by name."""
         return [(name, self._values[name]) for name in sorted(self._values)]

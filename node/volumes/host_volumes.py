@@ -1,4 +1,4 @@
-"""Check repeatedly which of the configured host volumes this node can provide.
+"""Check repeatedly which host volumes, of the cluster's settings and of the host's file, this node can provide.
 
 A share that is not mounted leaves an ordinary directory behind, in which jobs would start without their data. The node
 therefore remembers the file system on which it last found each volume, and compares its `homes` with the other hosts'.
@@ -9,7 +9,8 @@ from __future__ import annotations
 import os
 import secrets
 import zlib
-from collections.abc import Callable, Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
 from textwrap import shorten
@@ -25,10 +26,12 @@ from node.host.mounts.mount_calls import list_mounts, mount_types
 from node.host.mounts.remote_mounts import is_remote
 from node.host.mounts.volumes import VolumeRoot
 from node.volumes import shared_homes
+from node.volumes.host_config import HostConfig
 from node.volumes.shared_homes import Difference, Directory
 from scheduler.model.job import JobSpec
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.spec.files import HOMES
+from scheduler.placement.node import Membership
 from scheduler.placement.requirements import (
     FAILOVER_LABEL,
     HOMES_DIFFER,
@@ -44,6 +47,7 @@ TIMEOUT_S = 30.0
 MARKER = ".fofoca-volume"
 REASON_CHARS_MAX = 100
 """The length of a reason in a label. Events have the whole text."""
+UNCHECKED = "its new setting has not been checked yet"
 NOT_DATA = frozenset({MARKER, "lost+found"})
 
 log = logs.get("volumes")
@@ -159,18 +163,31 @@ def _identity(content: bytes, inode: int) -> str:
 
 
 class HostVolumes:
-    """The state of one node's host volumes. `path` is the file of its `Record`. The constructor blocks."""
+    """The state of one node's host volumes. The constructor blocks.
+
+    `path` is the file of its `Record`. `has_known_homes` returns whether the cluster has seen the home of a site.
+    """
 
     def __init__(
-        self, node: str, roots: Mapping[str, VolumeRoot], path: Path, notify: Callable[[Sequence[Notice]], None]
+        self,
+        node: str,
+        config: HostConfig,
+        path: Path,
+        notify: Callable[[Sequence[Notice]], None],
+        has_known_homes: Callable[[], bool],
     ) -> None:
         self._node = node
-        self._roots = roots
+        self._config = config
+        self._has_known_homes = has_known_homes
+        self.roots = config.roots()
+        """The volumes that this node should provide. The dictionary changes with the cluster's settings."""
+        self.revision = 0
+        """It increases with each change of `roots`."""
         self._path = path
         self._notify = notify
         self._record = self._saved = read_record(path)
         self._machine: Scheduler | None = None
-        self._locks = {name: trio.Lock() for name in roots}
+        self._locks: dict[str, trio.Lock] = defaultdict(trio.Lock)
         self._saving = trio.Lock()
         self._homes: Directory | None = None
         self._other_homes: dict[str, Directory] = {}
@@ -179,8 +196,38 @@ class HostVolumes:
         """The reason why each unavailable volume is not offered."""
         self.devices: dict[str, int] = {}
         """The `VolumeRoot.device` of each volume at its last successful check."""
-        for name, root in roots.items():
+        for name, root in self.roots.items():
             self._set_error(name, unavailable_reason(root, self._record))
+        config.settings.subscribe(lambda _: self._apply_settings())
+
+    def _apply_settings(self) -> None:
+        roots = self._config.roots()
+        changed = [name for name in {*roots, *self.roots} if roots.get(name) != self.roots.get(name)]
+        for name in changed:
+            self.revision += 1
+            self.roots.pop(name, None)
+            self.errors.pop(name, None)
+            self.devices[name] = -1  # A task that has passed the check of the former path must not mount this one.
+            if name in roots:
+                self.roots[name] = roots[name]
+                self.errors[name] = UNCHECKED
+            if name == HOMES:
+                self._homes, self._difference = None, Difference()
+
+    def checked_root(self, name: str) -> VolumeRoot:
+        """Return a root that opens only on the file system of its last check. Raises VolumeUnavailable."""
+        if name not in self.roots:
+            raise VolumeUnavailable(f"cannot use volume {name}: node {self._node} does not have it")
+        return replace(self.roots[name], device=self.devices.get(name))
+
+    def sharing_nodes(self) -> set[str]:
+        """Return this node, and the live ones that offer the shared `homes`."""
+        nodes = {self._node}
+        for node in self._machine.nodes() if self._machine is not None else ():
+            labels = dict(node.report.labels) if node.report is not None and node.state is Membership.ALIVE else {}
+            if HOMES in labels.get("volumes", "").split(",") and HOMES_DIFFER not in labels:
+                nodes.add(node.name)
+        return nodes
 
     def labels(self) -> dict[str, str]:
         labels = {volume_error_label(name): shorten(reason, REASON_CHARS_MAX) for name, reason in self.errors.items()}
@@ -199,22 +246,36 @@ class HostVolumes:
                 await self._check(name)
                 await trio.sleep(PERIOD_S)
 
-        async with trio.open_nursery() as nursery:
-            for name in self._roots:
-                nursery.start_soon(watch, name)
+        while True:
+            async with trio.open_nursery() as nursery:
+                revision = self.revision
+                for name in self.roots:
+                    nursery.start_soon(watch, name)
+                while self.revision == revision:
+                    await self._config.settings.changed.wait()
+                nursery.cancel_scope.cancel()
 
     async def require(self, spec: JobSpec) -> None:
         """Check the host volumes of a task that is about to start. Raises VolumeUnavailable."""
-        for name in sorted(self._roots.keys() & {volume.name for volume in spec.files.volumes}):
-            await self._check(name)
-            if name in self.errors:
-                raise VolumeUnavailable(f"cannot use volume {name}: {self.errors[name]}")
-        if self._difference.excludes_sites and needs_shared_homes(spec):
-            raise VolumeUnavailable(f"cannot use volume {HOMES}: {self._difference.reason}")
+        for name in sorted(self.roots.keys() & {volume.name for volume in spec.files.volumes}):
+            await self._require(name, is_shared=name == HOMES and needs_shared_homes(spec))
+
+    async def require_shared_homes(self) -> None:
+        """Raise VolumeUnavailable unless this node has the same `homes` as the others now."""
+        await self._require(HOMES, is_shared=True)
+
+    async def _require(self, name: str, *, is_shared: bool) -> None:
+        await self._check(name)
+        if name in self.errors:
+            raise VolumeUnavailable(f"cannot use volume {name}: {self.errors[name]}")
+        if is_shared and self._difference.excludes_sites:
+            raise VolumeUnavailable(f"cannot use volume {name}: {self._difference.reason}")
 
     async def _check(self, name: str) -> None:
-        root = self._roots[name]
         async with self._locks[name]:
+            root = self.roots.get(name)
+            if root is None:
+                return
             if name == HOMES:  # Read the reports first, so that none is newer than this host's own view.
                 self._read_reports()
             try:
@@ -224,6 +285,8 @@ class HostVolumes:
                 found = f"{root.path}: it has not responded for {TIMEOUT_S:g} s"
             except OSError as error:
                 found = f"{root.path}: {error.strerror}"
+            if self.roots.get(name) != root:  # The result describes a former setting.
+                return
             if isinstance(found, str):
                 self._set_error(name, found)
                 return
@@ -243,6 +306,10 @@ class HostVolumes:
         device = root.path.stat().st_dev
         mount = _mount_of(root.path)
         homes = _describe(root, mount, self._record) if root.name == HOMES and not root.is_local else None
+        if homes is not None and self._has_known_homes() and not _has_files(root.path):
+            # A new or restored host has no record of its own, and all hosts can lack the mount.
+            advice = "mount or restore them, or create any file in it to start without them"
+            return f"{root.path} is empty, but had homes ({advice})"
         found = _Found(device, mount, homes, os.path.realpath(root.path))
         return _unmounted_reason(root, self._record) or found  # It may be unmounted by now.
 
@@ -264,11 +331,12 @@ class HostVolumes:
         async with self._saving:
             if self._record == self._saved:
                 return
-            self._saved = self._record
+            record = self._record
             try:
-                await trio.to_thread.run_sync(write_durably, self._path, msgspec.json.encode(self._saved))
+                await trio.to_thread.run_sync(write_durably, self._path, msgspec.json.encode(record))
             except OSError as error:  # The volumes themselves are usable.
                 log.warning("cannot record the state of the host volumes", why=str(error))
+            self._saved = record
 
     def _read_reports(self) -> None:
         """Update the other hosts' directories. That of a failed host still counts, because its files still exist."""
@@ -286,8 +354,8 @@ class HostVolumes:
             self._report(NoticeKind.VOLUME_UNAVAILABLE, f"host volume {name} is unavailable: {reason}")
             self.errors[name] = reason
         elif not reason and name in self.errors:
-            del self.errors[name]
-            self._report(NoticeKind.VOLUME_AVAILABLE, f"host volume {name} is available again")
+            again = "" if self.errors.pop(name) == UNCHECKED else " again"
+            self._report(NoticeKind.VOLUME_AVAILABLE, f"host volume {name} is available{again}")
 
     def _set_difference(self, difference: Difference) -> None:
         former, self._difference = self._difference, difference

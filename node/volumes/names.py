@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from itertools import chain
 
 from msgspec.structs import replace
@@ -10,16 +10,20 @@ from msgspec.structs import replace
 from node.base.errors import InvalidValue
 from node.host.mounts.volumes import NAME
 from scheduler.model.job import JobSpec
-from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, UNAVAILABLE_LABEL, Volume
+from scheduler.model.site import SITE_VARIABLE
+from scheduler.model.spec.files import HOMES, PERSONAL_VOLUMES_ROOT, UNAVAILABLE_LABEL, Volume
 from scheduler.scheduler import Scheduler
 
 
-def resolve_names(machine: Scheduler, spec: JobSpec) -> JobSpec:
+def resolve_names(machine: Scheduler, spec: JobSpec, defined: Collection[str]) -> JobSpec:
     """Return `spec` with the volumes that no operator defined rewritten as user volumes. May raise InvalidValue.
 
-    A host volume that is unavailable keeps its name, so that its tasks wait for it.
+    A host volume keeps its name even if no node offers it, so that its tasks wait instead of starting without their
+    data. That includes the `homes` of a site, and the names in `defined`.
     """
-    offered = set(chain(*_offers(machine).values(), *_offers(machine, UNAVAILABLE_LABEL).values()))
+    offered = set(chain(*_offers(machine).values(), *_offers(machine, UNAVAILABLE_LABEL).values(), defined))
+    if any(name == SITE_VARIABLE for name, _ in spec.env):
+        offered.add(HOMES)
     if PERSONAL_VOLUMES_ROOT not in offered or all(volume.name in offered for volume in spec.files.volumes):
         return spec
     project = spec.project
@@ -32,9 +36,17 @@ def resolve_names(machine: Scheduler, spec: JobSpec) -> JobSpec:
     return replace(spec, files=replace(spec.files, volumes=tuple(volumes)))
 
 
-def ambiguous_names(machine: Scheduler, spec: JobSpec, has_user_volume: Callable[[str], bool]) -> Iterator[str]:
+def unoffered_volumes(machine: Scheduler, defined: Collection[str]) -> list[str]:
+    """Return those of the `defined` host volumes that no live node offers."""
+    alive = set(machine.alive_nodes())
+    return sorted(set(defined).difference(*(names for node, names in _offers(machine).items() if node in alive)))
+
+
+def ambiguous_names(
+    machine: Scheduler, spec: JobSpec, defined: Collection[str], has_user_volume: Callable[[str], bool]
+) -> Iterator[str]:
     """Yield a warning for each mount that may get the other kind of volume than its user expects."""
-    for volume, resolved in zip(spec.files.volumes, resolve_names(machine, spec).files.volumes, strict=True):
+    for volume, resolved in zip(spec.files.volumes, resolve_names(machine, spec, defined).files.volumes, strict=True):
         name = volume.name
         own_name = _user_volume_name(volume, spec.project)
         own_path = f"{PERSONAL_VOLUMES_ROOT}/{own_name}"

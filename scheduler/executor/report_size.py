@@ -6,6 +6,7 @@ the report are published under a separate key. Capabilities are moved out first,
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -20,6 +21,8 @@ from scheduler.placement.requirements import is_capability_label, is_volume_stat
 
 SPARE_BYTES = 200
 """Bytes reserved for fields that grow later: larger numbers, the clock and the node's current fault."""
+OTHER_FIELDS_BYTES = 60
+"""An estimate for the fields of a real report that `labels_fit` does not have."""
 OVERFLOW_BYTES_MAX = 510
 """This must grow with the built-in labels, so that the operators' labels still fit after an upgrade."""
 
@@ -46,6 +49,16 @@ def split_labels(report: Report) -> LabelSplit:
         others = tuple(label for label in published.labels if label != longest)
         published = msgspec.structs.replace(published, labels=others)
     return _split(published)._replace(labels=report.labels)
+
+
+def labels_fit(node: str, allocatable: Resources, labels: Mapping[str, str]) -> bool:
+    """Return whether a node can publish labels, before it has a report. The result errs towards False."""
+    report = Report(node, 1 << 16, 1 << 62, 1 << 32, allocatable, allocatable, labels=tuple(labels.items()))
+    try:
+        split_labels(msgspec.structs.replace(report, closed_for="x" * OTHER_FIELDS_BYTES))
+    except InvalidSpec:
+        return False
+    return True
 
 
 def _split(report: Report) -> LabelSplit:

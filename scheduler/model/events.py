@@ -574,6 +574,15 @@ class SiteUnready(Event, frozen=True, gc=False):
     id: AllocationId | None = None
 
 
+class SetSiteLimits(Event, frozen=True, gc=False):
+    """The values that replace these fields of `SchedulerConfig`. They do not affect sites that exist or run."""
+
+    sites_max: int
+    sites_per_owner_max: int
+    sites_up_per_owner_max: int
+    site_drain_s: float
+
+
 class SleepSite(Event, frozen=True, gc=False):
     """Stop a site's container at the owner's request.
 

@@ -250,7 +250,9 @@ def _has(label: str, value: str) -> Constraint:
 
 def _describe_missing_grant(label: str, value: str) -> str:
     text = f"{MISSING_GRANTS[label]} {value}"
-    if label == "volumes-writable" and value != PERSONAL_VOLUMES_ROOT:
+    if label in ("volumes", "volumes-writable") and value == HOMES:
+        text += f" (an administrator defines it with `fofoca settings set host-volume/{HOMES} path=DIR options=rw`)"
+    elif label == "volumes-writable" and value != PERSONAL_VOLUMES_ROOT:
         text += " (to create it, submit again after `fofoca settings set volumes/all size_max=100G`,"
         text += " or add :ro if it is a read-only host volume)"
     return text

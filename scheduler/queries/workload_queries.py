@@ -100,6 +100,12 @@ class WorkloadQueries:
         services = sorted(self._parts.services.definitions.all(), key=lambda service: (service.born, service.key))
         return {service.key: service.address_step for service in services}
 
+    def proven_volume_names(self, key: str) -> set[str]:
+        """Return the names of the volumes that a service's latest healthy version mounts, if there is one."""
+        service = self._parts.services.definitions.get(key)
+        spec = service.spec_of(service.proven) if service is not None else None
+        return {volume.name for volume in spec.files.volumes} if spec is not None else set()
+
     def published_ports(self) -> set[tuple[str, int]]:
         """Return the ports that services publish on every node, including old ports that an instance still serves."""
         specs = (service.spec_of(service.version) for service in self._parts.services.definitions.all())

@@ -26,6 +26,7 @@ from scheduler.model.errors import OperationNotAllowed, SchedulerError
 from scheduler.model.events import (
     EnsureSite,
     RestartSite,
+    SetSiteLimits,
     SiteReady,
     SiteUnready,
     SiteUsed,
@@ -354,6 +355,9 @@ class SiteController(Component):
             self._steps.step(fx, state, SiteStep.READY)
             state.used_s = fx.now
         self._steps.arm(state)
+
+    def on_set_limits(self, fx: Effects, event: SetSiteLimits) -> None:
+        self._sites.limits = event
 
     def on_unready(self, fx: Effects, event: SiteUnready) -> None:
         """Handle a report that a site's container is not responding.

@@ -192,7 +192,7 @@ class SiteReplacement(Component):
         state.reason = ""
         if old:
             state.retired += (old,)
-            drain_s = self._config.site_drain_s if state.has_direct_clients else SITE_LINGER_S
+            drain_s = self._sites.limits.site_drain_s if state.has_direct_clients else SITE_LINGER_S
             self.drain(fx, state, old, drain_s)
         state.has_direct_clients = False
         state.notify_changed(fx)
@@ -209,7 +209,7 @@ class SiteReplacement(Component):
         """Let a replaced container finish its requests. Gateways report those within `report_delay_s`."""
         self._by_job[job] = state.site.key
         self._timers.set(("site_drained", (state.site.key, job)), fx.now + report_delay_s)
-        self._timers.set(("site_retire", (state.site.key, job)), fx.now + self._config.site_drain_s)
+        self._timers.set(("site_retire", (state.site.key, job)), fx.now + self._sites.limits.site_drain_s)
 
     def is_drained(self, fx: Effects, state: SiteState, job: int) -> bool:
         """Return whether no gateway has a request open to a replaced container. If one has, schedule another check."""

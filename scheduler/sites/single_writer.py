@@ -88,7 +88,7 @@ class SingleWriter(Component):
             self._advance(fx, state, current, waited_s=self._wall.unix_s(fx.now) - successor.record.submitted_unix_s)
 
     def _advance(self, fx: Effects, state: SiteState, current: Job, waited_s: float) -> None:
-        is_overdue = waited_s >= self._config.site_drain_s
+        is_overdue = waited_s >= self._sites.limits.site_drain_s
         may_stop = is_overdue or not state.has_requests_to(current.id)
         if state.held_since_s is None:
             if may_stop or fx.now >= state.next_hold_s:

@@ -9,6 +9,7 @@ import msgspec
 
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import Overloaded, UnknownSite
+from scheduler.model.events import SetSiteLimits
 from scheduler.model.site import Site
 from scheduler.sites.live_jobs import LiveSiteJobs
 from scheduler.sites.site_state import UP_PHASES, SiteState, definition_hash
@@ -25,7 +26,7 @@ class SiteTable(dict[str, SiteState]):
 
     def __init__(self, config: SchedulerConfig, live_jobs: LiveSiteJobs) -> None:
         super().__init__()
-        self._config = config
+        self.limits: SchedulerConfig | SetSiteLimits = config
         self._by_host: dict[str, tuple[str, ...]] = {}
         self._by_owner: dict[str, dict[str, SiteState]] = {}
         self.by_job: dict[int, str] = {}
@@ -68,15 +69,15 @@ class SiteTable(dict[str, SiteState]):
                 self._by_host[host] = remaining_keys
 
     def check_site_limits(self, site: Site) -> None:
-        if len(self) >= self._config.sites_max:
+        if len(self) >= self.limits.sites_max:
             raise Overloaded(
-                f"This node has reached its limit of {self._config.sites_max:,} sites (gateway.sites_max). "
+                f"This node has reached its limit of {self.limits.sites_max:,} sites (gateway.sites_max). "
                 "Remove some sites first."
             )
         owned = len(self._by_owner.get(site.owner, ()))
-        if owned >= self._config.sites_per_owner_max:
+        if owned >= self.limits.sites_per_owner_max:
             raise Overloaded(
-                f"User {site.owner} has reached the limit of {self._config.sites_per_owner_max:,} sites "
+                f"User {site.owner} has reached the limit of {self.limits.sites_per_owner_max:,} sites "
                 "(gateway.sites_per_user_max). Remove some sites first."
             )
 
@@ -85,8 +86,8 @@ class SiteTable(dict[str, SiteState]):
 
     def check_wake_limit(self, site: Site) -> None:
         running_count = sum(state.phase in UP_PHASES for state in self.of_owner(site.owner))
-        if running_count >= self._config.sites_up_per_owner_max:
+        if running_count >= self.limits.sites_up_per_owner_max:
             raise Overloaded(
-                f"User {site.owner} has reached the limit of {self._config.sites_up_per_owner_max:,} running sites "
+                f"User {site.owner} has reached the limit of {self.limits.sites_up_per_owner_max:,} running sites "
                 "(gateway.sites_up_per_user_max). One must go to sleep before this site can wake."
             )

@@ -25,7 +25,7 @@ def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
 
 
 def _measures(base: BaseParts, parts: SchedulerParts) -> Measures:
-    gateway_metrics = parts.sites.metrics.as_dict() if parts.sites.config.listen else {}
+    gateway_metrics = parts.sites.metrics.as_dict() if parts.sites.gateway.address else {}
     return Measures(
         counts={str(name): count for name, count in parts.driver.machine.counts.items()},
         gossip=base.gossip.counters,

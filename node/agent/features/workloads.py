@@ -31,14 +31,13 @@ def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts, needed_hosts: 
 
 def start_ingress(wiring: Wiring, base: BaseParts, parts: SchedulerParts, process: CaddyProcess) -> None:
     address_of = parts.services.control.address_of
-    gateway = parts.sites.config.listen
     controller = IngressController(
         caddy=process,
         directory=parts.ingress,
         machine=parts.driver.machine,
         peers=base.peers,
         address_of=address_of,
-        gateway=gateway,
+        gateway=lambda: parts.sites.gateway.address,
         address=base.gossip.address[0],
     )
     wiring.host_tasks.append(controller.run)

@@ -1,4 +1,7 @@
-"""Endpoints for cluster settings. Any user can read them, and operators can change them on any node."""
+"""Endpoints for cluster settings. Any user can read them, and operators can change them on any node.
+
+Only administrators can read or change the settings that configure hosts.
+"""
 
 from __future__ import annotations
 
@@ -10,24 +13,28 @@ from typing import Annotated, Any, Literal
 
 import msgspec
 
-from node.api.cluster import coordinators
+from node.api.cluster import coordinators, host_settings
 from node.api.framework.forward import at_leader
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.schema.documents import SettingNameDocument
 from node.api.schema.job_schema import decode
 from node.api.schema.setting_fields import KINDS, document, fields_of, setting
-from node.base.errors import Conflict, InvalidValue, NotFound, PeerUnreachable
+from node.base.errors import Conflict, InvalidValue, NotFound, NotPermitted, PeerUnreachable
+from node.config.host_settings import KINDS as HOST_KINDS
+from node.config.host_settings import SINCE_VERSION, HostSetting
+from node.store.host_settings import Entry
 from node.store.store import Store
 from node.volumes import quota_setting
 from scheduler.model import settings
 from scheduler.model.formatting import abbreviate_list, did_you_mean
-from scheduler.model.job_warning import as_cost
+from scheduler.model.job_warning import as_advice, as_cost
 from scheduler.model.notice import NoticeKind
 from scheduler.model.risk import RiskCode
 from scheduler.model.settings import Power, Setting
 
 UNENFORCED_LIMIT = "unenforced-limit"
+OVERRIDDEN = "overridden-setting"
 NAMES_MAX = 10
 _decode = msgspec.json.Decoder(dict[str, Any]).decode
 
@@ -86,6 +93,7 @@ async def show(context: RequestContext) -> list[dict[str, Any]]:
 async def show_kind(context: RequestContext) -> list[dict[str, Any]]:
     """List the settings of one kind, such as `partition`."""
     prefix = f"{_checked_kind(context.path('kind'))}/"
+    _require_administrator(context, context.path("kind"))
     return [document(name, value) for name, value in _all(context).items() if name.startswith(prefix)]
 
 
@@ -149,7 +157,13 @@ async def _permitted_body(context: RequestContext) -> dict[str, Any]:
     return body
 
 
+def _require_administrator(context: RequestContext, kind: str) -> None:
+    if kind in HOST_KINDS and not context.principal.admin:
+        raise NotPermitted(f"Only administrators can read or change {kind} settings, because they configure the hosts.")
+
+
 def _require_permission(context: RequestContext, name: str) -> None:
+    _require_administrator(context, name.partition("/")[0])
     if not context.principal.operator:
         coordinators.require_coordinator(context.services.jobs.machine.cluster_settings, context.principal.name, name)
 
@@ -168,6 +182,9 @@ async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> l
         value = values[name]
         if isinstance(value, Power) and value.enabled and not context.services.hosts.records.power.is_available:
             raise Conflict("Cannot let hosts sleep without high availability. Run `fofoca cluster enable-ha`.")
+        if isinstance(value, HostSetting):
+            context.services.jobs.machine.version.require(SINCE_VERSION, f"the setting {name}")
+            host_settings.check(context.services, name, value, values)
         if not context.principal.operator:
             coordinators.check_change(context.services.jobs.machine.cluster_settings, name, values[name])
         return values[name]
@@ -181,9 +198,14 @@ async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> l
         decisions[name] = partial(decide, name, change)
     if decisions:
         await _commit(context, decisions)
-    for value in values.values():
+    for name, value in values.items():
         if isinstance(value, Power):
             _warn_about_unknown_names(context, value)
+        elif isinstance(value, HostSetting) and (
+            entries := ", ".join(host_settings.overrides(context.services, name, value))
+        ):
+            warning = f"The configuration file of {context.services.node} overrides {name} there with {entries}."
+            context.warnings.append(as_advice(f"{warning} Check the other hosts' files too.", OVERRIDDEN))
     return [document(name, value) for name, value in values.items() if value is not None]
 
 
@@ -221,17 +243,21 @@ async def _commit(context: RequestContext, decisions: Mapping[str, Callable[[], 
     """Change settings, and warn about the services whose instances can no longer be replaced because of that."""
     jobs = context.services.jobs
     scheduler_decisions = {}
-    quota_changes = {}
+    other_changes = {}
     for name, decide in decisions.items():
         kind, _, short_name = name.partition("/")
         if kind == quota_setting.KIND:
-            quota_changes[name] = context.services.volumes.quotas.quota_change(short_name, decide)
+            other_changes[name] = context.services.volumes.quotas.quota_change(short_name, decide)
+        elif kind in HOST_KINDS:
+            other_changes[name] = context.services.host_config.settings.change(
+                name, partial(_entry, decide), reads_kind=True
+            )
         else:
             scheduler_decisions[name] = decide
     refused_services = partial(jobs.machine.refused_services, time.time())
     already_refused = refused_services()
-    await jobs.change_settings(scheduler_decisions, context.principal.name, list(quota_changes.values()))
-    for name in quota_changes:
+    await jobs.change_settings(scheduler_decisions, context.principal.name, list(other_changes.values()))
+    for name in other_changes:
         if name in _all(context):
             context.record_event(NoticeKind.SETTING_CHANGED, f"{name} is set")
         else:
@@ -244,5 +270,13 @@ async def _commit(context: RequestContext, decisions: Mapping[str, Callable[[], 
         context.warnings.append(as_cost(warning, RiskCode.IN_USE))
 
 
+def _entry(decide: Callable[[], HostSetting | None], _current: Entry | None) -> Entry | None:
+    value = decide()
+    return None if value is None else Entry(value)
+
+
 def _all(context: RequestContext) -> dict[str, Setting]:
-    return {**dict(context.services.jobs.machine.settings()), **context.services.volumes.quotas.settings()}
+    """Return the settings that the caller may read."""
+    services = context.services
+    for_hosts = services.host_config.settings.settings() if context.principal.admin else {}
+    return {**dict(services.jobs.machine.settings()), **services.volumes.quotas.settings(), **for_hosts}

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
     from node.files.exchange import FileExchange
     from node.operations.runner import Operations
     from node.peers.rpc import Peers
+    from node.volumes.host_config import HostConfig
     from node.volumes.user_volumes import UserVolumes
     from scheduler.settings.submit_rule import Submission
 from node.driver.host_views import Homes, Hosts
@@ -99,8 +100,6 @@ class AdmissionRules:
     is_lab: bool = False
     uses_nat: bool = False
     """Whether containers reach the containers of other nodes only on published ports."""
-    homes_by_owner: bool
-    """Whether the volume for sites' home directories is partitioned by owner."""
     check_notify: Callable[[JobSpec, bool], None]
     """Raises InvalidValue if the job's recipient is not allowed. The flag is true for operators and host users."""
     notify_warning: Callable[[JobSpec], WarningText | None]
@@ -133,6 +132,7 @@ class Services:
     operations: Operations
     files: FileExchange
     volumes: UserVolumes
+    host_config: HostConfig
     merge_locks: WeakValueDictionary[str, trio.Lock] = field(default_factory=WeakValueDictionary)
     """By object, the locks of the requests that change some fields and keep the others."""
     long_polls: LongPolls = field(default_factory=LongPolls)

@@ -25,9 +25,11 @@ def check_home_directories(
     for volume in spec.files.volumes:
         if volume.name != HOMES or user in volume.folder.split("/") or volume in granted:
             continue
-        if is_site and not services.admission.homes_by_owner:
+        homes = services.host_config.homes()
+        if is_site and not (homes is not None and homes.is_per_owner):
             raise InvalidValue("home", volume.folder, f"Use one of your own directories, such as pool/{user}/home.")
-        if not is_site and _are_shared(services):
+        # A job can wait for a volume that no node offers now, so the labels do not suffice.
+        if not is_site and ((homes is not None and homes.shares_homes) or _are_shared(services)):
             expected = f"Use one of your own directories, such as {user} or pool/{user}/home."
             raise InvalidValue("files.volumes.folder", volume.folder, expected)
 

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, cast
 
 import msgspec
 
 from node.api.schema.syntax import parse_constraints
 from node.base.errors import InvalidValue
+from node.config import host_settings
+from node.config.host_settings import Gateway, HostSetting, HostVolume
 from node.volumes import quota_setting
 from node.volumes.quota_setting import VolumeQuota
 from scheduler.model import settings
@@ -16,7 +18,7 @@ from scheduler.model.job import format_constraint
 from scheduler.model.settings import AnySetting, Partition, Setting
 from scheduler.model.spec.networking import ALWAYS_ISOLATED
 
-KINDS: dict[str, type[Setting]] = {**settings.KINDS, quota_setting.KIND: VolumeQuota}
+KINDS: dict[str, type[Setting]] = {**settings.KINDS, quota_setting.KIND: VolumeQuota, **host_settings.KINDS}
 ALWAYS_TRUE = {
     ("policy", "isolate_projects"): ALWAYS_ISOLATED,
     ("policy", "slurm_compatible"): "The Slurm commands always follow Slurm. Remove this field.",
@@ -27,7 +29,7 @@ NODE_LIST_LENGTH_MAX = 65_536
 """The length limit for a partition's constraint, which for a Slurm partition lists all its nodes."""
 
 
-def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota:
+def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota | HostSetting:
     """Parse a setting from its fields. Raises InvalidValue for an invalid field."""
     known = KINDS[kind].__struct_fields__
     for field, given in body.items():
@@ -40,12 +42,12 @@ def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota:
         parsed = (parse_constraints(str(expression), NODE_LIST_LENGTH_MAX) for expression in body["constraints"])
         body = body | {"constraints": [constraint for constraints in parsed for constraint in constraints]}
     try:
-        value: AnySetting | VolumeQuota = msgspec.convert(body | {"type": kind}, KINDS[kind])  # type: ignore[assignment]
+        value: Any = msgspec.convert(body | {"type": kind}, KINDS[kind])
     except msgspec.ValidationError as error:
         text, _, path = str(error).partition(" - at `$.")
         field = path.rstrip("`") or text.partition("field `")[2].rstrip("`") or kind
         raise InvalidValue(field, body.get(field), text.rstrip(".") + ".") from None
-    return value
+    return cast("AnySetting | VolumeQuota | HostSetting", value)
 
 
 def document(name: str, value: Setting) -> dict[str, Any]:
@@ -60,6 +62,6 @@ def document(name: str, value: Setting) -> dict[str, Any]:
 def fields_of(value: Setting) -> dict[str, Any]:
     is_set = settings.later_fields(value)  # Responses omit these fields at their defaults.
     fields = {field: getattr(value, field) for field in value.__struct_fields__ if is_set.get(field, True)}
-    if isinstance(value, Partition | VolumeQuota):
+    if isinstance(value, Partition | VolumeQuota | HostVolume | Gateway):
         fields["constraints"] = [format_constraint(constraint) for constraint in value.constraints]
     return fields

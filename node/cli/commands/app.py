@@ -1,18 +1,20 @@
-"""`fofoca app`: inspect the applications that sites can run."""
+"""`fofoca app`: define and inspect the applications that sites can run."""
 
 from __future__ import annotations
 
 import shlex
-from typing import Any
+from typing import IO, Any
 
 import click
 
 from fofoca.documents import ApplicationDocument
 from fofoca.local_system import require_linux
+from node.base.notation.toml_files import read_stream
 from node.base.plain_text import printable
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
+from scheduler.text_encoding import BadText
 
 APPLICATIONS = output.Table[ApplicationDocument](
     APPLICATION=lambda application: application["name"],
@@ -24,9 +26,9 @@ APPLICATIONS = output.Table[ApplicationDocument](
 
 @click.group()
 def app() -> None:
-    """Inspect the applications that sites can run.
+    """Define and inspect the applications that sites can run.
 
-    Applications are defined in the catalogue (gateway.catalogue) of the node that you connect to.
+    They are the cluster's catalogue, with the additions in gateway.catalogue of the node that you connect to.
     """
 
 
@@ -58,10 +60,34 @@ def _print_application(application: ApplicationDocument) -> None:
             print(f"{field + ':':<17}{printable(text)}")
 
 
+@app.command("load", short_help="Replace the cluster's catalogue.")
+@click.argument("file", type=click.File("rb"))
+@connect.connection_options
+def load(file: IO[bytes]) -> None:
+    """Replace the cluster's catalogue with the content of a file. Only administrators can do this.
+
+    Sites keep their definitions until they get a new specification.
+    """
+    try:
+        text = read_stream(file)
+    except BadText as error:
+        raise CommandError(f"Cannot load {file.name}: it {str(error).removesuffix('.')}.") from None
+    connect.agents().put_setting("catalogue", "default", {"text": text})
+
+
+@app.command("dump", short_help="Print the cluster's catalogue.")
+@connect.connection_options
+def dump() -> None:
+    """Print the file that `fofoca app load` has stored. Only administrators can do this."""
+    for setting in connect.agents().list_settings_of_kind("catalogue").json():
+        if setting["kind"] == "catalogue":
+            print(setting["text"], end="")
+
+
 @app.command("check", short_help="Validate a catalogue file.")
 @click.argument("file", type=click.Path(dir_okay=False))
 def check(file: str) -> None:
-    """Validate a catalogue file before you install it on a node. This command does not connect to a node."""
+    """Validate a catalogue file without loading it. This command does not connect to a node."""
     require_linux("`fofoca app check`", or_macos=True)
     from node.features.gateway.proxy.catalogue import read_catalogue
     from node.features.gateway.proxy.site_builder import find_faults

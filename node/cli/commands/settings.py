@@ -26,7 +26,7 @@ from scheduler.core.clock import format_time
 from scheduler.text_encoding import BadText, parse_json
 
 _NAME_LISTS = "users accounts nodes qos groups denied_accounts allowed_qos denied_qos partitions coordinators"
-_NAME_LISTS += " service_users preempts excluded_nodes excluded_partitions"
+_NAME_LISTS += " service_users preempts excluded_nodes excluded_partitions options front_ends"
 LISTS = {**dict.fromkeys(_NAME_LISTS.split(), ","), "constraints": ";"}
 """The separator for each field that holds a list."""
 DURATIONS = (
@@ -46,6 +46,7 @@ DURATIONS = (
     "boot_timeout",
     "stop_timeout",
     "retry",
+    "create_timeout",
 )
 RESOURCE_LISTS = (
     "resources_max",
@@ -87,7 +88,7 @@ def settings() -> None:
     """Manage cluster-wide settings.
 
     The kinds are partition, account, user, association, qos, licence, reservation, ranking, preemption, policy,
-    safety, power and volumes.
+    safety, power and volumes. Only administrators can read or change the kinds host-volume, gateway and catalogue.
 
     \b
     fofoca settings set licence/matlab count=5
@@ -103,6 +104,8 @@ def settings() -> None:
     fofoca settings set safety/default final_removal=true
     fofoca settings set power/default enabled=true idle=10m spare=cpu=16
     fofoca settings set volumes/ssd size_max=100G constraints=disk=ssd accounts=physics
+    fofoca settings set host-volume/homes path=/srv/homes options=rw,owner-at=1
+    fofoca settings set gateway/default port=8650 front_ends=10.0.0.9
     """
 
 
@@ -122,6 +125,8 @@ def show_settings(name: str | None) -> list[SettingDocument]:
         if name is None or name in (setting["kind"], full_name):
             selected.append(setting)
     if name is not None and not selected:
+        if (kind := name.partition("/")[0]) in ("host-volume", "gateway", "catalogue"):
+            connect.agents().list_settings_of_kind(kind)  # It fails if the caller may not read them.
         raise CommandError(f"There is no setting {name!r}. Run `fofoca settings ls` to list the settings.")
     return selected
 
@@ -246,6 +251,10 @@ def _fields_of(setting: Mapping[str, object]) -> dict[str, Any]:
 def parse_fields(name: str, fields: Iterable[str]) -> dict[str, Any]:
     """Parse the FIELD=VALUE arguments for the setting KIND/NAME."""
     values = dict(_parse_field(field) for field in fields)
+    if name.startswith("gateway/"):  # Its fields have the names and the units of the configuration file.
+        for field, value in values.items():
+            if isinstance(value, str) and field.endswith(("_s", "_bytes_max")):
+                values[field] = _parse_amount(field, field, value)
     if name.startswith("partition/") and values.get("qos"):  # Other kinds have a list.
         values["qos"] = ",".join(values["qos"])
     return values
@@ -304,6 +313,7 @@ def _parse_amount(name: str, field: str, value: str) -> float:
 def _has_effect(field: str, value: Any) -> bool:
     """Return whether a field has any effect. Most limits of 0 have none."""
     zero_is_limit = field == "times_max" or field.endswith(("running_jobs_max", "submitted_jobs_max", "grace_max_s"))
+    zero_is_limit |= field.endswith(("waiting_max", "body_bytes_max"))
     is_unset = value == 0 and (field.endswith("_max") or field == "usage_reset_unix_s") and not zero_is_limit
     return value not in ("", [], {}, None) and not is_unset
 
@@ -318,6 +328,8 @@ def _format_duration(seconds: float) -> str:
 
 def _format_field(field: str, value: Any) -> str:
     """Format a field in the syntax of `settings set`."""
+    if field == "text":
+        return f"{len(value.splitlines())} lines (run `fofoca app dump`)"
     if isinstance(value, list):
         text = LISTS.get(field, ",").join(map(str, value))
     elif isinstance(value, dict):

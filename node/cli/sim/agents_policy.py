@@ -50,6 +50,7 @@ def read_settings(path: str | None) -> Settings:
 def to_settings(entries: object, path: str) -> Settings:
     """Convert entries in the format of `GET /v1/settings` to the scheduler's setting objects."""
     from node.api.schema.setting_fields import setting
+    from node.config import host_settings
     from node.volumes import quota_setting
     from scheduler.model.errors import InvalidSpec
     from scheduler.model.setting_checks import check_setting
@@ -62,7 +63,7 @@ def to_settings(entries: object, path: str) -> Settings:
         fields: dict[str, Any] = dict(entry) if isinstance(entry, dict) else {}
         kind = str(fields.pop("kind", ""))
         name = str(fields.pop("name", ""))
-        if kind == quota_setting.KIND:  # Jobs in traces have no volumes.
+        if kind == quota_setting.KIND or kind in host_settings.KINDS:  # Traces have no volumes and no sites.
             continue
         if kind not in KINDS:
             raise CommandError(f"{path}: entry {number}: kind: {kind!r} is not valid. Use one of {', '.join(KINDS)}.")
@@ -70,7 +71,7 @@ def to_settings(entries: object, path: str) -> Settings:
             raise CommandError(f"{path}: entry {number}: The {kind} setting has no name. Add a `name` field.")
         try:
             value = setting(kind, fields)
-            assert not isinstance(value, quota_setting.VolumeQuota)
+            assert not isinstance(value, quota_setting.VolumeQuota | host_settings.HostSetting)
             check_setting(f"{kind}/{name}", value)
         except (InvalidValue, InvalidSpec) as error:
             raise CommandError(f"{path}: {kind}/{name}: {error}") from None

@@ -34,7 +34,7 @@ log = logs.get("ingress")
 class IngressController:
     """Manages one node's Caddy.
 
-    `address_of` returns a service's permanent address by its key, or "". `gateway` is this node's `gateway.listen`.
+    `address_of` returns a service's permanent address by its key, or "". `gateway` returns the gateway's address.
     `address` is the IP address at which other nodes reach this one.
     """
 
@@ -45,7 +45,7 @@ class IngressController:
         machine: Scheduler,
         peers: Peers,
         address_of: Callable[[str], str],
-        gateway: str | None,
+        gateway: Callable[[], str | None],
         address: str,
     ) -> None:
         self._directory = directory
@@ -107,7 +107,7 @@ class IngressController:
 
     def _upstream(self, route: Route) -> str:
         if route.service == SITES:
-            return self._gateway or ""  # Caddy connects to loopback for an unspecified address.
+            return self._gateway() or ""  # Caddy connects to loopback for an unspecified address.
         address = self._address_of(f"{route.owner}/{route.service}")
         return join_address(address, route.port) if address else ""
 

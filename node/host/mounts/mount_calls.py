@@ -80,6 +80,16 @@ def open_beneath(directory: int, path: str, *, follow: bool = True) -> int:
             raise OSError(error_number, os.strerror(error_number), path)
 
 
+def revalidate(directory: int) -> None:
+    """Make an NFS client fetch a directory's attributes, so that it finds the entries that other hosts have added.
+
+    After a failure, it finds them when its cache expires.
+    """
+    if statx := getattr(_libc, "statx", None):
+        at_empty_path, force_sync, basic_stats = 0x1000, 0x2000, 0x7FF
+        statx(directory, b"", at_empty_path | force_sync, basic_stats, ctypes.create_string_buffer(256))
+
+
 def is_cached(path: str) -> bool:
     """Return whether the kernel can resolve `path` from memory, without waiting for a disk, server or automounter."""
     how = ctypes.create_string_buffer(struct.pack("QQQ", os.O_PATH | os.O_CLOEXEC, 0, _RESOLVE_CACHED), _OPEN_HOW_BYTES)

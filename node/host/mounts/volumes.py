@@ -265,7 +265,15 @@ def create_directory(root: VolumeRoot, owner: str, directory: str, ids: Ids) -> 
 
 def open_nearest(root: VolumeRoot, owner: str, directory: str) -> tuple[int, bool]:
     """Open the last directory of a path that exists. Also return whether `owner` may mount it. Raises VolumeError."""
-    return _walk(root, owner, directory, None, is_partial=True)
+    return _walk(root, owner, directory, None, on_missing=lambda _: None)
+
+
+def first_missing(root: VolumeRoot, owner: str, directory: str) -> str:
+    """Return the shortest part of a path that does not exist, or "". Raises VolumeError."""
+    missing: list[str] = []
+    descriptor, _ = _walk(root, owner, directory, None, on_missing=missing.append)
+    os.close(descriptor)
+    return "".join(missing)
 
 
 def _walk(
@@ -274,9 +282,12 @@ def _walk(
     directory: str,
     create: Callable[[int, str, bool], None] | None,
     *,
-    is_partial: bool = False,
+    on_missing: Callable[[str], None] | None = None,
 ) -> tuple[int, bool]:
-    """Open each directory of a path. Return the last one, and whether it is at or below the owner's directory."""
+    """Open each directory of a path. Return the last one, and whether it is at or below the owner's directory.
+
+    With `on_missing`, a missing directory ends the walk, and its path is passed to that function.
+    """
     owner_directory, rest = root.split_owner_directory(owner, directory)
     is_owners = not owner_directory
     try:
@@ -294,7 +305,9 @@ def _walk(
                     try:
                         descriptor = open_next()
                     except FileNotFoundError:
-                        if is_partial:
+                        if on_missing is not None:
+                            above = [owner_directory] if follow and owner_directory else []
+                            on_missing("/".join(above + names[:depth]))
                             return os.dup(current), is_owners
                         if create is None:
                             raise

@@ -67,11 +67,13 @@ from node.peers.joining.invitations import Invitations
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers, body_cipher
 from node.security.tokens import Tokens
+from node.store.host_settings import HostSettings
 from node.store.store import Store
 from node.store.stored_secrets import StoredSecrets
 from node.store.suspensions import Suspensions
 from node.store.token_registry import TokenRegistry
 from node.version.monitor import VersionMonitor
+from node.volumes.host_config import HostConfig
 from node.volumes.transfers import VolumeTransfers
 from scheduler.core.clock import WallClock
 from scheduler.home.explain import Explanation
@@ -666,6 +668,7 @@ def _make_node(
         services=SimpleNamespace(all_of=lambda owner: []),
         operations=SimpleNamespace(all=list, projects={}),
         files=None,
+        host_config=HostConfig(HostSettings(store)),
         events=_events(peers, wire, [other for other, _ in numbers if other != name]),
     )
     node = FakeNode(services, None, jobs, logs, images, peers, states, usage)
@@ -693,7 +696,6 @@ def _admission_rules(ingress: IngressDirectory) -> AdmissionRules:
         pids_max=512,
         is_strict_by_default=lambda: False,
         admin_account=None,
-        homes_by_owner=False,
         check_notify=lambda spec, is_trusted: None,
         notify_warning=lambda spec: "",
         ingress=ingress,

@@ -109,7 +109,7 @@ class World:
             {SiteDirectory: sites, IngressDirectory: self.ingress},
             peers=Wire().join("n1"),
             jobs=self.home,
-            services=ServiceControl(self.home, None, ()),
+            services=ServiceControl(self.home, None, tuple),
             admission=replace(self.api.services.admission, ingress=self.ingress),
         )
         self.services = self.api.services

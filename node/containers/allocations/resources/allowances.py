@@ -152,6 +152,11 @@ class Allowances(msgspec.Struct, frozen=True):
         labels = {label: ",".join(sorted(names)) for label, names in supported.items()}
         return {label: text for label, text in labels.items() if text}
 
+    def with_host_volumes(self, roots: Mapping[str, VolumeRoot]) -> Allowances:
+        """Add the current host volumes, which include those of the host's file."""
+        configured = tuple({*self.configured_volumes, *roots})
+        return msgspec.structs.replace(self, volumes={**self.volumes, **roots}, configured_volumes=configured)
+
     def without_unmappable_user_volumes(self) -> Allowances:
         """Omit the user volumes if they cannot be idmapped, so that their jobs go to other nodes."""
         root = self.volumes.get(PERSONAL_VOLUMES_ROOT)

@@ -18,6 +18,7 @@ from node.containers.runtime.spec import SYSTEMD_HALT, SYSTEMD_REBOOT, Container
 from node.host.devices.cdi import HostFile
 from node.host.mounts.acting_as import Ids
 from node.host.mounts.secret_files import SecretFiles
+from node.host.mounts.volumes import VolumeRoot
 from node.security.job_secrets import JobSecrets
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Config
@@ -65,6 +66,13 @@ class Grants(msgspec.Struct, frozen=True):
     """Raises VolumeUnavailable if a task must not use a host volume on this node now."""
     volume_devices: Mapping[str, int] = msgspec.field(default_factory=dict)
     """The file system on which that check has found each host volume."""
+    host_roots: Mapping[str, VolumeRoot] = msgspec.field(default_factory=dict)
+    """The current host volumes. The cluster's settings change them while the agent runs."""
+    provide_home: Callable[[str, JobSpec], Awaitable[None]] = no_user_volumes
+    """Called after `require_host_volumes`. It raises an error if a site's home is lost or cannot be created."""
+
+    def current_allowances(self) -> Allowances:
+        return self.allowances.with_host_volumes(self.host_roots)
 
     async def volume_owner(self, allocation: Allocation, features: frozenset[Feature]) -> Ids | None:
         """Check a task's host volumes, and return its `ContainerSpec.volume_owner`. Raises NodeError or HostError."""
@@ -72,7 +80,8 @@ class Grants(msgspec.Struct, frozen=True):
         if "volumes" not in features or all(volume.name == PERSONAL_VOLUMES_ROOT for volume in job.files.volumes):
             return None
         await self.require_host_volumes(job)
-        volumes = self.allowances.files(allocation, None, self.volume_devices).volumes
+        volumes = self.current_allowances().files(allocation, None, self.volume_devices).volumes
+        await self.provide_home(allocation.owner, job)
         mounts = [mount for mount in volumes if mount.root.name != PERSONAL_VOLUMES_ROOT]
         account = (job.user.uid, job.user.gid) if job.user is not None else None
         ids = await trio.to_thread.run_sync(prepare_volumes, mounts, account, abandon_on_cancel=True)
@@ -111,7 +120,7 @@ class Grants(msgspec.Struct, frozen=True):
             directory = await trio.to_thread.run_sync(
                 self.files.write, spec.name, contents, owners, spec.root_host_ids, modes, groups
             )
-        files = self.allowances.files(allocation, directory, self.volume_devices)
+        files = self.current_allowances().files(allocation, directory, self.volume_devices)
         privileges = self.allowances.privileges(allocation)
         if spec.systemd and allocation.spec.files.root_volume and allocation.spec.service is not None:
             configs = (*configs, POWEROFF_CONFIG, HALT_CONFIG)

@@ -29,9 +29,9 @@ from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import InvalidConfig, InvalidValue, NotFound, shorten
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
-from node.base.notation.toml_files import read_toml
+from node.base.notation.toml_files import read_text
 from scheduler.model.job import OnLost
-from scheduler.text_encoding import BadText, describe_field_error
+from scheduler.text_encoding import BadText, describe_field_error, parse_toml
 
 APPLICATIONS_MAX = 1000
 BYTES_MAX = 16 << 20
@@ -135,19 +135,29 @@ DEMO = App(
 
 
 class Catalogue:
-    """All applications by name, including the built-in `demo` unless the file overrides it.
+    """All applications by name. Those of the host's file override the cluster's, and both override the built-in `demo`.
 
     `revision` increases each time the applications are replaced.
     """
 
     def __init__(self, apps: Mapping[str, App] | None = None) -> None:
         self.revision = 0
+        self._cluster_text = ""
+        self._cluster_apps: Mapping[str, App] = {}
         self.replace_apps(apps or {})
 
     def replace_apps(self, apps: Mapping[str, App]) -> None:
-        """Replace the catalogue's applications."""
-        self._apps = {"demo": DEMO, **apps}
+        """Replace the applications of the host's file."""
+        self._own_apps = apps
+        self._apps = {"demo": DEMO, **self._cluster_apps, **apps}
         self.revision += 1
+
+    def use_cluster_text(self, text: str) -> None:
+        """Replace the cluster's applications. Raises InvalidConfig."""
+        if text != self._cluster_text:
+            self._cluster_apps = parse_apps(text)
+            self._cluster_text = text
+            self.replace_apps(self._own_apps)
 
     def response_timeout_s(self, application: str, default_s: float) -> float:
         """Return the response timeout in seconds for an application name, which may include options."""
@@ -169,8 +179,7 @@ class Catalogue:
         if app is None:
             raise NotFound(
                 f"Application {shorten(name)} is not in this node's catalogue, which has: {', '.join(self.names())}. "
-                "An operator can add it to the file that gateway.catalogue names, and verify it with `fofoca app check "
-                "FILE`. To try the gateway, request demo;port=8080."
+                "An administrator can add it with `fofoca app load FILE`. To try the gateway, request demo;port=8080."
             )
         return app
 
@@ -219,9 +228,17 @@ def read_catalogue(path: str | Path | None) -> Catalogue:
 def read_apps(path: str | Path) -> dict[str, App]:
     """Read and validate the applications of a catalogue file. Raises InvalidConfig for the first error."""
     try:
-        tables = msgspec.convert(read_toml(path, BYTES_MAX), _File).app
+        return parse_apps(read_text(path, BYTES_MAX), path)
     except OSError as error:
         raise InvalidConfig("gateway.catalogue", str(path), f"The file cannot be read: {error.strerror}.") from None
+    except BadText as error:
+        raise InvalidConfig("gateway.catalogue", str(path), str(error)) from None
+
+
+def parse_apps(text: str, path: str | Path = "catalogue/default") -> dict[str, App]:
+    """Validate the text of a catalogue, which errors call `path`. Raises InvalidConfig for the first error."""
+    try:
+        tables = msgspec.convert(parse_toml(text), _File).app
     except BadText as error:
         raise InvalidConfig("gateway.catalogue", str(path), str(error)) from None
     except msgspec.ValidationError as error:

@@ -7,6 +7,7 @@ on one connection never affects another.
 from __future__ import annotations
 
 import resource
+from collections.abc import Callable, Sequence
 
 import trio
 
@@ -47,26 +48,48 @@ async def serve(
 
     `verify` returns a token's user or raises BadToken. Raises OSError if the address cannot be bound.
     """
-    host, port = listen
-    try:
-        listeners = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
-    except OSError as error:
-        raise OSError(
-            error.errno, f"The gateway cannot listen on {host}:{port}: {error.strerror or error}. Check gateway.listen."
-        ) from None
-    server = _Server(_build_state(config, sites, catalogue, verify, metrics or GatewayMetrics()))
+    listeners = await open_listeners(listen)
 
-    async def close_listeners() -> None:
+    def close_listeners() -> None:
         for listener in listeners:
             listener.socket.close()
 
+    task_status.started(listeners[0].socket.getsockname()[1])
+    await serve_on(listeners, config, sites, catalogue, verify, metrics or GatewayMetrics(), close_listeners)
+
+
+async def open_listeners(listen: tuple[str, int]) -> list[trio.SocketListener]:
+    """Raises OSError if the address cannot be bound."""
+    host, port = listen
+    try:
+        return await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
+    except OSError as error:
+        advice = "Check gateway.listen, or the port of the setting gateway/default."
+        reason = f"The gateway cannot listen on {host}:{port}: {error.strerror or error}. {advice}"
+        raise OSError(error.errno, reason) from None
+
+
+async def serve_on(
+    listeners: Sequence[trio.SocketListener],
+    config: GatewaySection,
+    sites: SiteDirectory,
+    catalogue: Catalogue,
+    verify: Verify,
+    metrics: GatewayMetrics,
+    on_released: Callable[[], None],
+) -> None:
+    """Serve until cancelled. `on_released` is called, maybe twice, as soon as the listeners are unused."""
+    server = _Server(_build_state(config, sites, catalogue, verify, metrics))
+
+    async def release() -> None:
+        on_released()
+
     try:
         listeners_with_slots = [(listener, server.slots) for listener in listeners]
-        async with server.connections.accept_from(listeners_with_slots, close_listeners) as nursery:
+        async with server.connections.accept_from(listeners_with_slots, release) as nursery:
             nursery.start_soon(server.state.backends.sweep)
-            bound_port = listeners[0].socket.getsockname()[1]
-            task_status.started(bound_port)
     finally:
+        on_released()  # The cancellation may have come before the first accept.
         server.state.backends.close()
         log.info("the gateway stopped", **server.state.metrics.as_dict())
 
