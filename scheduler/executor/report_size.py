@@ -15,14 +15,12 @@ import msgspec
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.gossip import REPORT_BYTES_MAX, Labels, encode_gossip
 from scheduler.model.report import Report
-from scheduler.model.resources import Resources
+from scheduler.model.resources import WHOLE, Resources
 from scheduler.placement.affinity import digest_tags
 from scheduler.placement.requirements import is_capability_label, is_volume_state_label
 
 SPARE_BYTES = 200
 """Bytes reserved for fields that grow later: larger numbers, the clock and the node's current fault."""
-OTHER_FIELDS_BYTES = 60
-"""An estimate for the fields of a real report that `labels_fit` does not have."""
 OVERFLOW_BYTES_MAX = 510
 """This must grow with the built-in labels, so that the operators' labels still fit after an upgrade."""
 
@@ -53,9 +51,10 @@ def split_labels(report: Report) -> LabelSplit:
 
 def labels_fit(node: str, allocatable: Resources, labels: Mapping[str, str]) -> bool:
     """Return whether a node can publish labels, before it has a report. The result errs towards False."""
-    report = Report(node, 1 << 16, 1 << 62, 1 << 32, allocatable, allocatable, labels=tuple(labels.items()))
+    large = 1 << 62  # The excess stands for the optional fields of a real report.
+    report = Report(node, large, large, large, allocatable, allocatable + WHOLE, labels=tuple(labels.items()))
     try:
-        split_labels(msgspec.structs.replace(report, closed_for="x" * OTHER_FIELDS_BYTES))
+        split_labels(report)
     except InvalidSpec:
         return False
     return True

@@ -19,7 +19,7 @@ from scheduler.model.spec.part import require
 
 CATALOGUE_BYTES_MAX = 256 << 10
 CREATE_TIMEOUT_S_MAX = 100
-NAME_CHARS_MAX = 160
+NAME_CHARS_MAX = 128
 """The total length of the host volumes' names, with their separators. Each node gossips them twice in its labels."""
 _PATH = re.compile(r"/[^:\x00-\x1f]{0,1000}")
 

@@ -206,7 +206,7 @@ def test_invalid_host_settings_are_refused(shell: Shell) -> None:
 
 @with_shell
 def test_most_host_volumes_do_not_stop_an_agent(shell: Shell, tmp_path: Path) -> None:
-    labels = {f"label-{number}": "v" * 20 for number in range(8)}
+    labels = {f"label-{number}": "v" * 20 for number in range(5)}
     shell.start_cluster([HostSpec(config={"node": {"labels": labels}})])
     data = directory(tmp_path / "data")
     fields = {"path": str(data), "options": ["rw"]}
@@ -216,7 +216,7 @@ def test_most_host_volumes_do_not_stop_an_agent(shell: Shell, tmp_path: Path) ->
     shell.api().patch("/v1/settings", {"changes": changes[: NAME_CHARS_MAX // 8]})
     shell.advance(CHECKED_S)
     shell.wait_for_task(shell.submit("--image", "busybox", "--volume", "vol0001:/v", "--", "sleep", "9"), "running")
-    assert "vol0019" in unoffered_volumes(shell.cluster.hosts["n1"].parts.driver.machine, ["vol0019"])
+    assert "vol0015" in unoffered_volumes(shell.cluster.hosts["n1"].parts.driver.machine, ["vol0015"])
     shell.cluster.hosts["n1"].crash()
     shell.start_hosts("n1")
 
