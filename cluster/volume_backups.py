@@ -42,6 +42,10 @@ class BackupPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """The bucket that holds the repository, or "" if another node does."""
     auto_restore_s: float = 0.0
     """How long the volume's host must have failed before the volume is restored elsewhere, or 0 for never."""
+    is_automatic: bool = False
+    """Whether the cluster has created the policy, and no user has changed it. See `automatic_backups.py`."""
+    deleted_unix_s: float = 0.0
+    """When the volume of an automatic policy was found to be deleted, or 0 if it exists."""
 
 
 class Backup(msgspec.Struct, frozen=True):
@@ -85,6 +89,16 @@ class BackupStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The nodes whose disks were full or damaged the repository, with the most recent one last."""
     inexact: str = ""
     """A warning about the files that the latest backup could not store exactly."""
+    failures: int = 0
+    """The number of consecutive failed attempts."""
+    listing_digest: str = ""
+    """The state of the files before the latest automatic backup, or "" if it is unknown."""
+    unchanged_unix_s: float = 0.0
+    """When the volume was last found to equal its latest backup."""
+    backup_count: int = 0
+    """The number of backups in the current repository."""
+    shortage_unix_s: float = 0.0
+    """The last shortage of space for which old backups were deleted."""
 
 
 class Repository(msgspec.Struct, frozen=True):
@@ -119,7 +133,7 @@ class BackupState(enum.StrEnum):
     FAILING = "failing"
 
 
-def _is_recent(event_unix_s: float, unix_s: float, period_s: float) -> bool:
+def is_recent(event_unix_s: float, unix_s: float, period_s: float) -> bool:
     """Return whether an event lies within the last `period_s`. An event in the future does not."""
     return 0 <= unix_s - event_unix_s < period_s
 
@@ -132,15 +146,16 @@ def is_due(policy: BackupPolicy, status: BackupStatus, unix_s: float, *, is_expo
     """
     if status.error_code == LONG_PAUSE_CODE and status.attempt_unix_s >= policy.since_unix_s:
         is_wanted = is_exposed or bool(policy.every_s)
-        return is_wanted and not _is_recent(status.attempt_unix_s, unix_s, LONG_PAUSE_RETRY_S)
+        return is_wanted and not is_recent(status.attempt_unix_s, unix_s, LONG_PAUSE_RETRY_S)
     if is_exposed:
         wait_s = RETRY_S if status.error else INTERVAL_S_MIN
-        return not _is_recent(status.attempt_unix_s, unix_s, wait_s)
+        return not is_recent(status.attempt_unix_s, unix_s, wait_s)
     if not policy.every_s:
         return False
     wait_s = min(RETRY_S, policy.every_s) if status.error else policy.every_s
-    failed_under_older_policy = bool(status.error) and status.attempt_unix_s < policy.since_unix_s
-    return failed_under_older_policy or not _is_recent(status.attempt_unix_s, unix_s, wait_s)
+    # Only an automatic backup records a digest. The schedule that replaces those begins with a backup of its own.
+    is_new_policy = bool(status.error or status.listing_digest) and status.attempt_unix_s < policy.since_unix_s
+    return is_new_policy or not is_recent(status.attempt_unix_s, unix_s, wait_s)
 
 
 def state_of(
@@ -152,7 +167,7 @@ def state_of(
         return BackupState.FAILING
     if is_exposed or status.copy_error:
         return BackupState.LATE
-    since_unix_s = status.latest.unix_s if status.latest else policy.since_unix_s
+    since_unix_s = max(status.latest.unix_s, status.unchanged_unix_s) if status.latest else policy.since_unix_s
     if policy.every_s and unix_s - since_unix_s > policy.every_s + max(policy.every_s, LATE_S_MIN):
         return BackupState.LATE
     return BackupState.OK if status.latest else BackupState.PENDING
@@ -177,11 +192,11 @@ def retained(backups: Sequence[Backup], keep: str) -> set[str]:
     return ids
 
 
-def is_verification_due(status: BackupStatus, unix_s: float) -> bool:
+def is_verification_due(status: BackupStatus, unix_s: float, every_s: float = VERIFY_S) -> bool:
     if status.latest is None and not status.suspicion:
         return False
-    wait_s = VERIFY_RETRY_S if status.suspicion or status.check_error else VERIFY_S
-    return not _is_recent(status.check_unix_s, unix_s, wait_s)
+    wait_s = VERIFY_RETRY_S if status.suspicion or status.check_error else every_s
+    return not is_recent(status.check_unix_s, unix_s, wait_s)
 
 
 def has_expired(retired: Repository, keep: str, newest: Backup) -> bool:

@@ -201,6 +201,7 @@ class BackupPolicyDocument(TypedDict):
     nodes: list[str]
     verified_unix_s: float | None
     error_code: NotRequired[str]
+    is_automatic: bool
 
 class BackupRepositoryDocument(TypedDict):
     location: str

@@ -476,7 +476,7 @@ class Agent:
         jobs.start_forecasts(wiring, self._config, base, parts, self._edges.compute_forecast)
         access.start(wiring, self._config, base)
         images.start(wiring, base, parts, self._managed_etcd)
-        backups = volumes.start(wiring, base, parts, self._directory.backups, self._edges.restic, send)
+        backups = volumes.start(wiring, self._config, base, parts, self._directory.backups, self._edges.restic, send)
         monitoring.start(wiring, base, parts)
         run_program = self._edges.run_power_program
         needs = power.start(wiring, self._config.power, base, parts, backups, self._location, run_program)

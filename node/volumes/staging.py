@@ -23,7 +23,7 @@ PARTIAL = ".partial-"
 RECEIVED = ".received-"
 """The prefix of a complete copy from another node. It becomes the volume when that node commits the move."""
 CLONE = ".clone-"
-"""The prefix of the copy from which a backup is read. The volume's next backup replaces one that was left."""
+"""The prefix of a copy that an interrupted backup of release 0.10 or older has left."""
 REMOVED = ".removed-"
 INSTANCE = ".instance-"
 """The prefix of a service instance's private volume (see `instance_volumes.py`)."""
@@ -44,7 +44,7 @@ def is_expired(path: Path) -> bool:
     """Return whether a hidden directory holds a deleted volume, or the copy of an abandoned move."""
     if path.name.startswith(RECEIVED):
         return time.time() - path.stat().st_ctime > RECEIVED_S
-    return path.name.startswith(REMOVED)
+    return path.name.startswith((REMOVED, CLONE))
 
 
 def install(staged: Path, path: Path) -> None:

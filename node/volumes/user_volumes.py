@@ -67,6 +67,10 @@ MEASURE_S = 60.0
 log = logs.get("volumes")
 
 
+class VolumeLocked(Conflict):
+    """Another activity is using a volume."""
+
+
 class UserVolumes:
     """Manages user volumes on one node.
 
@@ -108,6 +112,7 @@ class UserVolumes:
         """The missing volumes of this node for which an event was recorded."""
         self._locks: list[tuple[str, str, bool]] = []
         """The key of each volume that a transfer is using, the activity, and whether it excludes tasks."""
+        self._interruptible: dict[tuple[str, str], trio.CancelScope] = {}
         self._is_refreshed = False
         """Whether the registry was compared with another node's since the agent started."""
         self._peers = peers
@@ -406,7 +411,10 @@ class UserVolumes:
         lock = (key, activity, exclusive)
         for held_key, held_activity, is_exclusive in self._locks:
             if held_key == key and (exclusive or is_exclusive):
-                raise Conflict(
+                if scope := self._interruptible.get((key, held_activity)):
+                    scope.cancel()
+                    continue
+                raise VolumeLocked(
                     f"The volume {name} is being {held_activity}. Try again when that has finished. If its command was "
                     "killed, the volume is released within a minute.",
                     code="try-again",
@@ -416,6 +424,15 @@ class UserVolumes:
             yield
         finally:
             self._locks.remove(lock)
+
+    @contextmanager
+    def interruptible(self, key: str, activity: str, scope: trio.CancelScope) -> Iterator[None]:
+        """During the block, cancel `scope` instead of refusing a lock because of an activity that only reads."""
+        self._interruptible[key, activity] = scope
+        try:
+            yield
+        finally:
+            del self._interruptible[key, activity]
 
     def _exclusive_activity(self, owner: str, name: str) -> str:
         """Return the activity that keeps tasks off a volume, or "".
@@ -567,6 +584,6 @@ def _as_unavailable() -> Iterator[None]:
 
 def _describe_missing(entry: UserVolume) -> str:
     return (
-        f"{entry.name} is missing on {entry.node}; mount or restore its disk, "
+        f"{entry.name} is missing on {entry.node}; mount its disk, run `fofoca volume restore {entry.name}`, "
         f"or give up its data with `fofoca volume rm --lost {entry.name}`"
     )

@@ -14,12 +14,15 @@ from node.agent.parts import BaseParts, SchedulerParts
 from node.base import logs
 from node.base.errors import ApiProblem, NodeError
 from node.base.supervision import start_supervised
+from node.config.agent import AgentConfig
+from node.features.backup.volumes.automatic import AutomaticPolicies
 from node.features.backup.volumes.catalogue import BackupCatalogue
 from node.features.backup.volumes.pause import Pauses
 from node.features.backup.volumes.restic import Restic
 from node.features.backup.volumes.runner import VolumeBackups
 from node.operations.runner import Caller, Send
 from node.security.tokens import Principal, Role
+from node.volumes.names import user_volume_nodes
 from node.volumes.transfers import VolumeTransfers
 
 CHECK_S = 5.0
@@ -29,9 +32,20 @@ log = logs.get("backups")
 
 
 def start(
-    wiring: Wiring, base: BaseParts, parts: SchedulerParts, directory: Path, restic: type[Restic], send: Send
+    wiring: Wiring,
+    config: AgentConfig,
+    base: BaseParts,
+    parts: SchedulerParts,
+    directory: Path,
+    restic: type[Restic],
+    send: Send,
 ) -> BackupCatalogue:
-    backups = _backups(directory, base, parts, restic)
+    catalogue = _catalogue(directory, config, base, parts, restic)
+    policies = AutomaticPolicies(catalogue, base.volumes, base.version)
+    pauses = Pauses(catalogue.work / "frozen", base.runtime, parts.runner.freezer.set_frozen, parts.runner.may_write)
+    backups = VolumeBackups(
+        base.peers.name, catalogue, base.volumes, base.volume_transfers, base.runtime, pauses, policies
+    )
 
     async def restore() -> None:
         await _restore_automatically(base, backups, send)
@@ -40,13 +54,15 @@ def start(
     start_supervised(wiring.nursery, base.volumes.root_limits.run, parts.driver.machine.allocations, parts.driver.post)
     start_supervised(wiring.nursery, base.instance_volumes.run, parts.driver.machine.allocations)
     wiring.nursery.start_soon(base.volume_transfers.run)
-    wiring.host_tasks.extend([backups.run, restore])
+    wiring.host_tasks.extend([backups.run, policies.run, restore])
     wiring.api.add(VolumeTransfers, base.volume_transfers)
     wiring.api.add(VolumeBackups, backups)
     return backups.catalogue
 
 
-def _backups(directory: Path, base: BaseParts, parts: SchedulerParts, restic: type[Restic]) -> VolumeBackups:
+def _catalogue(
+    directory: Path, config: AgentConfig, base: BaseParts, parts: SchedulerParts, restic: type[Restic]
+) -> BackupCatalogue:
     def is_gone(host: str) -> bool:
         return host in base.hosts.removed() or not base.hosts.is_known(host)
 
@@ -54,8 +70,12 @@ def _backups(directory: Path, base: BaseParts, parts: SchedulerParts, restic: ty
         status = parts.driver.machine.node_status(host)
         return status is not None and status.report is not None and not status.report.accepting
 
+    def asleep() -> list[str]:
+        off = [name for name, host in base.hosts.power.off.items() if not host.has_failed_to_start]
+        return [name for name in user_volume_nodes(parts.driver.machine) if name in off] if off else []
+
     volumes = base.volumes
-    catalogue = BackupCatalogue(
+    return BackupCatalogue(
         directory=directory,
         registry=volumes.registry,
         credentials=base.credentials,
@@ -66,9 +86,9 @@ def _backups(directory: Path, base: BaseParts, parts: SchedulerParts, restic: ty
         restic_type=restic,
         emit=base.events.local.emit,
         diskless=base.hosts.unfit_for_storage,
+        asleep=asleep,
+        threshold_bytes=max(config.resources.low_disk_bytes, config.resources.reserve_disk_bytes),
     )
-    pauses = Pauses(catalogue.work / "frozen", base.runtime, parts.runner.freezer.set_frozen, parts.runner.may_write)
-    return VolumeBackups(base.peers.name, catalogue, volumes, base.volume_transfers, base.runtime, pauses)
 
 
 async def _restore_automatically(base: BaseParts, backups: VolumeBackups, send: Send) -> None:

@@ -8,6 +8,7 @@ from cluster.replication.planner import MEMBERS
 from cluster.replication.sleeping_hosts import hosts_for_etcd
 from node.agent.parts import BaseParts, SchedulerParts
 from node.driver.power_records import IN_USE_NOTE, NOTE_KEY
+from node.features.backup.volumes.automatic import hosts_needed
 from node.features.backup.volumes.catalogue import BackupCatalogue
 from node.ledger.home_record import RecordLocator
 from node.ledger.managed_etcd.ha_status import HaStatusTable
@@ -40,7 +41,7 @@ class HostNeeds:
         names = records.names()
         if self._base.version_monitor.is_upgrading():
             return dict.fromkeys(names, "the cluster is being upgraded")
-        reasons = {}
+        reasons = hosts_needed(self._backups)
         for name in names:
             note = self._base.gossip.state_of(name).get(NOTE_KEY)
             record = self._power.all.get(name)
@@ -54,7 +55,9 @@ class HostNeeds:
     def duties(self) -> dict[str, str]:
         """Return the reasons that also forbid a sleep by hand, because only an operator can move these duties."""
         duties = dict.fromkeys(self._ingress.settings.nodes, "it runs the ingress")
-        for key, _ in self._backups.policies.items():
+        for key, policy in self._backups.policies.items():
+            if policy.is_automatic or self._backups.is_opted_out(key):
+                continue
             for name in filter(None, (self._backups.writer(key), *self._backups.nodes(key))):
                 duties[name] = "it has a volume with backups, or stores such backups"
         return duties

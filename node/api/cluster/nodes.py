@@ -180,7 +180,14 @@ def _volume_risks(context: RequestContext, name: str) -> list[Risk]:
 
 def _backup_risks(backups: VolumeBackups, name: str) -> list[Risk]:
     catalogue = backups.catalogue
-    volumes = [key for key, _ in catalogue.policies.items() if catalogue.nodes(key) == [name]]
+    hosts = {*catalogue.hosts(), *catalogue.asleep()}
+    volumes = [
+        key
+        for key, policy in catalogue.policies.items()
+        if catalogue.nodes(key) == [name]
+        # An available volume gets a new automatic backup at once.
+        and not (policy.is_automatic and (catalogue.is_deleted(key) or catalogue.writer(key) in hosts))
+    ]
     if not volumes:
         return []
     danger = f"{name} holds all backups of these volumes, which are lost: {abbreviate_list(volumes, NAMED_MAX)}."

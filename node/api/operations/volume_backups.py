@@ -47,6 +47,7 @@ class BackupPolicyDocument(msgspec.Struct, frozen=True, kw_only=True):
     `repository` is a node or an S3 address. `error` explains `failing`, and `note` explains any state. `is_moving`
     means that the repository is leaving a cordoned node. `error_code` is `move-failed` if that has failed.
     `nodes` lists all nodes with an up-to-date copy. `verified_unix_s` is when all data was last read and found intact.
+    `is_automatic` means that the volume has no schedule of its own.
     """
 
     name: str
@@ -65,6 +66,7 @@ class BackupPolicyDocument(msgspec.Struct, frozen=True, kw_only=True):
     nodes: list[str] = []
     verified_unix_s: float | None = None
     error_code: str | msgspec.UnsetType = msgspec.UNSET
+    is_automatic: bool = False
 
 
 class BackupStorageBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -120,6 +122,7 @@ def _document(catalogue: BackupCatalogue, key: str) -> BackupPolicyDocument:
         error=catalogue.error(key),
         error_code=status.error_code or msgspec.UNSET,
         note=catalogue.note(key),
+        is_automatic=policy.is_automatic,
         is_moving=catalogue.should_move(key),
     )
 
@@ -160,7 +163,7 @@ async def show_credentials(context: RequestContext, *, backups: VolumeBackups) -
 async def set_policy(
     context: RequestContext, body: BackupPolicyBody, *, backups: VolumeBackups
 ) -> BackupPolicyDocument:
-    """Create or change a volume's backup policy. The first backup starts at once."""
+    """Create or change a volume's own backup policy, which replaces the automatic one. It takes effect at once."""
     for field, least_s in (("every_s", rules.INTERVAL_S_MIN), ("auto_restore_s", rules.AUTO_RESTORE_S_MIN)):
         seconds = getattr(body, field)
         if seconds and not least_s <= seconds <= rules.INTERVAL_S_MAX:
@@ -180,7 +183,10 @@ async def set_policy(
 
 @route("DELETE /v1/volumes/{name}/backups", OF_USER)
 async def remove_policy(context: RequestContext, *, backups: VolumeBackups) -> BackupPolicyDocument:
-    """Delete a volume's backup policy and all its backups. Files in an S3 bucket remain, but become unreadable."""
+    """Delete a volume's backup policy and all its backups. Files in an S3 bucket remain, but become unreadable.
+
+    If the volume exists, its automatic backups start again.
+    """
     key = _key(context)
     catalogue = backups.catalogue
     document = _document(catalogue, key)

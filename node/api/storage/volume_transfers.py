@@ -148,7 +148,7 @@ async def _start(
         return await _check_overwrite(context, transfers.import_(owner, name, _advice(context, RiskCode.INEXACT_COPY)))
     entry = require_volume(context, owner, name)
     if body.kind == "backup":
-        return backups.start_backup(entry)
+        return await backups.start_backup(entry)
     if body.kind == "verify":
         return backups.start_verification(entry)
     if body.kind == "export":

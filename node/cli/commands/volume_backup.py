@@ -44,7 +44,7 @@ _print_policies = output.Table[BackupPolicyDocument](
     VOLUME=lambda policy: policy["name"],
     OWNER=lambda policy: policy["owner"],
     STATE=lambda policy: policy["state"],
-    EVERY=lambda policy: format_duration(policy["every_s"]) if policy["every_s"] else "on request",
+    EVERY=lambda policy: _interval(policy),
     KEEP=lambda policy: policy["keep"],
     LATEST=lambda policy: policy["latest"] and output.age(policy["latest"]["unix_s"]),
     PAUSE=lambda policy: policy["latest"] and f"{policy['latest']['pause_s']:.2f}s",
@@ -52,6 +52,12 @@ _print_policies = output.Table[BackupPolicyDocument](
     REPOSITORY=lambda policy: ",".join(policy.get("nodes", ())) or policy["repository"],
     NOTE=lambda policy: policy["note"],
 )
+
+
+def _interval(policy: BackupPolicyDocument) -> str:
+    if policy.get("is_automatic"):
+        return "automatic"
+    return format_duration(policy["every_s"]) if policy["every_s"] else "on request"
 
 
 def _verified(unix_s: float | None) -> str:
@@ -70,13 +76,14 @@ def _seconds(text: str | None, option: str) -> float | None:
 def backup() -> None:
     """Back up volumes to another node or to S3.
 
-    The volume of the system container NAME is container.NAME.
+    With two or more hosts, every volume is backed up daily, unless it has its own schedule. The volume of the system
+    container NAME is container.NAME.
     """
 
 
 @backup.command("set", short_help="Schedule the backups of a volume.")
 @click.argument("name")
-@click.option("--every", metavar="TIME", help="Interval, or `never` for backups on request only. At first, 1h.")
+@click.option("--every", metavar="TIME", help="Interval, or `never` to opt out of regular backups. At first, 1h.")
 @click.option("--keep", metavar="RULE", help="Retention in hours, days, weeks and months. At first, 24h,7d,4w.")
 @click.option("--before", metavar="COMMAND", help="Run this shell command in a task of the volume before each backup.")
 @click.option("--auto-restore", metavar="TIME", help="Restore elsewhere once the host has failed for TIME, or `never`.")
@@ -86,7 +93,7 @@ def backup() -> None:
 def set_(
     name: str, every: str | None, keep: str | None, before: str | None, auto_restore: str | None, owner: str | None
 ) -> BackupPolicyDocument:
-    """Schedule the backups of a volume, or change the given options. The first backup starts at once."""
+    """Give a volume its own schedule, or change the given options. The first backup starts at once."""
     body: BackupPolicyBody = {
         "keep": keep,
         "before": before,
@@ -129,7 +136,7 @@ def list_(name: str | None, owner: str | None, as_json: bool) -> None:
 @connect.connection_options
 @output.json_option(lambda created: _print_backups([created]))
 def create(name: str, owner: str | None) -> BackupDocument:
-    """Back up a volume now, and wait for the result. Run `fofoca volume backup set` first."""
+    """Back up a volume now, and wait for the result."""
     evaluate(run_transfer(name, owner, {"kind": "backup"}, {}))
     return connect.agents().list_volume_backups(name, owner=owner).json()[-1]
 
@@ -139,7 +146,7 @@ def create(name: str, owner: str | None) -> BackupDocument:
 @OWNER
 @connect.connection_options
 def verify(name: str, owner: str | None) -> None:
-    """Read all data in a volume's repository, and repair damage from its second copy. This also runs every day."""
+    """Read all data in a volume's repository, and repair damage from its second copy. This also runs regularly."""
     evaluate(run_transfer(name, owner, {"kind": "verify"}, {}))
     print(f"The current repository of {name} is intact.")
 
@@ -172,7 +179,7 @@ def credentials(name: str, owner: str | None) -> BackupCredentialsDocument:
 @OWNER
 @connect.connection_options
 def remove(name: str, force: bool, owner: str | None) -> None:
-    """Delete the schedule and all backups of a volume. The volume itself remains."""
+    """Delete the schedule and all backups of a volume. The volume remains, and its automatic backups start again."""
     if not force:
         raise CommandError(
             f"This would delete all backups of {name}. Add --force to confirm. To only stop the schedule, run "

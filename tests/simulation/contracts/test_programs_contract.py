@@ -13,6 +13,7 @@ import pytest
 from node.base.errors import Conflict
 from node.features.backup.volumes.repositories import RemoteRepository, RepositoryHost
 from node.features.backup.volumes.restic import TOP, RepositoryDamaged
+from node.features.backup.volumes.share import DiskShare
 from node.features.ingress import caddy_config
 from node.features.ingress.caddy_process import PORTS, CaddyProcess
 from node.volumes import directories, transfer
@@ -53,7 +54,8 @@ def test_volume_survives_packing_and_other_data_is_refused(check):
 def test_snapshot_is_a_backup_once_completed_and_needs_its_password(check):
     async def contract(edges, directory, _address):
         wire = Wire()
-        RepositoryHost(directory / "repositories", wire.join("n2"), lambda _: "n1")
+        share = DiskShare(directory / "repositories", 0, covers=lambda _: False, report=print)
+        RepositoryHost(directory / "repositories", wire.join("n2"), lambda _: "n1", share)
         repository = RemoteRepository(wire.join("n1"), "n2", "a" * 32)
         restic = edges.restic(repository, {"RESTIC_PASSWORD": "right"}, directory / "work")
         await restic.run("init")

@@ -93,6 +93,11 @@ async def size_of_files(directory: Path) -> int:
     return await trio.to_thread.run_sync(measure)
 
 
+async def listing_digest(volume: Path) -> str:
+    await trio.sleep(RUN_S)
+    return hashlib.sha256(_archive(volume)).hexdigest()
+
+
 class SimulatedView:
     """A view that has a copy of every file."""
 
@@ -115,7 +120,7 @@ class SimulatedView:
 
 
 @asynccontextmanager
-async def open_view(volume: Path, views: Path, _since_unix_s: float) -> AsyncIterator[SimulatedView]:
+async def open_view(volume: Path, views: Path, *_: float) -> AsyncIterator[SimulatedView]:
     directory = views / secrets.token_hex(8)
     try:
         yield SimulatedView(volume, directory)

@@ -148,6 +148,7 @@ STORAGE = {
     "node.host.mounts.mount_calls:detach": nothing,
     "node.features.backup.volumes.restic:run_program": programs.run_program,
     "node.features.backup.volumes.capture:_can_clone": returning(False),
+    "node.features.backup.volumes.changes:listing_digest": programs.listing_digest,
     "node.features.backup.volumes.view:open_view": programs.open_view,
     "node.volumes.directories:fingerprint": lambda path: current_host().disk.fingerprint(path),
     "node.volumes.directories:size_of": programs.size_of_files,

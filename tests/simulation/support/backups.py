@@ -32,7 +32,8 @@ class Volume:
         return response.json()
 
     async def policy(self):
-        return (await self.request("GET", "/v1/volume-backups"))[0]
+        (policy,) = (policy for policy in await self.request("GET", "/v1/volume-backups") if policy["name"] == "data")
+        return policy
 
     async def transfer(self, **body):
         """Run a transfer, and return its error."""

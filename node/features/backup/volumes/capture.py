@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import fcntl
 import os
+import secrets
 import signal
 import tempfile
 import time
@@ -36,6 +37,7 @@ from node.volumes import directories, staging
 from node.volumes.registry import UserVolume
 from node.volumes.user_volumes import UserVolumes
 
+ACTIVITY = "backed up"
 PAUSE_S_MAX = 60.0
 BEFORE_S_MAX = 600.0
 FREEZE_ATTEMPTS = 3
@@ -69,11 +71,20 @@ class Stored(NamedTuple):
 
 
 class Capture:
-    """Reads the volumes of one node. `require_local` raises Conflict if a volume has left the node."""
+    """Reads the volumes of one node. `require_local` raises Conflict if a volume has left the node.
+
+    Below `threshold_bytes` of free space, the node stops or refuses tasks.
+    """
 
     def __init__(
-        self, volumes: UserVolumes, runtime: Runtime, pauses: Pauses, require_local: Callable[[str], object]
+        self,
+        volumes: UserVolumes,
+        runtime: Runtime,
+        pauses: Pauses,
+        require_local: Callable[[str], object],
+        threshold_bytes: int = 0,
     ) -> None:
+        self._threshold_bytes = threshold_bytes
         self._volumes = volumes
         self._runtime = runtime
         self._pauses = pauses
@@ -141,8 +152,9 @@ class Capture:
     async def store(self, restic: Restic, entry: UserVolume, parent: str) -> Stored:
         """Store a consistent snapshot. Files that are unchanged since the snapshot `parent` may be taken from it."""
         path = self._volumes.directory / entry.key
-        if await trio.to_thread.run_sync(_can_clone, path.parent):
-            clone = path.with_name(f"{staging.CLONE}{entry.name}")
+        views = self._volumes.directory / VIEWS
+        if await trio.to_thread.run_sync(_can_clone, path.parent, views):
+            clone = views / secrets.token_hex(8)  # In the owner's directory, it would count towards their quota.
             try:
                 _, unix_s, pause_s = await self._paused(entry, partial(_clone, path, clone))
                 # A clone has new inodes, and a modification time alone does not prove that a file is unchanged.
@@ -157,8 +169,8 @@ class Capture:
         path = self._volumes.directory / entry.key
         fingerprint = directories.fingerprint(path)
         since_unix_s = time.time() - 1
-        async with open_view(path, self._volumes.directory / VIEWS, since_unix_s) as view:
-            with self._volumes.locked(entry.owner, entry.name, "backed up", exclusive=False):
+        async with open_view(path, self._volumes.directory / VIEWS, since_unix_s, self._threshold_bytes) as view:
+            with self._volumes.locked(entry.owner, entry.name, ACTIVITY, exclusive=False):
                 await run_program(["sync", "--file-system", str(path)], {})
                 await view.scan()
                 live = await restic.store(path, parent, is_live=True)
@@ -182,7 +194,7 @@ class Capture:
     async def _paused(self, entry: UserVolume, read: Callable[[], Awaitable[T]]) -> tuple[T, float, float]:
         """Call `read` while nothing can change the volume. Return its result, and the pause's time and duration."""
         async with self._pause_lock:
-            with self._volumes.locked(entry.owner, entry.name, "backed up"):
+            with self._volumes.locked(entry.owner, entry.name, ACTIVITY):
                 return await self._pause_with_retries(entry, read)
 
     async def _pause_with_retries(self, entry: UserVolume, read: Callable[[], Awaitable[T]]) -> tuple[T, float, float]:
@@ -220,9 +232,10 @@ class Capture:
         )
 
 
-def _can_clone(directory: Path) -> bool:
-    """Return whether the file system of `directory` can copy a file without copying its data."""
-    with tempfile.TemporaryFile(dir=directory) as source, tempfile.TemporaryFile(dir=directory) as target:
+def _can_clone(directory: Path, destination: Path) -> bool:
+    """Return whether a file of `directory` can be copied to `destination` without copying its data."""
+    destination.mkdir(mode=0o700, exist_ok=True)
+    with tempfile.TemporaryFile(dir=directory) as source, tempfile.TemporaryFile(dir=destination) as target:
         try:
             fcntl.ioctl(target, FICLONE, source.fileno())
         except OSError as error:
@@ -256,7 +269,7 @@ async def _store_changes(restic: Restic, path: Path, parent: str, since_unix_s: 
 
 
 async def _clone(path: Path, clone: Path) -> None:
-    await trio.to_thread.run_sync(staging.delete, clone)
+    await trio.to_thread.run_sync(staging.delete, clone)  # A pause can be repeated.
     code, _, errors = await run_program(["cp", "-aT", "--reflink=auto", "--", str(path), str(clone)], {})
     if code:
         raise Conflict(f"its files cannot be cloned: {summarize(errors)}")

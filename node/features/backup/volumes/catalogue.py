@@ -11,7 +11,9 @@ from pathlib import Path
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
+from cluster import automatic_backups as automatic
 from cluster.store.replica import Record
 from cluster.volume_backups import (
     COPIES,
@@ -30,6 +32,7 @@ from node.base.errors import Conflict, NodeError, NotFound
 from node.base.processes import proxy_variables
 from node.features.backup.volumes.repositories import CONFIG, RemoteRepository, RepositoryHost
 from node.features.backup.volumes.restic import Restic
+from node.features.backup.volumes.share import DiskShare
 from node.peers.fan_out import Responses, fan_out
 from node.peers.rpc import Peers
 from node.store.credentials import Credentials
@@ -43,9 +46,13 @@ STATUSES = Kind("backup-statuses", BackupStatus)
 LAYOUTS = Kind("backup-layouts", Layout)
 STORAGE = Kind("backup-storage", str)
 """The object `default` is the S3 address for new repositories."""
+SHORTAGES = Kind("backup-shortages", float, is_backed_up=False)
+"""When each host last lacked space for its automatic backups."""
 PASSWORDS = "restic"
 S3_KEYS = "s3"
 S3_VARIABLES = "s3-variables"
+EVERY_S = 3_600.0
+KEEP = "24h,7d,4w"
 LIST_TIMEOUT_S = 20.0
 LOCATE_TIMEOUT_S = 10.0
 CONFIRM_TIMEOUT_S = 10.0
@@ -70,7 +77,7 @@ def with_missing_repositories(records: Sequence[Record], unix_s: float) -> dict[
     objects = {record.key: record for record in records}
     for name, layout in layouts.items():
         if layout.current.nodes:
-            missing = Layout(msgspec.structs.replace(layout.current, is_missing=True), layout.retired)
+            missing = Layout(replace(layout.current, is_missing=True), layout.retired)
             key = LAYOUTS.key(name)
             objects[key] = LAYOUTS.successor(name, objects.get(key), missing, unix_s)
     return objects
@@ -79,7 +86,8 @@ def with_missing_repositories(records: Sequence[Record], unix_s: float) -> dict[
 class BackupCatalogue:
     """Backup policies by OWNER/NAME, and their repositories.
 
-    `hosts` returns the reachable hosts that store volumes. `is_gone` returns whether a host has left permanently.
+    `hosts` returns the reachable hosts that store volumes, and `asleep` the sleeping ones. `is_gone` returns whether a
+    host has left permanently. Below `threshold_bytes` of free space, this node stops or refuses tasks.
     """
 
     def __init__(
@@ -93,13 +101,21 @@ class BackupCatalogue:
         is_cordoned: Callable[[str], bool],
         restic_type: type[Restic],
         emit: Callable[[list[Notice]], object],
-        diskless: Callable[[], set[str]] = set,
+        diskless: Callable[[], set[str]],
+        asleep: Callable[[], Collection[str]],
+        threshold_bytes: int,
     ) -> None:
+        self.asleep = asleep
+        self.threshold_bytes = threshold_bytes
         self._diskless = diskless
         self.policies = Table(registry.store, POLICIES)
         self.statuses = Table(registry.store, STATUSES)
         self.storage = Table(registry.store, STORAGE)
         self._layouts = Table(registry.store, LAYOUTS)
+        self._shortages = Table(registry.store, SHORTAGES)
+        self._keys: dict[str, str] = {}
+        """The key of each family of repositories. It can be outdated."""
+        self.policies.subscribe(self._index)
         self._loads: Counter[str] | None = None
         self._layouts.subscribe(self._forget_loads)
         self.statuses.subscribe(self._forget_loads)
@@ -107,29 +123,69 @@ class BackupCatalogue:
         self._emit = emit
         self._restic_type = restic_type
         self.work = directory / "work"
-        self._registry = registry
+        self.registry = registry
         self._credentials = credentials
         self._peers = peers
         self.hosts = hosts
         self._is_gone = is_gone
         self._is_cordoned = is_cordoned
         self._listings = trio.CapacityLimiter(2)
-        self.local = RepositoryHost(directory, peers, self._writer_of)
+        report = partial(self._shortages.offer_soon, self.node, announce=True)
+        share = DiskShare(directory, threshold_bytes, self._is_automatic, report)
+        self.local = RepositoryHost(directory, peers, self._writer_of, share)
+
+    def _index(self, changes: Mapping[str, BackupPolicy | None]) -> None:
+        self._keys |= {family_of(policy.repository): key for key, policy in changes.items() if policy}
+
+    def _key_of(self, repository: str) -> str:
+        key = self._keys.get(family_of(repository), "")
+        policy = self.policies.get(key)
+        return key if policy and family_of(policy.repository) == family_of(repository) else ""
 
     def _writer_of(self, repository: str) -> str:
-        for key, policy in self.policies.items():
-            if family_of(policy.repository) == family_of(repository):
-                return self.writer(key)
-        return ""
+        key = self._key_of(repository)
+        return key and self.writer(key)
+
+    def _is_automatic(self, repository: str) -> bool:
+        key = self._key_of(repository)
+        return bool(key) and self.require(key).is_automatic
 
     def _volume_node(self, key: str) -> str:
-        return self._registry.node_of(*key.split("/", 1))
+        return self.registry.node_of(*key.split("/", 1))
 
     def writer(self, key: str) -> str:
         """Return the only node that changes a repository: that of the volume, or its own if the volume is deleted."""
         return self._volume_node(key) or next(iter(self.nodes(key)), "")
 
+    def steward(self, key: str) -> str:
+        """Return the writer, or one running host if both the volume and the hosts of its repository are gone."""
+        return self.writer(key) or min(self.hosts(), default="")
+
+    def is_deleted(self, key: str) -> bool:
+        """Return whether a policy's volume was deleted. An absent entry may only be on its way to this node."""
+        policy = self.require(key)
+        entry = self.registry.table.get(key)
+        if entry is None:
+            return bool(policy.deleted_unix_s)
+        return not entry.node or entry.id not in ("", policy.volume_id)
+
     # --- Placement
+
+    def other_hosts(self, node: str) -> set[str]:
+        """Return the running or sleeping hosts that could store the backups of a volume on `node`."""
+        return {*self.hosts(), *self.asleep()} - self._diskless() - {node}
+
+    def copies(self, key: str) -> int:
+        return automatic.COPIES if self.require(key).is_automatic else COPIES
+
+    def shortage(self, key: str) -> float:
+        """Return when a host of a volume's repositories last lacked space, or 0 if none does."""
+        return max((self._shortages.get(node) or 0.0 for node in self._all_nodes(key)), default=0.0)
+
+    def _all_nodes(self, key: str) -> list[str]:
+        layout = self.layout(key)
+        nodes = (node for repository in (layout.current, *layout.retired) for node in repository.nodes)
+        return [node for node in nodes if not self._is_gone(node)]
 
     def layout(self, key: str) -> Layout:
         policy = self.policies.get(key)
@@ -170,7 +226,7 @@ class BackupCatalogue:
         """Return whether a reachable repository lacks a copy, or has one on a worse host than necessary."""
         if set(repository.nodes).isdisjoint(self.hosts()):
             return False
-        return tuple(self.ranked_hosts(key, repository)[:COPIES]) != repository.nodes
+        return tuple(self.ranked_hosts(key, repository)[: self.copies(key)]) != repository.nodes
 
     def should_move(self, key: str) -> bool:
         """Return whether a repository's first node is cordoned, and another node can take the repository."""
@@ -192,7 +248,7 @@ class BackupCatalogue:
         """Change fields of a volume's status, if this node is its writer."""
         policy = self.policies.get(key)
         if policy is not None and self.writer(key) == self.node:
-            status = msgspec.structs.replace(self.status(key), **changes)
+            status = replace(self.status(key), **changes)
             self.statuses.offer_soon(policy.repository, status, announce=True)
 
     async def suspect(self, key: str, repository: Repository, reason: str) -> None:
@@ -201,7 +257,7 @@ class BackupCatalogue:
         def changed(status: BackupStatus | None) -> BackupStatus | None:
             if status is None:
                 return None
-            return msgspec.structs.replace(status, suspicion=reason, check_unix_s=0.0)
+            return replace(status, suspicion=reason, check_unix_s=0.0)
 
         try:
             if not repository.retired_unix_s:
@@ -230,7 +286,7 @@ class BackupCatalogue:
     def is_exposed(self, key: str) -> bool:
         """Return whether a volume has had backups, but would have no intact one after the loss of its host."""
         policy = self.policies.get(key)
-        volume = self._registry.get(*key.split("/", 1))
+        volume = self.registry.get(*key.split("/", 1))
         if policy is None or volume is None or not volume.node:
             return False
         if volume.id and volume.id != policy.volume_id:
@@ -240,15 +296,27 @@ class BackupCatalogue:
             return True
         return bool(layout.current.nodes) and set(self.nodes(key)) <= {volume.node}
 
-    def unreachable_nodes(self, key: str) -> list[str]:
-        return [node for node in self.nodes(key) if node not in self.hosts()]
+    def unreachable_nodes(self, key: str, *, includes_retired: bool = False) -> list[str]:
+        nodes = self._all_nodes(key) if includes_retired else self.nodes(key)
+        return [node for node in nodes if node not in self.hosts()]
+
+    def _usable_hosts(self, key: str) -> set[str]:
+        """Return the running hosts. An automatic backup also counts on the sleeping ones, because it wakes them."""
+        return {*self.hosts(), *(self.asleep() if self.require(key).is_automatic else ())}
 
     def state(self, key: str) -> BackupState:
+        policy = self.policies.get(key)
+        if policy is None:
+            return BackupState.NONE
+        if policy.is_automatic and self._volume_node(key) and self.is_deleted(key):
+            return BackupState.PENDING  # The backups are those of an earlier volume of this name.
         current = self.layout(key).current
         if current.is_missing:
             return BackupState.FAILING
-        is_exposed = self.is_exposed(key) or any(node not in self.hosts() for node in current.nodes)
-        return state_of(self.policies.get(key), self.status(key), time.time(), is_exposed=is_exposed)
+        if policy.deleted_unix_s and self.latest(key):
+            return BackupState.OK
+        is_exposed = self.is_exposed(key) or not self._usable_hosts(key).issuperset(current.nodes)
+        return state_of(policy, self.status(key), time.time(), is_exposed=is_exposed)
 
     def count_damaged(self) -> int:
         """Return the number of volumes in whose backups damage was found recently, even if it was repaired."""
@@ -274,11 +342,15 @@ class BackupCatalogue:
         node = self._volume_node(key)
         if recorded and not self.nodes(key):
             return f"the backups were lost with {recorded[0]}"
-        if unreachable := self.unreachable_nodes(key):
+        usable = self._usable_hosts(key)
+        if unreachable := [holder for holder in self.nodes(key) if holder not in usable]:
             return f"{unreachable[0]} is unreachable"
+        if deleted_unix_s := self.require(key).deleted_unix_s:
+            day = time.strftime("%Y-%m-%d", time.gmtime(deleted_unix_s + automatic.DELETED_S))
+            return f"these backups expire on {day}"
         if not node:
             return "the volume was deleted"
-        if node not in self.hosts():
+        if node not in usable:
             return f"the volume's node {node} is unreachable"
         if self.nodes(key) == [node]:
             return "the repository is on the volume's own node"
@@ -307,28 +379,92 @@ class BackupCatalogue:
         return policy
 
     async def set_policy(self, key: str, volume_id: str, changes: dict[str, object]) -> None:
-        """Create a volume's policy with a new repository, or change some of its fields."""
+        """Create a volume's own policy, or change some of its fields.
+
+        A schedule continues the automatic backups. After an opt-out, they expire like those of a deleted volume.
+        """
+
+        def replaces() -> bool:
+            is_opt_out = changes.get("every_s") == 0
+            return self.is_replaceable(key, volume_id) or (is_opt_out and self.require(key).is_automatic)
+
+        def changed(policy: BackupPolicy) -> BackupPolicy:
+            if policy.is_automatic:
+                self._check_limit(key)
+                policy = replace(policy, is_automatic=False, deleted_unix_s=0.0, every_s=EVERY_S, keep=KEEP)
+            return replace(policy, **changes, volume_id=volume_id, since_unix_s=time.time())
+
+        await self._change_policy(key, volume_id, changed, replaces, reads_kind=True)
+
+    async def set_automatic_policy(self, key: str, volume_id: str) -> None:
+        """Create a volume's policy, unless it has one."""
+        replaces = partial(self.is_replaceable, key, volume_id)
+        await self._change_policy(key, volume_id, lambda policy: policy, replaces, reads_kind=False)
+
+    def is_replaceable(self, key: str, volume_id: str) -> bool:
+        """Return whether a volume has no policy, or an automatic one of an earlier volume or an earlier storage."""
+        policy = self.policies.get(key)
+        if policy is None:
+            return True
+        return policy.is_automatic and (policy.volume_id, policy.s3_url) != (volume_id, self._bucket())
+
+    def is_unused(self, key: str) -> bool:
+        """Return whether no backup was ever attempted under a policy."""
+        layout = self.layout(key)
+        return not (self.status(key).attempt_unix_s or layout.current.nodes or layout.retired)
+
+    def is_opted_out(self, key: str) -> bool:
+        policy = self.policies.get(key)
+        return policy is not None and not policy.every_s and self.is_unused(key)
+
+    def _bucket(self) -> str:
+        return self.storage.get("default") or ""
+
+    async def _change_policy(
+        self,
+        key: str,
+        volume_id: str,
+        change: Callable[[BackupPolicy], BackupPolicy],
+        replaces: Callable[[], bool],
+        *,
+        reads_kind: bool,
+    ) -> None:
+        """Apply `change` to the policy, or to a new automatic one. A replaced policy expires under another name."""
         repository = secrets.token_hex(16)
-        changes = {**changes, "volume_id": volume_id, "since_unix_s": time.time()}
         password = self._credentials.change(PASSWORDS, repository, secrets.token_hex(32).encode())
+        former = self.policies.get(key) if replaces() else None
 
         def changed(old: BackupPolicy | None) -> BackupPolicy:
-            return msgspec.structs.replace(old or self._new_policy(key, repository), **changes)
+            if old is not None and not replaces():
+                return change(old)
+            if old != former:
+                raise Conflict("The volume's backups have just changed. Try again.", code="try-again")
+            new = BackupPolicy(
+                repository=repository,
+                volume_id=volume_id,
+                every_s=automatic.DAY_S,
+                keep=automatic.KEEP,
+                since_unix_s=time.time(),
+                s3_url=self._bucket(),
+                is_automatic=True,
+            )
+            return change(new)
 
-        await self._registry.store.commit(
-            self.policies.change(key, changed, reads_kind=True),
-            password.only_if(lambda: self.policies.get(key) is None),
+        additions = [password]
+        if former is not None:
+            owner, _, name = key.partition("/")
+            expiring = replace(former, deleted_unix_s=former.deleted_unix_s or time.time())
+            additions.append(self.policies.change(f"{owner}/{automatic.former_name(name, former)}", lambda _: expiring))
+        await self.registry.store.commit(
+            self.policies.change(key, changed, reads_kind=reads_kind),
+            *(addition.only_if(replaces) for addition in additions),
         )
 
-    def _new_policy(self, key: str, repository: str) -> BackupPolicy:
+    def _check_limit(self, key: str) -> None:
         owner, _, _ = key.partition("/")
-        owned_keys = [volume_key for volume_key, _ in self.policies.items() if volume_key.startswith(f"{owner}/")]
-        if len(owned_keys) >= VOLUMES_PER_OWNER_MAX:
+        owned = [policy for other_key, policy in self.policies.items() if other_key.startswith(f"{owner}/")]
+        if sum(not policy.is_automatic for policy in owned) >= VOLUMES_PER_OWNER_MAX:
             raise Conflict(f"{owner} has backups of {VOLUMES_PER_OWNER_MAX} volumes. Delete some first.")
-        s3_url = self.storage.get("default") or ""
-        return BackupPolicy(
-            repository=repository, volume_id="", every_s=3600, keep="24h,7d,4w", since_unix_s=0, s3_url=s3_url
-        )
 
     async def set_storage(self, url: str, key_id: str, secret: str, variables: Mapping[str, str]) -> None:
         """Choose the bucket for new repositories. The keys of earlier buckets remain for their repositories."""
@@ -337,13 +473,13 @@ class BackupCatalogue:
             changes.append(self._credentials.change(S3_KEYS, url, msgspec.json.encode((key_id, secret))))
             encoded = msgspec.json.encode(variables) if variables else None
             changes.append(self._credentials.change(S3_VARIABLES, url, encoded))
-        await self._registry.store.commit(*changes)
+        await self.registry.store.commit(*changes)
 
     async def remove(self, key: str) -> None:
         """Delete a policy, its password, and its repository on every reachable host."""
         policy = self.require(key)
         layout = self.layout(key)
-        await self._registry.store.commit(
+        await self.registry.store.commit(
             self._layouts.change(policy.repository, lambda _: None),
             self.policies.change(key, lambda _: None),
             self.statuses.change(policy.repository, lambda _: None),
@@ -415,7 +551,7 @@ class BackupCatalogue:
             with trio.move_on_after(LIST_TIMEOUT_S) as scope:
                 async with self._listings:
                     listed = await self._list(key, repository)
-                backups += [msgspec.structs.replace(backup, is_damaged=repository.is_damaged) for backup in listed]
+                backups += [replace(backup, is_damaged=repository.is_damaged) for backup in listed]
             if scope.cancelled_caught and not repository.retired_unix_s:
                 raise Conflict(f"The backup repository did not respond within {LIST_TIMEOUT_S:g} s. Try again.")
         return sorted(backups, key=lambda backup: backup.unix_s)
@@ -457,9 +593,9 @@ class BackupCatalogue:
     async def _confirm_writer(self, key: str) -> None:
         """Raise Conflict unless this node still has the volume. Unlike a node, a bucket accepts any writer."""
         with trio.move_on_after(CONFIRM_TIMEOUT_S) as scope:
-            while not await self._registry.store.confirm_current(CONFIRM_TIMEOUT_S):  # noqa: ASYNC110
+            while not await self.registry.store.confirm_current(CONFIRM_TIMEOUT_S):  # noqa: ASYNC110
                 await trio.sleep(1)  # A long backup must survive an election in etcd.
         if scope.cancelled_caught:
             raise Conflict(f"{self.node} cannot reach a quorum to confirm that it still has the volume")
-        if self.writer(key) != self.node:
+        if self.steward(key) != self.node:
             raise Conflict(f"the volume is no longer on {self.node}")

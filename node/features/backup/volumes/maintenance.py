@@ -13,6 +13,7 @@ import time
 import trio
 from msgspec.structs import replace
 
+from cluster import automatic_backups as automatic
 from cluster import volume_backups as rules
 from cluster.volume_backups import Layout, Repository
 from node.base import logs
@@ -135,7 +136,7 @@ class Maintenance:
         """Delete the copies that others have replaced, if all of those are present."""
         catalogue = self._catalogue
         holders, _ = await catalogue.locate(repository)
-        if len(holders) == rules.COPIES and tuple(holders) == repository.nodes:
+        if len(holders) == catalogue.copies(self._key) and tuple(holders) == repository.nodes:
             await catalogue.destroy(repository, [node for node in catalogue.hosts() if node not in holders])
 
     async def _copy(self, repository: Repository, holder: str, *, deletes: bool) -> tuple[Repository, str]:
@@ -159,8 +160,9 @@ class Maintenance:
                 log.warning("cannot copy a backup repository", volume=self._key, node=node, why=reason)
                 continue
             nodes.append(node)
-            if len(nodes) == rules.COPIES:
-                reason = ""
+            if len(nodes) == catalogue.copies(self._key):
+                if nodes != [catalogue.node]:
+                    reason = ""
                 break
         return replace(repository, nodes=tuple(nodes), is_missing=False), reason
 
@@ -174,24 +176,53 @@ class Maintenance:
 
     async def prune(self, restic: Restic, listing: Listing) -> None:
         """Delete the expired backups, and everything that failed attempts have left."""
-        await self._sweep(restic.location)
-        retained_ids = rules.retained(listing.backups, self._policy.keep)
-        expired_ids = [backup.id for backup in listing.backups if backup.id not in retained_ids]
-        await restic.prune([*listing.incomplete, *expired_ids])
+        if self._policy.is_automatic:
+            await self._retain(restic, listing, automatic.retained_ids(listing.backups))
+        else:
+            await self._retain(restic, listing, rules.retained(listing.backups, self._policy.keep))
         for repository in self._layout.retired:
             if listing.backups and rules.has_expired(repository, self._policy.keep, listing.backups[-1]):
                 await self._delete_retired(repository)
 
+    async def _retain(self, restic: Restic, listing: Listing, retained_ids: set[str]) -> None:
+        await self._sweep(restic.location)
+        expired_ids = [backup.id for backup in listing.backups if backup.id not in retained_ids]
+        self._catalogue.record(self._key, backup_count=len(listing.backups))
+        await restic.prune([*listing.incomplete, *expired_ids])
+        self._catalogue.record(self._key, backup_count=len(retained_ids))
+
+    async def give_up_space(self) -> None:
+        """Delete the retired repositories, or else the older half of the backups. The latest one always remains."""
+        catalogue = self._catalogue
+        current = self._layout.current
+        restic = catalogue.restic(self._key, current, current.nodes[0])
+        listing = await restic.snapshots()
+        reachable = [old for old in self._layout.retired if set(old.nodes) & set(catalogue.hosts())]
+        if reachable and listing.backups:
+            for repository in reachable:
+                await self._delete_retired(repository)
+        else:
+            await restic.unlock()
+            await self._retain(restic, listing, automatic.retained_ids(listing.backups, is_short=True))
+
+    async def empty_buckets(self) -> None:
+        """Delete the data of all repositories in S3, which nobody can do without their password."""
+        for repository in (self._layout.current, *self._layout.retired):
+            await self._empty_bucket(repository)
+
+    async def _empty_bucket(self, repository: Repository) -> None:
+        restic = self._catalogue.restic(self._key, repository, "")
+        try:
+            listing = await restic.snapshots()
+            live = [listing.live] if listing.live else []
+            await restic.prune([*listing.incomplete, *live, *(backup.id for backup in listing.backups)])
+        except Conflict as error:
+            log.warning("cannot empty an expired repository", repository=restic.location, why=str(error))
+
     async def _delete_retired(self, repository: Repository) -> None:
         catalogue = self._catalogue
         if self._policy.s3_url:
-            restic = catalogue.restic(self._key, repository, "")
-            try:
-                listing = await restic.snapshots()
-                live = [listing.live] if listing.live else []
-                await restic.prune([*listing.incomplete, *live, *(backup.id for backup in listing.backups)])
-            except Conflict as error:
-                log.warning("cannot empty an expired repository", repository=restic.location, why=str(error))
+            await self._empty_bucket(repository)
         else:
             await catalogue.destroy(repository, catalogue.hosts())
         retired = tuple(other for other in self._layout.retired if other != repository)

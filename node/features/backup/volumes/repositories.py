@@ -17,6 +17,7 @@ import trio
 
 from node.base.errors import Conflict
 from node.features.backup.volumes import fingerprints
+from node.features.backup.volumes.share import DiskShare
 from node.host.durable_file import sync_directory
 from node.peers.method import Method, Response, msgpack
 from node.peers.rpc import Peers
@@ -57,7 +58,8 @@ _READ = Method(METHOD.name, METHOD.request, msgpack(bytes))
 class RepositoryHost:
     """Serves the repositories in `directory`. `writer_of` returns the only node that may change a repository."""
 
-    def __init__(self, directory: Path, peers: Peers, writer_of: Callable[[str], str]) -> None:
+    def __init__(self, directory: Path, peers: Peers, writer_of: Callable[[str], str], share: DiskShare) -> None:
+        self.share = share
         self._directory = directory
         self._writer_of = writer_of
         peers.register(METHOD, self._on_call)
@@ -74,9 +76,23 @@ class RepositoryHost:
         if call.action in ("write", "delete", "sweep", "audit") and self._writer_of(call.repository) != sender:
             raise Conflict(f"the volume is no longer on {sender}")
         try:
-            return await trio.to_thread.run_sync(self._perform, call)
+            return await self._perform_within_share(call)
         except OSError as error:
             raise Conflict(f"cannot {call.action} a file of the repository: {error.strerror or error}") from None
+
+    async def _perform_within_share(self, call: FileCall) -> FileResult:
+        is_covered = self.share.covers(call.repository)
+        # The other files are small, and a repository cannot be pruned without writing them.
+        if is_covered and call.action == "write" and call.name.startswith("data/") and call.data:
+            await self.share.admit(call.repository, len(call.data))
+        result = await trio.to_thread.run_sync(self._perform, call)
+        if call.action in ("destroy", "sweep") or (call.action == "delete" and call.name.startswith("data/")):
+            self.share.forget_size(call.repository)
+        if is_covered and call.action == "sweep":
+            assert isinstance(result, int)
+            room_bytes, _ = await self.share.room()
+            return min(result, room_bytes)
+        return result
 
     def _perform(self, call: FileCall) -> FileResult:
         root = self._directory / call.repository

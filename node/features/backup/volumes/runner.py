@@ -9,12 +9,22 @@ from pathlib import Path
 
 import trio
 
-from cluster.volume_backups import LONG_PAUSE_CODE, MOVE_FAILED, RETRY_S, BackupPolicy, is_due, is_verification_due
+from cluster import automatic_backups as automatic
+from cluster.volume_backups import (
+    LONG_PAUSE_CODE,
+    MOVE_FAILED,
+    RETRY_S,
+    VERIFY_S,
+    BackupPolicy,
+    is_due,
+    is_verification_due,
+)
 from node.base import logs
 from node.base.errors import Conflict, NodeError
 from node.containers.runtime.runtime import Runtime
-from node.features.backup.volumes import link_targets, restorer
-from node.features.backup.volumes.capture import Capture, PauseTooLong
+from node.features.backup.volumes import changes, link_targets, restorer
+from node.features.backup.volumes.automatic import AutomaticPolicies
+from node.features.backup.volumes.capture import ACTIVITY, Capture, PauseTooLong
 from node.features.backup.volumes.catalogue import BackupCatalogue
 from node.features.backup.volumes.locks import RepositoryLocks
 from node.features.backup.volumes.maintenance import Maintenance, report_local_copies
@@ -34,17 +44,21 @@ from node.volumes import staging
 from node.volumes.registry import UserVolume
 from node.volumes.transfer import Transfer
 from node.volumes.transfers import VolumeTransfers
-from node.volumes.user_volumes import UserVolumes
+from node.volumes.user_volumes import UserVolumes, VolumeLocked
 from scheduler.model import released_reasons
 from scheduler.model.job_warning import as_advice, as_cost
 from scheduler.model.reasons import MOVE_FAILED_CODE
 
 CHECK_S = 2.0
+AUTOMATIC_CHECK_S = 10.0
+"""Every volume has an automatic policy, so these are checked less often."""
 BACKUPS_AT_ONCE = 2
 BACKUP_S_MAX = 86_400.0
 LOCAL_COPIES_S = 15.0
 REPLACE_COPY_S = 600.0
 """How long a host can be unreachable between two backups before its copy is replaced. A reboot takes less."""
+
+Work = Callable[[str], Awaitable[None]]
 
 log = logs.get("backups")
 
@@ -60,13 +74,15 @@ class VolumeBackups:
         transfers: VolumeTransfers,
         runtime: Runtime,
         pauses: Pauses,
+        automatic_policies: AutomaticPolicies,
     ) -> None:
+        self._automatic_policies = automatic_policies
         self.catalogue = catalogue
         self._node = node
         self._volumes = volumes
         self._transfers = transfers
         self._pauses = pauses
-        self._capture = Capture(volumes, runtime, self._pauses, self._require_local)
+        self._capture = Capture(volumes, runtime, self._pauses, self._require_local, catalogue.threshold_bytes)
         self._slots = trio.CapacityLimiter(BACKUPS_AT_ONCE)
         self._locks = RepositoryLocks(catalogue)
         self._scheduled: set[str] = set()
@@ -81,6 +97,10 @@ class VolumeBackups:
         self._claim_after_s: dict[str, float] = {}
         self._reachable_s: dict[str, float] = {}
         """When all copies of each volume's repository were last reachable."""
+        self._automatic: dict[str, trio.CancelScope] = {}
+        """The one automatic backup that is running, which leaves a slot for those that users have scheduled."""
+        self._check_automatic_s = 0.0
+        self._postponed_s: dict[str, float] = {}
         self._has_policies = trio.Event()
         catalogue.policies.subscribe(lambda changes: self._has_policies.set() if changes else None)
 
@@ -97,8 +117,11 @@ class VolumeBackups:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_local_copies)
             while True:
+                checks_automatic = trio.current_time() >= self._check_automatic_s
+                if checks_automatic:
+                    self._check_automatic_s = trio.current_time() + AUTOMATIC_CHECK_S
                 for key, policy in self.catalogue.policies.items():
-                    if key in self._scheduled:
+                    if key in self._scheduled or (policy.is_automatic and not checks_automatic):
                         continue
                     work = self._due_work(key, policy)
                     if work is not None:
@@ -111,11 +134,12 @@ class VolumeBackups:
             try:
                 if self._volumes.has_disk:
                     await report_local_copies(self.catalogue)
+                    await self.catalogue.local.share.check()
             except OSError as error:
                 log.warning("cannot list the backup repositories", why=str(error))
             await trio.sleep(LOCAL_COPIES_S)
 
-    def _due_work(self, key: str, policy: BackupPolicy) -> Callable[[str], Awaitable[None]] | None:
+    def _due_work(self, key: str, policy: BackupPolicy) -> Work | None:
         catalogue = self.catalogue
         if key in self._restores and self._restores[key].finished.is_set():
             self._finish_restore(key)
@@ -131,17 +155,69 @@ class VolumeBackups:
         if not unreachable or key not in self._reachable_s:
             self._reachable_s[key] = trio.current_time()
         can_verify = not unreachable and self._verification_slot.available_tokens
-        if can_verify and is_verification_due(status, time.time()):
+        if policy.is_automatic and not unreachable and self._must_give_up_space(key):
+            return self._give_up_space
+        verify_s = automatic.VERIFY_S if policy.is_automatic else VERIFY_S
+        if can_verify and is_verification_due(status, time.time(), verify_s):
             return self._verify_in_background
-        is_stored = self._volumes.registry.node_of(*key.split("/", 1))
-        if is_stored and is_due(policy, status, time.time(), is_exposed=catalogue.is_exposed(key)):
-            return self.back_up
+        if backup := self._due_backup(key, policy, unreachable):
+            return backup
         is_waiting_for_host = bool(unreachable) and trio.current_time() < self._reachable_s[key] + REPLACE_COPY_S
         if trio.current_time() < self._distribute_after_s.get(key, 0.0):
             return None
         if catalogue.should_move(key) or (self._needs_copying(key) and not is_waiting_for_host):
             return self._distribute
         return None
+
+    def _due_backup(self, key: str, policy: BackupPolicy, unreachable: list[str]) -> Work | None:
+        catalogue = self.catalogue
+        if not self._volumes.registry.node_of(*key.split("/", 1)) or catalogue.is_opted_out(key):
+            return None
+        if not policy.is_automatic:
+            is_exposed = catalogue.is_exposed(key)
+            return self.back_up if is_due(policy, catalogue.status(key), time.time(), is_exposed=is_exposed) else None
+        if not self._is_automatic_due(key, policy, unreachable):
+            return None
+        self._automatic[key] = trio.CancelScope()
+        return self._back_up_automatically
+
+    def _is_automatic_due(self, key: str, policy: BackupPolicy, unreachable: list[str]) -> bool:
+        catalogue = self.catalogue
+        now_s = trio.current_time()
+        status = catalogue.status(key)
+        is_exposed = catalogue.is_exposed(key) or not set(unreachable) <= set(catalogue.asleep())
+        if not automatic.is_due(policy, status, time.time(), is_exposed=is_exposed):
+            if not is_exposed:  # A sleeping host gets its time to start once the backup is due.
+                self._reachable_s[key] = now_s
+            return False
+        if unreachable and now_s < self._reachable_s[key] + REPLACE_COPY_S:
+            return False
+        if self._automatic or now_s < self._postponed_s.get(key, 0.0) or catalogue.is_deleted(key):
+            return False
+        return bool(policy.s3_url) or not catalogue.other_hosts(self._node).isdisjoint(catalogue.hosts())
+
+    async def _back_up_automatically(self, key: str) -> None:
+        """Back up a volume if it has changed. A user's transfer or deletion of the volume interrupts this."""
+        self._postponed_s.pop(key, None)
+        try:
+            with self._automatic[key] as scope, self._volumes.interruptible(key, ACTIVITY, scope):
+                await self.back_up(key, is_optional=True)
+            if scope.cancelled_caught:
+                self._postponed_s[key] = trio.current_time() + RETRY_S
+        finally:
+            del self._automatic[key]
+
+    def _must_give_up_space(self, key: str) -> bool:
+        catalogue = self.catalogue
+        status = catalogue.status(key)
+        if catalogue.shortage(key) in (0.0, status.shortage_unix_s) or not catalogue.nodes(key):
+            return False
+        return status.backup_count > 1 or bool(catalogue.layout(key).retired)
+
+    async def _give_up_space(self, key: str) -> None:
+        self.catalogue.record(key, shortage_unix_s=self.catalogue.shortage(key))
+        async with self._locks.held(key), self._slots:
+            await Maintenance(self.catalogue, key).give_up_space()
 
     def _finish_restore(self, key: str) -> None:
         if self._restores.pop(key).status.error:
@@ -237,10 +313,11 @@ class VolumeBackups:
         finally:
             del self._verifications[key]
 
-    def _interrupt_verification(self, key: str) -> None:
-        """Cancel a scheduled verification, which can take hours. It remains due."""
-        if key in self._verifications:
-            self._verifications[key].cancel()
+    def _interrupt(self, key: str) -> None:
+        """Cancel a scheduled verification or an automatic backup, which can take hours. They remain due."""
+        for scopes in (self._verifications, self._automatic):
+            if key in scopes:
+                scopes[key].cancel()
 
     async def _verify(self, key: str) -> None:
         try:
@@ -252,7 +329,7 @@ class VolumeBackups:
             raise
         self.catalogue.record(key, check_unix_s=time.time())
 
-    async def _run_scheduled(self, key: str, work: Callable[[str], Awaitable[None]]) -> None:
+    async def _run_scheduled(self, key: str, work: Work) -> None:
         try:
             await work(key)
         except (NodeError, OSError) as error:
@@ -262,24 +339,35 @@ class VolumeBackups:
             await trio.sleep(RETRY_S)
         finally:
             self._scheduled.discard(key)
+            self._check_automatic_s = 0.0
 
-    def start_backup(self, entry: UserVolume) -> Transfer:
-        """Start a backup on request. Raises NotFound if the volume has no policy."""
+    async def start_backup(self, entry: UserVolume) -> Transfer:
+        """Start a backup on request. Raises NotFound if the volume has no policy, and cannot have an automatic one."""
+        await self._automatic_policies.add(entry)
         self.catalogue.require(entry.key)
         return self._start_requested(entry, partial(self.back_up, entry.key))
 
-    async def back_up(self, key: str) -> None:
-        """Back up a local volume, apply its retention, and record the outcome. Raises NodeError or OSError."""
+    async def back_up(self, key: str, *, is_optional: bool = False) -> None:
+        """Back up a local volume, apply its retention, and record the outcome. Raises NodeError or OSError.
+
+        An optional backup is skipped if the volume is unchanged, and postponed if a transfer is using it.
+        """
         async with self._locks.held(key), self._slots:
             started_unix_s = time.time()
             try:
-                await _within_a_day(partial(self._back_up, key))
+                await _within_a_day(partial(self._back_up, key, is_optional=is_optional))
             except (NodeError, OSError) as failure:
+                if is_optional and isinstance(failure, VolumeLocked):
+                    self._postponed_s[key] = trio.current_time() + RETRY_S
+                    return
                 self._note_damage(key, failure)
                 code = LONG_PAUSE_CODE if isinstance(failure, PauseTooLong) else ""
-                self.catalogue.record(key, attempt_unix_s=time.time(), error=str(failure), error_code=code)
+                failures = self.catalogue.status(key).failures + 1
+                self.catalogue.record(
+                    key, attempt_unix_s=time.time(), error=str(failure), error_code=code, failures=failures
+                )
                 raise
-            self.catalogue.record(key, attempt_unix_s=started_unix_s, error="", error_code="")
+            self.catalogue.record(key, attempt_unix_s=started_unix_s, error="", error_code="", failures=0)
 
     def _require_local(self, key: str) -> UserVolume:
         owner, _, name = key.partition("/")
@@ -296,7 +384,7 @@ class VolumeBackups:
             raise Conflict("no task has used the volume yet")
         return entry
 
-    async def _back_up(self, key: str) -> None:
+    async def _back_up(self, key: str, *, is_optional: bool) -> None:
         self._require_local(key)
         await Maintenance(self.catalogue, key).audit()
         if self.catalogue.status(key).suspicion:  # A new backup would share the damaged data.
@@ -306,6 +394,13 @@ class VolumeBackups:
                 log.warning("a repository failed its verification", volume=key, why=str(error))
         maintenance = Maintenance(self.catalogue, key)
         restic = await maintenance.open_for_writing()
+        digest = ""
+        if self.catalogue.require(key).is_automatic:
+            digest = await changes.listing_digest(self._volumes.directory / key)
+        status = self.catalogue.status(key)
+        if is_optional and digest and digest == status.listing_digest and status.latest and not status.error:
+            self.catalogue.record(key, unchanged_unix_s=time.time())
+            return
         if not self._volumes.registry.store.has_quorum_writes:
             restic.slow_fence = partial(self._watch_claims, key, restic)
         async with restic.cached():
@@ -321,7 +416,7 @@ class VolumeBackups:
                 await self._clean_up(key, restic, maintenance)
                 raise
             listing = await self._list_as_writer(key, restic)
-            self.catalogue.record(key, latest=listing.backups[-1])
+            self.catalogue.record(key, latest=listing.backups[-1], listing_digest=digest)
             try:
                 await maintenance.prune(restic, listing)
             except Conflict:
@@ -387,7 +482,7 @@ class VolumeBackups:
         policy = self.catalogue.require(key)
 
         async def fetch(transfer: Transfer, directory: Path) -> Path:
-            self._interrupt_verification(key)
+            self._interrupt(key)
             async with self._locks.held(key):  # The repository must not move or be pruned meanwhile.
                 warnings = await restorer.fetch(self.catalogue, key, backup, directory, is_partial=is_partial)
             transfer.status.warnings += map(as_cost, warnings)

@@ -82,11 +82,12 @@ def _require_unread(summary: Summary, placeholder_count: int) -> str:
 
 
 @asynccontextmanager
-async def open_view(volume: Path, views: Path, since_unix_s: float) -> AsyncIterator[View]:
+async def open_view(volume: Path, views: Path, since_unix_s: float, threshold_bytes: int) -> AsyncIterator[View]:
     """Run a worker during the block, and delete its files afterwards. Raises OSError."""
     scratch = views / secrets.token_hex(8)
     mount_prefix = ["unshare", "--mount", "sh", "-c", _IN_MOUNT, str(volume)]
     command = [sys.executable, "-I", "-S", str(WORKER), str(volume), str(scratch), str(int(since_unix_s * 1e9))]
+    command.append(str(threshold_bytes))
     pipe = subprocess.PIPE
     worker = await start_process(
         [*mount_prefix, "setpriv", "--pdeathsig", "KILL", *command], stdin=pipe, stdout=pipe, stderr=pipe

@@ -1,6 +1,6 @@
 """Build a view of a volume: a directory tree with the state that the volume had during a short pause.
 
-    python -I -S view_worker.py VOLUME SCRATCH SINCE_UNIX_NS
+    python -I -S view_worker.py VOLUME SCRATCH SINCE_UNIX_NS THRESHOLD_BYTES
 
 The view has a copy of each file that may differ from the live snapshot, which restic stores between `scan` and
 `capture`. Every other file is a placeholder, which has the original's size and metadata but no data.
@@ -81,7 +81,8 @@ class RenameWatch:
 class View:
     """The view of the current directory, at `scratch/view`. The file system was synced after `since_ns`."""
 
-    def __init__(self, scratch: bytes, since_ns: int) -> None:
+    def __init__(self, scratch: bytes, since_ns: int, threshold_bytes: int = 0) -> None:
+        self._reserve_bytes = max(FREE_BYTES_MIN, threshold_bytes)
         self._view = scratch + b"/view/"
         self._copies = scratch + b"/copies/"
         self._since_ns = since_ns
@@ -165,7 +166,7 @@ class View:
         disk = os.statvfs(self._copies)
         needed_bytes = copy_bytes + len(self._captured) * 4096
         lacks_inodes = disk.f_files > 0 and 2 * len(self._captured) > disk.f_favail
-        if lacks_inodes or 2 * needed_bytes > disk.f_bavail * disk.f_frsize - FREE_BYTES_MIN:
+        if lacks_inodes or 2 * needed_bytes > disk.f_bavail * disk.f_frsize - self._reserve_bytes:
             raise OSError("the disk has too little free space for a copy of the changed files")
 
     def add_placeholders(self) -> int:
@@ -269,14 +270,14 @@ def _set_metadata(path: bytes, entry: Entry) -> None:
     os.utime(path, ns=(entry.mtime_ns, entry.mtime_ns), follow_symlinks=False)
 
 
-def main(volume: bytes, scratch: bytes, since_ns: bytes) -> None:
+def main(volume: bytes, scratch: bytes, since_ns: bytes, threshold_bytes: bytes) -> None:
     gc.disable()  # The entries have no cycles, and a collection would extend the pause.
     scratch = os.path.abspath(scratch)
     os.chdir(volume)
     os.makedirs(scratch, mode=0o700)
     if "system.posix_acl_default" in _attribute_names(scratch):
         os.removexattr(scratch, "system.posix_acl_default")
-    view = View(scratch, int(since_ns))
+    view = View(scratch, int(since_ns), int(threshold_bytes))
     for line in sys.stdin:
         method = getattr(view, line.strip())
         os.write(sys.stdout.fileno(), b"%d\n" % method())

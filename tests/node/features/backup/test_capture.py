@@ -175,7 +175,7 @@ def empty_repository(tmp_path_factory):
 
 @pytest.fixture
 def volume(tmp_path, empty_repository, monkeypatch):
-    monkeypatch.setattr(capture, "_can_clone", lambda _: False)
+    monkeypatch.setattr(capture, "_can_clone", lambda *_: False)
     return Volume(tmp_path, shutil.copytree(empty_repository, tmp_path / "repository"))
 
 

@@ -1,0 +1,51 @@
+"""List the volumes whose backups are impossible, failing or late."""
+
+from __future__ import annotations
+
+from typing import Literal, NamedTuple
+
+from cluster.volume_backups import BackupState
+from node.features.backup.volumes.catalogue import BackupCatalogue
+from node.volumes.registry import UserVolume
+
+
+class Shortfall(NamedTuple):
+    """What is wrong with the backups of the volume `key` on `node`. `reason` is a phrase, `instruction` a sentence."""
+
+    kind: Literal["impossible", "failing", "late"]
+    key: str
+    node: str
+    reason: str
+    instruction: str
+
+
+def find(catalogue: BackupCatalogue) -> list[Shortfall]:
+    """Return the shortfalls of the volumes whose hosts are running or asleep. The others need a restore instead."""
+    present = {*catalogue.hosts(), *catalogue.asleep()}
+    has_other_host = {node: bool(catalogue.other_hosts(node)) for node in present}
+    found = (
+        _shortfall(catalogue, volume, has_other_host=has_other_host[volume.node])
+        for volume in catalogue.registry.of("")
+        if volume.node in present and volume.created
+    )
+    return [shortfall for shortfall in found if shortfall is not None]
+
+
+def _shortfall(catalogue: BackupCatalogue, volume: UserVolume, *, has_other_host: bool) -> Shortfall | None:
+    key = volume.key
+    policy = None if catalogue.is_replaceable(key, volume.id) else catalogue.policies.get(key)
+    if policy is None and not volume.needs_backups:
+        return None
+    if catalogue.is_opted_out(key):
+        return None
+    bucket = policy.s3_url if policy else catalogue.storage.get("default")
+    if not (bucket or has_other_host or (policy and catalogue.unreachable_nodes(key))):
+        instruction = "Add a host with `fofoca cluster invite`, or choose a bucket with `fofoca volume backup storage`."
+        return Shortfall("impossible", key, volume.node, "no other host can store a backup", instruction)
+    state = catalogue.state(key) if policy else BackupState.NONE
+    instruction = f"Remove the cause, and run `fofoca volume backup create --owner {volume.owner} {volume.name}`."
+    if state is BackupState.FAILING:
+        return Shortfall("failing", key, volume.node, catalogue.error(key), instruction)
+    if state is BackupState.LATE:
+        return Shortfall("late", key, volume.node, catalogue.note(key) or "no recent backup has finished", instruction)
+    return None
