@@ -1,4 +1,4 @@
-"""The agents back up the cluster's state by themselves."""
+"""The agents back up the cluster's state by themselves, and a backup on request adds images and files."""
 
 from __future__ import annotations
 
@@ -8,7 +8,8 @@ import trio
 
 from node.features.backup import archive
 from node.features.backup.snapshot_directory import SnapshotDirectory
-from tests.simulation.cluster import HostSpec, simulated
+from tests.simulation.cluster import IMAGE, HostSpec, image_archive, simulated
+from tests.simulation.commands.shell import with_shell
 from tests.simulation.edges.disk import BLOCK_BYTES, BLOCKS
 from tests.simulation.support.batch_jobs import submit
 
@@ -94,3 +95,23 @@ async def test_other_host_takes_the_snapshot_if_a_disk_is_low_and_damaged_copy_i
     cluster.hosts["n3"].start()
     await trio.sleep(400)
     assert len(opened(cluster, "n3")) == 1
+
+
+@with_shell
+def test_backup_has_the_images_and_files_or_fails(shell):
+    shell.start_cluster([HostSpec()] * 2)
+    shell.ok("service", "deploy", "web", "--image", IMAGE, "--", "sleep", "9999")
+    shell.call(shell.cluster.request, "n1", "PUT", f"/v1/images/{IMAGE}", content=image_archive(b"newer"))
+    (shell.home / "text").write_text("correct horse")
+    job = shell.ok("submit", "--hold", "--image", IMAGE, "--upload", "text", "--", "true").out.strip()
+    backup = ("cluster", "backup", "saved", "--passphrase-file", "text")
+    assert "Images included: 2. Uploads and artifacts included: 1." in shell.ok(*backup).out
+    complete = (shell.home / "saved").read_bytes()
+
+    for host in shell.cluster.hosts.values():
+        for upload in host.data_dir.glob("files/user-*/*"):
+            upload.write_bytes(bytes(upload.stat().st_size))
+    failed = shell(*backup)
+    assert (failed.code, f"the files of job {job}" in failed.err, "--partial" in failed.err) == (2, True, True), failed
+    assert (shell.home / "saved").read_bytes() == complete
+    assert f"lack their uploads: job {job}" in shell.ok(*backup, "--partial", "--images", "unused").out

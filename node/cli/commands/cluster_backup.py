@@ -86,6 +86,7 @@ def backup(file: Path, passphrase_file: Path | None, partial: bool, directory: s
 @click.option("--check", is_flag=True, help="Only verify the backup and print its contents.")
 @click.option("--keep-config", is_flag=True, help="Use the existing configuration file, and do not start the agent.")
 @click.option("--part", default=1, show_default=True, type=click.IntRange(1), help="Part of a large backup to restore.")
+@click.option("--partial", is_flag=True, help="Restore a snapshot even if jobs or their files are missing.")
 @click.option(
     "--data-from", metavar="PATH", multiple=True, type=click.Path(exists=True, path_type=Path),
     help="Take missing images and files from another backup, or from an old host's data directory. Can be repeated.",
@@ -107,6 +108,7 @@ def restore(
     path: Path,
     force: bool,
     as_json: bool,
+    partial: bool,
     data_from: tuple[Path, ...],
     files: Path | None,
 ) -> None:
@@ -124,7 +126,7 @@ def restore(
     require_linux("`fofoca cluster restore`", or_macos=True)
     from node.config import agent
     from node.features.backup import stored_data
-    from node.features.backup.restore import require_readable, require_restorable
+    from node.features.backup.restore import require_complete_snapshot, require_readable, require_restorable
     from node.features.backup.summary import summarize
     from node.peers.joining import host_setup
 
@@ -148,6 +150,8 @@ def restore(
             _report(file, contents, summary, f"{file} is intact.", as_json, saved)
             return
         require_linux("`fofoca cluster restore` without --check")
+        if isinstance(attachments, stored_data.DataDirectorySource) and not partial:
+            require_complete_snapshot(contents, summary, saved)
         config = agent.load(path) if keep_config else host_setup.existing_config(path)
         if writes_config:
             host_start.check_host(config, force)

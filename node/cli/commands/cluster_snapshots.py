@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from fofoca.local_system import require_linux
 from node.cli import output
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
@@ -41,6 +42,7 @@ def _print(listing: SnapshotsDocument) -> None:
 
 
 def _read_directory(root: Path) -> SnapshotsDocument:
+    require_linux("`fofoca cluster snapshots DIRECTORY`", or_macos=True)
     from node.features.backup.snapshot_directory import SnapshotDirectory
 
     directory = SnapshotDirectory(root)

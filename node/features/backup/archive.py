@@ -376,7 +376,7 @@ def _attachment_messages(sections: Iterator[bytes | None]) -> Iterator[tuple[Arc
     """Yield each message with data and each end, together with its archive."""
     archive = Archive("", "")
     for message in _until_end(sections):
-        if message.startswith(_START):
+        if message[:1] == _START:
             archive = msgspec.msgpack.decode(message[1:], type=Archive)
         else:
             yield archive, message

@@ -8,14 +8,16 @@ from __future__ import annotations
 
 import secrets
 import time
+from collections.abc import Collection
 from pathlib import Path
 
 import msgspec
 
 from node.base.errors import InvalidValue
 from node.driver import home_registry
-from node.features.backup.archive import BackupError, ClusterBackup
+from node.features.backup.archive import Archive, BackupError, BackupSummary, ClusterBackup
 from node.features.backup.merge import merge, parts_of
+from node.features.backup.missing import find_stranded
 from node.features.backup.volumes.catalogue import with_missing_repositories
 from node.host.durable_file import write_durably
 from node.ledger import replacement
@@ -28,6 +30,9 @@ from scheduler.core.clock import format_time
 from scheduler.core.records import JOBS, SCHEDULES, SERVICES, SITES
 from scheduler.executor.clock_check import SKEW_MAX_S
 from scheduler.home.archived import read_spans
+from scheduler.model.formatting import abbreviate_list
+
+NAMES_SHOWN_MAX = 5
 
 
 def prepare_ledger(backup: ClusterBackup, part: int, number: int) -> Content:
@@ -55,6 +60,22 @@ def require_restorable(backup: ClusterBackup, part: int, part_count: int) -> Non
         raise BackupError(
             f"It was made at {format_time(backup.unix_s)}, which is in the future on this host. "
             "Set the clock first, because new job ids are derived from it."
+        )
+
+
+def require_complete_snapshot(backup: ClusterBackup, summary: BackupSummary, saved: Collection[Archive]) -> None:
+    """Raise BackupError if jobs or their files are missing. Unlike with a backup, nobody has accepted that yet.
+
+    Missing images only make workloads wait.
+    """
+    if backup.missing or backup.missing_archived_jobs:
+        jobs = f"the jobs of {abbreviate_list(backup.missing, NAMES_SHOWN_MAX)}" if backup.missing else "archived jobs"
+        raise BackupError(f"It lacks {jobs}. Use an earlier, complete snapshot, or add --partial to lose them.")
+    stranded = find_stranded(summary.needs, saved)
+    if labels := [*stranded.uploads, *stranded.artifacts]:
+        raise BackupError(
+            f"The files of {abbreviate_list(labels, NAMES_SHOWN_MAX)} are missing. Add --data-from with a backup or "
+            "another old host's data directory, or add --partial to let these workloads fail."
         )
 
 
