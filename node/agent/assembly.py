@@ -375,7 +375,7 @@ class Assembly:
             settings=HostSettings(store),
             own_volumes=config.files.volumes,
             own_gateway=config.door,
-            labels={"node": self._name, **config.node_labels()},
+            labels=config.constraint_labels(),
             address=None if self._failover_host else config.node.address or config.gossip.host,
             agent_ports=(*agent_ports(config), config.door.inside_port),
         )

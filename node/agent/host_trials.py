@@ -8,12 +8,17 @@ import tempfile
 from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from typing import cast
 
 from cluster.replication.model import VERSION_MIN, format_version
+from fofoca.errors import ClientError
+from fofoca.transport.agents import AgentAddress, Agents
 from node.agent.data_directory import DataDirectory
 from node.agent.isolation_gaps import check_gaps
 from node.agent.network import settings_of
+from node.api.schema.setting_fields import setting
 from node.config.agent import AgentConfig
+from node.config.host_settings import HostVolume, merged_volumes, volumes_for
 from node.containers.runtime.lxc import apparmor
 from node.host.mounts.idmap import MountError, idmap_error
 from node.host.mounts.volumes import VolumeRoot, read_roots
@@ -33,7 +38,7 @@ CLONE_NEWNET = 0x40000000
 def run_trials(host: HostView, config: AgentConfig) -> Iterator[Finding]:
     if host.can_probe:
         yield try_network_rules(config)
-        volume_roots = read_roots(config.files.volumes).values()
+        volume_roots = read_roots(merged_volumes(_cluster_volumes(config), config.files.volumes)).values()
         yield try_volume(host, volume_roots)
         yield from selinux.check_policy(host, volume_roots)
     if config.runtime.kind != "process":
@@ -48,6 +53,21 @@ def run_trials(host: HostView, config: AgentConfig) -> Iterator[Finding]:
         yield Finding("permanent disk", Severity.NOTE, f"none for {config.data_dir}", meaning, fix)
     if config.ledger.kind != "etcd":
         yield try_etcd()
+
+
+def _cluster_volumes(config: AgentConfig) -> dict[str, HostVolume]:
+    """Return the cluster's host volumes that this host should provide, if its agent runs."""
+    path = str(config.socket_path)
+    try:
+        documents = Agents([AgentAddress(label=path, socket_path=path)], None).list_settings().json()
+    except ClientError:
+        return {}
+    volumes = {}
+    for document in documents:
+        if document["kind"] == "host-volume":
+            fields = {field: value for field, value in document.items() if field not in ("kind", "name")}
+            volumes[document["name"]] = cast("HostVolume", setting("host-volume", fields))
+    return volumes_for(volumes, config.files.volumes, config.constraint_labels())
 
 
 def try_etcd() -> Finding:

@@ -91,6 +91,10 @@ class AgentConfig:
         topology_labels = read_topology_labels(path, self.node_name) if path else {}
         return topology_labels | self.node.labels
 
+    def constraint_labels(self) -> dict[str, str]:
+        """Return the labels that the constraints of host settings can test. Operators cannot change them."""
+        return {"node": self.node_name, **self.node_labels()}
+
     def with_node_name(self, name: str) -> AgentConfig:
         return replace(self, node=replace(self.node, name=name))
 

@@ -17,6 +17,7 @@ from node.config.gateway import GatewaySection
 from node.config.section import fields_of
 from scheduler.model.job import Constraint
 from scheduler.model.settings import Setting
+from scheduler.placement.fit import first_unmet
 
 SINCE_VERSION = 11
 HOST_FIELDS = ("listen", "catalogue", "inside_port")
@@ -73,6 +74,15 @@ HostSetting = HostVolume | Gateway | ApplicationCatalogue
 KINDS: dict[str, type[Setting]] = {
     str(kind.__struct_config__.tag): kind for kind in (HostVolume, Gateway, ApplicationCatalogue)
 }
+
+
+def volumes_for(
+    cluster: Mapping[str, HostVolume], own: Mapping[str, str], labels: Mapping[str, str]
+) -> dict[str, HostVolume]:
+    """Return the cluster's volumes that a host's labels meet, or that its `files.volumes` has."""
+    return {
+        name: volume for name, volume in cluster.items() if name in own or not first_unmet(volume.constraints, labels)
+    }
 
 
 def merged_volumes(cluster: Mapping[str, HostVolume], own: Mapping[str, str]) -> dict[str, str]:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 
 from node.config.gateway import GatewaySection
-from node.config.host_settings import Gateway, HostVolume, merged_gateway, merged_volumes
+from node.config.host_settings import merged_gateway, merged_volumes, volumes_for
 from node.host.mounts.volumes import VolumeRoot, read_roots
 from node.store.host_settings import HostSettings
 from scheduler.model.spec.files import HOMES
@@ -20,15 +20,14 @@ class HostConfig:
     """The host's `files.volumes`."""
     own_gateway: GatewaySection = field(default_factory=GatewaySection)
     labels: Mapping[str, str] = field(default_factory=dict)
-    """The node's name and the labels in its file. Operators cannot change them, unlike other properties of a node."""
+    """The result of `AgentConfig.constraint_labels`."""
     address: str | None = None
     """The node's address, or None for a failover agent, which runs no gateway."""
     agent_ports: Collection[int] = ()
     """The ports that the agent uses for other purposes than the gateway."""
 
     def roots(self) -> dict[str, VolumeRoot]:
-        volumes = self.settings.volumes().items()
-        cluster = {name: volume for name, volume in volumes if name in self.own_volumes or self._matches(volume)}
+        cluster = volumes_for(self.settings.volumes(), self.own_volumes, self.labels)
         return read_roots(merged_volumes(cluster, self.own_volumes))
 
     def homes(self) -> VolumeRoot | None:
@@ -37,7 +36,5 @@ class HostConfig:
 
     def gateway(self) -> GatewaySection:
         gateway = self.settings.gateway()
-        return merged_gateway(gateway, self.own_gateway, self.address if self._matches(gateway) else None)
-
-    def _matches(self, setting: HostVolume | Gateway) -> bool:
-        return first_unmet(setting.constraints, self.labels) is None
+        address = None if first_unmet(gateway.constraints, self.labels) else self.address
+        return merged_gateway(gateway, self.own_gateway, address)

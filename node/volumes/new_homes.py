@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import accumulate
+from pathlib import Path
 
 import trio
 
@@ -50,7 +51,7 @@ log = logs.get("volumes")
 @dataclass
 class _Creation:
     done: trio.Event = field(default_factory=trio.Event)
-    failure: str = "the agent was stopping"
+    failure: str = "Cannot create the home: the attempt was interrupted."
 
 
 class NewHomes:
@@ -146,10 +147,11 @@ class NewHomes:
         except (HostError, NodeError) as error:
             creation.failure = str(error)
             log.warning("cannot create a home", directory=path, why=creation.failure)
+            creation.done.set()
+            await trio.sleep(RETRY_S)
         finally:
             creation.done.set()
-        await trio.sleep(RETRY_S if creation.failure else 0)
-        del self._creations[path]
+            del self._creations[path]
 
     async def _create(self, owner: str, directory: str, path: str) -> None:
         await self._volumes.require_shared_homes()
@@ -166,7 +168,8 @@ class NewHomes:
         if not await self._is_new(owner, directory):  # The other nodes may have known it.
             return
         program = volume.create_program
-        failure = await trio.to_thread.run_sync(_unsafe_reason, program, abandon_on_cancel=True)
+        roots = list(self._volumes.roots.values())
+        failure = await trio.to_thread.run_sync(_unsafe_reason, program, roots, abandon_on_cancel=True)
         variables = {"PATH": PROGRAM_PATH, "FOFOCA_NODE": self._peers.name}
         failure = failure or await self._run_program([program, owner, path], variables, volume.create_timeout_s)
         if not failure and await self._is_new(owner, directory):
@@ -189,12 +192,18 @@ def _find_missing(root: VolumeRoot, owner: str, directory: str) -> str:
     return first_missing(root, owner, directory)
 
 
-def _unsafe_reason(program: str) -> str:
+def _unsafe_reason(program: str, roots: Iterable[VolumeRoot]) -> str:
     """Return why a program must not run with the agent's privileges, or "". The setting names it on every host."""
-    try:
-        status = os.stat(program)
-    except OSError as error:
-        return error.strerror or str(error)
-    if status.st_uid not in (0, os.geteuid()) or status.st_mode & (stat.S_IWGRP | stat.S_IWOTH):
-        return "other users can change it (give it the owner root and the mode 0755)"
+    paths = {path for file in (Path(program), Path(os.path.realpath(program))) for path in (file, *file.parents)}
+    for root in roots:
+        if root.writable and (root.path in paths or Path(os.path.realpath(root.path)) in paths):
+            return f"jobs could change it (move it out of the volume {root.name})"
+    for path in sorted(paths):
+        try:
+            status = path.stat()
+        except OSError as error:
+            return error.strerror or str(error)
+        is_sticky = stat.S_ISDIR(status.st_mode) and status.st_mode & stat.S_ISVTX
+        if status.st_uid not in (0, os.geteuid()) or (status.st_mode & (stat.S_IWGRP | stat.S_IWOTH) and not is_sticky):
+            return f"other users can change it (give {path} the owner root and the mode 0755)"
     return ""

@@ -1,5 +1,5 @@
 # Traefik as a reverse proxy for Fofoca's gateways. Load this file with Traefik's file provider, and add this host's
-# address to `gateway.front_ends` on the nodes. Generate a router and a `site-...` middleware for each site that should be
+# address to `front_ends` of gateway/default. Generate a router and a `site-...` middleware for each site that should be
 # created on its first request. The gateway looks up all other sites by host name.
 
 http:

@@ -12,6 +12,7 @@ import trio
 
 from node.api.cluster.host_settings import NAME_CHARS_MAX
 from node.features.gateway.proxy.catalogue import Catalogue
+from node.features.gateway.proxy.server import open_listeners
 from node.features.gateway.proxy.site_builder import build_site
 from node.features.gateway.proxy.site_request import SiteRequest
 from node.volumes.names import unoffered_volumes
@@ -139,6 +140,26 @@ def test_gateways_follow_the_setting(shell: Shell) -> None:
     site(shell)
     assert "gateway.sites_per_user_max" in site(shell, instance=2)["detail"]
     assert "hold_s=20" in shell.ok("settings", "show", "gateway").out
+
+
+@with_shell
+def test_agent_survives_a_gateway_port_that_is_taken(shell: Shell) -> None:
+    shell.start_cluster([PLAIN])
+    host = shell.cluster.hosts["n1"]
+    (other_program,) = shell.call(host.call, open_listeners, (host.address, 8650))
+    shell.ok("settings", "set", "gateway/default", "port=8650")
+    shell.advance(1)
+    assert "cannot listen" in host.parts.sites.gateway.error
+    other_program.socket.close()
+    shell.advance(10)
+    assert (visit(shell, "n1"), host.parts.sites.gateway.error) == (404, "")
+
+
+@with_shell
+def test_host_settings_need_cluster_version_11(shell: Shell, monkeypatch) -> None:
+    shell.start_cluster([PLAIN])
+    monkeypatch.setattr(shell.cluster.hosts["n1"].parts.driver.machine.version, "_number", 10)
+    assert "needs cluster version 11" in shell("settings", "set", "gateway/default", "port=8650").err
 
 
 @with_shell
@@ -284,6 +305,9 @@ def test_program_gets_only_plain_names_and_must_be_protected(shell: Shell, filer
     assert "must be bob" in site(shell, user="bob", home="pool/ana/home")["reason"]
     filer.program.chmod(0o777)
     assert "other users can change it" in site(shell, user="eve", home="pool/eve/home")["reason"]
+    filer.program.chmod(0o755)
+    shell.ok("settings", "set", "host-volume/homes", f"create_program={filer.program.copy_into(filer.homes)}")
+    assert "jobs could change it" in site(shell, user="kim", home="pool/kim/home")["reason"]
     assert filer.calls == []
 
 
