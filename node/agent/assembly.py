@@ -226,9 +226,7 @@ class Assembly:
         volumes = self._volumes(store, peers, events.local.emit)
         instance_volumes = InstanceVolumes(volumes)
         host_config = self._host_config(store)
-        known_homes = Table(store, KNOWN_HOMES)
-        host_volumes = self._host_volumes(host_config, known_homes, events.local.emit)
-        new_homes = NewHomes(host_config.settings, known_homes, host_volumes, peers, self._edges.run_home_program)
+        host_volumes, new_homes = self._host_volumes(host_config, peers, events.local.emit)
         box = SecretBox(gossip.key_ring, STORED_SECRETS)
         return BaseParts(
             version=self.version,
@@ -259,14 +257,7 @@ class Assembly:
             new_homes=new_homes,
             volume_transfers=VolumeTransfers(volumes, peers),
             key_rotation=KeyRotation(self._keys, gossip.key_ring, self._config.key_file, peers, members.alive),
-            grants=self._grants(
-                gossip.key_ring,
-                volumes,
-                instance_volumes,
-                host_volumes,
-                new_homes,
-                mounts="volumes" in runtime.features,
-            ),
+            grants=self._grants(gossip.key_ring, volumes, instance_volumes, host_volumes, new_homes, runtime),
             new_work=self._new_work_check(record, reserve),
             backups=self._backups(record),
             protection=self._high_availability(local_etcd, gossip, peers, events.local.emit, hosts),
@@ -380,9 +371,11 @@ class Assembly:
             agent_ports=(*agent_ports(config), config.door.inside_port),
         )
 
-    def _host_volumes(self, config: HostConfig, known_homes: Table[bool], emit: EventSink) -> HostVolumes:
+    def _host_volumes(self, config: HostConfig, peers: Peers, emit: EventSink) -> tuple[HostVolumes, NewHomes]:
         notify = (lambda _: None) if self._failover_host else emit  # The host's own agent reports its volumes.
-        return HostVolumes(self._name, config, self._directory.host_volumes, notify, lambda: not known_homes.is_empty())
+        known = Table(config.settings.store, KNOWN_HOMES)
+        volumes = HostVolumes(self._name, config, self._directory.host_volumes, notify, lambda: not known.is_empty())
+        return volumes, NewHomes(config.settings, known, volumes, peers, self._edges.run_home_program)
 
     def _grants(
         self,
@@ -391,13 +384,12 @@ class Assembly:
         instance_volumes: InstanceVolumes,
         host_volumes: HostVolumes,
         new_homes: NewHomes,
-        *,
-        mounts: bool,
+        runtime: Runtime,
     ) -> Grants:
         allowances = read_allowances(
             self._config.files, self._config.security, self._directory.root, self._directory.user_volumes
         )
-        if mounts:
+        if "volumes" in runtime.features:
             allowances = allowances.without_unmappable_user_volumes()
         files = SecretFiles(self._directory.root / "secrets")
         return Grants(
@@ -516,13 +508,17 @@ class Assembly:
         nursery: trio.Nursery,
     ) -> NodeSites:
         return NodeSites(
-            base,
+            base.host_config,
             driver,
             home,
+            base.peers,
             sessions,
             nursery,
             record=record,
             homes=homes,
+            new_homes=base.new_homes,
+            network=base.network,
+            usage_of=base.runtime.meter.usage_of,
             published=base.network is not None and bool(self.containers.published_host(base)),
         )
 

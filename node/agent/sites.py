@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 import trio
 
@@ -12,6 +12,7 @@ from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import NodeError
 from node.base.supervision import start_supervised
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
+from node.containers.runtime.protocol import Usage
 from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
 from node.driver.host_views import Homes
@@ -24,14 +25,14 @@ from node.features.gateway.sites.local_sites import LocalSites
 from node.features.gateway.sites.ownership import SiteOwnership
 from node.ledger.home_record import HomeRecord
 from node.network.container_network import ContainerNetwork
+from node.peers.rpc import Peers
+from node.volumes.host_config import HostConfig
+from node.volumes.new_homes import NewHomes
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import Event, MemberDown, MemberFailed, MemberForgotten, MemberLeft, MemberUp, SetSiteLimits
 from scheduler.model.site import Site, has_exclusive_home
 from scheduler.model.spec.files import HOMES
 from scheduler.model.task import AllocationId
-
-if TYPE_CHECKING:
-    from node.agent.parts import BaseParts
 
 RECHECK_S = 60.0
 """The interval at which `single_writer` is applied to sites that have arrived, or that could not be changed before."""
@@ -42,23 +43,27 @@ log = logs.get("door")
 class NodeSites:
     def __init__(
         self,
-        base: BaseParts,
+        config: HostConfig,
         driver: SchedulerDriver,
         home: HomeService,
+        peers: Peers,
         sessions: ExecSessions,
         nursery: trio.Nursery,
         *,
         record: HomeRecord,
         homes: Homes,
+        new_homes: NewHomes,
+        network: ContainerNetwork | None,
+        usage_of: Callable[[str], Usage | None],
         published: bool,
     ) -> None:
         """Create the site components. Raises InvalidConfig if the application catalogue is invalid.
 
+        `usage_of` returns a container's current usage.
         `published` means that other nodes reach containers only through published ports, not by their addresses.
         """
-        peers = base.peers
-        self._config = base.host_config
-        self._new_homes = base.new_homes
+        self._config = config
+        self._new_homes = new_homes
         catalogue_path = self._config.own_gateway.catalogue
         self.metrics = GatewayMetrics()
         self.catalogue: Catalogue = read_catalogue(catalogue_path)
@@ -71,7 +76,7 @@ class NodeSites:
             ownership=self.ownership,
             complete=home.resolve_site_spec,
             set_frozen=sessions.set_frozen,
-            usage_of=base.runtime.meter.usage_of,
+            usage_of=usage_of,
             check_limits=home.limits.check_site,
         )
         self.directory = SiteDirectory(
@@ -83,7 +88,7 @@ class NodeSites:
             candidates=driver.machine.site_controllers,
             published=published,
         )
-        protect_port = base.network.block_gateway_port if base.network is not None else lambda _port: None
+        protect_port = network.block_gateway_port if network is not None else lambda _port: None
         self.gateway = NodeGateway(self._config, self.directory, self.catalogue, self.metrics, protect_port)
         self._post = driver.post
         nursery.start_soon(self.directory.uses.run)

@@ -372,8 +372,7 @@ class FilesSection(
         "the user's name. `owners=ana+bob` restricts the root to those users. "
         "`ids=FIRST[-LAST]` sets the ids on disk that appear as 0, 1, ... in containers (default 0-65535). "
         "`local` declares that the directory is not shared, and disables the checks for a share that is not mounted. "
-        "The name `own` is reserved for user volumes. An entry overrides the [cluster's](settings.md#hosts) volume of "
-        "that name, and keeps its options if it has only a path.",
+        "The name `own` is reserved for user volumes. An entry overrides the [cluster's](settings.md#hosts) volume.",
         trade_off="With `rw` and id 0 on disk, containers can create setuid-root files. "
         "Such a root is offered only if it is closed to local users (mode 0700) or mounted nosuid.",
         unset="the cluster's host volumes",

@@ -22,7 +22,7 @@ from node.base import logs
 from node.base.errors import NodeError, VolumeUnavailable
 from node.host.durable_file import closing_fd
 from node.host.errors import HostError
-from node.host.mounts.mount_calls import revalidate
+from node.host.mounts.mount_calls import MountError, revalidate
 from node.host.mounts.volumes import VolumeError, VolumeRoot, first_missing, open_nearest
 from node.peers.method import TEXT, Method, msgpack
 from node.peers.rpc import Peers
@@ -42,6 +42,7 @@ CALL_MARGIN_S = 15.0
 PROGRAM_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 _PLAIN_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.@-]*")
 """The program may pass its arguments to ssh, whose server gives them to a shell."""
+_ERRORS = (HostError, MountError, NodeError, OSError)
 
 RunProgram = Callable[[list[str], dict[str, str], float], Awaitable[str]]
 
@@ -98,7 +99,7 @@ class NewHomes:
             for directory in _directories(spec):
                 if self._root() is None or HOMES in self._volumes.errors:
                     return
-                with suppress(HostError, NodeError):  # The site's next start reports it.
+                with suppress(*_ERRORS):  # The site's next start reports it.
                     if not self._known.get(self._path(owner, directory)):
                         await self._is_new(owner, directory)
 
@@ -144,7 +145,7 @@ class NewHomes:
         try:
             await self._create(owner, directory, path)
             creation.failure = ""
-        except (HostError, NodeError) as error:
+        except _ERRORS as error:
             creation.failure = str(error)
             log.warning("cannot create a home", directory=path, why=creation.failure)
             creation.done.set()
