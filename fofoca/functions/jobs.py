@@ -202,7 +202,7 @@ class Jobs:
                 self._directory.refresh(throttle=throttle)
             elif OUTDATED_UPLOADS not in self.risks:
                 self._check_uploads(throttle=throttle)
-            has_new_names = len(os.environ) != len(self._variable_names)
+            has_new_names = not throttle or len(os.environ) != len(self._variable_names)
             new_names = _own_variables(os.environ.keys() - self._variable_names) if has_new_names else []
             # The initializer may share generators too.
             context = shared_generators(), self._module_changes.changes, new_names

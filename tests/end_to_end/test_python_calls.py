@@ -357,6 +357,7 @@ def test_call_that_looks_for_the_clients_variables_or_files_fails(client, monkey
         for text, call in calls.items():
             assert text in str(pool.submit(call).exception(TIMEOUT_S))
         assert pool.submit(lambda: localtime(0).tm_hour).result(TIMEOUT_S) == 9
+        monkeypatch.delenv("MODE")  # The number of variables stays the same.
         monkeypatch.setenv("LATE", "local")
         assert "variable LATE" in str(pool.submit(lambda: os.getenv("LATE")).exception(TIMEOUT_S))
         assert pool.submit(harmless).result(TIMEOUT_S) == "sent"
