@@ -274,6 +274,15 @@ class ClusterDocument(TypedDict):
     overlapping_pools: NotRequired[list[list[str]]]
     broken_links: NotRequired[list[BrokenLinkDocument]]
 
+class ClusterProblemDocument(TypedDict):
+    kind: str
+    subject: str
+    severity: str
+    text: str
+    instruction: str
+    owner: str
+    cause: str
+
 class ConsoleLinkDocument(TypedDict):
     url: str
     user: str
@@ -1321,6 +1330,16 @@ class RebalanceDocument(TypedDict):
     is_blocked: bool
     warnings: list[str]
     operation: OperationDocument | None
+
+class ReceiverDocument(TypedDict):
+    kind: Literal["mail", "webhook"]
+    to: str
+    error: str
+    attempt_unix_s: float | None
+
+class ReceiversChangeBody(TypedDict):
+    webhook: NotRequired[str | None]
+    mail: NotRequired[Sequence[str] | None]
 
 class RecoveryDocument(TypedDict):
     survivor: str

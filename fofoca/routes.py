@@ -35,8 +35,20 @@ class _Routes(BaseApi):
     def remove_cluster_invitation(self, invitation, /, **query):
         return self.delete(f"/v1/cluster/invitations/{segment(invitation)}", **query)
 
+    def list_cluster_problems(self, /, **query):
+        return self.get("/v1/cluster/problems", **query)
+
     def post_cluster_protection(self, body, /, **query):
         return self.post("/v1/cluster/protection", body, **query)
+
+    def list_cluster_receivers(self, /, **query):
+        return self.get("/v1/cluster/receivers", **query)
+
+    def post_cluster_receivers(self, body, /, **query):
+        return self.post("/v1/cluster/receivers", body, **query)
+
+    def post_cluster_receivers_test(self, /, **query):
+        return self.post("/v1/cluster/receivers/test", {}, **query)
 
     def get_cluster_recovery(self, /, **query):
         return self.get("/v1/cluster/recovery", **query)

@@ -33,7 +33,7 @@ from node.agent.earlier_formats import delete_earlier_files
 from node.agent.edges import Edges
 from node.agent.etcd_wait import EtcdWait
 from node.agent.failover import FailoverManager
-from node.agent.features import access, hosts, images, jobs, monitoring, power, snapshots, volumes, workloads
+from node.agent.features import access, hosts, images, jobs, monitoring, power, problems, snapshots, volumes, workloads
 from node.agent.features.wiring import Wiring
 from node.agent.garbage_collection import collect_garbage_periodically, tune_garbage_collector
 from node.agent.home_identity import HomeIdentity, NodeNumber, check_name, previous_name_in_use
@@ -471,13 +471,14 @@ class Agent:
 
     def _start_features(self, wiring: Wiring, base: BaseParts, parts: SchedulerParts, send: Send) -> None:
         hosts.start(wiring, base, parts)
-        snapshots.start(wiring, self._config, base, parts, self._location)
+        cluster_snapshots = snapshots.start(wiring, self._config, base, parts, self._location)
         jobs.start(wiring, self._config, base, parts, self._location)
         jobs.start_forecasts(wiring, self._config, base, parts, self._edges.compute_forecast)
         access.start(wiring, self._config, base)
         images.start(wiring, base, parts, self._managed_etcd)
         backups = volumes.start(wiring, self._config, base, parts, self._directory.backups, self._edges.restic, send)
         monitoring.start(wiring, base, parts)
+        problems.start(wiring, self._config, base, parts, backups, cluster_snapshots)
         run_program = self._edges.run_power_program
         needs = power.start(wiring, self._config.power, base, parts, backups, self._location, run_program)
         workloads.start(wiring, base, parts, needs.needed)

@@ -20,6 +20,7 @@ from node.api.cluster import (
     keys,
     nodes,
     power,
+    problem_list,
     settings,
     tokens,
     trends,

@@ -4,27 +4,29 @@
 groups:
   - name: fofoca
     rules:
-      - alert: FofocaNodeLost
-        expr: max(fofoca_members{state="failed"}) > 0
+      # The first three alerts cover the list of `fofoca cluster`. Every node reports the whole list, and the median
+      # ignores the view of a node that is cut off. The other alerts need rates or a comparison of nodes.
+      - alert: FofocaCritical
+        expr: quantile by (kind) (0.5, fofoca_problems{severity="critical", kind!="service-down"}) > 0
         for: 1m
         labels: {severity: page}
         annotations:
-          summary: "{{ $value }} node(s) are unreachable. Run `fofoca cluster` on another node to list them, and `fofoca service ls` to check for affected services."
-          runbook: docs/operations/troubleshooting.md#fofocanodelost
-      - alert: FofocaNoHostToLose
-        expr: max(fofoca_protected) == 1 and max(fofoca_hosts_that_may_be_lost) == 0
-        for: 15m
+          summary: "The cluster has a critical problem: {{ $labels.kind }}. Run `fofoca cluster` for details and the next step."
+          runbook: docs/operations/troubleshooting.md#fofocacritical
+      - alert: FofocaServiceDown
+        expr: quantile by (kind) (0.5, fofoca_problems{kind="service-down"}) > 0
+        for: 10m
         labels: {severity: page}
         annotations:
-          summary: "The ledger has too few healthy replicas to tolerate another host failure. If one more host fails, jobs may stall or be lost."
-          runbook: docs/operations/troubleshooting.md#fofocanohosttolose
-      - alert: FofocaEtcdMemberBroken
-        expr: max by (member) (fofoca_etcd_member_broken) == 1
-        for: 5m
+          summary: "{{ $value }} previously healthy service(s) have no ready instances. Run `fofoca cluster` to list them."
+          runbook: docs/operations/troubleshooting.md#fofocaservicedown
+      - alert: FofocaWarning
+        expr: quantile by (kind) (0.5, fofoca_problems{severity="warning"}) > 0
+        for: 10m
         labels: {severity: ticket}
         annotations:
-          summary: "The etcd member on {{ $labels.member }} cannot run, and has not been rebuilt or replaced. Run `fofoca cluster` to see the reason."
-          runbook: docs/operations/troubleshooting.md#fofocaetcdmemberbroken
+          summary: "The cluster has a problem: {{ $labels.kind }}. Run `fofoca cluster` for details and the next step."
+          runbook: docs/operations/troubleshooting.md#fofocawarning
       - alert: FofocaAgentDown
         # A sleeping host is recognized by the address or the short host name in its target.
         expr: >
@@ -37,27 +39,6 @@ groups:
         annotations:
           summary: "The agent at {{ $labels.instance }} is not responding, or its host is down. Run `fofoca cluster` on another host to see the impact."
           runbook: docs/operations/troubleshooting.md#fofocaagentdown
-      - alert: FofocaPowerFailed
-        expr: max(fofoca_hosts_power_failed) > 0
-        for: 5m
-        labels: {severity: ticket}
-        annotations:
-          summary: "{{ $value }} host(s) could not be switched off, switched on or rebooted. Run `fofoca node power` to see the errors."
-          runbook: docs/operations/troubleshooting.md#fofocapowerfailed
-      - alert: FofocaNodeUnfit
-        expr: fofoca_node_unfit == 1
-        for: 5m
-        labels: {severity: page}
-        annotations:
-          summary: "The node at {{ $labels.instance }} is unhealthy. Run `fofoca node ls` to see the reason."
-          runbook: docs/operations/troubleshooting.md#fofocanodeunfit
-      - alert: FofocaNodeSuspect
-        expr: fofoca_node_suspect == 1
-        for: 5m
-        labels: {severity: ticket}
-        annotations:
-          summary: "Tasks fail on the node at {{ $labels.instance }} and succeed on others. Run `fofoca node ls` to see the evidence."
-          runbook: docs/operations/troubleshooting.md#fofocanodesuspect
       - alert: FofocaClusterSplit
         expr: sum(fofoca_queue_leader) > 1 or (sum(fofoca_queue_leader) == 0)
         for: 2m
@@ -72,20 +53,6 @@ groups:
         annotations:
           summary: "A job has waited for {{ $value | humanizeDuration }} and is not starting, although there is enough free capacity."
           runbook: docs/operations/troubleshooting.md#fofocaqueuestuck
-      - alert: FofocaServiceDown
-        expr: quantile(0.5, fofoca_services{state="down"}) > 0
-        for: 10m
-        labels: {severity: page}
-        annotations:
-          summary: "{{ $value }} previously healthy service(s) have no ready instances."
-          runbook: docs/operations/troubleshooting.md#fofocaservicedown
-      - alert: FofocaServiceUnproven
-        expr: quantile(0.5, fofoca_services{state="unproven"}) > 0
-        for: 10m
-        labels: {severity: ticket}
-        annotations:
-          summary: "{{ $value }} new service(s) have never had a ready instance."
-          runbook: docs/operations/troubleshooting.md#fofocaserviceunproven
       - alert: FofocaTasksFail
         expr: >
           sum(increase(fofoca_tasks_failed_total[10m]))
@@ -102,48 +69,6 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} task attempts were retried in the last 10 minutes."
           runbook: docs/operations/troubleshooting.md#fofocatasksrestart
-      - alert: FofocaBackupsBehind
-        expr: quantile by (backup) (0.5, fofoca_volumes{backup=~"late|failing"}) > 0
-        for: 15m
-        labels: {severity: ticket}
-        annotations:
-          summary: "The backups of {{ $value }} volumes are {{ $labels.backup }}."
-          runbook: docs/operations/troubleshooting.md#fofocabackupsbehind
-      - alert: FofocaBackupsDamaged
-        expr: max(fofoca_damaged_backup_repositories) > 0
-        for: 1m
-        labels: {severity: ticket}
-        annotations:
-          summary: "Damage was found in the backups of {{ $value }} volumes."
-          runbook: docs/operations/troubleshooting.md#fofocabackupsdamaged
-      - alert: FofocaVolumesWithoutBackup
-        expr: quantile(0.5, fofoca_volumes{backup="none"}) > 0
-        for: 1d
-        labels: {severity: ticket}
-        annotations:
-          summary: "{{ $value }} volumes have no backups, and would be lost with their host."
-          runbook: docs/operations/troubleshooting.md#fofocavolumeswithoutbackup
-      - alert: FofocaIngressDown
-        expr: quantile(0.5, fofoca_ingress_failing_nodes) > 0
-        for: 5m
-        labels: {severity: page}
-        annotations:
-          summary: "The ingress has a problem on {{ $value }} nodes."
-          runbook: docs/operations/troubleshooting.md#fofocaingressdown
-      - alert: FofocaHostNamesFail
-        expr: quantile(0.5, fofoca_ingress_failing_host_names) > 0
-        for: 15m
-        labels: {severity: ticket}
-        annotations:
-          summary: "The ingress cannot serve or get a certificate for {{ $value }} host names."
-          runbook: docs/operations/troubleshooting.md#fofocahostnamesfail
-      - alert: FofocaCertificatesExpire
-        expr: quantile(0.5, fofoca_ingress_expiring_certificates) > 0
-        for: 15m
-        labels: {severity: ticket}
-        annotations:
-          summary: "{{ $value }} certificates of the ingress have expired or expire soon."
-          runbook: docs/operations/troubleshooting.md#fofocacertificatesexpire
       - alert: FofocaLedgerSlow
         expr: histogram_quantile(0.9, sum by (instance, le) (rate(fofoca_ledger_commit_seconds_bucket[5m]))) > 1
         for: 10m

@@ -22,6 +22,7 @@ class WorkloadQueries:
     def __init__(self, parts: Components) -> None:
         self._parts = parts
         self.site = parts.sites.view
+        self.failing_sites = parts.sites.failing
         self.site_spec = parts.sites.site
         self.controls_site = parts.sites.has
         self.has_site_writer = parts.sites.live_jobs.has_sole_writer

@@ -96,6 +96,14 @@ class SiteController(Component):
         """Return the status of a site. Raises UnknownSite if this node does not control it."""
         return view_of(self._sites.require(key), self._jobs, self._me, now)
 
+    def failing(self, now: float) -> Iterator[SiteView]:
+        """Yield the sites that visitors have requested, and that cannot start."""
+        for state in self._sites.values():
+            if state.phase in (SitePhase.STARTING, SitePhase.BROKEN):  # The other views are not worth building.
+                view = view_of(state, self._jobs, self._me, now)
+                if view.settled:
+                    yield view
+
     def site_keys(self) -> Iterator[str]:
         yield from self._sites
 

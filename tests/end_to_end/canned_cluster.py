@@ -15,6 +15,10 @@ from types import TracebackType
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
+import msgspec
+
+from cluster.problems.facts import Facts, HostFacts, Workload
+from cluster.problems.rules import find_problems
 from node.api.console.serving import HEADERS, INDEX, PAGE, PREFIX, TYPES
 from node.driver.trends import SPANS
 from tests.end_to_end.canned_overviews import STEPS, WORKFLOW, overview, search, timeline, workflow
@@ -134,6 +138,8 @@ class _CannedResponses:
         self.queries.append((path, query))
         if words[0] == "services" and len(words) > 1:
             return next(service for service in self.workloads["services"] if service["name"] == words[1])
+        if words == ["cluster", "problems"]:
+            return self._problems()
         if words[0] == "search":
             return search(self.jobs, query)
         if words[0] == "timeline":
@@ -166,6 +172,17 @@ class _CannedResponses:
             "images": [],
             "usage": self._usage(),
         }.get(words[0])  # fmt: skip
+
+    def _problems(self) -> Any:
+        hosts = [
+            HostFacts(name=node["name"], state="running" if node["state"] == "alive" else "failed",
+                      trouble=node["trouble"], is_unfit=bool(node["trouble"]))
+            for node in self.nodes
+        ]  # fmt: skip
+        services, schedules = [Workload("ana", "crash-loop")], [Workload("ana", "backup")]
+        return msgspec.to_builtins(
+            find_problems(Facts(hosts=hosts, down_services=services, failing_schedules=schedules))
+        )
 
     def _applications(self) -> dict[str, list[dict[str, Any]]]:
         owned = {"name": "shop", "owner": "ana"}

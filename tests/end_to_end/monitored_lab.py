@@ -60,7 +60,8 @@ class AlertTiming(NamedTuple):
 class MonitoredLab:
     """A lab with a Prometheus server. n1 is never disturbed, and n2 has a small disk.
 
-    An alert that concerns a single node is identified by its name followed by the node's name.
+    An alert that concerns a single node is identified by its name followed by the node's name. An alert about
+    the list of problems is followed by their kind.
     """
 
     def __init__(self, fofoca: CommandLine, directory: Path, timing: AlertTiming) -> None:
@@ -105,7 +106,9 @@ class MonitoredLab:
         """Return the alerts that fired in the last `within_s` seconds."""
         query = quote(f'last_over_time(ALERTS{{alertstate="firing"}}[{math.ceil(within_s)}s])')
         alerts = [series["metric"] for series in self._query(f"query?query={query}").get("result", [])]
-        return {" ".join(filter(None, (alert["alertname"], alert.get("instance")))) for alert in alerts}
+        return {
+            " ".join(filter(None, (alert["alertname"], alert.get("instance"), alert.get("kind")))) for alert in alerts
+        }
 
     def _query(self, path: str) -> dict[str, Any]:
         try:
@@ -204,7 +207,7 @@ FAULTS = {
         "a disk that hangs", frozenset({"FofocaLedgerSlow n2", "FofocaStartsSlow n2"}), _hang, MonitoredLab.cancel_all
     ),
     "cut": Fault(
-        "a network that is cut in two", frozenset({"FofocaClusterSplit", "FofocaNodeLost"}),
+        "a network that is cut in two", frozenset({"FofocaClusterSplit", "FofocaCritical host-unreachable"}),
         lambda lab: lab.fofoca.ok("lab", "cut", "n4"), lambda lab: lab.fofoca.ok("lab", "heal"),
     ),
     "killed": Fault(
@@ -213,7 +216,7 @@ FAULTS = {
         lambda lab: lab.fofoca.ok("lab", "start", "n4"),
     ),
     "full": Fault(
-        "a container that fills a disk", frozenset({"FofocaNodeUnfit n2"}),
+        "a container that fills a disk", frozenset({"FofocaCritical node-unfit"}),
         lambda lab: lab.submit(*ON_N2, "--", "sh", "-c", "cat /dev/zero >/fill; sleep 600"),
         MonitoredLab.cancel_all,
     ),
@@ -221,12 +224,12 @@ FAULTS = {
         "a task that has too little memory", frozenset({"FofocaMemoryPressure n1"}), _thrash, MonitoredLab.cancel_all
     ),
     "lost": Fault(
-        "a host that is lost", frozenset({"FofocaNodeLost", "FofocaAgentDown n3"}),
+        "a host that is lost", frozenset({"FofocaCritical host-unreachable", "FofocaAgentDown n3"}),
         lambda lab: lab.fofoca.ok("lab", "kill", "--host", "n3"),
         lambda lab: lab.fofoca.ok("lab", "start", "n3"),
     ),
     "clock": Fault(
-        "a clock that is an hour ahead", frozenset({"FofocaNodeUnfit n4"}), _put_clock_ahead, _put_clock_right
+        "a clock that is an hour ahead", frozenset({"FofocaCritical node-unfit"}), _put_clock_ahead, _put_clock_right
     ),
     "queue": Fault(
         "a job that has room and does not start", frozenset({"FofocaQueueStuck"}), _queue, MonitoredLab.cancel_all

@@ -249,11 +249,14 @@ def test_overview_of_200_nodes_shows_and_links_to_problems() -> None:
     with CannedCluster(200) as cluster, Browser(width=1440) as browser:
         browser.open(cluster.url)
         browser.until_text("as of ", "#fresh")
-        assert browser.text(".verdict") == "✕ The cluster has 2 problems"
+        assert browser.text(".verdict") == "✕ The cluster has 5 critical problems"
+        problems = browser.run("[...document.querySelectorAll('.problem')].map(each => each.dataset.key.split(' ')[0])")
+        assert problems == ["host-unreachable"] * 3 + ["node-unfit", "service-down", "schedule-failing"]
+        assert "its disk is full" in browser.text(".problem[data-key^=node-unfit]")
+        assert browser.text(".problem[data-key^=service-down] code") == "fofoca service show crash-loop --owner ana"
         findings = browser.run("Object.fromEntries([...document.querySelectorAll('.finding')].map("
                             "each => [each.dataset.key, each.querySelector('b').innerText]))")  # fmt: skip
         assert findings == {
-            "nodes unreachable": "3", "node unhealthy": "1", "unhealthy service": "1", "unhealthy schedule": "1",
             "jobs failed": "3", "job restarting": "1", "job unschedulable": "1",
             "nodes cordoned": "3", "jobs waiting": "5", "nodes full": "35",
         }  # fmt: skip
@@ -269,7 +272,7 @@ def test_overview_of_200_nodes_shows_and_links_to_problems() -> None:
         cut = browser.run("[...document.querySelectorAll('.tile b')].filter(b => b.scrollWidth > b.clientWidth).length")
         shown = browser.run("[...document.querySelectorAll('.tile b')].map(each => each.innerText)")
         assert (cut, len(set(shown))) == (0, 200), "names that can't be told apart"
-        browser.click(".finding[data-key='nodes unreachable']")
+        browser.click(".problem[data-key^=host-unreachable] a")
         browser.until("document.querySelectorAll('.tile').length === 3")
         browser.run("location.hash = '#/cluster?as=table&sort=-CPU'")
         browser.until("!!document.querySelector('th[aria-sort=descending]')")
@@ -279,8 +282,7 @@ def test_overview_of_200_nodes_shows_and_links_to_problems() -> None:
         assert shares == sorted(shares, reverse=True) != sorted(shares)
         browser.click(".finding[data-key='job restarting']")
         browser.until_text("crash-loop", "tbody")
-        for title in ("job restarting", "job unschedulable", "jobs waiting", "jobs failed", "unhealthy service",
-                      "unhealthy schedule"):  # fmt: skip
+        for title in ("job restarting", "job unschedulable", "jobs waiting", "jobs failed"):
             browser.run("location.hash = '#/cluster'")
             browser.click(f".finding[data-key='{title}']")
             rows = "document.querySelectorAll('tbody tr').length"

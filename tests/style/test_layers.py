@@ -28,7 +28,7 @@ ONLY_HERE_SIM = ("node/cli/", "node/features/start_forecasts.py", "scheduler/bac
 ORDER = {
     "scheduler": """model < core < overcommit < placement < settings < queue | home | executor < sites < services
         < schedules | rebalance | power < components | snapshot < queries < .""",
-    "cluster": "gossip < . < replication | store",
+    "cluster": "gossip < . < replication | store | problems",
     "sim": ". < gossip < replay < traces < results < checks < faults < agents < planning < purchase",
     "node": """base < host < security < config < peers < store < files | history | network < images < volumes
         < ledger | containers | version < driver < operations < features < api < agent < lab
@@ -37,7 +37,7 @@ ORDER = {
     "node/peers": "joining | events",
     "node/ledger": "sqlite | etcd < managed_etcd",
     "node/containers": "runtime < allocations",
-    "node/features": "gateway < ingress | backup | .",
+    "node/features": "gateway < ingress | backup | problems | .",
     "node/features/gateway": "sites < proxy",
     "node/slurm": ". < options < output | site_import < commands",
     "node/api": """schema < framework < console | storage | tasks < jobs < workloads < cluster | operations

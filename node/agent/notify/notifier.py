@@ -159,13 +159,19 @@ class Notifier:
 
         `of_host` is true for operators and for users of this host.
         """
-        subscription = spec.notify
+        if spec.notify.url and not self._settings.urls:
+            expected = "This URL is not allowed: webhooks are disabled in this cluster (notify.urls)."
+            raise InvalidValue("notify.url", spec.notify.url, expected)
+        self.check_recipients(spec.notify, of_host)
+
+    def check_recipients(self, subscription: Notify, of_host: bool) -> None:
+        """Apply the rules of `check` that also hold for the messages about the cluster's problems."""
         settings = self._settings
         if subscription.url:
             host = urlsplit(subscription.url).hostname or ""
-            reason = "" if settings.urls else "webhooks are disabled in this cluster (notify.urls)"
+            reason = ""
             with suppress(ValueError):  # a hostname is checked when it is resolved for delivery
-                reason = reason or self._address_policy.blocked_reason(parse_address(host))
+                reason = self._address_policy.blocked_reason(parse_address(host))
             if reason:
                 raise InvalidValue("notify.url", subscription.url, f"This URL is not allowed: {reason}.")
             if host == "localhost" and self._address_policy.blocked_reason(parse_address("127.0.0.1")):
@@ -318,7 +324,7 @@ class Notifier:
         for pause_s in (*RETRY_DELAYS_S[notification.failures :], None):
             try:
                 async with limiter.slot(notification.owner, notification.receiver):
-                    await self._send(notification)
+                    await self.send(notification)
             except DeliveryError as error:
                 if not error.retryable or pause_s is None:
                     log.warning(
@@ -336,7 +342,8 @@ class Notifier:
             else:
                 return
 
-    async def _send(self, notification: Notification) -> None:
+    async def send(self, notification: Notification) -> None:
+        """Make one attempt to deliver a notification. Raises DeliveryError."""
         if notification.subject:
             await mail.send(
                 self._settings.sendmail, notification.to, notification.subject, notification.content.splitlines()

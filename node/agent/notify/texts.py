@@ -6,7 +6,7 @@ The subject matches Slurm's, because people filter their email by it.
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from html import escape
 from typing import Any
 
@@ -77,11 +77,16 @@ def lines(job: Mapping[str, Any]) -> list[str]:
     return texts
 
 
-def document(occasion: Occasion, job: Mapping[str, Any], cluster: str) -> bytes:
-    """Return the JSON payload for a webhook.
+def chat_text(text_lines: Iterable[str]) -> str:
+    """Return the field `text` of a webhook's payload.
 
-    Chat services display `text` and treat `<`, `>` and `&` as markup. Exactly these three are escaped, as Slack's
+    Chat services display it and treat `<`, `>` and `&` as markup. Exactly these three are escaped, as Slack's
     "Formatting text for app surfaces" requires.
     """
-    text = escape("\n".join(map(printable, [subject(occasion, job), *lines(job)])), quote=False)
+    return escape("\n".join(map(printable, text_lines)), quote=False)
+
+
+def document(occasion: Occasion, job: Mapping[str, Any], cluster: str) -> bytes:
+    """Return the JSON payload for a webhook."""
+    text = chat_text([subject(occasion, job), *lines(job)])
     return json.dumps({"text": text, "occasion": occasion, "cluster": cluster, "job": dict(job)}).encode()

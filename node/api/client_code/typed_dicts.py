@@ -17,6 +17,7 @@ OPEN_BODY = "Mapping[str, Any]"
 DECODED_AS_STRUCTS = ("NodeSnapshot", "EndedPage")
 """The responses that contain the scheduler's model. Clients decode them with msgspec."""
 RENAMED = {
+    "cluster.problems.model.Problem": "ClusterProblemDocument",
     "node.api.cluster.users.UserDocument": "UserStatusDocument",
     "node.operations.restores.RestoreBody": "VolumeRestoreBody",
 }

@@ -17,16 +17,18 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
 
 from cluster.host_status import REACHABLE_STATES, SLEEP_STATES, STATES
+from cluster.problems.model import Kind
 from cluster.volume_backups import BackupState
-from node.api.framework import ingress_documents, node_documents
+from node.api.framework import node_documents
 from node.api.framework.services import Services
 from node.driver.timings import Histogram, MeasureSource
 from node.features.backup.volumes.runner import VolumeBackups
 from node.features.ingress.directory import IngressDirectory
+from node.features.ingress.documents import host_names, node_problems
+from node.features.problems.problem_list import ProblemList, state_for_clients
 from node.host.inventory import Pressure, read_pressure
 from node.ledger.managed_etcd.high_availability import HighAvailability
 from node.store.store import Store
-from scheduler.model.service import ServiceState, ServiceView
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric
@@ -46,6 +48,7 @@ class NodeCollector:
         protection: HighAvailability | None,
         backups: VolumeBackups,
         ingress: IngressDirectory,
+        problems: ProblemList,
     ) -> None:
         self._services = services
         self._measures = measures
@@ -53,6 +56,7 @@ class NodeCollector:
         self._protection = protection
         self._backups = backups
         self._directory = ingress
+        self._problems = problems
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics, with names and units that follow Prometheus conventions."""
@@ -63,6 +67,7 @@ class NodeCollector:
         host_pressure = read_pressure()
         yield _pressure("node_pressure_ratio", "a process on the host", host_pressure)
         yield _pressure("tasks_pressure_ratio", "one of the node's tasks", measures.pressure or host_pressure)
+        yield self._problem_counts()
         yield from self._cluster()
         yield from self._high_availability()
         yield from self._queue()
@@ -108,6 +113,16 @@ class NodeCollector:
             "Whether the node reports a problem that prevents some of its work.",
             int(bool(local_node.trouble)),
         )
+
+    def _problem_counts(self) -> Metric:
+        from prometheus_client.metrics_core import GaugeMetricFamily
+
+        counts = Counter(problem.kind for problem in self._problems.current())
+        help_text = "Number of problems by kind, as seen by this node. `fofoca cluster` lists them."
+        family = GaugeMetricFamily("fofoca_problems", help_text, labels=["kind", "severity"])
+        for kind in Kind:
+            family.add_metric([kind, kind.severity], counts[kind])
+        return family
 
     def _cluster(self) -> Iterator[Metric]:
         states = Counter(host.state for host in self._services.hosts.statuses().values())
@@ -176,11 +191,11 @@ class NodeCollector:
 
     def _ingress(self) -> Iterator[Metric]:
         directory = self._directory
-        problems = ingress_documents.node_problems(self._services, directory)
+        problems = node_problems(self._services.hosts, directory)
         yield _gauge("ingress_failing_nodes", "Ingress nodes that are unreachable or cannot run Caddy.", len(problems))
         routes = []
         if directory.settings.nodes:
-            routes = [route for route in ingress_documents.host_names(directory, "") if route.service]
+            routes = [route for route in host_names(directory, "") if route.service]
         failing = {route.host for route in routes if route.problem or route.certificate_error}
         help_text = "Host names that have a rejected route, or whose last request for a certificate failed."
         yield _gauge("ingress_failing_host_names", help_text, len(failing))
@@ -197,7 +212,7 @@ class NodeCollector:
 
         Every node reports all services, so that none is missing while its controller is unreachable.
         """
-        states = Counter(map(_state, self._services.services.all_of("")))
+        states = Counter(map(state_for_clients, self._services.services.all_of("")))
         help_text = (
             "Number of services by state, as seen by this node. down: no instance is ready. "
             "unproven: no instance has ever been ready."
@@ -225,15 +240,6 @@ def _pressure(name: str, waiting: str, percent: Pressure | None) -> Metric:
     else:
         shares = {}
     return _labelled_gauge("resource", name, help_text, shares)
-
-
-def _state(view: ServiceView) -> str:
-    """Return a service's state from the view of its clients."""
-    if not view.service.replicas or any(instance.ready for instance in view.instances):
-        if view.state is ServiceState.FAILED:
-            return "degraded"
-        return view.state.value
-    return "down" if view.service.proven else "unproven"
 
 
 def _labelled_gauge(label: str, name: str, help_text: str, values: Mapping[str, float]) -> Metric:

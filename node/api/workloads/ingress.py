@@ -10,7 +10,6 @@ from typing import TYPE_CHECKING, Annotated
 import msgspec
 
 from cluster.ingress import EVERYONE, IngressSettings
-from node.api.framework.ingress_documents import HostNameDocument, host_names, node_problems
 from node.api.framework.parameters import OWNER
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
@@ -25,6 +24,7 @@ from node.features.ingress.directory import (
     IngressDirectory,
     storage_group_of,
 )
+from node.features.ingress.documents import HostNameDocument, host_names, node_problems
 from node.security.tokens import check_user_name
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.job_warning import WarningText, as_advice
@@ -130,7 +130,7 @@ async def show(context: RequestContext, *, directory: IngressDirectory) -> Ingre
     """Show the settings and the state of the ingress. Users see only the domains that apply to them."""
     caller = context.principal
     settings = directory.settings
-    problems = node_problems(context.services, directory)
+    problems = node_problems(context.services.hosts, directory)
     domains = {
         user: domains
         for user, domains in settings.domains.items()

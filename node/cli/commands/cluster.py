@@ -20,12 +20,11 @@ from node.cli.bulk import for_each
 from node.cli.commands import (
     cluster_backup,
     cluster_snapshots,
+    cluster_status,
     cluster_version,
     host_start,
-    ingress,
     protection,
     rebalance,
-    single_copies,
 )
 from node.cli.names import NODE
 from node.command_support import connect
@@ -37,12 +36,6 @@ if TYPE_CHECKING:
     from node.peers.joining.invitation import Invitation, Newcomer, Welcome
 
 TOKEN_FILE_BYTES_MAX = 4_096
-
-BROKEN_LINK_TEXTS = {
-    "one_way": "Packets from {source} do not reach {target}, so their link works in only one direction.",
-    "both": "{source} and {target} cannot reach each other, although both are running.",
-    "unknown": "The link between {source} and {target} is broken in at least one direction.",
-}
 
 
 @click.group(short_help="Create a cluster, add hosts, show fault tolerance.", invoke_without_command=True)
@@ -56,35 +49,11 @@ def cluster(context: click.Context, as_json: bool) -> None:
     verb, the command is `fofoca cluster show`.
     """
     if context.invoked_subcommand is None:
-        context.invoke(show, as_json=as_json)
+        context.invoke(cluster_status.show, as_json=as_json)
 
 
-@cluster.command("show", short_help="Show the cluster's fault tolerance and version.")
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
-@connect.connection_options
-def show(as_json: bool) -> None:
-    """Show how many host failures the cluster tolerates, what their effect would be, and the cluster version."""
-    agents = connect.agents()
-    status = agents.get_cluster(copies=1, links=1).json()
-    copies = single_copies.fetch(agents)
-    version_status = status.get("version")
-    if as_json:
-        output.print_json(status if copies is None else {**status, "single_copies": copies})
-    else:
-        version = cluster_version.describe(version_status)
-        problems = ingress.describe_problems(agents)
-        for nodes in status.get("overlapping_pools", ()):
-            problems.append(
-                f"The container networks of {' and '.join(nodes)} overlap, so other nodes cannot reach all their "
-                "containers. Drain one of them, change its runtime.address_pool, and reboot it."
-            )
-        for link in status.get("broken_links", ()):
-            description = BROKEN_LINK_TEXTS[link["direction"]].format_map(link)
-            problems.append(f"{description} Check the firewalls and routes between these hosts.")
-        data = [*single_copies.describe_archive(status), *single_copies.describe(copies)]
-        click.echo("\n".join([protection.summary(status), *data, *problems, *version]))
-
-
+cluster.add_command(cluster_status.show)
+cluster.add_command(cluster_status.notify)
 cluster.add_command(cluster_backup.backup)
 cluster.add_command(cluster_backup.restore)
 cluster.add_command(cluster_snapshots.snapshots)

@@ -10,16 +10,14 @@ import click
 
 from fofoca.documents import HostNameDocument, IngressBody, IngressDocument
 from fofoca.warning_kinds import relayed
-from node.base.errors import ApiProblem
 from node.cli import output
 from node.cli.field_errors import errors_named
 from node.command_support import connect
 from node.command_support.exit_codes import CommandError
 from node.command_support.risk_prompt import print_warning
-from scheduler.model.formatting import abbreviate_list
 
 if TYPE_CHECKING:
-    from fofoca.transport.agents import Agents
+    pass
 
 NAMES_SHOWN_MAX = 10
 MAC_KEY_VARIABLE = "ACME_MAC_KEY"
@@ -47,24 +45,6 @@ def _time(unix_s: float | None) -> str:
     if not unix_s:
         return ""
     return time.strftime("%Y-%m-%d %H:%M", time.localtime(unix_s))
-
-
-def describe_problems(agents: Agents) -> list[str]:
-    """Return the lines of `fofoca cluster show` about the ingress."""
-    try:
-        status = agents.get_ingress().json()
-        routes = agents.list_host_names().json() if status["settings"]["nodes"] else []
-    except ApiProblem:  # The agent is starting, or its release has no ingress.
-        return []
-    lines = _node_problems(status)
-    for field, text in (
-        ("problem", "The ingress cannot serve"),
-        ("certificate_error", "The ingress cannot obtain a certificate for"),
-        ("expires_soon", "Certificates have expired or expire soon for"),
-    ):
-        if hosts := sorted({route["host"] for route in routes if route["service"] and route.get(field)}):
-            lines.append(f"{text} {abbreviate_list(hosts, NAMES_SHOWN_MAX)}. Run `fofoca ingress ls`.")
-    return lines
 
 
 def _print_status(status: IngressDocument) -> None:

@@ -153,7 +153,10 @@ def short_summary(status: ClusterDocument) -> str:
 
 
 def summary(status: ClusterDocument) -> str:
-    """Describe in a few lines which failures the cluster tolerates and what their effect would be."""
+    """Describe in a few lines which failures the cluster tolerates and what their effect would be.
+
+    The faults and their remedies are in the list of problems.
+    """
     return "\n".join(_ha_summary(status) if status["protected"] else _non_ha_summary(status))
 
 
@@ -195,112 +198,25 @@ def describe_fault_tolerance(status: ClusterDocument) -> str:
     return f"{count or 'no'} more {hosts} can fail without losing a job"
 
 
-def _no_quorum_summary(status: ClusterDocument) -> list[str]:
-    member_names = ", ".join(member["node"] for member in status["members"])
-    unreachable = ", ".join(member["node"] for member in status["members"] if member["away"])
-    if unreachable:
-        cause = f"Unreachable: {unreachable}."
-        advice = [
-            "The cluster resumes automatically when these hosts return.",
-            "If they are permanently gone, run: fofoca cluster recover",
-        ]
-    else:
-        cause = "These hosts are up, but too few of their etcd members respond."
-        advice = [
-            "The cluster resumes automatically when a majority of the members responds.",
-            "On each host, check the etcd process, its connections to the others, and etcd/log in the data directory.",
-        ]
-    return [
-        f"Cluster {status['name']}: etcd has no quorum. Running tasks continue, but no new tasks start.",
-        f"Job records are stored on {member_names}. {cause}",
-        *_member_problems(status),
-        *advice,
-    ]
-
-
 def _ha_summary(status: ClusterDocument) -> list[str]:
     members = status["members"]
-    member_names = ", ".join(member["node"] for member in members)
-    unreachable = ", ".join(member["node"] for member in members if member["away"])
-    unhealthy = [member["node"] for member in members if not member["well"]]
-    quorum = len(members) // 2 + 1
-    if not _has_leader(status):
-        return _no_quorum_summary(status)
-    if not _is_majority_healthy(status):
-        return [
-            f"{_summary_prefix(status)}{describe_fault_tolerance(status)}.",
-            f"Job records are stored on {member_names}. Not reported as healthy: {', '.join(unhealthy)}.",
-            *_member_problems(status),
-            "If only their agents are stopped, etcd keeps its quorum and jobs continue. Start those agents.",
-            "If the hosts have failed, this command reports the loss of the quorum within seconds.",
-        ]
-    lines = [f"{_summary_prefix(status)}{describe_fault_tolerance(status)}."]
-    if full := [member["node"] for member in members if member.get("lacks_space")]:
-        lines.append(
-            f"etcd is full or nearly full on {', '.join(full)}. A full etcd lets no job be accepted or started. "
-            f"Raise ledger.member_quota_bytes on {member_names}, and restart their agents."
-        )
-    availability = (
-        "The cluster is highly available. If a host fails, its pending jobs keep their queue positions, and its tasks "
-        "restart on nodes with free capacity."
-    )
-    storage = f"Job records are stored on {member_names}."
-    outlook = (
-        f"If {quorum} of these hosts fail at once, no new tasks start until one of them returns. "
-        "Run `fofoca cluster recover` only if they are permanently gone."
-    )
-    if len(members) < HOSTS_MIN:
-        availability = f"High availability is degraded. Jobs continue, but etcd has fewer than {HOSTS_MIN} members."
-        outlook = "More hosts with etcd will replicate the records as soon as they are available."
-    if unreachable:
-        storage += f" Unreachable: {unreachable}."
-        storage += " A member that stays unreachable is replaced if the cluster has a spare host."
-    elif unhealthy:
-        noun = "members" if len(unhealthy) > 1 else "member"
-        storage += f" Unhealthy etcd {noun}: {', '.join(unhealthy)}."
-    if unreachable or unhealthy:
-        spare = len(members) - len(unhealthy) - quorum
-        verb = "fail" if spare else "fails"
-        outlook = (
-            f"If {spare + 1} more of these hosts {verb}, no new tasks start. Repair the affected "
-            "hosts, or add a host with `fofoca cluster invite`."
-        )
-        if not spare:
-            availability = "High availability is degraded. Jobs continue, but the job records have no spare replica."
-    if joining := status.get("joining"):
-        outlook = f"{', '.join(joining)} {_are(joining)} being added to them."
-    lines += [availability, storage, *_member_problems(status), outlook]
-    lines += _ineligible_hosts(status, needs_spare=len(members) < HOSTS_MIN or bool(unhealthy))
-    if unprotected := ", ".join(status["unprotected"]):
-        lines.append(f"Jobs submitted through {unprotected} are not replicated and would be lost with their host.")
-    return lines
-
-
-def _ineligible_hosts(status: ClusterDocument, *, needs_spare: bool) -> list[str]:
-    members = {member["node"] for member in status["members"]}
-    lines = []
-    hosts_by_reason: dict[str, list[str]] = {}
-    for name, reason in status.get("ineligible", {}).items():
-        if name in members:
-            lines.append(
-                f"{name} {reason}, but is still a member. Its replacement needs {HOSTS_MIN} eligible hosts. "
-                "If this lasts, add a host or make another one eligible."
-            )
-        elif needs_spare:
-            hosts_by_reason.setdefault(reason, []).append(name)
-    for reason, names in hosts_by_reason.items():
-        lines += [f"{name} cannot store job records: it {reason}." for name in names[:HOSTS_MIN]]
-        if len(names) > HOSTS_MIN:
-            lines.append(f"The same applies to {len(names) - HOSTS_MIN} more of the hosts.")
-    return lines
-
-
-def _member_problems(status: ClusterDocument) -> list[str]:
-    return [
-        f"{member['node']} {member['problem']}. See etcd/log in its data directory."
-        for member in status["members"]
-        if member.get("problem")
+    healthy = sum(member["well"] for member in members)
+    lines = [
+        f"{_summary_prefix(status)}{describe_fault_tolerance(status)}.",
+        f"Job records are stored on {', '.join(member['node'] for member in members)}.",
     ]
+    if not _has_leader(status):
+        return [*lines, "Running tasks continue. The cluster resumes when a majority of these hosts responds."]
+    if not _is_majority_healthy(status):
+        return [*lines, "If only their agents are stopped, etcd keeps its quorum and jobs continue."]
+    if status["hosts_that_may_be_lost"]:
+        lines.append(
+            "The cluster is highly available. If a host fails, its pending jobs keep their queue positions, and its "
+            "tasks restart on nodes with free capacity."
+        )
+    fatal = healthy - len(members) // 2
+    failure = "one more of these hosts fails" if fatal == 1 else f"{fatal} of these hosts fail at once"
+    return [*lines, f"If {failure}, no new tasks start until one of them returns."]
 
 
 def _non_ha_summary(status: ClusterDocument) -> list[str]:
@@ -315,6 +231,5 @@ def _non_ha_summary(status: ClusterDocument) -> list[str]:
         "While a host is unreachable, the running tasks of its jobs continue and the rest wait. "
         "If its disk is lost, its jobs are lost.",
         "Jobs submitted through other hosts continue. Their tasks on the failed host restart elsewhere.",
-        "Three hosts with etcd (on Debian: apt-get install etcd-server) can replicate all jobs.",
-        "To enable this, run: fofoca cluster enable-ha",
+        "Three hosts can replicate all jobs. To enable this, run: fofoca cluster enable-ha",
     ]

@@ -40,8 +40,6 @@ def describe(copies: list[SingleCopyDocument] | None) -> list[str]:
     if copies is None:
         return []
     by_node: dict[str, list[str]] = {}
-    lost = [f"{copy['name']} (was on {copy['node']})" for copy in copies if copy.get("lost")]
-    behind = [f"{copy['name']} ({copy['backup']})" for copy in copies if copy.get("backup") in ("late", "failing")]
     for copy in copies:
         if copy.get("lost") or copy.get("backup_unix_s"):
             continue
@@ -51,14 +49,4 @@ def describe(copies: list[SingleCopyDocument] | None) -> list[str]:
     if by_node:
         lines.append("It also loses this data, which has no second copy:")
     lines += (f"  {node}: {abbreviate_list(names, NAMES_SHOWN_MAX)}" for node, names in sorted(by_node.items()))
-    if behind:
-        names = abbreviate_list(behind, NAMES_SHOWN_MAX)
-        lines.append(f"The backups of these volumes are late or failing: {names}. Run `fofoca volume backup ls`.")
-    if hosts := sorted({copy["node"] for copy in copies if copy.get("lost") and copy.get("backup_unix_s")}):
-        lines += (f"Restore the volumes of {host} with `fofoca volume restore --lost-host {host}`." for host in hosts)
-    if lost:
-        lines += [
-            f"The hosts of these volumes are no longer in the cluster: {abbreviate_list(lost, NAMES_SHOWN_MAX)}.",
-            "Workloads that use them wait. Run `fofoca volume rm --lost`, and then `fofoca volume import`, for each.",
-        ]
     return lines

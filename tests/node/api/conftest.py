@@ -20,6 +20,7 @@ import trio
 from starlette.types import ASGIApp
 
 from cluster import KeyRing
+from cluster.problems.facts import Facts
 from cluster.volume_backups import BackupState
 from node.api.app import build
 from node.api.cluster.power import PowerFacts
@@ -51,6 +52,8 @@ from node.features.backup.volumes.runner import VolumeBackups
 from node.features.gateway.proxy.catalogue import Catalogue
 from node.features.gateway.sites.directory import SiteDirectory
 from node.features.ingress.directory import IngressDirectory
+from node.features.problems.problem_list import ProblemList
+from node.features.problems.receivers import Receivers
 from node.features.start_forecasts import StartForecasts, compute_in_child
 from node.images.build import BuildRequest
 from node.images.errors import ImageError
@@ -542,6 +545,8 @@ def _idle_components() -> dict[type, Any]:
         **dict.fromkeys([ExecSessions, HourlyUsage, SharedRegistries, StoredSecrets, VolumeTransfers], object()),
         Catalogue: Catalogue(),
         LoadHistory: FakeLoad(),
+        ProblemList: ProblemList(Facts),
+        Receivers: None,
         MeasureSource: MeasureSource(Measures),
         SiteDirectory: SimpleNamespace(list_sites=_no_sites),
         StartForecasts: StartForecasts(Mock(), Mock(), archive=None, compute=compute_in_child, is_enabled=False),

@@ -28,20 +28,11 @@ HEALTHY = cluster_status(True, True, True)
     [
         (HEALTHY, "1 more host can fail"),
         (HEALTHY, "no new tasks start until one of them returns"),
-        (cluster_status(True, True, False, away=("n3",), to_lose=0), "High availability is degraded"),
-        (cluster_status(True, True, False, away=("n3",), to_lose=0), "If 1 more of these hosts fails, no new tasks"),
-        (cluster_status(True, to_lose=0), "High availability is degraded"),
-        (cluster_status(True, False, True, to_lose=0), "Unhealthy etcd member: n2."),
-        (
-            cluster_status(True, True, False, away=("n3",), to_lose=0),
-            "Unreachable: n3. A member that stays unreachable is replaced",
-        ),
-        (
-            cluster_status(False, False, False, away=("n1", "n3"), to_lose=0),
-            "If they are permanently gone, run: fofoca cluster recover",
-        ),
+        (cluster_status(True, True, False, away=("n3",), to_lose=0), "If one more of these hosts fails, no new tasks"),
+        (cluster_status(True, True, True, True, False), "If 2 of these hosts fail at once"),
+        (cluster_status(False, False, False, away=("n1", "n3"), to_lose=0), "etcd has no quorum"),
         (cluster_status(True, False, False, away=("n2", "n3"), to_lose=0), "etcd keeps its quorum and jobs continue"),
-        (cluster_status(True, True, True, to_lose=0, unprotected=["n7"]), "Jobs submitted through n7"),
+        (cluster_status(True, True, True, to_lose=0, unprotected=["n7"]), "no more hosts can fail"),
         (cluster_status(protected=False, to_lose=0, own_etcd=["n1"]), "depends on that etcd"),
         (cluster_status(protected=False, to_lose=0), "To enable this, run: fofoca cluster enable-ha"),
         (
@@ -56,14 +47,10 @@ def test_cluster_status_summarizes_fault_tolerance_in_five_lines(agent, fofoca, 
     printed = fofoca("cluster")
     assert printed.code == 0
     assert said in printed.out
-    assert len(printed.out.splitlines()) in (3, 4, 5)
+    assert "apt-get" not in printed.out, "the package bundles etcd"
+    assert "needs release 0.11 to list" in printed.out, "this agent has no list of problems"
+    assert len(printed.out.splitlines()) in (4, 5)
     assert json.loads(fofoca("cluster", "--json").out) == answer
-
-
-def test_lost_quorum_on_reachable_hosts_does_not_suggest_recovery():
-    summary = protection.summary(cluster_status(False, False, False, to_lose=0))
-    assert "These hosts are up, but too few of their etcd members respond." in summary
-    assert "recover" not in summary
 
 
 def test_cluster_protect_waits_until_all_ledgers_have_migrated(agent, fofoca, monkeypatch):

@@ -10,7 +10,7 @@ from tests.simulation.commands.shell import with_shell
 def test_cluster_reports_broken_links_on_every_node(shell):
     shell.start_cluster([HostSpec()] * 3)
     shell.cluster.network._cut.add(("n2", "n1"))
-    shell.advance(25)
+    shell.advance(50)
     for node in shell.cluster.hosts:
         assert "Packets from n2 do not reach n1" in shell.at(node).ok("cluster").out
 

@@ -1,4 +1,4 @@
-// The health summary. Faults of the cluster decide its verdict. It also lists the workloads that need attention.
+// The health summary: the problems from GET /v1/cluster/problems, and figures about jobs and nodes.
 
 import { link } from './url.js';
 import { h } from './dom.js';
@@ -6,26 +6,36 @@ import { counted, plural, WAIT_LABELS } from './format.js';
 import { missing } from './components.js';
 import { minuteBefore } from './filters.js';
 import { condition } from './nodes.js';
-import { isContainer, isUnhealthy } from './service_actions.js';
-import { scheduleProblem } from './views/schedules.js';
 
 const RECENT_S = 3600;
 const RESTARTS_S = 900;
 const RESTARTS_MAX = 500;
 const NAMED_MAX = 3;
 const REFRESH_MS = 10_000;
+/** The page with the details of a problem, by the start of its kind. The other kinds have none. */
+const PAGES = {
+  'host-unreachable': () => link('cluster', { is: 'lost' }),
+  'agent-stopped': () => link('cluster', { is: 'lost' }),
+  'node-': ({ subject }) => link(`cluster/${encodeURIComponent(subject)}`),
+  'service-': ({ subject }) => link(`services/${subject.split('/').map(encodeURIComponent).join('/')}`),
+  'schedule-': () => link('schedules', { is: 'unhealthy' }),
+  'site-': ({ subject }) => link('sites', { filter: subject }),
+  'volume-': () => link('volumes'),
+  'backup-': () => link('backups'),
+  'ingress-': () => link('ingress'),
+  'host-name-': () => link('ingress'),
+};
 
 const shortList = (names, total = names.length) => names.slice(0, NAMED_MAX).join(', ') + (total > NAMED_MAX ? ` and ${counted(total - NAMED_MAX)} more` : '');
 
-/** Fetch jobs, services and schedules into `health`. They are polled less often than the nodes. */
+/** Fetch the problems and the jobs into `health`. They are polled less often than the nodes. */
 export async function loadHealth(api, health, signal) {
   if (!api.renew && Date.now() - (health.atMs ?? 0) < REFRESH_MS) return;
   const requests = {
     overview: '/v1/overview',
     failed: `/v1/search?state=failed,lost&active_since=${minuteBefore(RECENT_S)}&sort=ended&reverse=1&count=${NAMED_MAX}`,
     restarts: `/v1/events?kind=task.restarted,task.lost&since=${minuteBefore(RESTARTS_S)}&limit=${RESTARTS_MAX}`,
-    services: '/v1/services',
-    schedules: '/v1/schedules',
+    problems: '/v1/cluster/problems',
     cluster: '/v1/cluster',
   };
   health.errors = [];
@@ -46,11 +56,8 @@ export async function loadHealth(api, health, signal) {
   health.atMs = Date.now();
 }
 
-/**
- * Return the findings, most severe first. A 'critical' finding is a fault of the cluster itself.
- */
+/** Return the figures about nodes and jobs that deserve a look, although they are no problems of the cluster. */
 function findings(nodes, health) {
-  const { services = [], schedules = [], cluster = {} } = health;
   const found = [];
   const add = (kind, count, title, detail, href) => { if (count !== 0) found.push({ kind, count, title, detail, href }); };
   const nodesIn = (wanted) => nodes.filter((node) => condition(node) === wanted);
@@ -60,23 +67,6 @@ function findings(nodes, health) {
   };
   const named = (chosen) => shortList(chosen.map((node) => node.name));
 
-  ofNodes('critical', 'lost', 'unreachable', named);
-  ofNodes('critical', 'unfit', 'unhealthy', (chosen) => shortList(chosen.map((node) => `${node.name}: ${node.trouble}`)));
-  const suspects = nodes.filter((node) => node.suspect);
-  add('warning', suspects.length, `suspect ${suspects.length === 1 ? 'node' : 'nodes'}`, shortList(suspects.map((node) => `${node.name}: ${node.suspect}`)), link('cluster'));
-  if (cluster.protected && !cluster.hosts_that_may_be_lost) {
-    const unreachable = cluster.members.filter((member) => !member.well).map((member) => member.node);
-    add('critical', '0', 'further host failures tolerated', unreachable.length ? `unreachable: ${shortList(unreachable)}` : `not highly available: ${shortList(cluster.unprotected)}`, link('cluster'));
-  }
-  const unhealthy = services.filter(isUnhealthy);
-  for (const [noun, chosen] of [['service', unhealthy.filter((each) => !isContainer(each))], ['container', unhealthy.filter(isContainer)]]) {
-    add('warning', chosen.length, `unhealthy ${noun}${chosen.length === 1 ? '' : 's'}`,
-      shortList(chosen.map((service) => `${service.name}: ${service.ready} of ${service.replicas} ready`)), link(`${noun}s`, { is: 'unhealthy' }));
-  }
-  const late = schedules.filter(scheduleProblem);
-  add('warning', late.length, late.length === 1 ? 'unhealthy schedule' : 'unhealthy schedules',
-    shortList(late.map((each) => `${each.name}: ${scheduleProblem(each)}`)),
-    link('schedules', { is: 'unhealthy' }));
   ofNodes('warning', 'cordoned', 'cordoned', named);
   addJobFindings(add, health);
   ofNodes('plain', 'full', 'full', () => `of ${nodes.length}, with at least 95\u00a0% committed`);
@@ -103,16 +93,36 @@ function addJobFindings(add, { failed, overview, restarts = [], restarting }) {
 }
 
 function verdict(faults, health) {
-  if (faults) return h('p', { class: 'verdict bad' }, `✕ The cluster has ${plural(faults, 'problem')}`);
+  if (faults) return h('p', { class: 'verdict bad' }, `✕ The cluster has ${plural(faults, 'critical problem')}`);
   if (health.atMs === undefined || health.errors.length) return h('p', { class: 'verdict' }, '… Status incomplete');
+  const warnings = health.problems.filter((problem) => problem.severity === 'warning').length;
+  if (warnings) return h('p', { class: 'verdict' }, `! The cluster has ${plural(warnings, 'warning')}`);
   return h('p', { class: 'verdict good' }, '✓ The cluster is healthy');
+}
+
+function problemRow(problem) {
+  const { kind, subject, severity, text, instruction, cause } = problem;
+  const page = Object.entries(PAGES).find(([start]) => kind.startsWith(start))?.[1];
+  return h('li', { class: `problem ${severity}`, 'data-key': `${kind} ${subject}` },
+    h('b', {}, severity), ' ', page ? h('a', { href: page(problem) }, text) : text,
+    cause && h('small', {}, `Cause: ${cause}`),
+    h('small', {}, instruction.split('`').map((part, index) => (index % 2 ? h('code', {}, part) : part))));
+}
+
+function problemList(problems) {
+  const rows = [...Map.groupBy(problems, (problem) => problem.kind)].flatMap(([kind, ofKind]) => [
+    ...ofKind.slice(0, NAMED_MAX).map(problemRow),
+    ofKind.length > NAMED_MAX && h('li', { class: 'note', 'data-key': kind }, `... and ${counted(ofKind.length - NAMED_MAX)} more (${kind})`),
+  ]);
+  return rows.length > 0 && h('ul', { class: 'problems', 'aria-label': 'Problems' }, rows);
 }
 
 export function healthSummary(nodes, health) {
   const found = findings(nodes, health);
-  const critical = found.filter((each) => each.kind === 'critical').length;
+  const { problems = [] } = health;
   return h('section', { 'aria-label': 'Cluster health' },
-    verdict(critical, health),
+    verdict(problems.filter((problem) => problem.severity === 'critical').length, health),
+    problemList(problems),
     h('div', { class: 'findings' }, found.map(({ kind, count, title, detail, href }) =>
       h('a', { class: `finding ${kind}`, href, 'data-key': title }, h('b', {}, counted(count)), h('span', {}, title), h('small', {}, detail)))),
     missing(health.missing ?? [], 'jobs submitted through these nodes may not be counted'),

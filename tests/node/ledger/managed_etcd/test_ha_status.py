@@ -9,7 +9,10 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from cluster import Member, Status
+from cluster.problems.facts import Facts, HaFacts
+from cluster.problems.rules import find_problems
 from cluster.replication.model import Fault, HaNodeStatus, LedgerLocation
+from node.cli.commands.cluster_status import describe_problems
 from node.cli.commands.protection import summary
 from node.ledger.managed_etcd.ha_status import KEY, HaStatusTable, failover_status
 
@@ -50,7 +53,10 @@ def test_failed_and_taken_over_hosts_are_unreachable_but_departed_hosts_are_not(
 def summary_of(members: Sequence[str], **nodes: HaNodeStatus) -> str:
     location = LedgerLocation().successor("e1", dict.fromkeys(members, "https://host"))
     statuses = HaStatusTable(Gossip(**{name: (Status.ALIVE, status) for name, status in nodes.items()}))
-    return summary({"name": "main", **msgspec.to_builtins(statuses.status(location))})
+    status = statuses.status(location)
+    problems = find_problems(Facts(ha=msgspec.convert(status, HaFacts, from_attributes=True)))
+    lines = describe_problems(msgspec.to_builtins(problems))
+    return "\n".join([summary({"name": "main", **msgspec.to_builtins(status)}), *lines])
 
 
 HEALTHY = HaNodeStatus(LOCATION, record="e1", member_of="e1", serves=True, port=7947, etcd_version=(3, 5, 16))
@@ -67,7 +73,7 @@ def test_summary_names_a_broken_member_and_the_host_that_cannot_replace_it() -> 
 
 
 def test_summary_names_the_host_that_is_becoming_a_member() -> None:
-    assert "n1 is being added" in summary_of(["n2", "n3"], n1=SPARE, n2=HEALTHY, n3=HEALTHY)
+    assert "Wait until n1 has been added" in summary_of(["n2", "n3"], n1=SPARE, n2=HEALTHY, n3=HEALTHY)
 
 
 def test_member_that_gossip_has_never_seen_is_unreachable() -> None:

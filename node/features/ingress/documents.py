@@ -1,4 +1,4 @@
-"""The state of the ingress, for its endpoints and the metrics."""
+"""The state of the ingress, for its endpoints and the list of problems."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from typing import Literal
 import msgspec
 
 from cluster.ingress import Route, active_routes, host_name_problem
-from node.api.framework.services import Services
+from node.driver.host_views import Hosts
 from node.features.ingress.directory import IngressDirectory, validity_of
 
 
@@ -85,11 +85,11 @@ def host_names(directory: IngressDirectory, owner: str) -> list[HostNameDocument
     return documents
 
 
-def node_problems(services: Services, directory: IngressDirectory) -> dict[str, str]:
+def node_problems(hosts: Hosts, directory: IngressDirectory) -> dict[str, str]:
     """Return why the ingress is down or outdated, by node."""
     problems = {}
     for node in directory.settings.nodes:
-        if not services.hosts.status(node).is_running:
+        if not hosts.status(node).is_running:
             problems[node] = "its agent is unreachable"
             continue
         problem = directory.problems.get(node)

@@ -1,0 +1,1 @@
+"""Gather the facts for the list of problems, and send the problems to their receivers. See `cluster/problems/`."""

@@ -1,0 +1,141 @@
+"""Read the cluster's facts from this agent's components. Nothing here blocks or calls another node."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, cast
+
+import msgspec
+import trio
+
+from cluster.host_status import HostStatus
+from cluster.problems.facts import (
+    BackupShortfall,
+    Facts,
+    HaFacts,
+    HostFacts,
+    HostName,
+    LostVolume,
+    SnapshotFacts,
+    Workload,
+)
+from node.agent.parts import BaseParts, SchedulerParts
+from node.agent.problems.local_facts import LocalFactsPublisher
+from node.features.backup.snapshots import ClusterSnapshots
+from node.features.backup.volumes import shortfalls
+from node.features.backup.volumes.catalogue import DAMAGE_ALERT_S, BackupCatalogue
+from node.features.ingress.documents import host_names, node_problems
+from node.features.problems.problem_list import state_for_clients
+from node.features.problems.receivers import Receivers
+from node.network.peer_networks import KEY as NETWORK_KEY
+from node.network.remote.status import overlapping_nodes
+from node.volumes.names import unoffered_volumes
+from scheduler.model.spec.files import UNAVAILABLE_LABEL
+from scheduler.placement.requirements import FAILOVER_LABEL, HOMES_DIFFERENCE, volume_error_label
+
+
+@dataclass(frozen=True)
+class FactSources:
+    base: BaseParts
+    parts: SchedulerParts
+    backups: BackupCatalogue
+    snapshots: ClusterSnapshots
+    local: LocalFactsPublisher
+    receivers: Receivers
+
+    def gather(self) -> Facts:
+        base, parts = self.base, self.parts
+        statuses = parts.hosts.statuses()
+        networks = {each.name: base.gossip.state_of(each.name).get(NETWORK_KEY, b"") for each in base.gossip.members()}
+        services = self._services_by_state()
+        snapshots = self.snapshots.status()
+        ha = HaFacts()
+        if base.protection is not None:
+            ha = msgspec.convert(base.protection.status(), HaFacts, from_attributes=True)
+        return Facts(
+            unix_s=time.time(),
+            hosts=[self._host(name, status) for name, status in statuses.items() if not status.is_removed],
+            local=self.local.of_reachable_agents(),
+            ha=ha,
+            overlapping_networks=overlapping_nodes(networks),
+            unoffered_volumes=unoffered_volumes(parts.driver.machine, base.host_config.settings.volumes()),
+            down_services=services["down"],
+            unproven_services=services["unproven"],
+            degraded_services=services["degraded"],
+            failing_schedules=list(self._failing_schedules()),
+            lost_volumes=list(self._lost_volumes()),
+            backups=list(self._backup_shortfalls()),
+            snapshots=SnapshotFacts(
+                has_other_copy=snapshots.has_other_copy, failure=snapshots.failure, is_late=snapshots.is_late
+            ),
+            ingress_errors=node_problems(parts.hosts, parts.ingress),
+            host_names=list(self._host_names()),
+            receiver_errors=self.receivers.errors(),
+        )
+
+    def _host(self, name: str, status: HostStatus) -> HostFacts:
+        state = status.state
+        if status.is_running:
+            state = "running"
+        elif status.is_asleep and state != "failed":
+            state = "asleep"
+        power = self.base.hosts.power.all.get(name)
+        facts = HostFacts(name=name, state=cast("Any", state), power_error=power.error if power else "")
+        node = self.parts.driver.machine.node_status(name)
+        if node is None or node.report is None:
+            return facts
+        report = node.report
+        labels = dict(report.labels)
+        if FAILOVER_LABEL in labels:
+            return facts
+        unavailable = filter(None, labels.get(UNAVAILABLE_LABEL, "").split(","))
+        return msgspec.structs.replace(
+            facts,
+            trouble=report.trouble,
+            is_unfit=report.is_unfit,
+            is_suspect=bool(report.failing),
+            volume_errors={volume: labels.get(volume_error_label(volume), "") for volume in unavailable},
+            homes_difference=labels.get(HOMES_DIFFERENCE, ""),
+        )
+
+    def _services_by_state(self) -> dict[str, list[Workload]]:
+        by_state = defaultdict(list)
+        for view in self.parts.driver.machine.services("", trio.current_time()):
+            by_state[state_for_clients(view)].append(Workload(view.service.owner, view.service.name, view.doing))
+        return by_state
+
+    def _failing_schedules(self) -> Iterator[Workload]:
+        for view in self.parts.driver.machine.schedules("", time.time()):
+            schedule = view.schedule
+            has_failed = any(run.state in ("failed", "lost") for run in schedule.runs[-1:])
+            if (view.doing or has_failed) and not schedule.paused:
+                yield Workload(schedule.owner, schedule.name, view.doing)
+
+    def _lost_volumes(self) -> Iterator[LostVolume]:
+        volumes = self.base.volumes.registry.of("")
+        removed = {node for node in {volume.node for volume in volumes} if self.parts.hosts.status(node).is_removed}
+        for volume in volumes:
+            if volume.node in removed:
+                yield LostVolume(_volume(volume.key), volume.node, self.backups.latest(volume.key) is not None)
+
+    def _backup_shortfalls(self) -> Iterator[BackupShortfall]:
+        for shortfall in shortfalls.find(self.backups):
+            yield BackupShortfall(shortfall.kind, _volume(shortfall.key, shortfall.reason))
+        for key, _ in self.backups.policies.items():
+            status = self.backups.status(key)
+            if time.time() - status.damage_unix_s < DAMAGE_ALERT_S:
+                yield BackupShortfall("damaged", _volume(key, status.damage))
+
+    def _host_names(self) -> Iterator[HostName]:
+        if self.parts.ingress.settings.nodes:
+            for route in host_names(self.parts.ingress, ""):
+                if route.service:
+                    yield msgspec.convert(route, HostName, from_attributes=True)
+
+
+def _volume(key: str, cause: str = "") -> Workload:
+    owner, _, name = key.partition("/")
+    return Workload(owner, name, cause)
