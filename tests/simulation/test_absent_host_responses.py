@@ -26,7 +26,15 @@ VARIANTS = {
 }
 VOLATILE_FIELDS = {"now_unix_s", "unix_s", "idle_for_s", "sequence", "keeper", "revision", "leader"}
 """Fields that change with time, or name the node that currently has a role."""
-HOST_STATUS_PATHS = ("/v1/cluster", "/v1/keys", "/v1/members", "/v1/nodes", f"/v1/nodes/{HOST}", "/v1/power")
+HOST_STATUS_PATHS = (
+    "/v1/cluster/problems",
+    "/v1/cluster",
+    "/v1/keys",
+    "/v1/members",
+    "/v1/nodes",
+    f"/v1/nodes/{HOST}",
+    "/v1/power",
+)
 UNSTABLE_PATHS = ("/v1/queue/starts", "/v1/node/backup")
 """A forecast that is computed in the background, and a copy of the responding node's own database."""
 

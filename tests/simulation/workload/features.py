@@ -64,6 +64,7 @@ EXCLUDED_ROUTES = {
     "POST /v1/images/{reference:path}/pull": "needs a registry",
     "PUT /v1/registries/{host}": "needs a registry",
     "PUT /v1/backup-storage": "needs an S3 server",
+    **dict.fromkeys(("POST /v1/cluster/receivers", "POST /v1/cluster/receivers/test"), "needs a web server"),
     "POST /v1/cluster/recovery": "gives up acknowledged changes",
     "DELETE /v1/nodes/{name}": "is part of the fault `host replacement`",
     "POST /v1/console-link": "needs a local account instead of a token",
