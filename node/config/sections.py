@@ -381,8 +381,7 @@ class FilesSection(
     )
     own_volumes_bytes: int | None = setting(
         None,
-        "Total disk space on this node for named volumes that users create. One user can use at most half of it. "
-        "With 0, only the quotas of the cluster settings `volumes/NAME` apply.",
+        "Disk space on this node for user volumes, beside the settings `volumes/NAME`. One user can take half of it.",
         trade_off="If project quotas (ext4, XFS) or qgroups (btrfs) are enabled, the file system enforces the per-user "
         "limit. Otherwise the limit is checked only when a volume is created, and existing volumes can grow beyond it.",
         unset="half of the disk of node.data_dir, unless the node is diskless or a setting `volumes/NAME` exists",
