@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import shutil
 
 import pytest
 import trio
@@ -10,6 +11,7 @@ import trio
 from cluster import automatic_backups as rules
 from node.features.backup.volumes import shortfalls
 from node.features.backup.volumes.catalogue import BackupCatalogue
+from scheduler.model.cluster_version import CURRENT
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
 from tests.simulation.edges.disk import BLOCK_BYTES, BLOCKS
 from tests.simulation.edges.power import CONFIG
@@ -17,6 +19,7 @@ from tests.simulation.edges.programs import SimulatedRestic, SimulatedView
 from tests.simulation.support.backups import Volume, repositories_of
 
 QUOTA = {"files": {"own_volumes_bytes": 1 << 30}}
+BACKUP = {"kind": "backup"}
 SPEC = HostSpec(config=QUOTA)
 DISK_BYTES = BLOCKS * BLOCK_BYTES
 
@@ -108,6 +111,57 @@ async def test_volume_survives_power_cuts_and_the_loss_of_its_host(cluster, host
     await restore(volume, lost_host="n1")
     volume.node = (await volume.request("GET", "/v1/volumes"))[0]["node"]
     assert volume.file().read_text() == "rows"
+
+
+@simulated
+async def test_volume_that_is_missing_on_its_host_is_reported_and_restored(cluster, reported):
+    volume = await backed_up(cluster, 2)
+    shutil.rmtree(volume.file().parent)
+    await trio.sleep(30)
+    assert "run `fofoca volume restore data`" in reported()[0][1]
+    await restore(volume, lost_host="n1")
+    await trio.sleep(30)
+    assert (volume.file().read_text(), reported()) == ("one", [])
+
+
+@simulated
+async def test_backups_begin_when_the_cluster_version_permits_them(cluster, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setattr(rules, "SINCE", CURRENT + 1)
+        await cluster.start([SPEC] * 2)
+        volume = await use(cluster, "one")
+        await trio.sleep(100)
+        assert (await cluster.request("n1", "POST", "/v1/volumes/data/transfers", user="ana", json=BACKUP)).is_error
+        assert await policies(volume) == {}
+    await trio.sleep(100)
+    assert await contents(volume) == ["one"]
+
+
+@simulated
+async def test_set_aside_volume_is_backed_up_once_a_task_uses_it(cluster):
+    await cluster.start([SPEC] * 2)
+    volume = await use(cluster, "one")
+    assert await volume.transfer(**BACKUP) == ""
+    await restore(volume, volumes=["data"])
+    await trio.sleep(100)
+    assert list(await policies(volume)) == ["data"]
+    files = {"volumes": [{"name": "own", "folder": "data-on-n1", "target": "/data"}]}
+    await volume.request("POST", "/v1/jobs", {"argv": ["sleep", "3600"], "image": IMAGE, "files": files})
+    await trio.sleep(100)
+    assert await contents(volume, "data-on-n1") == ["one"]
+
+
+@simulated
+async def test_returning_host_does_not_replace_a_schedule_that_it_has_missed(cluster):
+    await cluster.start([SPEC] * 2)
+    volume = await use(cluster, "one")
+    cluster.hosts["n1"].stop()
+    volume.node = "n2"
+    await trio.sleep(10)
+    await volume.request("PATCH", "/v1/volumes/data/backups", {"every_s": 0})
+    cluster.heal()
+    await trio.sleep(120)
+    assert (await volume.policy())["every_s"] == 0
 
 
 @simulated

@@ -186,7 +186,9 @@ class VolumeBackups:
         now_s = trio.current_time()
         status = catalogue.status(key)
         is_exposed = catalogue.is_exposed(key) or not set(unreachable) <= set(catalogue.asleep())
-        if not automatic.is_due(policy, status, time.time(), is_exposed=is_exposed):
+        entry = self._volumes.registry.get(*key.split("/", 1))
+        is_missing = entry is not None and self._volumes.is_missing(entry)  # The failed attempt reports this.
+        if not automatic.is_due(policy, status, time.time(), is_exposed=is_exposed or is_missing):
             if not is_exposed:  # A sleeping host gets its time to start once the backup is due.
                 self._reachable_s[key] = now_s
             return False

@@ -10,13 +10,11 @@ from node.volumes.registry import UserVolume
 
 
 class Shortfall(NamedTuple):
-    """What is wrong with the backups of the volume `key` on `node`. `reason` is a phrase, `instruction` a sentence."""
+    """What is wrong with the backups of the volume `key`."""
 
     kind: Literal["impossible", "failing", "late"]
     key: str
-    node: str
     reason: str
-    instruction: str
 
 
 def find(catalogue: BackupCatalogue) -> list[Shortfall]:
@@ -40,12 +38,10 @@ def _shortfall(catalogue: BackupCatalogue, volume: UserVolume, *, has_other_host
         return None
     bucket = policy.s3_url if policy else catalogue.storage.get("default")
     if not (bucket or has_other_host or (policy and catalogue.unreachable_nodes(key))):
-        instruction = "Add a host with `fofoca cluster invite`, or choose a bucket with `fofoca volume backup storage`."
-        return Shortfall("impossible", key, volume.node, "no other host can store a backup", instruction)
+        return Shortfall("impossible", key, "no other host can store a backup")
     state = catalogue.state(key) if policy else BackupState.NONE
-    instruction = f"Remove the cause, and run `fofoca volume backup create --owner {volume.owner} {volume.name}`."
     if state is BackupState.FAILING:
-        return Shortfall("failing", key, volume.node, catalogue.error(key), instruction)
+        return Shortfall("failing", key, catalogue.error(key))
     if state is BackupState.LATE:
-        return Shortfall("late", key, volume.node, catalogue.note(key) or "no recent backup has finished", instruction)
+        return Shortfall("late", key, catalogue.note(key) or "no recent backup has finished")
     return None

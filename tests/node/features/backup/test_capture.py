@@ -20,6 +20,7 @@ import trio
 from node.features.backup.volumes import capture, link_targets, view_worker
 from node.features.backup.volumes.restic import TOP, Restic
 from node.features.backup.volumes.view import VIEWS
+from node.host.mounts.directory_quota import create_with_quota
 from node.volumes.registry import UserVolume
 from tests.waiting import next_clock_tick
 
@@ -275,3 +276,24 @@ async def test_link_target_is_restored_exactly_or_reported(volume):
     after = " ".join(await link_targets.restore_warnings(restored))
     assert ("latin" in before, "latin" in after) == (is_altered, is_altered)
     assert "unicode" not in before + after
+
+
+@pytest.mark.skipif(shutil.which("mkfs.xfs") is None, reason="needs xfsprogs")
+async def test_clone_does_not_count_towards_the_quota_of_the_owner(tmp_path, empty_repository):
+    disk = tmp_path / "disk"
+    mounted = tmp_path / "mounted"
+    mounted.mkdir()
+    with disk.open("wb") as file:
+        file.truncate(320 << 20)
+    await trio.run_process(["mkfs.xfs", "-q", disk])
+    if (await trio.run_process(["mount", "-o", "loop,prjquota", disk, mounted], check=False)).returncode:
+        pytest.skip("XFS with project quotas cannot be mounted here")
+    try:
+        assert create_with_quota(mounted / "ana", 4 << 20)
+        volume = Volume(mounted, shutil.copytree(empty_repository, tmp_path / "repository"))
+        (volume.path / "file").write_bytes(os.urandom(3 << 20))
+        stored = await volume.back_up()
+        assert "live" not in volume.passes
+        await volume.assert_restores(stored)
+    finally:
+        await trio.run_process(["umount", mounted])
