@@ -35,8 +35,8 @@ HOST_STATUS_PATHS = (
     f"/v1/nodes/{HOST}",
     "/v1/power",
 )
-UNSTABLE_PATHS = ("/v1/queue/starts", "/v1/node/backup")
-"""A forecast that is computed in the background, and a copy of the responding node's own database."""
+UNSTABLE_PATHS = ("/v1/queue/starts", "/v1/cluster/snapshots", "/v1/node/backup")
+"""Forecasts and snapshots, which are made in the background, and a copy of the responding node's own database."""
 
 
 def request(shell, method, path, node="n1", **options):

@@ -12,6 +12,7 @@ from node.features.backup.archive import BackupSummary, ClusterBackup
 from node.features.backup.merge import count_records, parts_of
 from node.features.backup.missing import find_needs
 from node.ledger.reduced_rows import reductions
+from node.store.host_settings import HOST_SETTINGS
 from node.store.kinds import Kind, V
 from node.store.maintenance import decodable
 from node.store.stored_secrets import SECRETS
@@ -41,6 +42,7 @@ def summarize(backup: ClusterBackup) -> BackupSummary:
     ledgers = list(backup.ledgers.values())
     counts = {table: count_records(ledgers, table) for table in COUNTED_TABLES}
     counts["settings"] += sum(entry.quota is not None for entry in _entries(backup, VOLUME_QUOTAS))
+    counts["settings"] += len(decodable(HOST_SETTINGS, backup.objects))
     return BackupSummary(
         counts=counts,
         parts=len(parts_of(ledgers)),
