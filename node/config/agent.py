@@ -23,17 +23,16 @@ from node.config.hooks import HooksSection
 from node.config.host import USERS_SOCKET, HostSection
 from node.config.ledger import LedgerSection
 from node.config.limits import LimitsSection
+from node.config.log import EventsSection, LoggingSection
 from node.config.notify import NotifySection
 from node.config.power import PowerSection
 from node.config.resources import ResourcesSection
 from node.config.section import Section, known_entries
 from node.config.sections import (
     ClusterSection,
-    EventsSection,
     FilesSection,
     GossipSection,
     ImagesSection,
-    LoggingSection,
     NetworkSection,
     NodeSection,
     RuntimeSection,
