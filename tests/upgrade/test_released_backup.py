@@ -45,3 +45,15 @@ def test_backup_of_a_released_client_restores_all_jobs(agent, released_code, tmp
         assert [job["state"] for job in restored["n1"].get("/v1/jobs")] == ["succeeded"] * JOBS
     finally:
         restored.end()
+
+
+@pytest.mark.parametrize("released_code", released.COMMITS[-1:], indirect=True, ids=lambda commit: commit[:7])
+def test_previous_release_opens_a_backup_with_images(agent, released_code, tmp_path):
+    (tmp_path / "root").mkdir()
+    (tmp_path / "root/passphrase").write_text("correct horse")
+    arguments = (tmp_path / "backup", "--passphrase-file", tmp_path / "root/passphrase")
+    fofoca = CommandLine("", {"FOFOCA_TOKEN": agent.token, "FOFOCA_API": agent.url})
+    fofoca.ok("image", "import", "own:1", tmp_path / "root")
+    assert "Images included: 1." in fofoca.ok("cluster", "backup", *arguments).out
+    old_fofoca = CommandLine("", released.environment(released_code))
+    assert "not included: own:1" in old_fofoca.ok("cluster", "restore", "--check", *arguments).out
