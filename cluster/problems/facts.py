@@ -68,11 +68,12 @@ class Workload(msgspec.Struct, frozen=True):
 
 
 class LostVolume(msgspec.Struct, frozen=True):
-    """A user volume whose host is no longer in the cluster."""
+    """A user volume whose host is no longer in the cluster, or has failed (`may_return`)."""
 
     volume: Workload
     node: str
     has_backup: bool
+    may_return: bool = False
 
 
 class BackupShortfall(msgspec.Struct, frozen=True):

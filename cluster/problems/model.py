@@ -45,6 +45,7 @@ class Kind(enum.StrEnum):
     SITE_FAILING = "site-failing"
     HOST_NAME_FAILING = "host-name-failing"
     CERTIFICATE_EXPIRING = "certificate-expiring"
+    VOLUME_UNREACHABLE = "volume-unreachable"
     BACKUP_FAILING = "backup-failing"
     BACKUP_LATE = "backup-late"
     BACKUP_IMPOSSIBLE = "backup-impossible"

@@ -13,7 +13,7 @@ from shlex import quote
 
 from cluster.certificates import DAY_S
 from cluster.gossip.links import broken_links
-from cluster.problems.facts import Facts, HaFacts, HostFacts, Workload
+from cluster.problems.facts import Facts, HaFacts, HostFacts, LostVolume, Workload
 from cluster.problems.model import Kind, Problem, Severity
 
 NAMES_MAX = 5
@@ -109,7 +109,7 @@ def _spare_members(ha: HaFacts) -> Iterator[Problem]:
     elif len(ha.members) < MEMBERS_MIN:
         text = f"High availability is degraded, because etcd has fewer than {MEMBERS_MIN} members."
     elif excluded:
-        text = f"{_names(excluded)} must not remain in etcd, but too few other hosts are eligible."
+        text = f"The replacement of the etcd member on {_names(excluded)} needs {MEMBERS_MIN} eligible hosts."
     else:
         return
     if ha.joining and not unhealthy:
@@ -259,15 +259,21 @@ def _is_single_host(facts: Facts) -> bool:
     return len(facts.hosts) == 1
 
 
+def _lost_volume(lost: LostVolume) -> Problem:
+    node = lost.node
+    backup = "" if lost.has_backup else ", and has no backup"
+    restore = f"`fofoca volume restore --lost-host {node}`"
+    if lost.may_return:  # A restore gives up the writes since the backup.
+        text = f"The volume {{}} is on {node}, which is unreachable{backup}."
+        instruction = f"If the disk of {node} is lost, run {restore}." if lost.has_backup else f"Bring back {node}."
+        return _of_workload(Kind.VOLUME_UNREACHABLE, lost.volume, text, instruction)
+    text = f"The volume {{}} was on {node}, which is no longer in the cluster{backup}."
+    forget = f"If the disk of {node} is lost, run `fofoca volume rm --lost {{}}`."
+    return _of_workload(Kind.VOLUME_LOST, lost.volume, text, f"Run {restore}." if lost.has_backup else forget)
+
+
 def _volumes(facts: Facts) -> Iterator[Problem]:
-    for lost in facts.lost_volumes:
-        text = f"The volume {{}} was on {lost.node}, which is no longer in the cluster"
-        if lost.has_backup:
-            instruction = f"Run `fofoca volume restore --lost-host {lost.node}`."
-        else:
-            text += ", and has no backup"
-            instruction = f"If the disk of {lost.node} is gone, run `fofoca volume rm --lost {{}}`."
-        yield _of_workload(Kind.VOLUME_LOST, lost.volume, f"{text}.", instruction)
+    yield from map(_lost_volume, facts.lost_volumes)
     lost_names = {(lost.volume.owner, lost.volume.name) for lost in facts.lost_volumes}
     texts = {
         "impossible": (Kind.BACKUP_IMPOSSIBLE, "No other host can store backups of the volume {}."),

@@ -32,12 +32,16 @@ def n1(tmp_path_factory: pytest.TempPathFactory) -> Iterator[AgentProcess]:
 def browser(n1: AgentProcess) -> Iterator[Browser]:
     with Browser() as browser:
         browser.open(f"{n1.url}/console/")
+        browser.until(f"(field => field && (field.value = '{n1.token}'))(document.getElementById('token'))")
+        browser.run("document.getElementById('token').form.requestSubmit()")
+        browser.until("!!document.querySelector('.verdict')")
         yield browser
         assert [error for error in browser.console_errors if "Failed to load resource" not in error] == []
 
 
 def put(node: AgentProcess, path: str, **body: Any) -> None:
     request = urllib.request.Request(node.url + path, json.dumps({**SMALL, **body}).encode(), method="PUT")
+    request.add_header("authorization", f"Bearer {node.token}")
     urllib.request.urlopen(request, timeout=30).close()
 
 

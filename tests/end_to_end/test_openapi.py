@@ -21,6 +21,7 @@ SCHEMATHESIS = str(Path(FOFOCA).with_name("schemathesis"))
 EXCLUDED_OPERATIONS = (
     "post_nodes_name_uncordon", "post_node_accepting",  # the node stays cordoned, so no generated command runs
     "put_registries_host",  # would contact generated host names
+    "post_cluster_receivers",  # would send messages to generated URLs and mail addresses
     "post_keys",  # could invalidate the test's token
 )  # fmt: skip
 CHECKS = (

@@ -17,7 +17,7 @@ def test_member_leaves_an_excluded_host_only_when_another_can_replace_it(shell):
     shell.start_hosts("n3")
     shell.advance(30)
     report = " ".join(shell.output("fofoca cluster show").split())
-    assert "n3 is excluded from etcd by ledger.member_eligible" in report
+    assert "n3 cannot store job records: it is excluded from etcd by ledger.member_eligible" in report
     assert "needs 3 eligible hosts" in report
     assert shell.api().get_cluster().json()["hosts_that_may_be_lost"] == 1
 

@@ -116,10 +116,13 @@ class FactSources:
 
     def _lost_volumes(self) -> Iterator[LostVolume]:
         volumes = self.base.volumes.registry.of("")
-        removed = {node for node in {volume.node for volume in volumes} if self.parts.hosts.status(node).is_removed}
+        hosts = {node: self.parts.hosts.status(node) for node in {volume.node for volume in volumes}}
         for volume in volumes:
-            if volume.node in removed:
-                yield LostVolume(_volume(volume.key), volume.node, self.backups.latest(volume.key) is not None)
+            host = hosts[volume.node]
+            has_failed = host.state == "failed" and not host.is_removed
+            if host.is_removed or has_failed:
+                has_backup = self.backups.latest(volume.key) is not None
+                yield LostVolume(_volume(volume.key), volume.node, has_backup, may_return=has_failed)
 
     def _backup_shortfalls(self) -> Iterator[BackupShortfall]:
         for shortfall in shortfalls.find(self.backups):

@@ -64,6 +64,9 @@ class Courier:
         except (DeliveryError, InvalidValue) as error:
             log.warning("cannot send the cluster's problems", to=receiver.name, why=str(error))
             return f"on {self.node}, {error}"[:ERROR_CHARS_MAX]
+        except Exception as error:  # noqa: BLE001 - it must not stop the other receivers, and its text may have the URL
+            log.error("cannot send the cluster's problems", to=receiver.name, why=type(error).__name__)
+            return f"on {self.node}, the attempt failed with {type(error).__name__}"
         return ""
 
 

@@ -44,7 +44,10 @@ EVERYTHING = Facts(
     unproven_services=[DATA],
     degraded_services=[DATA],
     failing_schedules=[DATA],
-    lost_volumes=[LostVolume(Workload("ana", "old"), "n9", has_backup=False)],
+    lost_volumes=[
+        LostVolume(Workload("ana", "old"), "n9", has_backup=False),
+        LostVolume(Workload("ana", "away"), "n3", True, may_return=True),
+    ],
     backups=[BackupShortfall(kind, DATA) for kind in ("impossible", "failing", "late", "damaged")],
     snapshots=SnapshotFacts(failure=PATH),
     ingress_errors={"n1": PATH},

@@ -10,7 +10,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from node.agent.notify import web
+from node.agent.notify import mail, web
 from tests.simulation.cluster import IMAGE, HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.simulation.edges import guard
@@ -187,3 +187,38 @@ def test_unsafe_settings_of_one_host_are_listed_on_all_hosts_for_operators(shell
     assert all("on n2" in problem["text"] for problem in found.values())
     assert "without encryption on n1, n2" in shell.ok("cluster").out
     assert "The cluster has no problems." in shell.with_token("ana").ok("cluster").out
+
+
+@with_shell
+def test_volume_of_a_lost_host_has_only_the_instruction_to_restore_it(shell):
+    shell.start_cluster([HostSpec()] * 2)
+    shell.ok("volume", "create", "data", "--node", "n2")
+    shell.submit("--image", IMAGE, "--volume", "data:/d", "--", "true")
+    shell.advance(10)
+    shell.ok("volume", "backup", "create", "data")
+    shell.advance(120)
+    assert not problems(shell)
+
+    shell.cluster.hosts["n2"].destroy()
+    shell.advance(30)
+    assert "volume restore --lost-host n2" in problems(shell)["volume-unreachable admin/data"]["instruction"]
+    shell.ok("node", "rm", "n2", "--accept-risk", "abandoned-volumes,running-writers")
+    output = shell.ok("cluster").out
+    assert "Run `fofoca volume restore --lost-host n2`." in output
+    assert "rm --lost" not in output
+    shell.ok("volume", "restore", "--lost-host", "n2")
+    assert "volume-lost admin/data" not in problems(shell)
+
+
+@with_shell
+def test_internal_error_of_one_delivery_does_not_stop_the_other_receivers(shell, webhook, monkeypatch):
+    async def fail(*_arguments):
+        raise OverflowError(URL)
+
+    monkeypatch.setattr(mail, "send", fail)
+    shell.start_cluster([HostSpec()] * 2)
+    shell.ok("cluster", "notify", "--webhook", URL, "--mail", "ops@example.org")
+    shell.cluster.hosts["n2"].power_cut()
+    shell.advance(90)
+    assert webhook.senders("problems", "host-unreachable") == ["n1"]
+    assert "s3cret" not in problems(shell)["receiver-failing ops@example.org"]["cause"]
