@@ -175,7 +175,7 @@ async def test_invalid_site_header_is_named() -> None:
         assert (problem["type"], problem["field"]) == ("urn:fofoca:problem:invalid-value", "X-Memory-Limit")
         status, _, body = await fetch(gateway, **{**SITE_HEADERS, "X-Application": "nothing"})
         assert status == 404
-        assert "gateway.catalogue" in json.loads(body)["detail"], "an operator is told where applications come from"
+        assert "fofoca app load" in json.loads(body)["detail"], "an operator is told where applications come from"
         assert "demo;port=8080" in json.loads(body)["detail"]
         status, _, body = await fetch(gateway, **{**SITE_HEADERS, "X-Application": "demo;port=99999"})
         assert (status, json.loads(body)["field"]) == (400, "X-Application")
