@@ -103,7 +103,7 @@ function verdict(faults, health) {
 function problemRow(problem) {
   const { kind, subject, severity, text, instruction, cause } = problem;
   const page = Object.entries(PAGES).find(([start]) => kind.startsWith(start))?.[1];
-  return h('li', { class: `problem ${severity}`, 'data-key': `${kind} ${subject}` },
+  return h('li', { class: `problem is-${severity}`, 'data-key': `${kind} ${subject}` },
     h('b', {}, severity), ' ', page ? h('a', { href: page(problem) }, text) : text,
     cause && h('small', {}, `Cause: ${cause}`),
     h('small', {}, instruction.split('`').map((part, index) => (index % 2 ? h('code', {}, part) : part))));
