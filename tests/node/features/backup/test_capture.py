@@ -20,7 +20,6 @@ import trio
 from node.features.backup.volumes import capture, link_targets, view_worker
 from node.features.backup.volumes.restic import TOP, Restic
 from node.features.backup.volumes.view import VIEWS
-from node.host.mounts.directory_quota import create_with_quota
 from node.volumes.registry import UserVolume
 from tests.waiting import next_clock_tick
 
@@ -278,22 +277,27 @@ async def test_link_target_is_restored_exactly_or_reported(volume):
     assert "unicode" not in before + after
 
 
-@pytest.mark.skipif(shutil.which("mkfs.xfs") is None, reason="needs xfsprogs")
-async def test_clone_does_not_count_towards_the_quota_of_the_owner(tmp_path, empty_repository):
+@pytest.mark.parametrize("file_system", ["xfs", "btrfs"])
+async def test_clone_is_outside_the_directory_that_has_the_owners_quota(tmp_path, empty_repository, file_system):
+    if shutil.which(f"mkfs.{file_system}") is None:
+        pytest.skip(f"needs mkfs.{file_system}")
     disk = tmp_path / "disk"
     mounted = tmp_path / "mounted"
     mounted.mkdir()
     with disk.open("wb") as file:
         file.truncate(320 << 20)
-    await trio.run_process(["mkfs.xfs", "-q", disk])
-    if (await trio.run_process(["mount", "-o", "loop,prjquota", disk, mounted], check=False)).returncode:
-        pytest.skip("XFS with project quotas cannot be mounted here")
+    await trio.run_process([f"mkfs.{file_system}", "-q", disk])
+    if (await trio.run_process(["mount", "-o", "loop", disk, mounted], check=False)).returncode:
+        pytest.skip(f"{file_system} cannot be mounted here")
     try:
-        assert create_with_quota(mounted / "ana", 4 << 20)
+        if file_system == "btrfs":
+            await trio.run_process(["btrfs", "subvolume", "create", mounted / "ana"])
         volume = Volume(mounted, shutil.copytree(empty_repository, tmp_path / "repository"))
-        (volume.path / "file").write_bytes(os.urandom(3 << 20))
+        (volume.path / "file").write_text("data")
+        listed = set()
+        volume.around_pause = lambda: listed.update(os.listdir(volume.path.parent))
         stored = await volume.back_up()
-        assert "live" not in volume.passes
+        assert (listed, "live" in volume.passes) == ({"data"}, False)
         await volume.assert_restores(stored)
     finally:
         await trio.run_process(["umount", mounted])
