@@ -34,6 +34,7 @@ HOST_STATUS_PATHS = (
     "/v1/nodes",
     f"/v1/nodes/{HOST}",
     "/v1/power",
+    "/v1/volume-backups",
 )
 UNSTABLE_PATHS = ("/v1/queue/starts", "/v1/cluster/snapshots", "/v1/node/backup")
 """Forecasts and snapshots, which are made in the background, and a copy of the responding node's own database."""

@@ -267,6 +267,18 @@ async def test_opt_out_stops_the_backups_and_ends_with_its_volume(cluster, repor
 
 
 @simulated
+async def test_backups_on_hosts_remain_while_a_new_bucket_fails(cluster, reported):
+    volume = await backed_up(cluster, 2)
+    bucket = {"s3_url": "https://s3.example/bucket", "access_key_id": "id", "secret_access_key": "secret"}
+    assert (await cluster.request("n1", "PUT", "/v1/backup-storage", json=bucket)).is_success
+    await trio.sleep(100)
+    await next_day(cluster, days=8)
+    assert reported() == [("failing", "restic failed: Fatal: the S3 server is unreachable")]
+    _, earlier = await policies(volume)
+    assert await contents(volume, earlier) == ["one"]
+
+
+@simulated
 async def test_own_schedule_continues_the_history_at_once_and_outlives_its_volume(cluster):
     volume = await backed_up(cluster, 3)
     volume.file().write_text("two")

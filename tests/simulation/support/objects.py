@@ -211,6 +211,9 @@ class Changes:
                 assert response.is_success, response.text
                 named = [response.headers.get(f"x-fofoca-{header}") for header in ("missing", "asleep")]
                 is_excused = exists and absent in named
-                if (kind.listed_as(name) in response.text) != exists and not is_excused:
+                listed = response.text
+                if kind is BACKUP_POLICIES:  # A volume without a policy of its own gets an automatic one.
+                    listed = str([policy for policy in response.json() if not policy["is_automatic"]])
+                if (kind.listed_as(name) in listed) != exists and not is_excused:
                     differences.append(f"{node} {'omits' if exists else 'lists'} {name} in {kind.listing}")
         return differences

@@ -96,7 +96,18 @@ class AutomaticPolicies:
         fate = rules.fate(policy, status, time.time(), is_deleted=is_deleted, is_short=bool(catalogue.shortage(key)))
         if fate is Fate.REMOVE and catalogue.unreachable_nodes(key, includes_retired=True):
             return Fate.UNCHANGED  # Nothing would delete the files on that host later.
+        if fate is Fate.REMOVE and self._awaits_successor(key, policy):
+            return Fate.UNCHANGED
         return fate
+
+    def _awaits_successor(self, key: str, policy: BackupPolicy) -> bool:
+        """Return whether a volume has changed its storage, and has no backup in the new one yet."""
+        catalogue = self._catalogue
+        return any(
+            not (catalogue.latest(other_key) or catalogue.is_deleted(other_key) or catalogue.is_opted_out(other_key))
+            for other_key, other in catalogue.policies.items()
+            if other.volume_id == policy.volume_id and other_key != key
+        )
 
     async def _apply_fate(self, key: str) -> None:
         catalogue = self._catalogue
