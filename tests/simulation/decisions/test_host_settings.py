@@ -15,6 +15,7 @@ from node.features.gateway.proxy.catalogue import Catalogue
 from node.features.gateway.proxy.server import open_listeners
 from node.features.gateway.proxy.site_builder import build_site
 from node.features.gateway.proxy.site_request import SiteRequest
+from node.store.maintenance import backed_up_records
 from node.volumes.names import unoffered_volumes
 from tests.simulation import host as simulated_host
 from tests.simulation.cluster import HostSpec
@@ -137,6 +138,8 @@ def test_gateways_follow_the_setting(shell: Shell) -> None:
     shell.ok("settings", "set", "gateway/default", "port=8660", "constraints=node=n2", "sites_per_user_max=1")
     shell.advance(1)
     assert [visit(shell, "n2"), visit(shell, "n1", 8660), visit(shell, "n2", 8660)] == [None, None, 400]
+    blocked_ports = shell.cluster.hosts["n2"].base.network._firewall._context.blocked_ports
+    assert (8660 in blocked_ports, 8650 in blocked_ports) == (True, False), "a container could pose as a proxy"
     site(shell)
     assert "gateway.sites_per_user_max" in site(shell, instance=2)["detail"]
     assert "hold_s=20" in shell.ok("settings", "show", "gateway").out
@@ -338,6 +341,8 @@ def test_program_does_not_run_while_the_volume_is_unavailable(shell: Shell, file
     filer.set_up(shell)
     assert site(shell)["phase"] == "awake"
     shell.ok("site", "sleep", KEY)
+    backed_up = {record.key for record in backed_up_records(shell.cluster.hosts["n1"].base.store)}
+    assert backed_up >= {"host-settings/host-volume/homes", "known-homes/ana/home"}
     filer.homes.rename(filer.homes.with_name("hidden"))
     assert "No such file" in site(shell, user="bob")["reason"]
 
