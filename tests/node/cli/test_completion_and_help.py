@@ -136,7 +136,8 @@ files.rm cancel hold release requeue freeze thaw schedule.pause schedule.resume 
 service.rm site.rm site.sleep site.wake image.rm cordon uncordon drain reserve
 settings.set settings.load settings.remove registry.allow registry.login registry.rm
     secret.create secret.rm token.create token.revoke cluster.uninvite
-keys.create keys.add keys.use keys.remove agent app.check app.load app.dump node.restore node.repair node.shutdown slurm.install
+keys.create keys.add keys.use keys.remove agent app.check app.load app.dump
+node.restore node.repair node.shutdown slurm.install
 slurm.import node.sleep node.wake node.reboot
 ingress.create ingress.rm ingress.certificate.create ingress.certificate.rm ingress.certificate.show
 volume.restore volume.backup.rm volume.backup.storage
