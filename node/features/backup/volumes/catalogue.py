@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import secrets
 import time
 from collections import Counter
@@ -53,6 +54,7 @@ S3_KEYS = "s3"
 S3_VARIABLES = "s3-variables"
 EVERY_S = 3_600.0
 KEEP = "24h,7d,4w"
+HOSTS_CACHED_S = 0.05
 LIST_TIMEOUT_S = 20.0
 LOCATE_TIMEOUT_S = 10.0
 CONFIRM_TIMEOUT_S = 10.0
@@ -83,6 +85,21 @@ def with_missing_repositories(records: Sequence[Record], unix_s: float) -> dict[
     return objects
 
 
+class _CachedHosts:
+    """Reuses a list of hosts for a moment, because a pass over all volumes would scan all hosts for each of them."""
+
+    def __init__(self, list_hosts: Callable[[], Collection[str]]) -> None:
+        self._list_hosts = list_hosts
+        self._hosts: Collection[str] = ()
+        self._expires_s = -math.inf
+
+    def __call__(self) -> Collection[str]:
+        if trio.current_time() >= self._expires_s:
+            self._hosts = dict.fromkeys(self._list_hosts())
+            self._expires_s = trio.current_time() + HOSTS_CACHED_S
+        return self._hosts
+
+
 class BackupCatalogue:
     """Backup policies by OWNER/NAME, and their repositories.
 
@@ -105,7 +122,7 @@ class BackupCatalogue:
         asleep: Callable[[], Collection[str]],
         threshold_bytes: int,
     ) -> None:
-        self.asleep = asleep
+        self.asleep = _CachedHosts(asleep)
         self.threshold_bytes = threshold_bytes
         self._diskless = diskless
         self.policies = Table(registry.store, POLICIES)
@@ -126,7 +143,7 @@ class BackupCatalogue:
         self.registry = registry
         self._credentials = credentials
         self._peers = peers
-        self.hosts = hosts
+        self.hosts = _CachedHosts(hosts)
         self._is_gone = is_gone
         self._is_cordoned = is_cordoned
         self._listings = trio.CapacityLimiter(2)
@@ -300,9 +317,9 @@ class BackupCatalogue:
         nodes = self._all_nodes(key) if includes_retired else self.nodes(key)
         return [node for node in nodes if node not in self.hosts()]
 
-    def _usable_hosts(self, key: str) -> set[str]:
-        """Return the running hosts. An automatic backup also counts on the sleeping ones, because it wakes them."""
-        return {*self.hosts(), *(self.asleep() if self.require(key).is_automatic else ())}
+    def _is_usable(self, key: str, host: str) -> bool:
+        """Return whether a host runs. An automatic backup also counts on a sleeping one, because it wakes it."""
+        return host in self.hosts() or (self.require(key).is_automatic and host in self.asleep())
 
     def state(self, key: str) -> BackupState:
         policy = self.policies.get(key)
@@ -315,7 +332,7 @@ class BackupCatalogue:
             return BackupState.FAILING
         if policy.deleted_unix_s and self.latest(key):
             return BackupState.OK
-        is_exposed = self.is_exposed(key) or not self._usable_hosts(key).issuperset(current.nodes)
+        is_exposed = self.is_exposed(key) or not all(self._is_usable(key, node) for node in current.nodes)
         return state_of(policy, self.status(key), time.time(), is_exposed=is_exposed)
 
     def count_damaged(self) -> int:
@@ -342,15 +359,14 @@ class BackupCatalogue:
         node = self._volume_node(key)
         if recorded and not self.nodes(key):
             return f"the backups were lost with {recorded[0]}"
-        usable = self._usable_hosts(key)
-        if unreachable := [holder for holder in self.nodes(key) if holder not in usable]:
+        if unreachable := [holder for holder in self.nodes(key) if not self._is_usable(key, holder)]:
             return f"{unreachable[0]} is unreachable"
         if deleted_unix_s := self.require(key).deleted_unix_s:
             day = time.strftime("%Y-%m-%d", time.gmtime(deleted_unix_s + automatic.DELETED_S))
             return f"these backups expire on {day}"
         if not node:
             return "the volume was deleted"
-        if node not in usable:
+        if not self._is_usable(key, node):
             return f"the volume's node {node} is unreachable"
         if self.nodes(key) == [node]:
             return "the repository is on the volume's own node"

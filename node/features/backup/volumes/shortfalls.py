@@ -20,9 +20,9 @@ class Shortfall(NamedTuple):
 def find(catalogue: BackupCatalogue) -> list[Shortfall]:
     """Return the shortfalls of the volumes whose hosts are running or asleep. The others need a restore instead."""
     present = {*catalogue.hosts(), *catalogue.asleep()}
-    has_other_host = {node: bool(catalogue.other_hosts(node)) for node in present}
+    destinations = catalogue.other_hosts("")
     found = (
-        _shortfall(catalogue, volume, has_other_host=has_other_host[volume.node])
+        _shortfall(catalogue, volume, has_other_host=any(host != volume.node for host in destinations))
         for volume in catalogue.registry.of("")
         if volume.node in present and volume.created
     )
