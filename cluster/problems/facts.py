@@ -106,7 +106,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     unix_s: float = 0.0
     hosts: Sequence[HostFacts] = ()
     local: Mapping[str, LocalFacts] = {}
-    """The facts of each reachable agent."""
+    """The facts of each agent. Those of an absent one have only its settings and its certificate."""
     ha: HaFacts = HaFacts()
     overlapping_networks: Sequence[Sequence[str]] = ()
     unoffered_volumes: Sequence[str] = ()

@@ -58,7 +58,7 @@ class FactSources:
         return Facts(
             unix_s=time.time(),
             hosts=[self._host(name, status) for name, status in statuses.items() if not status.is_removed],
-            local=self.local.of_reachable_agents(),
+            local=self.local.of_all_agents(),
             ha=ha,
             overlapping_networks=overlapping_nodes(networks),
             unoffered_volumes=unoffered_volumes(parts.driver.machine, base.host_config.settings.volumes()),

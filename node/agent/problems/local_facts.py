@@ -36,9 +36,17 @@ class LocalFactsPublisher:
         self._table = Table(base.store, LOCAL_FACTS)
         self._own = LocalFacts()
 
-    def of_reachable_agents(self) -> dict[str, LocalFacts]:
-        stored = {name: facts for name, facts in self._table.items() if self._parts.homes.status(name).is_reachable}
-        return stored | {self._base.peers.name: self._own}
+    def of_all_agents(self) -> dict[str, LocalFacts]:
+        """Return the facts that still hold. A host keeps its settings while it sleeps, so these are not resolved."""
+        by_agent = {}
+        for name, facts in self._table.items():
+            if self._parts.homes.status(name).is_reachable:
+                by_agent[name] = facts
+            elif not self._parts.hosts.status(name).is_removed:
+                by_agent[name] = LocalFacts(
+                    unsafe_settings=facts.unsafe_settings, api_certificate=facts.api_certificate
+                )
+        return by_agent | {self._base.peers.name: self._own}
 
     async def run(self) -> None:
         path = self._config.api.tls_cert if self._is_host else None
