@@ -401,10 +401,13 @@ class HomeService:
         `former` is the service's current spec. A volume that it has is never dropped because `replicas` has grown.
         """
         paths, risks = await self._image_volume_paths(spec, former)
+        stored_paths = [volume.target for volume in implied.image_volumes(former)] if former is not None else []
+        # A volume that is still mounted stays, even if the new image does not declare its path.
+        mounted_paths = [volume.target for volume in implied.image_volumes(spec)]
+        paths = [*paths, *(path for path in stored_paths if path in mounted_paths and path not in paths)]
         spec = implied.without_image_volumes(spec)
         if former is not None:
             risks += await self.unsaved_file_risks(former, spec)
-        stored_paths = [volume.target for volume in implied.image_volumes(former)] if former is not None else []
         warnings = []
         per_instance_paths: list[str] = []
         for path in implied.unmounted(spec, paths):
@@ -433,6 +436,7 @@ class HomeService:
                 per_instance_paths.append(path)  # This also records that the user has accepted the loss.
             if not implied.is_loss_accepted(spec, former, path):
                 risks.append(implied.loss_risk(spec, path, danger))
+        risks += implied.unmounted_volume_risks(former, self._with_user_volumes(owner, spec))
         return implied.with_instance_volumes(spec, per_instance_paths), warnings, risks
 
     async def _image_volume_paths(self, spec: JobSpec, former: JobSpec | None) -> tuple[list[str], list[Risk]]:

@@ -74,6 +74,21 @@ def unsaved_file_risks(running: JobSpec, successor: JobSpec, paths: Sequence[str
     return risks
 
 
+def unmounted_volume_risks(former: JobSpec | None, spec: JobSpec) -> list[Risk]:
+    """Return a risk for each volume that was created for a `VOLUME`, and that the complete `spec` no longer mounts."""
+    mounted = {volume.folder.partition("/")[0] for volume in spec.files.volumes if volume.name == PERSONAL_VOLUMES_ROOT}
+    return [
+        Risk(
+            RiskCode.EPHEMERAL_VOLUME,
+            f"The service {spec.name} would start without its files in {volume.target}, which stay in the volume "
+            f"{volume.folder}.",
+            "Mount that volume, or copy its files to the new one first.",
+        )
+        for volume in (image_volumes(former) if former else ())
+        if volume.folder not in mounted
+    ]
+
+
 def unknown_volume_risks(spec: JobSpec, reason: str) -> list[Risk]:
     """Return the risk of an image whose `VOLUME` paths cannot be read. A root volume would store all of them."""
     if spec.files.root_volume:

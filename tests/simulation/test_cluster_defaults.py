@@ -97,6 +97,23 @@ async def test_service_keeps_its_volume_after_its_image_has_lost_its_name(cluste
 
 
 @simulated
+async def test_deployment_that_leaves_the_images_volume_behind_needs_consent(cluster):
+    await cluster.start([HostSpec()])
+    await import_database(cluster)
+    await send(cluster, "PUT", "services/db", DATABASE)
+    (name,) = (volume["name"] for volume in await send(cluster, "GET", "volumes"))
+
+    def mounting(volume):
+        return DATABASE | {"files": {"volumes": [{"name": volume, "target": "/data"}]}}
+
+    assert name in await refusal(cluster, "PUT", "services/db", mounting("named"))
+    moved = docker_archive([tar(entry("bin/sh", b"the next release"))], Volumes={"/other": {}})
+    await send(cluster, "PUT", "images/postgres", user=None, content=moved)
+    assert name in await refusal(cluster, "PUT", "services/db", DATABASE)
+    await send(cluster, "PUT", "services/db", mounting(name))
+
+
+@simulated
 async def test_image_whose_volumes_cannot_be_read_is_refused(cluster, monkeypatch):
     async def fail(self, digests):
         raise ImageError("The registry did not respond.")
