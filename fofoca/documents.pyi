@@ -202,6 +202,7 @@ class BackupPolicyDocument(TypedDict):
     verified_unix_s: float | None
     error_code: NotRequired[str]
     is_automatic: bool
+    is_of_earlier_volume: bool
 
 class BackupRepositoryDocument(TypedDict):
     location: str

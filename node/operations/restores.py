@@ -177,7 +177,12 @@ def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[Restor
     if not lost:
         reason = "its volumes are available" if volumes else "it has none that you can see. Run `fofoca volume ls`"
         raise problem(f"Cannot restore the volumes of {host[:100]}: {reason}.")
+    policies = yield from call(API.list_backup_policies(owner=owner))
+    reused = {(policy["owner"], policy["name"]) for policy in policies if policy.get("is_of_earlier_volume")}
     for volume in lost:
+        if (volume["owner"], volume["name"]) in reused:
+            without_backups.append(f"{volume['owner']}/{volume['name']}")
+            continue
         try:
             steps.append((yield from _step(volume["name"], volume["owner"], body)))
         except ApiProblem as error:

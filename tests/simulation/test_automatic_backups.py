@@ -240,6 +240,38 @@ async def test_backups_of_a_deleted_volume_stay_apart_from_its_successor_and_exp
 
 
 @simulated
+async def test_lost_volume_does_not_get_the_backup_of_its_deleted_namesake(cluster):
+    volume = await backed_up(cluster, 2)
+    await volume.request("DELETE", "/v1/volumes/data")
+    await use(cluster, "new")
+    cluster.hosts["n1"].destroy()
+    volume.node = "n2"
+    await trio.sleep(30)
+    assert "has no backup" in str(await volume.request("GET", "/v1/cluster/problems"))
+    with pytest.raises(AssertionError, match="have no backups"):
+        await restore(volume, lost_host="n1")
+
+
+@simulated
+async def test_volume_whose_backup_is_on_its_own_host_has_no_second_copy(cluster):
+    volume = await backed_up(cluster, 2)
+    await volume.request("PATCH", "/v1/volumes/data/backups", {"every_s": 3600})
+    cluster.hosts["n1"].power_cut()
+    volume.node = "n2"
+    await trio.sleep(30)
+    await restore(volume, lost_host="n1")
+
+    async def single_copies():
+        copies = await volume.request("GET", "/v1/cluster/single-copies")
+        return [copy["name"] for copy in copies if copy["kind"] == "volume" and not copy["backup_unix_s"]]
+
+    assert await single_copies() == ["ana/data"]
+    cluster.heal()
+    await trio.sleep(300)
+    assert await single_copies() == ["ana/data-on-n1"]
+
+
+@simulated
 async def test_expiry_waits_for_the_host_that_has_the_files(cluster):
     volume = await backed_up(cluster, 2)
     await volume.request("PATCH", "/v1/volumes/data/backups", {"every_s": 0})

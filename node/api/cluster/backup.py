@@ -44,7 +44,8 @@ class SingleCopyDocument(msgspec.Struct, frozen=True):
 
     The kind `history` stands for some archived jobs, and is named after their home node.
     `lost` means that `node` is no longer a host of the cluster. A volume with backups is listed only if it is lost or
-    they are not up to date. `backup` is then their state, and `backup_unix_s` is the time of the latest one.
+    they are not up to date. `backup` is then their state, and `backup_unix_s` is the time of the latest one
+    that would survive the loss of the host.
     """
 
     kind: Literal["volume", "image", "files", "history"]
@@ -131,7 +132,10 @@ async def single_copies(
     for volume in volumes:
         is_lost = services.hosts.status(volume.node).is_removed
         copy = SingleCopyDocument("volume", volume.key, volume.node, is_lost, **backup_fields(backups, volume.key))
-        is_disposable = copy.backup is BackupState.NONE and not volume.needs_backups
+        if backups.catalogue.is_exposed(volume.key):
+            copy = msgspec.structs.replace(copy, backup_unix_s=None)
+        # A volume that was set aside has the writes since its last backup.
+        is_disposable = copy.backup is BackupState.NONE and not (volume.needs_backups or volume.former_name)
         if is_lost or not (is_disposable or copy.backup is BackupState.OK):
             copies.append(copy)
     for image in await list_cluster_images(context, images):

@@ -47,7 +47,8 @@ class BackupPolicyDocument(msgspec.Struct, frozen=True, kw_only=True):
     `repository` is a node or an S3 address. `error` explains `failing`, and `note` explains any state. `is_moving`
     means that the repository is leaving a cordoned node. `error_code` is `move-failed` if that has failed.
     `nodes` lists all nodes with an up-to-date copy. `verified_unix_s` is when all data was last read and found intact.
-    `is_automatic` means that the volume has no schedule of its own.
+    `is_automatic` means that the volume has no schedule of its own. `is_of_earlier_volume` means that the backups are
+    those of a deleted volume, whose name a new one has just taken.
     """
 
     name: str
@@ -67,6 +68,7 @@ class BackupPolicyDocument(msgspec.Struct, frozen=True, kw_only=True):
     verified_unix_s: float | None = None
     error_code: str | msgspec.UnsetType = msgspec.UNSET
     is_automatic: bool = False
+    is_of_earlier_volume: bool = False
 
 
 class BackupStorageBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -123,6 +125,7 @@ def _document(catalogue: BackupCatalogue, key: str) -> BackupPolicyDocument:
         error_code=status.error_code or msgspec.UNSET,
         note=catalogue.note(key),
         is_automatic=policy.is_automatic,
+        is_of_earlier_volume=catalogue.is_of_earlier_volume(key),
         is_moving=catalogue.should_move(key),
     )
 

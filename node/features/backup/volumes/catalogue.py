@@ -186,6 +186,11 @@ class BackupCatalogue:
             return bool(policy.deleted_unix_s)
         return not entry.node or entry.id not in ("", policy.volume_id)
 
+    def is_of_earlier_volume(self, key: str) -> bool:
+        """Return whether a new volume has the name of a deleted one, whose automatic backups are not renamed yet."""
+        policy = self.policies.get(key)
+        return bool(policy and policy.is_automatic and self._volume_node(key) and self.is_deleted(key))
+
     # --- Placement
 
     def other_hosts(self, node: str) -> set[str]:
@@ -296,7 +301,7 @@ class BackupCatalogue:
         self.report_damage(key, EARLIER_LOST.format(nodes))
 
     def latest(self, key: str) -> Backup | None:
-        if self.layout(key).current.is_missing:
+        if self.layout(key).current.is_missing or self.is_of_earlier_volume(key):
             return None
         return self.status(key).latest
 
@@ -325,8 +330,8 @@ class BackupCatalogue:
         policy = self.policies.get(key)
         if policy is None:
             return BackupState.NONE
-        if policy.is_automatic and self._volume_node(key) and self.is_deleted(key):
-            return BackupState.PENDING  # The backups are those of an earlier volume of this name.
+        if self.is_of_earlier_volume(key):
+            return BackupState.PENDING
         current = self.layout(key).current
         if current.is_missing:
             return BackupState.FAILING
