@@ -253,8 +253,7 @@ def _describe_missing_grant(label: str, value: str) -> str:
     if label in ("volumes", "volumes-writable") and value == HOMES:
         text += f" (an administrator defines it with `fofoca settings set host-volume/{HOMES} path=DIR options=rw`)"
     elif label == "volumes-writable" and value != PERSONAL_VOLUMES_ROOT:
-        text += " (to create it, submit again after `fofoca settings set volumes/all size_max=100G`,"
-        text += " or add :ro if it is a read-only host volume)"
+        text += " (to create it, submit again after `fofoca settings set volumes/all size_max=100G`)"
     return text
 
 
@@ -267,6 +266,8 @@ def describe_unmet(constraint: Constraint, labels: Mapping[str, str]) -> str:
         (name,) = constraint.values
         if name in labels.get(UNAVAILABLE_LABEL, "").split(","):
             return f"the volume {name} is unavailable: {labels.get(volume_error_label(name), advice)}"
+        if name in labels.get("volumes", "").split(","):
+            return f"no writable volume {name} (it is a read-only host volume, so add :ro)"
     return describe_missing(constraint)
 
 

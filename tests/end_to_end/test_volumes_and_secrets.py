@@ -103,7 +103,7 @@ def test_allowed_seccomp_profile_and_capability_are_granted(fofoca: CommandLine)
 @pytest.mark.parametrize(
     ("words", "why"),
     [
-        (("--volume", "data:/x"), "no writable volume data (to create it"),
+        (("--volume", "data:/x"), "no writable volume data (it is a read-only host volume"),
         (("--seccomp", "lax"), "no seccomp profile lax"),
         (("--cap-add", "sys_admin"), "no operator permission for the capability sys_admin"),
     ],

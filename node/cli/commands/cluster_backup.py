@@ -46,7 +46,7 @@ _passphrase_option = click.option(
 @_file_argument
 @_passphrase_option
 @click.option("--partial", is_flag=True, help="Omit the data that cannot be read, instead of failing.")
-@click.option("--images", "--files", "directory", hidden=True)
+@click.option("--images", "--files", "directory", hidden=True, help="Has no effect.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def backup(file: Path, passphrase_file: Path | None, partial: bool, directory: str | None, as_json: bool) -> None:

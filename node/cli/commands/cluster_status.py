@@ -104,6 +104,7 @@ def notify(webhook: str | None, mail: str | None, off: bool, test: bool) -> list
     if test:
         receivers = agents.post_cluster_receivers_test().json()
         if failures := [f"{receiver['to']}: {receiver['error']}" for receiver in receivers if receiver["error"]]:
-            raise CommandError(f"Cannot deliver the test message to {'; '.join(failures)}", TASK_FAILED)
+            message = f"Cannot deliver the test message to {'; '.join(failures).rstrip('.')}."
+            raise CommandError(f"{message} Problems are still sent there until you change it.", TASK_FAILED)
         click.echo("The test message was sent.", err=True)
     return receivers

@@ -528,7 +528,9 @@ class FakeTransport:
 
 def _idle_components() -> dict[type, Any]:
     """Return the components that most tests do not use."""
-    catalogue = SimpleNamespace(policies={}, count_damaged=int, latest=lambda _: None, state=lambda _: BackupState.NONE)
+    catalogue = SimpleNamespace(
+        policies={}, count_damaged=int, hosts=list, asleep=list, latest=lambda _: None, state=lambda _: BackupState.NONE
+    )
     return {
         **dict.fromkeys(
             [
