@@ -16,6 +16,8 @@ DAY_S = 24 * HOUR_S
 LATE_S = DAY_S + 2 * HOUR_S
 CHANGE_S = 300.0
 """The least time between two snapshots if the hosts or the keys have changed."""
+CHANGE_BYTES = 16 << 20
+"""The snapshots that new volume backups cause write at most this much in `CHANGE_S`, as volumes can come and go."""
 RETRY_S = 900.0
 COPY_S = 600.0
 """The time in which a new snapshot should get its second copy."""
@@ -34,6 +36,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     `digest`: the SHA-256 hash of the file.
     `host_ids`: the IDs of the cluster's hosts. A reinstalled host has a new ID.
     `keys_id`: a fingerprint of the cluster keys.
+    `repositories_id`: a fingerprint of the repositories of volume backups, which need their passwords in the snapshot.
     `missing`: the data that could not be read, such as "the jobs of n2", or "" if the snapshot is complete.
     `is_empty`: whether the cluster had no workloads, volumes or secrets.
     """
@@ -44,6 +47,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     digest: str
     host_ids: tuple[str, ...]
     keys_id: str
+    repositories_id: str = ""
     missing: str = ""
     is_empty: bool = False
 
@@ -99,9 +103,9 @@ class SnapshotPlan:
         """Return whether a snapshot is of this cluster, and not of an earlier installation on one of its hosts."""
         return not self._host_ids.isdisjoint(snapshot.host_ids)
 
-    def taker(self, reachable: Collection[str], keys_id: str) -> str | None:
+    def taker(self, reachable: Collection[str], keys_id: str, repositories_id: str = "") -> str | None:
         """Return the one among the reachable hosts with a disk that must take a snapshot now, if one is due."""
-        if not self._is_due(reachable, keys_id):
+        if not self._is_due(reachable, keys_id, repositories_id):
             return None
         for host in sorted(reachable)[:TAKERS_MAX]:
             holding = self._holdings.get(host, Holding())
@@ -109,12 +113,15 @@ class SnapshotPlan:
                 return host
         return None
 
-    def _is_due(self, reachable: Collection[str], keys_id: str) -> bool:
+    def _is_due(self, reachable: Collection[str], keys_id: str, repositories_id: str) -> bool:
         for latest in self._own:
             if any(host in reachable for host in self.holders[latest]):
                 age_s = self._unix_s - latest.unix_s
                 if latest.keys_id != keys_id or self._host_ids != set(latest.host_ids):
                     return age_s >= CHANGE_S
+                is_affordable = age_s >= CHANGE_S * max(1, latest.size_bytes / CHANGE_BYTES)
+                if latest.repositories_id != repositories_id and is_affordable:
+                    return True
                 return age_s >= (HOUR_S if latest.missing or latest.is_empty else DAY_S)
         return True
 

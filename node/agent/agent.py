@@ -471,12 +471,12 @@ class Agent:
 
     def _start_features(self, wiring: Wiring, base: BaseParts, parts: SchedulerParts, send: Send) -> None:
         hosts.start(wiring, base, parts)
-        cluster_snapshots = snapshots.start(wiring, self._config, base, parts, self._location)
         jobs.start(wiring, self._config, base, parts, self._location)
         jobs.start_forecasts(wiring, self._config, base, parts, self._edges.compute_forecast)
         access.start(wiring, self._config, base)
         images.start(wiring, base, parts, self._managed_etcd)
         backups = volumes.start(wiring, self._config, base, parts, self._directory.backups, self._edges.restic, send)
+        cluster_snapshots = snapshots.start(wiring, self._config, base, parts, self._location, backups)
         monitoring.start(wiring, base, parts)
         problems.start(wiring, self._config, base, parts, backups, cluster_snapshots)
         run_program = self._edges.run_power_program

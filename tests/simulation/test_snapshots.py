@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import stat
 
+import msgspec
 import trio
 
 from node.features.backup import archive
@@ -12,6 +13,7 @@ from tests.simulation.cluster import IMAGE, HostSpec, image_archive, simulated
 from tests.simulation.commands.shell import with_shell
 from tests.simulation.edges.disk import BLOCK_BYTES, BLOCKS
 from tests.simulation.support.batch_jobs import submit
+from tests.simulation.test_automatic_backups import SPEC, use
 
 DAY_S = 86_400
 
@@ -51,6 +53,18 @@ async def test_single_host_keeps_private_snapshots_through_a_key_rotation(cluste
     await trio.sleep(70)
     before, after = opened(cluster, "n1")
     assert before.keys != after.keys
+
+
+@simulated
+async def test_snapshot_follows_the_first_backup_of_a_volume(cluster):
+    """The repository cannot be opened without the password in the cluster's state."""
+    await cluster.start([SPEC] * 2)
+    await hold(cluster, "n1")
+    await trio.sleep(200)
+    assert b"backup-policies" not in msgspec.msgpack.encode(opened(cluster, "n2")[-1])
+    await use(cluster, "rows")
+    await trio.sleep(500)
+    assert b"backup-policies" in msgspec.msgpack.encode(opened(cluster, "n2")[-1])
 
 
 @simulated

@@ -12,11 +12,17 @@ from node.features.backup.collector import BackupCollector
 from node.features.backup.creation import BackupCreator
 from node.features.backup.snapshot_directory import SnapshotDirectory
 from node.features.backup.snapshots import ClusterSnapshots
+from node.features.backup.volumes.catalogue import BackupCatalogue
 from node.ledger.home_record import RecordLocator
 
 
 def start(
-    wiring: Wiring, config: AgentConfig, base: BaseParts, parts: SchedulerParts, location: RecordLocator
+    wiring: Wiring,
+    config: AgentConfig,
+    base: BaseParts,
+    parts: SchedulerParts,
+    location: RecordLocator,
+    catalogue: BackupCatalogue,
 ) -> ClusterSnapshots:
     directory = DataDirectory(config.data_dir)
     snapshots = ClusterSnapshots(
@@ -28,6 +34,7 @@ def start(
         keys=base.gossip.key_ring,
         goal=parts.hosts.copy_goal,
         require_space=base.new_work.require_disk,
+        repositories=catalogue.used_repositories,
     )
     collector = creator = None
     if base.protection is not None:

@@ -49,7 +49,8 @@ log = logs.get("backup")
 class ClusterSnapshots:
     """One node's part in the snapshots. It implements `replicator.Content`. Only a host's own agent calls `run`.
 
-    `require_space` raises DiskFull if the disk cannot take new work.
+    `require_space` raises DiskFull if the disk cannot take new work. `repositories` returns the names of the
+    repositories of volume backups.
     """
 
     def __init__(
@@ -62,6 +63,7 @@ class ClusterSnapshots:
         keys: KeyRing,
         goal: Callable[[], Goal],
         require_space: Callable[[], None],
+        repositories: Callable[[], Iterable[str]],
     ) -> None:
         self.table = Table(store, HOLDINGS)
         self.replicator = Replicator(self, CopyPlanner(first_check_s=0.0, recheck_s=2 * CHECK_S), goal)
@@ -72,6 +74,7 @@ class ClusterSnapshots:
         self._keys = keys
         self._goal = goal
         self._require_space = require_space
+        self._repositories = repositories
         self._holding = Holding(directory=str(directory.root))
         self._needed: dict[str, Snapshot] = {}
         self._verified: set[Snapshot] = set()
@@ -114,9 +117,13 @@ class ClusterSnapshots:
     def _keys_id(self) -> str:
         return hashlib.sha256(b"".join((b"snapshots", *self._keys.keys))).hexdigest()[:16]
 
+    def _repositories_id(self) -> str:
+        return hashlib.sha256(" ".join(sorted(self._repositories())).encode()).hexdigest()[:16]
+
     def _is_taker(self) -> bool:
         name = self._peers.name
-        return bool(self._hosts.host_id(name)) and self.plan().taker(self._goal().hosts, self._keys_id()) == name
+        taker = self.plan().taker(self._goal().hosts, self._keys_id(), self._repositories_id())
+        return bool(self._hosts.host_id(name)) and taker == name
 
     async def _take_or_report(self, creator: BackupCreator) -> None:
         try:
@@ -132,7 +139,7 @@ class ClusterSnapshots:
         self._holding = replace(self._holding, failure=reason, failed_unix_s=time.time())
 
     async def _take(self, creator: BackupCreator) -> None:
-        host_ids, keys_id = self._host_ids(), self._keys_id()
+        host_ids, keys_id, repositories_id = self._host_ids(), self._keys_id(), self._repositories_id()
         key = archive.snapshot_key(self._keys.keys[0])
         async with self._new_file(key.hex()):
             backup = await creator.collect(partial=True)
@@ -150,6 +157,7 @@ class ClusterSnapshots:
                 digest=digest,
                 host_ids=host_ids,
                 keys_id=keys_id,
+                repositories_id=repositories_id,
                 missing=" and ".join(missing),
                 is_empty=await trio.to_thread.run_sync(summary.is_empty, backup),
             )

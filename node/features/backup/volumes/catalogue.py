@@ -305,6 +305,10 @@ class BackupCatalogue:
             return None
         return self.status(key).latest
 
+    def used_repositories(self) -> list[str]:
+        """Return the names of the current repositories that have a backup."""
+        return [self.layout(key).current.name for key, _ in self.policies.items() if self.latest(key)]
+
     def is_exposed(self, key: str) -> bool:
         """Return whether a volume has had backups, but would have no intact one after the loss of its host."""
         policy = self.policies.get(key)
