@@ -306,10 +306,10 @@ def is_outcome_unknown(error: BaseException) -> bool:
 
 def first_message(error: BaseException) -> str:
     """Return the first non-empty message in an exception chain. TLS errors often have one only in their cause."""
-    cause: BaseException | None = error
-    while cause is not None and not str(cause):
-        cause = cause.__cause__ or cause.__context__
-    return str(cause or type(error).__name__)
+    cause = first_leaf(error)
+    while not str(cause) and (earlier := cause.__cause__ or cause.__context__):
+        cause = first_leaf(earlier)
+    return str(cause) or type(error).__name__
 
 
 def first_leaf(error: BaseException) -> BaseException:
