@@ -33,6 +33,7 @@ class RiskCode(enum.StrEnum):
     SPLIT_KEYS = "split-keys"
     INEXACT_COPY = "inexact-copy"
     SHARED_OUTPUT = "shared-output"
+    WIDER_ACCESS = "wider-access"
     SLURM_DIFFERENCES = "slurm-differences"
     # Clients detect these risks themselves (fofoca/risks.py).
     OMITTED_FILES = "omitted-files"

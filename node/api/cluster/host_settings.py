@@ -12,6 +12,7 @@ from node.config.host_settings import ApplicationCatalogue, Gateway, HostSetting
 from node.features.gateway.proxy.catalogue import Catalogue, parse_apps
 from node.features.gateway.proxy.site_builder import find_faults
 from node.host.mounts.volumes import read_roots
+from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.setting_checks import check_setting
 from scheduler.model.settings import Partition
 from scheduler.model.spec.files import HOMES, PERSONAL_VOLUMES_ROOT
@@ -62,6 +63,18 @@ def _check_volume(name: str, volume: HostVolume) -> None:
             f"It creates the homes of sites on a shared file system. Set it on host-volume/{HOMES}, without local."
         )
         require(name == HOMES and not root.is_local, "create_program", program, expected)
+
+
+def access_risks(name: str, former: object, value: HostSetting) -> list[Risk]:
+    """Return the risk of a change that opens a host volume to more users. `options` is replaced as a whole."""
+    if not (isinstance(former, HostVolume) and isinstance(value, HostVolume)):
+        return []
+    short_name = name.partition("/")[2]
+    old, new = (read_roots({short_name: volume.entry()})[short_name] for volume in (former, value))
+    if (old.owners is None or new.owners is not None) and (new.is_per_owner or not old.is_per_owner):
+        return []
+    danger = f"The new options of {name} replace {','.join(former.options)}, so more users could mount its files."
+    return [Risk(RiskCode.WIDER_ACCESS, danger, "Repeat the options that should stay.")]
 
 
 def _check_names(names: set[str]) -> None:

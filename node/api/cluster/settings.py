@@ -178,13 +178,15 @@ async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> l
     values: dict[str, Setting | None] = {}
 
     def decide(name: str, change: SettingChangeBody) -> Setting | None:
-        values[name] = _new_value(name, change, _all(context))
+        stored = _all(context)
+        values[name] = _new_value(name, change, stored)
         value = values[name]
         if isinstance(value, Power) and value.enabled and not context.services.hosts.records.power.is_available:
             raise Conflict("Cannot let hosts sleep without high availability. Run `fofoca cluster enable-ha`.")
         if isinstance(value, HostSetting):
             context.services.jobs.machine.version.require(SINCE_VERSION, f"the setting {name}")
             host_settings.check(context.services, name, value, values)
+            context.check_risks(*host_settings.access_risks(name, stored.get(name), value))
         if not context.principal.operator:
             coordinators.check_change(context.services.jobs.machine.cluster_settings, name, values[name])
         return values[name]

@@ -58,6 +58,17 @@ def visit(shell: Shell, node: str, port: int = 8650) -> int | None:
         return None
 
 
+@pytest.mark.parametrize("restriction", ["owners=ana", "by-owner", "owner-at=1"])
+@with_shell
+def test_removing_a_volumes_restriction_needs_consent(shell: Shell, tmp_path: Path, restriction: str) -> None:
+    shell.start_cluster([PLAIN])
+    define(shell, "data", tmp_path, options=restriction)
+    change = ("settings", "set", "host-volume/data", "options=rw")
+    assert "--accept-risk wider-access" in shell(*change).err
+    define(shell, "data", tmp_path, options=f"rw,{restriction}")
+    shell.ok(*change, "--accept-risk", "wider-access")
+
+
 @with_shell
 def test_running_and_new_hosts_follow_a_host_volume(shell: Shell, tmp_path: Path) -> None:
     shell.start_cluster([PLAIN] * 2)
