@@ -158,7 +158,7 @@ def _host_volumes(facts: Facts) -> Iterator[Problem]:
                 errors[volume][host.name] = error
     for volume, by_host in errors.items():
         text = f"The host volume {volume} is unavailable on {_names(by_host)}."
-        instruction = "Check its path, mount and file server. `fofoca events --kind volume` has the details."
+        instruction = "Repair the path, mount or file server that `fofoca events --kind volume` names."
         yield _problem(Kind.HOST_VOLUME_UNAVAILABLE, volume, text, instruction, cause=by_host[min(by_host)])
     for volume in facts.unoffered_volumes:
         if volume not in errors:
