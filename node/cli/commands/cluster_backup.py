@@ -7,7 +7,7 @@ import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, BinaryIO, cast
 
 import click
 
@@ -193,7 +193,7 @@ def _save(
         TemporaryFile(dir=file.parent) as state,
     ):
         state.writelines(chunks)
-        for piece in with_attachments(state, passphrase, recipient, partial=partial):
+        for piece in with_attachments(cast("BinaryIO", state), passphrase, recipient, partial=partial):
             write(piece)
     return verified[0]
 
