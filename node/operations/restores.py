@@ -177,12 +177,7 @@ def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[Restor
     if not lost:
         reason = "its volumes are available" if volumes else "it has none that you can see. Run `fofoca volume ls`"
         raise problem(f"Cannot restore the volumes of {host[:100]}: {reason}.")
-    policies = yield from call(API.list_backup_policies(owner=owner))
-    reused = {(policy["owner"], policy["name"]) for policy in policies if policy.get("is_of_earlier_volume")}
     for volume in lost:
-        if (volume["owner"], volume["name"]) in reused:
-            without_backups.append(f"{volume['owner']}/{volume['name']}")
-            continue
         try:
             steps.append((yield from _step(volume["name"], volume["owner"], body)))
         except ApiProblem as error:
@@ -205,6 +200,15 @@ def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[Restor
     return steps
 
 
+def _is_lost_successor(name: str, owner: str) -> Program[bool]:
+    """Return whether an unavailable volume has only taken the name of the one that was backed up."""
+    volume = (yield from volumes_of(owner)).get(name)
+    if not volume or not is_unavailable(volume) or volume.get("backup_unix_s"):
+        return False
+    policies = yield from call(API.list_backup_policies(owner=owner))
+    return any(policy["name"] == name and policy.get("is_of_earlier_volume") for policy in policies)
+
+
 def _step(name: str, owner: str, body: RestoreBody) -> Program[RestoreVolume]:
     backups = yield from call(API.list_volume_backups(name, owner=owner))
     if body.backup:
@@ -217,6 +221,11 @@ def _step(name: str, owner: str, body: RestoreBody) -> Program[RestoreVolume]:
         reason = "no backup is that old" if backups else "no backup of it was found"
         raise problem(f"Cannot restore the volume {name}: {reason}. Run `fofoca volume backup ls {name}`.")
     backup = eligible[-1]
+    if not (body.backup or body.to) and (yield from _is_lost_successor(name, owner)):
+        raise problem(
+            f"Cannot restore the volume {name}: its backups are those of a deleted volume of that name. To restore "
+            f"that one, add --backup {backup['id']}."
+        )
     if_unavailable = body.if_unavailable or bool(body.lost_host)
     if backup.get("is_damaged") and not (body.to or body.partial or if_unavailable):
         # The damage may not affect this backup, so the attempt is worthwhile if it interrupts no service.

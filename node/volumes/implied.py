@@ -75,18 +75,23 @@ def unsaved_file_risks(running: JobSpec, successor: JobSpec, paths: Sequence[str
 
 
 def unmounted_volume_risks(former: JobSpec | None, spec: JobSpec) -> list[Risk]:
-    """Return a risk for each volume that was created for a `VOLUME`, and that the complete `spec` no longer mounts."""
+    """Return a risk for each volume whose files the complete `spec` would no longer have at a `VOLUME`.
+
+    Replacing one named volume with another is the user's own choice.
+    """
+    if former is None:
+        return []
     mounted = {volume.folder.partition("/")[0] for volume in spec.files.volumes if volume.name == PERSONAL_VOLUMES_ROOT}
-    return [
-        Risk(
-            RiskCode.EPHEMERAL_VOLUME,
-            f"The service {spec.name} would start without its files in {volume.target}, which stay in the volume "
-            f"{volume.folder}.",
-            "Mount that volume, or copy its files to the new one first.",
-        )
-        for volume in (image_volumes(former) if former else ())
-        if volume.folder not in mounted
-    ]
+    dropped = [volume for volume in image_volumes(former) if volume.folder not in mounted]
+    new_paths = {volume.target for volume in image_volumes(spec) if volume not in former.files.volumes}
+    replaced = [volume for volume in former.files.volumes if volume.target in new_paths]
+    risks = []
+    for volume in (*dropped, *replaced):
+        name = volume.folder if volume.name == PERSONAL_VOLUMES_ROOT else volume.name
+        danger = f"The service {spec.name} would start without its files in {volume.target}, which stay in the volume"
+        remedy = "Mount that volume, or copy its files to the new one first."
+        risks.append(Risk(RiskCode.EPHEMERAL_VOLUME, f"{danger} {name}.", remedy))
+    return risks
 
 
 def unknown_volume_risks(spec: JobSpec, reason: str) -> list[Risk]:

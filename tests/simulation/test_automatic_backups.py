@@ -239,17 +239,24 @@ async def test_backups_of_a_deleted_volume_stay_apart_from_its_successor_and_exp
     assert set(await contents(volume)) == {"new"}
 
 
+@pytest.mark.parametrize("has_schedule", [False, True])
 @simulated
-async def test_lost_volume_does_not_get_the_backup_of_its_deleted_namesake(cluster):
+async def test_lost_volume_does_not_get_the_backup_of_its_deleted_namesake(cluster, has_schedule):
     volume = await backed_up(cluster, 2)
+    if has_schedule:
+        await volume.request("PATCH", "/v1/volumes/data/backups", {"every_s": 3600})
     await volume.request("DELETE", "/v1/volumes/data")
     await use(cluster, "new")
     cluster.hosts["n1"].destroy()
     volume.node = "n2"
     await trio.sleep(30)
     assert "has no backup" in str(await volume.request("GET", "/v1/cluster/problems"))
-    with pytest.raises(AssertionError, match="have no backups"):
-        await restore(volume, lost_host="n1")
+    for selection in ({"lost_host": "n1"}, {"volumes": ["data"]}):
+        with pytest.raises(AssertionError, match="a deleted volume of that name"):
+            await restore(volume, **selection)
+    backups = await volume.request("GET", "/v1/volumes/data/backups")
+    await restore(volume, volumes=["data"], backup=backups[-1]["id"])
+    assert volume.file().read_text() == "one"
 
 
 @simulated

@@ -111,6 +111,10 @@ async def test_deployment_that_leaves_the_images_volume_behind_needs_consent(clu
     await send(cluster, "PUT", "images/postgres", user=None, content=moved)
     assert name in await refusal(cluster, "PUT", "services/db", DATABASE)
     await send(cluster, "PUT", "services/db", mounting(name))
+    await import_database(cluster)
+    await send(cluster, "PUT", "services/other", mounting("named"))
+    assert "volume named." in await refusal(cluster, "PUT", "services/other", DATABASE)
+    await send(cluster, "PUT", "services/other", mounting("chosen"))
 
 
 @simulated

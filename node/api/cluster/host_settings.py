@@ -71,9 +71,14 @@ def access_risks(name: str, former: object, value: HostSetting) -> list[Risk]:
         return []
     short_name = name.partition("/")[2]
     old, new = (read_roots({short_name: volume.entry()})[short_name] for volume in (former, value))
-    if (old.owners is None or new.owners is not None) and (new.is_per_owner or not old.is_per_owner):
+    losses = (
+        old.owners is not None and new.owners is None,
+        old.is_per_owner and (old.by_owner, old.owner_at) != (new.by_owner, new.owner_at),
+        old.shares_homes and not (new.shares_homes or new.is_per_owner),
+    )
+    if not any(losses):
         return []
-    danger = f"The new options of {name} replace {','.join(former.options)}, so more users could mount its files."
+    danger = f"The new options of {name} replace {','.join(former.options)}, so users could mount others' files."
     return [Risk(RiskCode.WIDER_ACCESS, danger, "Repeat the options that should stay.")]
 
 

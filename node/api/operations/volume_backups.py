@@ -48,7 +48,7 @@ class BackupPolicyDocument(msgspec.Struct, frozen=True, kw_only=True):
     means that the repository is leaving a cordoned node. `error_code` is `move-failed` if that has failed.
     `nodes` lists all nodes with an up-to-date copy. `verified_unix_s` is when all data was last read and found intact.
     `is_automatic` means that the volume has no schedule of its own. `is_of_earlier_volume` means that the backups are
-    those of a deleted volume, whose name a new one has just taken.
+    those of a deleted volume, whose name a new one has taken.
     """
 
     name: str

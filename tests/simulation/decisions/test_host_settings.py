@@ -69,6 +69,14 @@ def test_removing_a_volumes_restriction_needs_consent(shell: Shell, tmp_path: Pa
     shell.ok(*change, "--accept-risk", "wider-access")
 
 
+@pytest.mark.parametrize(("name", "old", "new"), [("homes", "rw", "rw,owners=a+b"), ("data", "by-owner", "owner-at=2")])
+@with_shell
+def test_option_that_gives_directories_to_other_users_needs_consent(shell: Shell, tmp_path, name, old, new) -> None:
+    shell.start_cluster([PLAIN])
+    define(shell, name, tmp_path, options=old)
+    assert "--accept-risk wider-access" in shell("settings", "set", f"host-volume/{name}", f"options={new}").err
+
+
 @with_shell
 def test_running_and_new_hosts_follow_a_host_volume(shell: Shell, tmp_path: Path) -> None:
     shell.start_cluster([PLAIN] * 2)

@@ -187,9 +187,9 @@ class BackupCatalogue:
         return not entry.node or entry.id not in ("", policy.volume_id)
 
     def is_of_earlier_volume(self, key: str) -> bool:
-        """Return whether a new volume has the name of a deleted one, whose automatic backups are not renamed yet."""
+        """Return whether a new volume has the name of a deleted one, whose backups still have that name."""
         policy = self.policies.get(key)
-        return bool(policy and policy.is_automatic and self._volume_node(key) and self.is_deleted(key))
+        return bool(policy and policy.volume_id and self._volume_node(key) and self.is_deleted(key))
 
     # --- Placement
 
@@ -334,7 +334,7 @@ class BackupCatalogue:
         policy = self.policies.get(key)
         if policy is None:
             return BackupState.NONE
-        if self.is_of_earlier_volume(key):
+        if policy.is_automatic and self.is_of_earlier_volume(key):
             return BackupState.PENDING
         current = self.layout(key).current
         if current.is_missing:
