@@ -23,6 +23,8 @@ class LocalFacts(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The validity of the certificate in api.tls_cert, as the agent has loaded it."""
     gateway_error: str = ""
     unusable_objects: int = 0
+    missing_volumes: tuple[str, ...] = ()
+    """The keys of the user volumes whose directories the host should have, and lacks."""
 
 
 class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,12 +70,13 @@ class Workload(msgspec.Struct, frozen=True):
 
 
 class LostVolume(msgspec.Struct, frozen=True):
-    """A user volume whose host is no longer in the cluster, or has failed (`may_return`)."""
+    """A user volume whose host is no longer in the cluster, has failed (`may_return`) or lacks it (`is_missing`)."""
 
     volume: Workload
     node: str
     has_backup: bool
     may_return: bool = False
+    is_missing: bool = False
 
 
 class BackupShortfall(msgspec.Struct, frozen=True):

@@ -267,6 +267,12 @@ def _lost_volume(lost: LostVolume) -> Problem:
         text = f"The volume {{}} is on {node}, which is unreachable{backup}."
         instruction = f"If the disk of {node} is lost, run {restore}." if lost.has_backup else f"Bring back {node}."
         return _of_workload(Kind.VOLUME_UNREACHABLE, lost.volume, text, instruction)
+    if lost.is_missing:
+        last_resort = restore if lost.has_backup else "`fofoca volume rm --lost {}`"
+        instruction = f"Mount its disk, or run {last_resort} if the files are gone."
+        return _of_workload(
+            Kind.VOLUME_LOST, lost.volume, f"The volume {{}} is missing on {node}{backup}.", instruction
+        )
     text = f"The volume {{}} was on {node}, which is no longer in the cluster{backup}."
     forget = f"If the disk of {node} is lost, run `fofoca volume rm --lost {{}}`."
     return _of_workload(Kind.VOLUME_LOST, lost.volume, text, f"Run {restore}." if lost.has_backup else forget)

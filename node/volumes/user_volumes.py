@@ -362,6 +362,10 @@ class UserVolumes:
         """Return whether this node has a quota for user volumes or still stores some."""
         return bool(self.sizes or self._missing or self._local_quotas())
 
+    def missing_keys(self) -> list[str]:
+        """Return the keys of this node's volumes that were missing at their last check."""
+        return sorted(entry.key for entry in self._missing if self.registry.get(entry.owner, entry.name) == entry)
+
     def is_missing(self, entry: UserVolume) -> bool:
         """Return whether a volume was created on this node and its directory is absent or replaced by an empty one."""
         is_local = self.has_disk and entry.node == self._peers.name

@@ -125,6 +125,17 @@ async def test_volume_that_is_missing_on_its_host_is_reported_and_restored(clust
 
 
 @simulated
+async def test_missing_volume_without_a_backup_is_a_problem(cluster):
+    await cluster.start([SPEC] * 2)
+    volume = await use(cluster, "rows")
+    await volume.request("PATCH", "/v1/volumes/data/backups", {"every_s": 0})
+    shutil.rmtree(volume.file().parent)
+    await trio.sleep(60)
+    (problem,) = (await cluster.request("n2", "GET", "/v1/cluster/problems", user="ana")).json()
+    assert (problem["kind"], problem["instruction"].split(",")[0]) == ("volume-lost", "Mount its disk")
+
+
+@simulated
 async def test_backups_begin_when_the_cluster_version_permits_them(cluster, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(rules, "SINCE", CURRENT + 1)

@@ -136,14 +136,15 @@ async def test_missing_repository_is_reported_while_the_host_of_its_volume_is_lo
 
 
 @simulated
-async def test_set_aside_volume_and_build_cache_are_not_listed_as_risks(cluster):
+async def test_set_aside_volume_is_a_single_copy_and_the_build_cache_is_not(cluster):
     volume = await Volume.create(cluster, 2)
     backup = (await volume.back_up("one"))["latest"]["id"]
     for name in ("build-cache", "other", ""):
         assert await volume.transfer(kind="restore", backup=backup, to=name) == ""
     assert len(await volume.request("GET", "/v1/volumes")) == 4
     single = await volume.request("GET", "/v1/cluster/single-copies")
-    assert [copy["name"] for copy in single if copy["kind"] == "volume"] == ["ana/other"]
+    set_aside, other = (copy["name"] for copy in single if copy["kind"] == "volume")
+    assert (set_aside.startswith("ana/data-"), other) == (True, "ana/other")
     assert 'fofoca_volumes{backup="none"} 1.0' in (await cluster.request("n1", "GET", "/metrics")).text
 
 

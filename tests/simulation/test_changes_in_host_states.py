@@ -37,7 +37,7 @@ CHANGED_ELSEWHERE = {
 }
 """The kinds that users change only with requests about a host or during its absence, each with its tests."""
 WRITTEN_BY_AGENTS = {
-    "backup-shortages",
+    *("backup-shortages", "known-homes", "lenient-defaults", "local-facts", "problem-deliveries", "snapshots"),
     *("backup-layouts", "backup-statuses", "certificate-attempts", "history-expired", "history-removals"),
     *("history-segments", "home-activity", "host-power-homes", "ingress-problems", "ingress-reports"),
     *("operation-parts", "rebalances", "schedule-runs", "usage", "version"),

@@ -117,12 +117,14 @@ class FactSources:
     def _lost_volumes(self) -> Iterator[LostVolume]:
         volumes = self.base.volumes.registry.of("")
         hosts = {node: self.parts.hosts.status(node) for node in {volume.node for volume in volumes}}
+        missing = {(name, key) for name, facts in self.local.of_all_agents().items() for key in facts.missing_volumes}
         for volume in volumes:
             host = hosts[volume.node]
             has_failed = host.state == "failed" and not host.is_removed
-            if host.is_removed or has_failed:
+            is_missing = (volume.node, volume.key) in missing
+            if host.is_removed or has_failed or is_missing:
                 has_backup = self.backups.latest(volume.key) is not None
-                yield LostVolume(_volume(volume.key), volume.node, has_backup, may_return=has_failed)
+                yield LostVolume(_volume(volume.key), volume.node, has_backup, has_failed, is_missing)
 
     def _backup_shortfalls(self) -> Iterator[BackupShortfall]:
         for shortfall in shortfalls.find(self.backups):

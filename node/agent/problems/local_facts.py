@@ -20,6 +20,7 @@ from node.store.tables import Kind, Table
 LOCAL_FACTS = Kind("local-facts", LocalFacts, is_backed_up=False)
 """By the agent's name. An agent with nothing to report has no object."""
 PERIOD_S = 10.0
+VOLUMES_MAX = 100
 SITES_MAX = 100
 PREFIX_MIN = 8
 """No organization has a public network with a shorter prefix."""
@@ -75,6 +76,7 @@ class LocalFactsPublisher:
             api_certificate=certificate,
             gateway_error=self._parts.sites.gateway.error,
             unusable_objects=len(self._base.store.cache.unusable),
+            missing_volumes=tuple(self._base.volumes.missing_keys()[:VOLUMES_MAX]),
         )
 
     def _unsafe_settings(self) -> Iterator[str]:

@@ -65,12 +65,14 @@ def _check_volume(name: str, volume: HostVolume) -> None:
         require(name == HOMES and not root.is_local, "create_program", program, expected)
 
 
-def access_risks(name: str, former: object, value: HostSetting) -> list[Risk]:
+def access_risks(name: str, former: object, value: object) -> list[Risk]:
     """Return the risk of a change that opens a host volume to more users. `options` is replaced as a whole."""
-    if not (isinstance(former, HostVolume) and isinstance(value, HostVolume)):
+    if not isinstance(former, HostVolume):
         return []
     short_name = name.partition("/")[2]
-    old, new = (read_roots({short_name: volume.entry()})[short_name] for volume in (former, value))
+    # After a removal, a host whose file has only the path offers the volume without options.
+    successor = value if isinstance(value, HostVolume) else HostVolume(former.path)
+    old, new = (read_roots({short_name: volume.entry()})[short_name] for volume in (former, successor))
     losses = (
         old.owners is not None and new.owners is None,
         old.is_per_owner and (old.by_owner, old.owner_at) != (new.by_owner, new.owner_at),
@@ -78,8 +80,9 @@ def access_risks(name: str, former: object, value: HostSetting) -> list[Risk]:
     )
     if not any(losses):
         return []
-    danger = f"The new options of {name} replace {','.join(former.options)}, so users could mount others' files."
-    return [Risk(RiskCode.WIDER_ACCESS, danger, "Repeat the options that should stay.")]
+    danger = f"Without the options {','.join(former.options)} of {name}, users could mount others' files."
+    remedy = "Repeat the options that should stay." if value else "First remove the volume from the hosts' files."
+    return [Risk(RiskCode.WIDER_ACCESS, danger, remedy)]
 
 
 def _check_names(names: set[str]) -> None:

@@ -186,7 +186,7 @@ async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> l
         if isinstance(value, HostSetting):
             context.services.jobs.machine.version.require(SINCE_VERSION, f"the setting {name}")
             host_settings.check(context.services, name, value, values)
-            context.check_risks(*host_settings.access_risks(name, stored.get(name), value))
+        context.check_risks(*host_settings.access_risks(name, stored.get(name), value))
         if not context.principal.operator:
             coordinators.check_change(context.services.jobs.machine.cluster_settings, name, values[name])
         return values[name]

@@ -66,6 +66,7 @@ def test_removing_a_volumes_restriction_needs_consent(shell: Shell, tmp_path: Pa
     change = ("settings", "set", "host-volume/data", "options=rw")
     assert "--accept-risk wider-access" in shell(*change).err
     define(shell, "data", tmp_path, options=f"rw,{restriction}")
+    assert "--accept-risk wider-access" in shell("settings", "rm", "host-volume/data").err
     shell.ok(*change, "--accept-risk", "wider-access")
 
 

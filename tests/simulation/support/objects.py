@@ -126,6 +126,12 @@ NAMED_KINDS = (
         ("volume-quotas",),
     ),
     Kind(
+        "settings",
+        request("PUT", "settings/host-volume/{}", {"path": "/srv/data", "constraints": ["node=none"]}),
+        request("DELETE", "settings/host-volume/{}"),
+        ("host-settings",),
+    ),
+    Kind(
         "projects",
         request("PUT", "projects/{}", {"services": [{"name": "web", "definition": SMALL | {"replicas": 0}}]}),
         request("POST", "projects/{}/remove", {}),
