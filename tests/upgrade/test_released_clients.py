@@ -84,13 +84,10 @@ def check_backups(cluster: FullCluster, code: Path) -> None:
         host = Agents(directory / scope, 1)["n1"]
         words = (scope, "restore", directory / f"{scope}.backup", "--config", host.config, *options)
         release = CommandLine("", released.environment(code))
-        if code.name == released.PREVIOUS and scope == "cluster":  # The current version adds no row or field.
-            release.ok(*words)
-        else:
-            refusals = LATER_REFUSALS if code.name in released.COMMITS[7:] else REFUSALS
-            assert refusals[scope] in release(*words).err
-            assert not (host.data / "ledger.db").exists()
-            CommandLine("").ok(*words)
+        refusals = LATER_REFUSALS if code.name in released.COMMITS[7:] else REFUSALS
+        assert refusals[scope] in release(*words).err
+        assert not (host.data / "ledger.db").exists()
+        CommandLine("").ok(*words)
 
         unused = full_cluster.unused_features(read_backup(host.data / "ledger.db").rows)
         assert not unused, f"The backup lacks {sorted(unused)}. If they are new, see full_cluster.py."
