@@ -86,3 +86,13 @@ def test_snapshots_of_an_earlier_installation_stay_unless_they_are_empty():
 
 def test_large_disk_needs_less_than_a_tenth_free():
     assert spare_bytes(20 << 30, 1 << 30) < 0 < spare_bytes(10 << 40, 11 << 30)
+
+
+def test_snapshot_lacks_another_copy_on_one_disk_or_after_the_time_to_copy_it():
+    def has_other_copy(snapshots: SnapshotPlan) -> tuple[bool, bool]:
+        return snapshots.status(["n1"]).has_other_copy, snapshots.status(HOSTS).has_other_copy
+
+    assert has_other_copy(plan()) == (False, True)
+    assert has_other_copy(plan(taken(HOUR_S))) == (False, True)
+    assert has_other_copy(plan(taken(60), n2=Holding())) == (False, True)
+    assert has_other_copy(plan(taken(HOUR_S), n2=Holding())) == (False, False)
