@@ -18,6 +18,7 @@ from cluster.problems.facts import (
     HaFacts,
     HostFacts,
     HostName,
+    LocalFacts,
     LostVolume,
     SnapshotFacts,
     Workload,
@@ -52,13 +53,14 @@ class FactSources:
         networks = {each.name: base.gossip.state_of(each.name).get(NETWORK_KEY, b"") for each in base.gossip.members()}
         services = self._services_by_state()
         snapshots = self.snapshots.status()
+        local = self.local.of_all_agents()
         ha = HaFacts()
         if base.protection is not None:
             ha = msgspec.convert(base.protection.status(), HaFacts, from_attributes=True)
         return Facts(
             unix_s=time.time(),
             hosts=[self._host(name, status) for name, status in statuses.items() if not status.is_removed],
-            local=self.local.of_all_agents(),
+            local=local,
             ha=ha,
             overlapping_networks=overlapping_nodes(networks),
             unoffered_volumes=unoffered_volumes(parts.driver.machine, base.host_config.settings.volumes()),
@@ -66,7 +68,7 @@ class FactSources:
             unproven_services=services["unproven"],
             degraded_services=services["degraded"],
             failing_schedules=list(self._failing_schedules()),
-            lost_volumes=list(self._lost_volumes()),
+            lost_volumes=list(self._lost_volumes(local)),
             backups=list(self._backup_shortfalls()),
             snapshots=SnapshotFacts(
                 has_other_copy=snapshots.has_other_copy, failure=snapshots.failure, is_late=snapshots.is_late
@@ -114,10 +116,10 @@ class FactSources:
             if (view.doing or has_failed) and not schedule.paused:
                 yield Workload(schedule.owner, schedule.name, view.doing)
 
-    def _lost_volumes(self) -> Iterator[LostVolume]:
+    def _lost_volumes(self, local: dict[str, LocalFacts]) -> Iterator[LostVolume]:
         volumes = self.base.volumes.registry.of("")
         hosts = {node: self.parts.hosts.status(node) for node in {volume.node for volume in volumes}}
-        missing = {(name, key) for name, facts in self.local.of_all_agents().items() for key in facts.missing_volumes}
+        missing = {(name, key) for name, facts in local.items() for key in facts.missing_volumes}
         for volume in volumes:
             host = hosts[volume.node]
             has_failed = host.state == "failed" and not host.is_removed
