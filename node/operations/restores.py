@@ -8,7 +8,7 @@ from functools import partial
 import msgspec
 
 from cluster.operations import When
-from fofoca.documents import TransferBody
+from fofoca.documents import TransferBody, VolumeDocument
 from fofoca.routes import API
 from node.base.errors import ApiProblem
 from node.operations.program import (
@@ -121,7 +121,8 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
         steps = yield from _steps_for_host(body, owner)
     for name in dict.fromkeys(body.volumes):
         user = yield from user_name(owner)
-        steps.append((yield from _step(name, user, body)))
+        listed = (yield from volumes_of(user)).get(name)
+        steps.append((yield from _step(name, user, body, listed)))
     restored = {(step.owner, step.name) for step in steps}
     unavailable = {
         (volume["owner"], volume["name"])
@@ -162,9 +163,10 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
 
 def _plan_new_volume(body: RestoreBody, owner: str) -> Program[Plan]:
     (name,) = body.volumes
-    if body.to in (yield from volumes_of(owner)):
+    volumes = yield from volumes_of(owner)
+    if body.to in volumes:
         raise problem(f"Cannot restore {name} as {body.to}: that volume already exists. Choose another name.")
-    return Plan([(yield from _step(name, owner, body))])
+    return Plan([(yield from _step(name, owner, body, volumes.get(name)))])
 
 
 def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[RestoreVolume]]:
@@ -179,7 +181,7 @@ def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[Restor
         raise problem(f"Cannot restore the volumes of {host[:100]}: {reason}.")
     for volume in lost:
         try:
-            steps.append((yield from _step(volume["name"], volume["owner"], body)))
+            steps.append((yield from _step(volume["name"], volume["owner"], body, volume)))
         except ApiProblem as error:
             if error.status not in (404, 409):
                 raise
@@ -200,16 +202,16 @@ def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[Restor
     return steps
 
 
-def _is_lost_successor(name: str, owner: str) -> Program[bool]:
+def _is_lost_successor(volume: VolumeDocument | None) -> Program[bool]:
     """Return whether an unavailable volume has only taken the name of the one that was backed up."""
-    volume = (yield from volumes_of(owner)).get(name)
     if not volume or not is_unavailable(volume) or volume.get("backup_unix_s"):
         return False
-    policies = yield from call(API.list_backup_policies(owner=owner))
-    return any(policy["name"] == name and policy.get("is_of_earlier_volume") for policy in policies)
+    policies = yield from call(API.list_backup_policies(owner=volume["owner"]))
+    return any(policy["name"] == volume["name"] and policy.get("is_of_earlier_volume") for policy in policies)
 
 
-def _step(name: str, owner: str, body: RestoreBody) -> Program[RestoreVolume]:
+def _step(name: str, owner: str, body: RestoreBody, volume: VolumeDocument | None) -> Program[RestoreVolume]:
+    """Choose the backup to restore. `volume` is the existing volume of that name, if there is one."""
     backups = yield from call(API.list_volume_backups(name, owner=owner))
     if body.backup:
         backups = [backup for backup in backups if backup["id"].startswith(body.backup[:12])]
@@ -221,20 +223,19 @@ def _step(name: str, owner: str, body: RestoreBody) -> Program[RestoreVolume]:
         reason = "no backup is that old" if backups else "no backup of it was found"
         raise problem(f"Cannot restore the volume {name}: {reason}. Run `fofoca volume backup ls {name}`.")
     backup = eligible[-1]
-    if not (body.backup or body.to) and (yield from _is_lost_successor(name, owner)):
+    if not (body.backup or body.to) and (yield from _is_lost_successor(volume)):
         raise problem(
             f"Cannot restore the volume {name}: its backups are those of a deleted volume of that name. To restore "
             f"that one, add --backup {backup['id']}."
         )
     if_unavailable = body.if_unavailable or bool(body.lost_host)
-    if backup.get("is_damaged") and not (body.to or body.partial or if_unavailable):
-        # The damage may not affect this backup, so the attempt is worthwhile if it interrupts no service.
-        volume = (yield from volumes_of(owner)).get(name)
-        if volume and not is_unavailable(volume):
-            raise problem(
-                f"Cannot restore the volume {name}: the backup {backup['id']} is in a damaged repository. Add --as "
-                "NAME to try it without stopping a service, or --partial to accept the loss of any damaged files."
-            )
+    # The damage may not affect this backup, so the attempt is worthwhile if it interrupts no service.
+    is_available = volume is not None and not is_unavailable(volume)
+    if backup.get("is_damaged") and is_available and not (body.to or body.partial or if_unavailable):
+        raise problem(
+            f"Cannot restore the volume {name}: the backup {backup['id']} is in a damaged repository. Add --as "
+            "NAME to try it without stopping a service, or --partial to accept the loss of any damaged files."
+        )
     return RestoreVolume(
         name=name,
         backup=backup["id"],
