@@ -31,7 +31,7 @@ def job_number(job_id: SupportsInt) -> int:
     """Convert a job or its ID to a number. Raises InvalidArgument for any other value."""
     try:
         return int(job_id)
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         expected = "Pass a job ID such as 12001. To find jobs by name, use `jobs(name=...)`."
         raise InvalidArgument("job", job_id, expected) from None
 

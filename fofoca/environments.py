@@ -45,7 +45,7 @@ exec "$@\""""
 def _policy(operations: Operations) -> Operation[PolicyDocument | None]:
     try:
         settings = yield from operations.fetch(API.list_settings_of_kind("policy"))
-    except (NotFound, InvalidRequest):  # Earlier releases lack this kind of setting.
+    except NotFound, InvalidRequest:  # Earlier releases lack this kind of setting.
         return None
     return next((setting for setting in settings if setting["kind"] == "policy"), None)
 

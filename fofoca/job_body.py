@@ -116,7 +116,7 @@ def _fields_of(keyword: str, value: Any) -> dict[str, Any]:
         json.dumps(fields, allow_nan=False)
     except content_syntax.InvalidContent as error:
         raise InvalidArgument(keyword, "...", str(error).removeprefix(f"{keyword}: ").removeprefix("--")) from None
-    except (TypeError, AttributeError, ValueError):
+    except TypeError, AttributeError, ValueError:
         shown = "..." if form in ("secret", "environment") else value
         raise InvalidArgument(keyword, shown, "See help(fofoca.JobOptions) for the type of this option.") from None
     if form in _MULTI_FIELD_FORMS:

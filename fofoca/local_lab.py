@@ -65,5 +65,5 @@ def read_lab() -> LabAccess | None:
             is_on = bool(node.get("keeper_pid"))
             nodes.append(LabAddress(url, loopback_url, node["api_socket"], is_on))
         return LabAccess(record["token"], record["runtime"], tuple(nodes))
-    except (OSError, ValueError, TypeError, KeyError):
+    except OSError, ValueError, TypeError, KeyError:
         return None

@@ -52,7 +52,7 @@ def read_logins() -> Logins:
         return Logins(str(raw["current"]), clusters)
     except OSError as error:
         raise ClientError(f"Cannot read {path}: {error.strerror}.") from None
-    except (ValueError, TypeError, KeyError, AttributeError, RecursionError):
+    except ValueError, TypeError, KeyError, AttributeError, RecursionError:
         raise ClientError(f"{path} is damaged. Delete it, and run `fofoca login` again.") from None
 
 

@@ -167,7 +167,7 @@ def _dependencies(path: Path, text: str) -> list[str]:
         raise InvalidArgument("pip", str(path), expected)
     try:
         return [*_index_options(path, document.get("tool", {})), *dependencies]
-    except (AttributeError, KeyError, TypeError):
+    except AttributeError, KeyError, TypeError:
         raise InvalidArgument("pip", str(path), "Its [tool] table is malformed. Each index needs a `url`.") from None
 
 

@@ -176,7 +176,7 @@ def _read_copy(agents: Agents, manifest: str) -> Copy | None:
     try:
         entries = json.loads(read_files(fetch(agents, manifest), manifest)[MANIFEST])
         return Copy(*json.loads(entries[MANIFEST]))
-    except (KeyError, TypeError, ValueError, ApiProblem):
+    except KeyError, TypeError, ValueError, ApiProblem:
         return None
 
 

@@ -75,7 +75,7 @@ class SyncCache:
             self.settled: list[str] = list(stored.get("settled", ()))
             self.originals = {name: Original(*values) for name, values in stored.get("originals", {}).items()}
             self._hashes: dict[str, list[str]] = dict(stored.get("hashes", {}))
-        except (OSError, ValueError, TypeError, KeyError):
+        except OSError, ValueError, TypeError, KeyError:
             self.archives = []
             self.results = {}
             self.lineages = {}

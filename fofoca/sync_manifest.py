@@ -151,7 +151,7 @@ def read_manifest(directory: Path, name: str = MANIFEST) -> dict[str, str]:
         return {}
     try:
         manifest = json.loads(path.read_bytes())
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return {}
     if not isinstance(manifest, dict):
         return {}

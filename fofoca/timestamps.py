@@ -45,7 +45,7 @@ def parse_timestamp(text: str, field: str, now_unix_s: float, *, past: bool = Fa
         return float(text.removeprefix("uts"))
     try:
         return _parse_datetime(text, datetime.fromtimestamp(now_unix_s), past).timestamp()
-    except (ValueError, KeyError, OverflowError):
+    except ValueError, KeyError, OverflowError:
         raise InvalidArgument(field, text, EXPECTED) from None
 
 

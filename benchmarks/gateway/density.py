@@ -154,7 +154,7 @@ def get(where: str, path: str, headers: dict[str, str]) -> Response:
         response = connection.getresponse()
         took_ms = (time.monotonic() - started_s) * 1000
         return Response(response.status, response.read().decode(), "X-Fofoca-Cold-Start" in response.headers, took_ms)
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return Response(0, "", cold=False, first_byte_ms=(time.monotonic() - started_s) * 1000)
     finally:
         connection.close()

@@ -64,7 +64,7 @@ def seconds_until(succeeds: Callable[[], bool]) -> float:
 def responds(node: int, method: str, path: str, body: object = None) -> bool:
     try:
         Client(node).call(method, path, body)
-    except (OSError, AssertionError):
+    except OSError, AssertionError:
         return False
     return True
 

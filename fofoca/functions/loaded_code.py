@@ -105,7 +105,7 @@ def _outdated_bytecode(path: Path) -> CodeType | None:
         if sys.dont_write_bytecode or not os.access(cached.parent, os.W_OK) or data[:8] != MAGIC_NUMBER + bytes(4):
             return None
         code: CodeType = marshal.loads(data[16:])  # noqa: S302 (the user's own code)
-    except (OSError, ValueError, EOFError):  # There is no usable cache.
+    except OSError, ValueError, EOFError:  # There is no usable cache.
         return None
     return code
 
@@ -116,7 +116,7 @@ def _outdated_bytecode(path: Path) -> CodeType | None:
 def _compile(text: bytes) -> CodeType | None:
     try:
         return compile(text, "<module>", "exec", dont_inherit=True)
-    except (SyntaxError, ValueError):  # The file is being edited.
+    except SyntaxError, ValueError:  # The file is being edited.
         return None
 
 
@@ -243,7 +243,7 @@ def _may_equal(expression: ast.expr | None, actual: object) -> bool:
     try:
         written = ast.literal_eval(expression)
         return written in ([], {}, set()) or bool(written == actual)  # An empty container is meant to be filled.
-    except (ValueError, TypeError):  # The value is computed.
+    except ValueError, TypeError:  # The value is computed.
         return True
 
 

@@ -287,7 +287,7 @@ def _own_locations(name: str) -> list[Path]:
     """Return the file or the directories of a top-level module, unless it is installed."""
     try:
         spec = importlib.util.find_spec(name)
-    except (ImportError, ValueError):  # Such a module has no file.
+    except ImportError, ValueError:  # Such a module has no file.
         return []
     if spec is None or (spec.origin is None and name not in sys.modules):  # Any directory is a namespace package.
         return []

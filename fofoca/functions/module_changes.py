@@ -155,7 +155,7 @@ def _possibly_changed(
         kind = type(values.get(name))
         try:
             is_changed = digest_of(ast.literal_eval(expression), packages) != digests.get(name)
-        except (ValueError, TypeError):
+        except ValueError, TypeError:
             is_own_object = is_compared(kind, packages) or kind.__module__ == "collections"
             is_changed = is_own_object and isinstance(expression, ast.Call)
         if is_changed:

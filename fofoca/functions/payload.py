@@ -130,7 +130,7 @@ def decode_results(
             outcome = _decode_record(record, locate, dict(versions))
             events = TaskEvents(*record[5:])
             outcomes.append(outcome._replace(events=events, calls=events.call_count))
-    except (EOFError, pickle.UnpicklingError):
+    except EOFError, pickle.UnpicklingError:
         return outcomes, False
     return outcomes, True
 

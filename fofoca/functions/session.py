@@ -360,7 +360,7 @@ class Session:
             return RETRY_S if state in ("alive", "suspect") else 0.0
         try:  # Retrying this request would let the session expire after its agent has returned.
             job = self._cluster.agents().get_job(self._job_id).json()
-        except (AgentUnreachable, Unavailable):
+        except AgentUnreachable, Unavailable:
             if state in ("alive", "suspect", "left", "down"):
                 return RESTART_S
             return FAILED_HOME_S

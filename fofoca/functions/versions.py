@@ -53,7 +53,7 @@ def _installed_version(name: str, remote: str) -> str:
     """Return the version of a package that this process has not imported, or `remote` if no difference is known."""
     try:
         version = importlib.metadata.version(name)
-    except (importlib.metadata.PackageNotFoundError, ValueError):
+    except importlib.metadata.PackageNotFoundError, ValueError:
         return remote
     # A module's version can have a suffix that its distribution's lacks, such as "+cpu".
     return remote if remote.partition("+")[0] == version.partition("+")[0] else version

@@ -378,7 +378,7 @@ class Agents(ResponseApi):
                 return connection, response, address
             try:
                 sock, address = self._open(self._addresses_after(address))
-            except (NoAgent, PermissionDenied):
+            except NoAgent, PermissionDenied:
                 return connection, response, address
             connection.close()
 

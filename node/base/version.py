@@ -88,7 +88,7 @@ def _cached_version(root: str) -> str:
         is_current = (
             result.endswith("\n") and release.startswith(f"{RELEASE}+") and _head_commit(root).startswith(commit)
         )
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return ""
     return result.rstrip("\n") if is_current else ""
 
@@ -119,5 +119,5 @@ def _git(root: str, *arguments: str) -> str:
     try:
         command = ["git", "-C", root, "-c", "safe.directory=*", *arguments]
         return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60).stdout.strip()
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ""

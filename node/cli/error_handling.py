@@ -48,7 +48,7 @@ def _run_reporting_errors(args: list[str], command: Command, reword: Callable[[E
         return command(args)
     try:
         return command(args)
-    except (BrokenPipeError, SystemExit):
+    except BrokenPipeError, SystemExit:
         raise
     except KeyboardInterrupt:
         return report_error("interrupted", exit_codes.INTERRUPTED)

@@ -118,7 +118,7 @@ def terminal_columns(stream: TextIO | None = None) -> int | None:
     """
     try:
         return os.get_terminal_size((stream or sys.stdout).fileno()).columns or None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

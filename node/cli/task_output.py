@@ -179,7 +179,7 @@ class Stream:
         """Notify the node that this reader is still active, so that the task's command keeps waiting."""
         try:
             self._request(limit=1, wait_s=None)
-        except (AgentUnreachable, ApiProblem):
+        except AgentUnreachable, ApiProblem:
             return  # the next read reports the error
 
     def _request(self, limit: int, wait_s: float | None) -> ApiResponse:

@@ -27,7 +27,7 @@ def describe_expected_start(agents: Agents, job_id: int, wait_s: float = 0.0) ->
     while True:
         try:
             forecast = agents.get_queue_starts(ids=str(job_id), read_timeout_s=TIMEOUT_S).json()
-        except (ApiProblem, AgentUnreachable):  # The forecast is optional.
+        except ApiProblem, AgentUnreachable:  # The forecast is optional.
             return ""
         refresh_in_s = forecast["refresh_in_s"]
         if forecast["jobs"] or refresh_in_s is None or time.monotonic() + refresh_in_s >= deadline_s:

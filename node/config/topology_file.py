@@ -34,7 +34,7 @@ def read_topology_labels(path: str, node: str) -> dict[str, str]:
                 if kind in fields:
                     for child in expand_hosts(fields[kind]):
                         parents.setdefault(child, fields["switchname"])
-        except (ValueError, InvalidValue):
+        except ValueError, InvalidValue:
             expected = f"Expected `SwitchName=NAME Nodes=LIST` or `SwitchName=NAME Switches=LIST`, not {line[:80]!r}."
             raise InvalidConfig(SETTING, path, expected) from None
     labels: dict[str, str] = {}

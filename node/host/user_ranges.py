@@ -157,7 +157,7 @@ def _file_ids(directory: Path) -> Iterator[int]:
 def _entries(directory: Path) -> list[Path]:
     try:
         return list(directory.iterdir())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
 
 

@@ -137,7 +137,7 @@ def read_metadata(directory: Path) -> ImageMetadata | None:
     try:
         metadata = msgspec.json.decode((directory / "image.json").read_bytes(), type=ImageMetadata)
         metadata = msgspec.structs.replace(metadata, config=image_config.from_stored(metadata.config))
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return None
     usable = metadata.format == FORMAT and hex_of(metadata.digest) == directory.name and (directory / "rootfs").is_dir()
     return metadata if usable else None

@@ -37,7 +37,7 @@ def files_of(images: Iterable[Path]) -> Iterator[tuple[RootfsEntry, bytes]]:
     for image in images:
         try:
             entries = read_entries(image)
-        except (OSError, msgspec.DecodeError):  # The image is damaged or has just been removed.
+        except OSError, msgspec.DecodeError:  # The image is damaged or has just been removed.
             continue
         root = os.fsencode(image / "rootfs")
         yield from ((entry, root + b"/" + entry.path) for entry in entries if entry.size_bytes)
@@ -123,7 +123,7 @@ def measure_retained_bytes(image: Path) -> int:
     """Return the size of the files that other images would still contain if this image were deleted."""
     try:
         links = [entry.target for entry in read_entries(image) if entry.kind is EntryKind.HARD_LINK]
-    except (OSError, msgspec.DecodeError):
+    except OSError, msgspec.DecodeError:
         return 0
     own_links = Counter(links)
     return sum(entry.size_bytes for entry, status in _statuses([image]) if status.st_nlink > 1 + own_links[entry.path])

@@ -75,7 +75,7 @@ def load() -> Lab | None:
         raw: dict[str, Any] = json.loads(path().read_bytes())
         nodes = tuple(LabNode(**node) for node in raw["nodes"])
         lab = Lab(**{**raw, "nodes": nodes})
-    except (OSError, ValueError, TypeError, KeyError):
+    except OSError, ValueError, TypeError, KeyError:
         return None
     if not _keys_changed():
         return lab

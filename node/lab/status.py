@@ -72,7 +72,7 @@ def view_of(lab: Lab, node: LabNode) -> list[NodeDocument] | None:
     """Return the node list from one node's agent, or None if the agent does not respond."""
     try:
         response = agent_of(lab, node).list_nodes(read_timeout_s=REQUEST_TIMEOUT_S).json()
-    except (AgentUnreachable, ApiProblem, ValueError):
+    except AgentUnreachable, ApiProblem, ValueError:
         return None
     return response if isinstance(response, list) else None
 

@@ -470,7 +470,7 @@ class ContainerNetwork:
             self._gang_nodes.update(allocation.gang_nodes)
             if add_rules:
                 self._firewall.add_rules(attachment)
-        except (NetworkError, OSError):
+        except NetworkError, OSError:
             self._ports.release(port.key for port in ports)
             self._forget(name)
             raise

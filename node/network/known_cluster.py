@@ -55,7 +55,7 @@ def read(directory: Path) -> tuple[KnownCluster, Routes, AddressRoutes]:
 def _load(path: Path, type_: type[T]) -> T | None:
     try:
         return msgspec.json.decode(path.read_bytes(), type=type_)
-    except (FileNotFoundError, msgspec.MsgspecError):
+    except FileNotFoundError, msgspec.MsgspecError:
         return None
 
 

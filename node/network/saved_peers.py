@@ -45,7 +45,7 @@ class SavedPeers:
         for path in sorted(self._directory.glob("*")):
             try:
                 record = msgspec.msgpack.decode(path.read_bytes(), type=_Record)
-            except (msgspec.DecodeError, UnicodeDecodeError):  # A crash has interrupted the write.
+            except msgspec.DecodeError, UnicodeDecodeError:  # A crash has interrupted the write.
                 record = None
             if record is not None and record.boot_id.removesuffix(GUARDS_SUFFIX) == self._boot_id:
                 peers[record.node] = record.peer

@@ -29,5 +29,5 @@ async def _copy(source: trio.SocketStream, target: trio.SocketStream, connection
             await target.send_all(data)
         await target.send_eof()
         target.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _CLOSE_NORMALLY)
-    except (trio.BrokenResourceError, trio.ClosedResourceError):
+    except trio.BrokenResourceError, trio.ClosedResourceError:
         connection_scope.cancel()

@@ -462,7 +462,7 @@ class GossipService:
                     reply = await receive_frame(stream)
         except ConnectionRefusedError:
             reason = "refused"
-        except (OSError, trio.BrokenResourceError):
+        except OSError, trio.BrokenResourceError:
             pass
         finally:
             self._streams -= 1

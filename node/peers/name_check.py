@@ -93,7 +93,7 @@ async def _query_all(
                 request = make_request()
                 await send_frame(stream, request)
                 responses[contact] = read(request, await receive_frame(stream))
-        except (OSError, trio.BrokenResourceError, BadPacket):
+        except OSError, trio.BrokenResourceError, BadPacket:
             return
         timeout.deadline = min(timeout.deadline, trio.current_time() + STRAGGLER_WAIT_S)
 

@@ -104,7 +104,7 @@ def read_keys(path: Path) -> ClusterKeys:
         return read_keys(path)
     try:
         return _parse(decode_text(content).encode())
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise InvalidConfig(
             CONFIG_FIELD, str(path), f"The file must have 1 to {KEYS_MAX} lines, each with 32 random bytes in base64."
         ) from None

@@ -58,7 +58,7 @@ class SecretBox:
         for key in keys:
             try:
                 return self._cipher(key).decrypt(nonce, ciphertext, context.encode())
-            except (InvalidTag, ValueError):
+            except InvalidTag, ValueError:
                 continue
         return None
 

@@ -119,7 +119,7 @@ class Tokens:
         """Return the last part of the token with this middle part for each key, or [] if the text is malformed."""
         try:
             content = _decode_base64(payload)
-        except (binascii.Error, UnicodeEncodeError):
+        except binascii.Error, UnicodeEncodeError:
             return []
         return [_encode_base64(mac_of(key, content)) for key in self._keys]
 
@@ -176,7 +176,7 @@ def _split(token: str) -> tuple[bytes, bytes]:
     _prefix, payload, mac = parts
     try:
         return _decode_base64(payload), _decode_base64(mac)
-    except (binascii.Error, UnicodeEncodeError):
+    except binascii.Error, UnicodeEncodeError:
         raise MalformedToken("The token is corrupt. Copy the whole token again.") from None
 
 

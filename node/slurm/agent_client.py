@@ -298,7 +298,7 @@ class AgentClient(DocumentApi):
             return
         try:
             queue = self.get_once(API.get_queue())
-        except (ApiProblem, AgentUnreachable):  # the estimates are optional
+        except ApiProblem, AgentUnreachable:  # the estimates are optional
             return
         for row in queue["jobs"]:
             if row["job"] in waiting and row["start_in_s"] is not None:

@@ -39,7 +39,7 @@ class LocalVersion:
     def _read(self) -> int | None:
         try:
             number = int(self._path.read_bytes())
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return None
         except (OSError, ValueError) as error:
             reason = error.strerror if isinstance(error, OSError) else "it does not contain a number"

@@ -75,7 +75,7 @@ class Transfer:
                 self._require_offset(offset)
                 try:
                     self._last_read = await self.receiver.receive()
-                except (trio.EndOfChannel, trio.ClosedResourceError):
+                except trio.EndOfChannel, trio.ClosedResourceError:
                     return None
                 self.status.bytes += len(self._last_read)
                 return self._last_read
@@ -90,7 +90,7 @@ class Transfer:
                     self._require_offset(offset)
                     try:
                         await self.sender.send(chunk)
-                    except (trio.BrokenResourceError, trio.ClosedResourceError):
+                    except trio.BrokenResourceError, trio.ClosedResourceError:
                         await self.finished.wait()
                         return
                     self.status.bytes += len(chunk)

@@ -525,7 +525,7 @@ class Queries(LedgerQueries, WorkloadQueries):
         unix_s = self._parts.clock.unix_s(now)
         try:
             spec = self._parts.job_policy.apply(owner, spec, unix_s)
-        except (InvalidSpec, OperationNotAllowed):
+        except InvalidSpec, OperationNotAllowed:
             return []
         job = Job(JobRecord(0, owner, spec, unix_s), now)
         if causes := unschedulable_reasons(job, self._parts.diagnoses):
@@ -555,7 +555,7 @@ class Queries(LedgerQueries, WorkloadQueries):
             return spec
         try:
             return self._parts.job_policy.apply(owner, spec, self._parts.clock.unix_s(now))
-        except (InvalidSpec, OperationNotAllowed):
+        except InvalidSpec, OperationNotAllowed:
             return spec
 
     def _missing_dependency_warning(self, dependency: Dependency, reason: str) -> WarningText:

@@ -51,7 +51,7 @@ class ScheduleTimes:
         text = " ".join(every.lower().split())
         try:
             self._zone = ZoneInfo(timezone)
-        except (ValueError, KeyError, OSError):
+        except ValueError, KeyError, OSError:
             raise InvalidSpec("timezone", timezone, "Use a time zone name such as America/Sao_Paulo or UTC.") from None
         self._created = created
         self._period_s = 0

@@ -414,7 +414,7 @@ class JobPolicy:
                 continue
             try:
                 partition_spec = self.in_partition(owner, spec, name)
-            except (InvalidSpec, OperationNotAllowed):
+            except InvalidSpec, OperationNotAllowed:
                 continue  # The settings or the job have changed since the partition accepted it.
             if self.may_start_in_partition(owner, partition_spec):
                 specs[name] = partition_spec

@@ -67,7 +67,7 @@ def read_results(path: str | Path) -> dict[str, Mapping[str, Any]]:
         try:
             entry = parse_json(line)
             results[key(entry["run"])] = entry["figures"]
-        except (BadText, TypeError, KeyError):
+        except BadText, TypeError, KeyError:
             is_truncated = number == len(lines) and (bool(results) or _is_truncated_result(text))
             if not is_truncated:
                 raise BadTrace(

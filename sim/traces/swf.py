@@ -108,7 +108,7 @@ class _Reader:
                     self.parts.append((number, line))
                     continue
                 job = self._take(fields, int, len(fields))
-            except (ValueError, IndexError):
+            except ValueError, IndexError:
                 job = self._parse_slow(number, line, fields)
             if job is not None:
                 append(job)

@@ -86,7 +86,7 @@ def _running_nodes(lab: str) -> list[tuple[str, str, int]]:
     """Return the lab's name, the node's name and the PID of the host process for each node with its own namespaces."""
     try:
         nodes = json.loads(Path(f"/run/fofoca-lab-{lab}/lab.json").read_text())["nodes"]
-    except (OSError, ValueError):  # there is no such lab of root, or a test has damaged its record
+    except OSError, ValueError:  # there is no such lab of root, or a test has damaged its record
         return []
     return [
         (lab, node["name"], node["keeper_pid"])

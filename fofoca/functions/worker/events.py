@@ -82,7 +82,7 @@ class _Events:
             data = pickle.dumps(entry)
             try:
                 self.live(len(data).to_bytes(OFFSET_BYTES, "big") + data)
-            except (OSError, RuntimeError):  # The entry still arrives with the call's result.
+            except OSError, RuntimeError:  # The entry still arrives with the call's result.
                 self.live = None
 
     def forward_logs(self, levels: dict[str, int] | None = None) -> None:

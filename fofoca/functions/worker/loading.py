@@ -116,7 +116,7 @@ class Unpickler(pickle.Unpickler):
         """Return a warning category, or a substitute. scikit-learn sends all filters, including those of a notebook."""
         try:
             return self.find_class(module, name)
-        except (ImportError, AttributeError):
+        except ImportError, AttributeError:
             return type(name, (Warning,), {})
 
     def _generator(self, module: str, key: int, data: bytes) -> object:

@@ -109,7 +109,7 @@ def dump_value(value: object, bytes_max: float = float("inf")) -> bytes | str:
     if "cloudpickle" not in sys.modules:
         try:
             return _dump_with(pickle.dump, value, bytes_max)
-        except (pickle.PicklingError, AttributeError, TypeError):
+        except pickle.PicklingError, AttributeError, TypeError:
             pass  # cloudpickle supports more, but importing it takes longer than many calls
     import cloudpickle
 

@@ -151,7 +151,7 @@ class Supervisor:
         while True:
             try:
                 position, end, has_succeeded, paths, record = pickle.load(self._journal)  # noqa: S301
-            except (EOFError, pickle.UnpicklingError):  # A killed child may have left a partial entry.
+            except EOFError, pickle.UnpicklingError:  # A killed child may have left a partial entry.
                 self._journal.truncate(self._read_bytes)
                 return
             if not end:

@@ -263,7 +263,7 @@ def serve() -> int:
             try:
                 _Server(source, output, identity, flags).run()
                 flags[IS_DISMISSED] = True
-            except (EOFError, BrokenPipeError, pickle.UnpicklingError):
+            except EOFError, BrokenPipeError, pickle.UnpicklingError:
                 flags[HAS_EXPIRED] = True
                 os.dup2(os.open(os.devnull, os.O_WRONLY), output_fd)  # Closing the output flushes it again.
             return 0

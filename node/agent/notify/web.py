@@ -88,7 +88,7 @@ class Webhooks:
                 if proxy and not is_inside:
                     return await _send_through_tunnel(request, context, proxy, host)
                 return await _send(request, context)
-            except (httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError):
+            except httpx.ConnectError, httpx.ConnectTimeout, httpx.ProxyError:
                 if not addresses:
                     raise
 

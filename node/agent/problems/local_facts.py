@@ -98,6 +98,6 @@ def read_validity(path: Path) -> Validity | None:
 
     try:
         leaf = x509.load_pem_x509_certificates(path.read_bytes())[0]
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
     return Validity(leaf.not_valid_before_utc.timestamp(), leaf.not_valid_after_utc.timestamp())

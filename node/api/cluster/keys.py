@@ -188,7 +188,7 @@ def _parse_operation(body: bytes) -> tuple[str, str]:
     """Parse the body into (operation, value). Errors never include the body, because it may contain a key."""
     try:
         operations = list(_decode(body).items())
-    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+    except msgspec.DecodeError, UnicodeDecodeError, RecursionError:
         operations = []
     if len(operations) == 1:
         operation, value = operations[0]

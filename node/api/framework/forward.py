@@ -161,7 +161,7 @@ async def at_home(context: RequestContext, handle_locally: LocalHandler, wait_s:
     if home_of(services, requested_id) != services.node:
         try:
             return await _forward_to_home(context, requested_id, wait_s)
-        except (HomeUnreachable, UnknownJob):
+        except HomeUnreachable, UnknownJob:
             if context.request.method != "GET" or not await use_archived_job(context, requested_id):
                 raise
     elif services.jobs.archive is not None and services.jobs.machine.is_archived(requested_id):
@@ -423,7 +423,7 @@ async def _try_forward(
     """Forward a request to a node. Return None if the node is unreachable, busy or rejects the call."""
     try:
         return await _forward(context, node, METHOD, timeout_s, get)
-    except (PeerError, Busy):
+    except PeerError, Busy:
         return None
 
 

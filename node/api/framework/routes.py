@@ -131,7 +131,7 @@ async def report_unconfirmed(handle: Callable[[], Awaitable[Response]]) -> Respo
     with track_unconfirmed() as unconfirmed:
         try:
             response = await handle()
-        except (NodeError, SchedulerError):
+        except NodeError, SchedulerError:
             if not unconfirmed:
                 raise
         else:

@@ -125,7 +125,7 @@ def is_served(path: Path) -> bool:
         probe.settimeout(CONNECT_S)
         try:
             probe.connect(str(path))
-        except (FileNotFoundError, ConnectionRefusedError):
+        except FileNotFoundError, ConnectionRefusedError:
             return False
         except TimeoutError:
             pass  # the other agent is alive but busy

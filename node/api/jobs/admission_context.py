@@ -252,6 +252,6 @@ def _is_open(context: RequestContext, directory: str, *, for_writing: bool) -> b
     try:
         can_enter = all(permits(parent, stat.S_IXOTH) for parent in (path, *path.parents))
         can_write = permits(path, stat.S_IWOTH) and path.is_relative_to("/home")  # The sandbox is otherwise read-only.
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return can_enter and (can_write or not for_writing) and not private_directory(directory)

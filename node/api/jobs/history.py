@@ -137,7 +137,7 @@ async def _at_node_or_archive(context: RequestContext, handle_locally: LocalHand
     archive = context.services.jobs.archive
     try:
         return await at_node(context, handle_locally)
-    except (NotFound, PeerUnreachable):
+    except NotFound, PeerUnreachable:
         if archive is None or context.forwarded or name not in archive.catalogue.homes():
             raise
     if name in context.services.homes.states():

@@ -129,7 +129,7 @@ class HomeFanOut(ABC, Generic[T]):
     async def _from_home(self, home: str, timeout_s: float) -> T | None:
         try:
             return await self._call(home, timeout_s)
-        except (PeerError, Busy):
+        except PeerError, Busy:
             return None  # The response reports the home node as missing.
 
     async def _from_record(self, home: str) -> T | None:

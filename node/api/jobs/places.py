@@ -60,7 +60,7 @@ class LeaderQueue:
         """Return the queued jobs in scheduling order. They can include jobs that the caller may not see."""
         try:
             ids = await self._peers.call(self._leader, ORDER, None, FAN_OUT_TIMEOUT_S)
-        except (PeerError, Busy):
+        except PeerError, Busy:
             self._has_failed = True
             return []
         self.responder = self._leader
@@ -74,7 +74,7 @@ class LeaderQueue:
             batch = list(ids[first : first + PLACES_PER_CALL])
             try:
                 batch_places = await self._peers.call(self._leader, PLACES, batch, FAN_OUT_TIMEOUT_S)
-            except (PeerError, Busy):
+            except PeerError, Busy:
                 break  # The remaining jobs are shown without places.
             places |= batch_places
             self.responder = self._leader
@@ -100,5 +100,5 @@ async def jobs_ahead(context: RequestContext, owner: str, spec: JobSpec) -> int 
     candidate = machine.queue_candidate(owner, spec, trio.current_time())
     try:
         return await context.services.peers.call(machine.leader, AHEAD, candidate, FAN_OUT_TIMEOUT_S)
-    except (PeerError, Busy):
+    except PeerError, Busy:
         return None  # Clients show the length of the whole queue instead.

@@ -121,7 +121,7 @@ async def _missing_jobs(context: RequestContext, home: str, ids: list[int]) -> l
     if len(ids) > WARNINGS_MAX:
         try:
             ids = await services.peers.call(home, UNKNOWN_JOBS_METHOD, (context.principal.name, ids), FAN_OUT_TIMEOUT_S)
-        except (PeerError, Busy):
+        except PeerError, Busy:
             return []
         ids = ids[:WARNINGS_MAX]
     return [id_ for id_ in ids if not await job_may_exist(context, home, id_)]

@@ -112,7 +112,7 @@ async def apply(context: RequestContext, body: ProjectBody) -> OperationDocument
     planning = projects.plan_deployment(name, owner, body, secrets.token_hex(8), has_nat=has_nat)
     try:
         return await start(context, DEPLOYMENT, name, planning)
-    except (ApiProblem, Conflict):
+    except ApiProblem, Conflict:
         await context.services.operations.record_failure(owner, name)
         raise
 

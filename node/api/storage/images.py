@@ -64,7 +64,7 @@ def _has_programs(images: ImageExchange, image: Image, programs: str) -> bool:
     try:
         stack = ImageStack((images.store.rootfs(image.digest),), image.config)
         return all(map(stack.has_program, programs.split(",")))
-    except (NodeError, OSError):  # The image is being fetched or removed, or a name is too long.
+    except NodeError, OSError:  # The image is being fetched or removed, or a name is too long.
         return False
 
 

@@ -281,7 +281,7 @@ class _TaskLog:
         attempt = self._with_current_node_name(attempt)
         try:
             piece = await self._fetch(attempt, request)
-        except (PeerUnreachable, PeerRefused):  # refused: a different node now has that address
+        except PeerUnreachable, PeerRefused:  # refused: a different node now has that address
             if not attempt.finished or self._services.hosts.status(attempt.node).responds:
                 raise
             reason = f"node {attempt.node}, which stores the output, is unreachable or has left the cluster"

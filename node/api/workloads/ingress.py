@@ -261,7 +261,7 @@ def _check_settings(body: IngressBody) -> None:
     try:
         if body.acme_root:
             ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).load_verify_locations(cadata=body.acme_root)
-    except (ssl.SSLError, TypeError, ValueError):
+    except ssl.SSLError, TypeError, ValueError:
         raise InvalidValue("acme_root", "(not shown)", "Use a certificate in PEM format.") from None
 
 

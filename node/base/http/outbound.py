@@ -43,7 +43,7 @@ def open_client(context: ssl.SSLContext, proxy: str) -> httpx.AsyncClient:
     timeout = httpx.Timeout(CONNECT_TIMEOUT_S, read=READ_TIMEOUT_S)
     try:
         return httpx.AsyncClient(verify=context, timeout=timeout, proxy=proxy or None, trust_env=False)
-    except (ValueError, ImportError, httpx.InvalidURL):
+    except ValueError, ImportError, httpx.InvalidURL:
         raise InvalidProxy from None
 
 
@@ -76,7 +76,7 @@ def _unix_s(date: str) -> float | None:
 
         timestamp = parsedate_to_datetime(date)
         return timestamp.replace(tzinfo=timestamp.tzinfo or UTC).timestamp()
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

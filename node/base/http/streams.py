@@ -45,7 +45,7 @@ class BufferedStream:
         """Receive more bytes into the buffer. Return False at the end of the stream."""
         try:
             received = await self.stream.receive_some(bytes_max)
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             self.is_broken = True
             return False
         self.buffer += received

@@ -46,7 +46,7 @@ async def send(request: httpx.Request, context: ssl.SSLContext, proxy: str) -> h
 def _connect_request(proxy: str, authority: str, timeout: dict[str, float]) -> httpcore.Request:
     try:
         parsed = httpx.Proxy(proxy)
-    except (ValueError, httpx.InvalidURL):
+    except ValueError, httpx.InvalidURL:
         raise InvalidProxy from None
     if parsed.url.scheme not in ("http", "https"):
         raise InvalidProxy

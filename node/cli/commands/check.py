@@ -220,7 +220,7 @@ def _find_node_network(address: str) -> tuple[str, str]:
     try:
         local_address = ip_address(address)
         routes = host_routes()
-    except (ValueError, NetworkError):
+    except ValueError, NetworkError:
         return "", ""
     for route in routes:
         if route.connected and local_address in route.network and not local_address.is_loopback:

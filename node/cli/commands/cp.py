@@ -98,7 +98,7 @@ def put(session: ExecSession, source: str, archive_name: str = "") -> None:
     session.feed(read)
     try:
         finish(session, lambda _data: None)
-    except (OSError, ClientError):
+    except OSError, ClientError:
         if tar_writer.failed is None:
             raise
     if tar_writer.failed is not None:

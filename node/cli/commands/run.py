@@ -117,7 +117,7 @@ def run(
 def has_redirected_input() -> bool:
     try:
         return may_have_data(sys.stdin.fileno())
-    except (OSError, ValueError):  # Standard input is closed.
+    except OSError, ValueError:  # Standard input is closed.
         return False
 
 

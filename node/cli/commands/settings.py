@@ -168,7 +168,7 @@ def load_settings(file: Any) -> None:
         named = {(str(entry["kind"]), str(entry["name"])): _fields_of(entry) for entry in entries}
     except BadText as error:
         raise CommandError(f"{expected} The file {str(error).removesuffix('.')}.") from None
-    except (ValueError, KeyError, TypeError):
+    except ValueError, KeyError, TypeError:
         raise CommandError(expected) from None
     for (kind, name), fields in named.items():  # An invalid entry must not leave the file half applied.
         settings_writer.checked(kind, name, fields)

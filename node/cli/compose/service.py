@@ -178,7 +178,7 @@ def _options(path: str, name: str, service: Any, file: ComposeFile) -> Table:
         _check_entrypoint(options)
     except ComposeFieldError as error:
         raise CommandError(f"{path}: services.{name}.{field_name}: {error}") from None
-    except (AttributeError, KeyError, TypeError, ValueError):
+    except AttributeError, KeyError, TypeError, ValueError:
         raise CommandError(
             f"{path}: services.{name}.{field_name}: The value does not match the Compose file format."
         ) from None

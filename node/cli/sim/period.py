@@ -55,7 +55,7 @@ def _time_s(option: str, text: str, source: BatchTrace) -> float:
         if text[-1:] in tuple("smhd"):
             return source.workload.submit_s[-1] - parse_duration(text, option)
         unix_s = parse_timestamp_s(text, lambda _note: source.bad.assume(f"{option} {text} is in UTC"))
-    except (ValueError, InvalidValue, DayOrder):
+    except ValueError, InvalidValue, DayOrder:
         raise CommandError(f"{option}: {text!r} is not valid. Use {FORMS}.") from None
     if not source.begin_unix_s:
         raise CommandError(f"{option}: The history has no dates. Use a time before the last submission, such as 30d.")

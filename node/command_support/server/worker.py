@@ -60,7 +60,7 @@ def run_worker(server: socket, code: LoadedCode) -> None:
         directory, lifeline, *inherited = (_move(descriptor, first_private) for descriptor in descriptors)
         _exit_with_launcher(lifeline)
         _adopt_state(request, directory, inherited)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         _decline(launcher)
     if any("/dev/tty" in argument for argument in request.arguments):  # A worker has no controlling terminal.
         _decline(launcher)

@@ -378,7 +378,7 @@ class AllocationRunner:
     def _last_lines(self, name: str) -> str:
         try:
             return last_lines(self._services.runtime.output.read_log, name)
-        except (UnknownContainerError, OSError):  # it was never set up, or its disk is unavailable
+        except UnknownContainerError, OSError:  # it was never set up, or its disk is unavailable
             return ""
 
     async def _run_to_exit(self, live: _LiveContainer) -> Exit:

@@ -113,7 +113,7 @@ def _compile(
         if result.returncode != 0 or ("-static-pie" in flags and needs_loader(temporary)) or not works(temporary):
             return False
         temporary.replace(binary)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False
     finally:
         temporary.unlink(missing_ok=True)
@@ -132,5 +132,5 @@ def needs_loader(binary: Path) -> bool:
 def _exits_with_usage_error(binary: Path) -> bool:
     try:
         return subprocess.run([str(binary)], capture_output=True, timeout=10, check=False).returncode == USAGE_ERROR
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return False

@@ -223,7 +223,7 @@ class ContainerDirectory:
     def _fields(self, name: str) -> dict[str, str]:
         try:
             descriptor = os.open(f"{self.path}/{name}", os.O_RDONLY | os.O_CLOEXEC)
-        except (FileNotFoundError, NotADirectoryError):
+        except FileNotFoundError, NotADirectoryError:
             return {}
         try:
             text = os.read(descriptor, FIELDS_BYTES_MAX).decode(errors="replace")

@@ -286,7 +286,7 @@ def _sections(file: BinaryIO, secret: Secret) -> Iterator[bytes | None]:
             yield from _split_plaintext(_decrypt_in_chunks(file, key, header))
         else:
             yield from _decrypt_messages(file, key, header)
-    except (InvalidTag, ValueError, zlib.error, OverflowError, MemoryError):  # A damaged length causes the last two.
+    except InvalidTag, ValueError, zlib.error, OverflowError, MemoryError:  # A damaged length causes the last two.
         raise BackupError(_DAMAGED) from None
 
 

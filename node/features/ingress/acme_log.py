@@ -50,7 +50,7 @@ async def read_errors(log: AsyncIterable[bytes | bytearray], hosts: Sequence[str
 def _parse(text: bytes) -> _Line:
     try:
         return msgspec.json.decode(text, type=_Line)
-    except (msgspec.DecodeError, UnicodeError):  # A fatal error is plain text.
+    except msgspec.DecodeError, UnicodeError:  # A fatal error is plain text.
         return _Line(text.decode(errors="replace"))
 
 

@@ -202,7 +202,7 @@ class CaddyProcess:
         try:
             # This waits for the initial load, and then changes nothing.
             self._reload(self._config.read_bytes())
-        except (Conflict, OSError):
+        except Conflict, OSError:
             return False  # The process exits, and its log has the reason.
         return True
 

@@ -268,7 +268,7 @@ def validity_of(certificate: Certificate) -> Validity | None:
         key = load_pem_private_key(certificate.key.encode(), None)
         validity = Validity(leaf.not_valid_before_utc.timestamp(), leaf.not_valid_after_utc.timestamp())
         return validity if key.public_key() == leaf.public_key() else None
-    except (ValueError, TypeError, UnsupportedAlgorithm):
+    except ValueError, TypeError, UnsupportedAlgorithm:
         return None
 
 

@@ -99,5 +99,5 @@ def usage_suffix(group: Path) -> str:
 def read_number(file: Path) -> int:
     try:
         return int(read(file))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return 0

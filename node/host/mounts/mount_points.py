@@ -114,5 +114,5 @@ def _lstat_in_images(images: Sequence[Path], path: str) -> os.stat_result | None
 def _lstat(root: Path, path: str) -> os.stat_result | None:
     try:
         return os.lstat(f"{root}/{path}")
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return None

@@ -49,7 +49,7 @@ def unavailable_reason(directory: Path) -> str:
         return (
             "its file system has no idmapped mounts" if not is_protected(directory) and idmap_error(directory) else ""
         )
-    except (OSError, MountError):
+    except OSError, MountError:
         return "it cannot be opened"
 
 

@@ -21,7 +21,7 @@ def installed_version() -> str:
     program = bundled_programs.find("lxc-execute") or "lxc-execute"
     try:
         result = subprocess.run([program, "--version"], capture_output=True, text=True, timeout=TIMEOUT_S, check=False)
-    except (OSError, subprocess.TimeoutExpired):
+    except OSError, subprocess.TimeoutExpired:
         return ""
     return result.stdout.strip()
 

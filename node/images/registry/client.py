@@ -429,7 +429,7 @@ async def _build_refusal(
     try:
         errors = msgspec.json.decode(await _read(response, ERROR_BYTES_MAX), type=_Errors).errors
         detail = "; ".join(error.message or error.code for error in errors)[:300]
-    except (msgspec.DecodeError, UnicodeDecodeError, RegistryRefused, RegistryUnavailable):
+    except msgspec.DecodeError, UnicodeDecodeError, RegistryRefused, RegistryUnavailable:
         detail = ""
     detail = printable(detail) or f"status {status}"
     if status in (httpx.codes.UNAUTHORIZED, httpx.codes.FORBIDDEN):

@@ -61,6 +61,6 @@ async def from_helper(helper: str, host: str, node_suffix: str = "") -> Credenti
         raise RegistryUnavailable(f"{failure} exited with code {result.returncode} ({detail}).")
     try:
         credentials = msgspec.json.decode(result.stdout, type=Credentials)
-    except (msgspec.DecodeError, UnicodeDecodeError):
+    except msgspec.DecodeError, UnicodeDecodeError:
         raise RegistryRefused(f"{failure} did not print a JSON object with Username and Secret.") from None
     return credentials if credentials.secret else None

@@ -53,7 +53,7 @@ def _covers(certificate: x509.Certificate, address: str) -> bool:
 def _read(path: Path) -> list[x509.Certificate]:
     try:
         return x509.load_pem_x509_certificates(path.read_bytes())
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return []
 
 

@@ -106,7 +106,7 @@ class EtcdProcess:
         """Return the stored membership, or None if the file is missing or damaged. See `repair` for those cases."""
         try:
             return msgspec.json.decode(self._membership_file.read_bytes(), type=EtcdMembership)
-        except (FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError):
+        except FileNotFoundError, msgspec.DecodeError, UnicodeDecodeError:
             return None
 
     def repair(self, place: LedgerLocation) -> None:

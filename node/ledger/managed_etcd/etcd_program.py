@@ -64,7 +64,7 @@ def _version_or_empty(program: str | None) -> tuple[int, ...]:
         if program is None:
             return ()
         return _version_of(program, os.stat(program).st_ctime_ns)
-    except (OSError, subprocess.SubprocessError):
+    except OSError, subprocess.SubprocessError:
         return ()
 
 

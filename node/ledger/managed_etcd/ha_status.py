@@ -154,7 +154,7 @@ class HaStatusTable:
     def _is_draining(self, name: str) -> bool:
         try:
             return decode_gossip(self._gossip.state_of(name)[REPORT_KEY], Report).draining
-        except (KeyError, BadMessage):
+        except KeyError, BadMessage:
             return False
 
     def status(self, location: LedgerLocation) -> ProtectionStatus:

@@ -70,7 +70,7 @@ async def _exchange(server: str, query: bytes, *, tcp: bool) -> bytes | None:
     with trio.move_on_after(TIMEOUT_S):
         try:
             response = await exchange(server, query)
-        except (OSError, trio.BrokenResourceError):
+        except OSError, trio.BrokenResourceError:
             return None
         return response if len(response) >= HEADER_BYTES else None
     return None

@@ -113,7 +113,7 @@ def reverse_address(question: Question) -> str:
         return ""
     try:
         return reversename.to_address(question.query.question[0].name)
-    except (exception.DNSException, ValueError):
+    except exception.DNSException, ValueError:
         return ""
 
 

@@ -91,7 +91,7 @@ def take_sockets(directory: Path) -> list[socket.socket]:
                 os.set_inheritable(descriptor, False)
             sockets = [socket.socket(fileno=descriptor) for descriptor in descriptors]
             connection.recv(1)  # The standby closes the connection once it has closed its own copies.
-    except (FileNotFoundError, ConnectionError):
+    except FileNotFoundError, ConnectionError:
         return []
     return sockets
 

@@ -180,7 +180,7 @@ class ClusterEvents:
         else:
             try:
                 page = await self._peers.call(node, METHOD, query, query.wait_s + CALL_TIMEOUT_S)
-            except (PeerError, Busy):
+            except PeerError, Busy:
                 return None
         return EventPage([msgspec.structs.replace(event, source=node) for event in page.events], page.until)
 

@@ -70,7 +70,7 @@ class Invitation(msgspec.Struct, frozen=True):
         """Parse an invitation that a user entered. Raises InvalidValue if it is malformed."""
         try:
             content = base64.b64decode(text.strip(), altchars=b"-_", validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             content = b""
         if len(content) != ID_BYTES + SECRET_BYTES:
             raise InvalidValue(
@@ -95,5 +95,5 @@ class Invitation(msgspec.Struct, frozen=True):
             return msgspec.msgpack.decode(
                 AESGCM(self.secret).decrypt(nonce, ciphertext, kind.__name__.encode()), type=kind
             )
-        except (InvalidTag, ValueError, msgspec.MsgspecError):
+        except InvalidTag, ValueError, msgspec.MsgspecError:
             raise InvalidValue("body", "(not shown)", "The message must be encrypted with this invitation.") from None

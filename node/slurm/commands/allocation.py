@@ -221,7 +221,7 @@ class NewAllocation:
             if session is not None:
                 session.feed(lambda _: pending_input.pop() if pending_input else b"").join()
                 self._agents.get_job(self.job, wait_s=END_WAIT_S)
-        except (ClientError, KeyboardInterrupt, MemoryError, RuntimeError):  # A low ulimit can prevent threads.
+        except ClientError, KeyboardInterrupt, MemoryError, RuntimeError:  # A low ulimit can prevent threads.
             with suppress(ClientError):
                 self._agents.cancel_job(self.job)
         self._guard.close()

@@ -23,7 +23,7 @@ def add_forecast(agent: AgentClient, jobs: Iterable[ListedJob]) -> None:
     ids = ",".join(map(str, untimed)) if len(untimed) <= NAMED_JOBS_MAX else None
     try:
         forecast = agent.get_once(API.get_queue_starts(ids=ids))
-    except (ApiProblem, AgentUnreachable):  # The forecast is optional.
+    except ApiProblem, AgentUnreachable:  # The forecast is optional.
         return
     for row in forecast["jobs"]:
         job = untimed.pop(row["job"], None)

@@ -297,7 +297,7 @@ class Load:
                 connection.request(method, path, None if body is None else json.dumps(body), headers)
                 response = connection.getresponse()
                 return response.status, response.read()
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return 0, b""
 
     # --- Data loss at home nodes

@@ -99,7 +99,7 @@ def test_accepted_http_headers_parse_identically_in_h11() -> None:
         try:
             line, fields = parse_raw_head(bytes(head))
             request = other.next_event()
-        except (Malformed, h11.RemoteProtocolError):
+        except Malformed, h11.RemoteProtocolError:
             continue
         assert isinstance(request, h11.Request)
         assert line == b"%b %b HTTP/%b" % (request.method, request.target, request.http_version)

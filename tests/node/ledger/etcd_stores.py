@@ -103,7 +103,7 @@ class RealEtcd:
             return "serving client" in (self.directory / "etcd.log").read_text()
         try:
             return httpx.get(self.url + "/health", timeout=2, trust_env=False).json().get("health") == "true"
-        except (httpx.HTTPError, ValueError):
+        except httpx.HTTPError, ValueError:
             return False
 
 

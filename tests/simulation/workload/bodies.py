@@ -35,7 +35,7 @@ def is_valid(body: Body, kind: type[JobBody]) -> bool:
     text = re.sub(r'"\$[^"]+"', UNKNOWN_JOB, json.dumps(body))
     try:
         validate(job_spec(msgspec.json.decode(text, type=kind), ""))
-    except (InvalidSpec, InvalidValue, msgspec.ValidationError):
+    except InvalidSpec, InvalidValue, msgspec.ValidationError:
         return False
     return True
 

@@ -149,7 +149,7 @@ class MemoryWatch:
         before = self._kills.pop(id_, None)
         try:
             self._kills[id_] = self._throttler.oom_kills(str(id_))
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0  # It has exited, and its result reports any kill.
         return 0 if before is None else self._kills[id_] - before
 
@@ -201,7 +201,7 @@ class MemoryWatch:
             try:
                 tasks.append((id_, self._throttler.needed_bytes(str(id_))))
                 await self._enforce_limit(id_)
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 continue  # it has just exited
         swap = self._throttler.swap()
         killed = await self._poll_kills()
@@ -231,7 +231,7 @@ def _stall_fraction() -> float:
     """Return the fraction of the last ten seconds in which all tasks stalled on memory, or 0 if PSI is unavailable."""
     try:
         line = next(line for line in PRESSURE.read_text().splitlines() if line.startswith("full"))
-    except (OSError, StopIteration):
+    except OSError, StopIteration:
         return 0.0
     fields = {}
     for word in line.split()[1:]:  # such as "full avg10=1.25 avg60=0.40 ..."

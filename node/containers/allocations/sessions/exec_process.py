@@ -112,7 +112,7 @@ class SessionHolders:
                 number, stdout_length, stderr_length = RESPONSE.unpack(await _receive_exactly(stream, RESPONSE.size))
                 stdout = await _receive_exactly(stream, stdout_length)
                 stderr = await _receive_exactly(stream, stderr_length)
-        except (OSError, trio.BrokenResourceError):
+        except OSError, trio.BrokenResourceError:
             raise NotFound("The session does not exist or has ended.") from None
         return number, stdout, stderr
 

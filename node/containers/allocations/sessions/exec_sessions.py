@@ -102,7 +102,7 @@ class ExecSessions:
             try:
                 _, metadata, _ = await self._holders.request(token, METADATA)
                 self._sessions[token] = ExecSession.from_metadata(metadata.decode(), trio.current_time())
-            except (NotFound, ValueError):
+            except NotFound, ValueError:
                 self._holders.remove_socket(token)
 
     async def open(self, user: str, container: str, request: ExecRequest, access: str = "") -> str:

@@ -162,7 +162,7 @@ def _charge_for(attempt: Path) -> int:
 def _read_size(job: Path) -> int:
     try:
         return int((job / _SIZE).read_text())
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return sum(map(_charge_for, job.glob("*/")))
 
 

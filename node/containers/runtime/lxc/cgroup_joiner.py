@@ -41,7 +41,7 @@ def build(cache: Path, lxc_execute: str) -> Path | None:
         env = {"LD_PRELOAD": str(library), "FOFOCA_GROUPS": "?"}
         try:
             result = subprocess.run([lxc_execute], env=env, capture_output=True, timeout=TIMEOUT_S, check=False)
-        except (OSError, subprocess.TimeoutExpired):
+        except OSError, subprocess.TimeoutExpired:
             return False
         return result.returncode == compiler.USAGE_ERROR
 

@@ -29,7 +29,7 @@ class CgroupFreezer(Freezer):
     def is_frozen(self, name: str) -> bool:
         try:
             return self._cgroups.is_frozen(self._warm.container_of(name))
-        except (OSError, CgroupError):
+        except OSError, CgroupError:
             return False
 
     async def _set_frozen(self, name: str, frozen: bool) -> None:

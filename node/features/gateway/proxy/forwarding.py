@@ -184,7 +184,7 @@ class Forwarding:
     async def _find_replacement(self, view: SiteView) -> SiteView | None:
         try:
             current = await self._state.sites.wake(view.key, 0.0)
-        except (NodeError, SchedulerError):
+        except NodeError, SchedulerError:
             return None  # The exchange continues, and reports its own failure.
         if current.phase is SitePhase.AWAKE and address_of(current) != address_of(view):
             return current

@@ -105,7 +105,7 @@ class SiteWaker:
         try:
             try:
                 return await response
-            except (UnknownSite, PeerUnreachable):
+            except UnknownSite, PeerUnreachable:
                 return await request_site(wait_s)
         except UnknownSite:
             reason = (

@@ -78,7 +78,7 @@ class GatewayStream(BufferedStream):
         """Shut down the sending side. The peer can still send."""
         try:
             await self.transport.send_eof()
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             return
 
     async def linger(self) -> None:

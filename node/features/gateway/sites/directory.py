@@ -246,7 +246,7 @@ class SiteDirectory:
                     target = await self._choose_controller(key, method)
                 async with self._slot_at(target):
                     response = await self._call(target, method, request, wait_s + CALL_TIMEOUT_S)
-            except (PeerError, Busy):
+            except PeerError, Busy:
                 if deadline_s - trio.current_time() <= RETRY_S:
                     raise
                 target = None
@@ -281,7 +281,7 @@ class SiteDirectory:
                 return self._unwrap(await self._call(target, method, request, CALL_TIMEOUT_S))
             except PeerOutcomeUnknown:  # A second restart would replace another container.
                 raise
-            except (UnknownSite, PeerError):
+            except UnknownSite, PeerError:
                 self._cache.forget(key)
         target = await self._locate(key)
         with suppress(UnknownSite):  # The site may have been handed over since it was located.

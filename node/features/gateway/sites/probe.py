@@ -50,7 +50,7 @@ async def _probe_once(address: str, port: int, path: str) -> str:
         try:
             with trio.fail_after(RESPONSE_TIMEOUT_S):
                 return await _check_http(stream, address, path)
-        except (trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.TooSlowError, trio.BrokenResourceError, trio.ClosedResourceError:
             return f"GET {path} got no response"
 
 

@@ -49,7 +49,7 @@ def start(program: tuple[str, ...], tmp_path: Path) -> Iterator[Start]:
         try:
             os.kill(one.pid, signal.SIGKILL)
             os.waitpid(one.pid, 0)
-        except (ProcessLookupError, ChildProcessError):
+        except ProcessLookupError, ChildProcessError:
             pass
 
 

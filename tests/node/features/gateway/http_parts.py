@@ -145,7 +145,7 @@ class Backend:
         self.open += 1
         try:
             await self._serve(stream)
-        except (trio.BrokenResourceError, trio.ClosedResourceError, h11.RemoteProtocolError):
+        except trio.BrokenResourceError, trio.ClosedResourceError, h11.RemoteProtocolError:
             pass
         finally:
             self.open -= 1
